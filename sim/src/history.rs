@@ -43,6 +43,8 @@ pub enum Function {
     Cas,
     /// Add the text at the end of the value; a missing value counts as empty.
     Append,
+    /// Add the number to the value, which is one; a missing value counts as 0.
+    Add,
 }
 
 /// The value of an event: `null` (a missing key, or nothing to say), a string, or for cas a pair.
@@ -51,7 +53,7 @@ pub enum Function {
 pub enum Value {
     /// A string, or `null`.
     Text(Option<String>),
-    /// `[expected, new]`, each a string or `null` for a missing key.
+    /// `[expected, new]`, each a string or `null` for a missing key. Of an answered add: the number, and the sum.
     Pair([Option<String>; 2]),
 }
 
@@ -67,7 +69,7 @@ pub struct Event {
     pub f: Function,
     /// The key that it is about.
     pub key: String,
-    /// The argument, and in the answer to a `get` what was read.
+    /// The argument; in the answer to a `get` what was read, and in that to an `add` the sum.
     pub value: Value,
     /// Virtual nanoseconds since the run began.
     pub time: u64,
@@ -108,7 +110,7 @@ pub struct Operation {
     pub key: String,
     /// The function.
     pub f: Function,
-    /// The argument; of a `get` that was done, what it read.
+    /// The argument; of a `get` that was done, what it read; of an `add` whose sum is known, both.
     pub value: Value,
     /// How it ended.
     pub outcome: Outcome,
@@ -120,6 +122,17 @@ pub struct Operation {
     pub invoke_time: u64,
     /// Virtual nanoseconds at the answer; `None` where the outcome is unknown.
     pub return_time: Option<u64>,
+}
+
+impl Operation {
+    /// The number of an add, and the sum where it is known.
+    pub(crate) fn addition(&self) -> Option<(&str, Option<&str>)> {
+        match (self.f, &self.value) {
+            (Function::Add, Value::Pair([Some(number), sum])) => Some((number, sum.as_deref())),
+            (Function::Add, Value::Text(Some(number))) => Some((number, None)),
+            _ => None,
+        }
+    }
 }
 
 /// Why a history could not be read. Nothing was checked.
@@ -188,9 +201,11 @@ fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
         Function::Delete => event.value == Value::Text(None),
         Function::Set | Function::Append => matches!(event.value, Value::Text(Some(_))),
         Function::Cas => matches!(event.value, Value::Pair(_)),
+        Function::Add => matches!(&event.value, Value::Text(Some(number)) if number.parse::<i64>().is_ok()),
     };
     if !fits {
-        let why = "delete is asked with null, set and append with a value, cas with [expected, new]";
+        let why =
+            "delete is asked with null, set and append with a value, add with a whole number, cas with [expected, new]";
         return Err(HistoryError::at(index, why));
     }
     Ok(Operation {
@@ -229,6 +244,15 @@ fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<()
                 return Err(HistoryError::at(index, "a read was asked with a value, and found none"));
             }
             operation.value = event.value.clone();
+        }
+        (Value::Text(Some(sum)), Function::Add, EventType::Ok) => {
+            if sum.parse::<i64>().is_err() {
+                return Err(HistoryError::at(index, "the answer to an add is no whole number"));
+            }
+            let Value::Text(by) = std::mem::replace(&mut operation.value, Value::Text(None)) else {
+                unreachable!("an add is asked with a number")
+            };
+            operation.value = Value::Pair([by, Some(sum.clone())]);
         }
         (Value::Text(None), _, _) => {}
         (value, _, _) if *value == operation.value => {}

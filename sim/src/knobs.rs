@@ -205,7 +205,7 @@ pub struct Knobs {
     /// Whether the nodes begin with an older build. Each has the new one from its second start on, but for the third.
     #[serde(default)]
     pub old_builds: bool,
-    /// Whether clients speak the Redis protocol, as far as it has what they ask for.
+    /// Whether clients speak the Redis protocol wherever they can, and not only where they must.
     #[serde(default)]
     pub speaks_redis: bool,
     /// Whether the cluster has a user, whose token all clients send.
@@ -353,7 +353,7 @@ impl Knobs {
             // From every start to none: a file is a few hundred kilobytes, and grows by doubling.
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
-            workloads: draw_workloads(seed),
+            workloads: draw_workloads(seed, !old_builds),
             old_builds,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
@@ -411,6 +411,11 @@ impl Knobs {
             starts: vec![Duration::ZERO; nodes],
             ..drawn
         }
+    }
+
+    /// Whether the nodes serve the Redis protocol. An older build does not know that section of the configuration.
+    pub fn has_redis(&self) -> bool {
+        !self.old_builds
     }
 
     /// The clients' keys, ascending.
@@ -535,11 +540,8 @@ impl Knobs {
             reserve = self.disk_reserve(),
             raft = port + 1,
             client = port + 2,
-            redis = if self.speaks_redis {
-                format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS)
-            } else {
-                String::new()
-            },
+            redis =
+                if self.has_redis() { format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS) } else { String::new() },
             tick = ms(self.tick),
             heartbeat = self.heartbeat_ticks,
             election = self.election_ticks,
@@ -617,14 +619,20 @@ fn draw_links(rng: &mut Rng) -> Links {
     }
 }
 
-/// Nothing for about every second seed, one workload for most of the others, and now and then all.
-fn draw_workloads(seed: u64) -> BTreeSet<Workload> {
+/// Nothing for about every second seed. For the others the counter and one more workload, and now and then all.
+fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Workload> {
     let mut rng = seeded_rng(seed, "workloads");
-    match rng.below(16) {
-        0..8 => BTreeSet::new(),
+    let mut workloads = match rng.below(16) {
+        0..8 => return BTreeSet::new(),
         15 => Workload::ALL.iter().copied().collect(),
-        _ => BTreeSet::from([pick(&mut rng, Workload::ALL)]),
+        _ => BTreeSet::from([pick(&mut rng, &[Workload::Set, Workload::Monotonic, Workload::Churn])]),
+    };
+    if has_redis {
+        workloads.insert(Workload::Counter);
+    } else {
+        workloads.remove(&Workload::Counter);
     }
+    workloads
 }
 
 /// All at once, or any order over some seconds.
@@ -667,7 +675,7 @@ mod tests {
 
     #[test]
     fn half_of_the_seeds_ask_for_registers_alone_and_few_for_everything() {
-        let seeds = |count: usize| (0..1000).filter(|seed| draw_workloads(*seed).len() == count).count();
+        let seeds = |count: usize| (0..1000).filter(|seed| draw_workloads(*seed, true).len() == count).count();
         assert!((400..600).contains(&seeds(0)) && (30..100).contains(&seeds(Workload::ALL.len())));
     }
 

@@ -3,7 +3,7 @@
 //! A final read through each node closes the history, so the linearizability checker sees lost writes as well; this
 //! check says it in one sentence. The value that is read must come from a write that no acknowledged one followed:
 //! a write that began after another one was acknowledged replaces it, and what was replaced must not come back. Keys
-//! that were appended to are left to the linearizability checker.
+//! that were appended or added to are left to the linearizability checker.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ impl Operation {
 /// The fault of `read`, if there is one, given all `writes` of its key.
 fn lost(read: &Operation, writes: &[&Operation]) -> Option<Finding> {
     let Value::Text(found) = &read.value else { return None };
-    if writes.iter().any(|write| write.f == Function::Append) {
+    if writes.iter().any(|write| matches!(write.f, Function::Append | Function::Add)) {
         return None;
     }
     let possible =

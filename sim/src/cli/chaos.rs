@@ -10,7 +10,7 @@ use clap::Args;
 use matrixkv_sim::{
     chaos::{self, Options, Server, Software},
     foreign::{ForeignStore, TargetFile},
-    knobs::Knobs,
+    knobs::{Knobs, Workload},
     linear::write_events,
     plan::{Plan, Profile, file::PlanFile},
     replay,
@@ -103,8 +103,10 @@ impl Chaos {
     fn own(&self, folder: PathBuf) -> Result<Options, String> {
         let (mut knobs, plan, planned) = self.what()?;
         knobs.old_builds = self.old_server.is_some();
-        // The older server does not know that section of the configuration.
-        knobs.speaks_redis &= !knobs.old_builds;
+        if !knobs.has_redis() {
+            knobs.speaks_redis = false;
+            knobs.workloads.remove(&Workload::Counter);
+        }
         // The real processes have no users.
         knobs.has_users = false;
         let bug = self.bug.as_deref().map(super::bug).transpose()?.or(planned);

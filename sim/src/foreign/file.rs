@@ -184,7 +184,7 @@ impl Requests {
             Function::Get => ("get", &self.get),
             Function::Delete => ("delete", self.delete.as_ref()?),
             Function::Cas => ("cas", self.cas.as_ref()?),
-            Function::Set | Function::Append => ("set", &self.set),
+            Function::Set | Function::Append | Function::Add => ("set", &self.set),
         };
         let filled = fill(template, |placeholder| match placeholder {
             "key" => Some(key.to_owned()),

@@ -34,11 +34,13 @@ pub enum Workload {
     Monotonic,
     /// A few keys that are deleted and made again all the time.
     Churn,
+    /// A number that is added to, over the Redis protocol.
+    Counter,
 }
 
 impl Workload {
     /// All of them.
-    pub const ALL: &[Workload] = &[Workload::Set, Workload::Monotonic, Workload::Churn];
+    pub const ALL: &[Workload] = &[Workload::Set, Workload::Monotonic, Workload::Churn, Workload::Counter];
 
     /// Its name.
     pub fn name(self) -> &'static str {
@@ -46,6 +48,7 @@ impl Workload {
             Workload::Set => "set",
             Workload::Monotonic => "monotonic",
             Workload::Churn => "churn",
+            Workload::Counter => "counter",
         }
     }
 
@@ -55,6 +58,7 @@ impl Workload {
             Workload::Set => 2,
             Workload::Monotonic => 3,
             Workload::Churn => 3,
+            Workload::Counter => 3,
         }
     }
 
@@ -64,6 +68,7 @@ impl Workload {
             Workload::Set => self.clients() * elements_of_set(knobs) as usize,
             Workload::Monotonic => MONOTONIC_KEYS_MAX,
             Workload::Churn => CHURN_KEYS,
+            Workload::Counter => 1,
         }
     }
 }

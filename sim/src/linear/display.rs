@@ -58,6 +58,10 @@ impl fmt::Display for Operation {
             (Function::Delete, _) => f.write_str("delete"),
             (Function::Set, value) => write!(f, "write {}", value_text(value)),
             (Function::Append, value) => write!(f, "append {}", value_text(value)),
+            (Function::Add, Value::Pair([number, sum])) => {
+                write!(f, "add {} -> {}", short(number.as_deref()), short(sum.as_deref()))
+            }
+            (Function::Add, value) => write!(f, "add {}", value_text(value)),
             (Function::Cas, value) => write!(f, "cas {}", value_text(value)),
         }
     }

@@ -3,7 +3,7 @@
 use std::ptr;
 
 use super::{
-    observe::{Made, Text, any_appends, made, seen},
+    observe::{Made, Text, grows, made, seen},
     text::{duration, short},
 };
 use crate::history::{Function, Operation, Outcome};
@@ -37,8 +37,8 @@ pub fn explain(piece: &[Operation]) -> Explanation {
 
 /// Why `reader` alone cannot have `found` that.
 fn reason(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&'static str, String)> {
-    if any_appends(&piece.iter().collect::<Vec<_>>()) {
-        return lost_append(piece, reader, found);
+    if grows(&piece.iter().collect::<Vec<_>>()) {
+        return lost_append(piece, reader, found).or_else(|| lost_add(piece, reader, found));
     }
     let is_source = |one: &&Operation| made(one) == Some(Made::Value(found)) && !ptr::eq(*one, reader);
     let sources = piece.iter().filter(is_source).filter(|one| Some(one.invoke_index) < reader.return_index);
@@ -73,6 +73,26 @@ fn lost_append(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Opti
     })
 }
 
+/// Where nothing but adds of positive numbers changed the key, each sum comes once, and none after a greater one.
+fn lost_add(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&'static str, String)> {
+    let number = |text: Text<'_>| text.map_or(Some(0), |text| text.parse::<i64>().ok());
+    let is_more = |(added, _): (&str, Option<&str>)| number(Some(added)) > Some(0);
+    if !piece.iter().all(|one| one.f == Function::Get || one.addition().is_some_and(is_more)) {
+        return None;
+    }
+    let found = number(found)?;
+    let others = piece.iter().filter(|one| !ptr::eq(*one, reader));
+    let others = others.filter_map(|one| Some((one, number(seen(one)?)?)));
+    let is_twin = |(one, sum): &(&Operation, i64)| [one.f, reader.f] == [Function::Add; 2] && *sum == found;
+    if let Some((twin, _)) = others.clone().find(is_twin) {
+        return Some(("lost add", format!(", as one of client {} did", twin.process)));
+    }
+    let is_over = |one: &Operation| one.return_index.is_some_and(|end| end < reader.invoke_index);
+    let newer = others.filter(|(one, sum)| is_over(one) && *sum > found);
+    let (newer, sum) = newer.max_by_key(|(_, sum)| *sum)?;
+    Some(("lost add", format!(",{} after client {} had found {sum}", gap(newer, reader), newer.process)))
+}
+
 /// ` 69.8 ms` from the end of one operation to the beginning of another, where the recorder had a clock.
 fn gap(before: &Operation, after: &Operation) -> String {
     let gap = after.invoke_time - before.return_time.unwrap_or(after.invoke_time);
@@ -83,7 +103,7 @@ fn gap(before: &Operation, after: &Operation) -> String {
 fn shown(operation: &Operation) -> Option<Text<'_>> {
     match made(operation) {
         Some(Made::Value(text)) => Some(text),
-        Some(Made::Tail(_)) => None,
+        Some(Made::Tail(_) | Made::Sum) => None,
         None => seen(operation),
     }
 }
@@ -94,6 +114,7 @@ fn finding(reader: &Operation, found: Text<'_>) -> String {
     let client = reader.process;
     match (reader.f, found) {
         (Function::Cas, _) => format!("a cas of client {client} found {}{node}", short(found)),
+        (Function::Add, _) => format!("an add of client {client} made {}{node}", short(found)),
         (_, Some(_)) => format!("client {client} read {}{node}", short(found)),
         (_, None) => format!("client {client} found no value{node}"),
     }
@@ -135,7 +156,7 @@ mod tests {
 
     #[test]
     fn each_kind_of_violation_has_its_words() {
-        let cases: [(&[&str], &str, &str); 9] = [
+        let cases: [(&[&str], &str, &str); 11] = [
             (
                 &["0 :invoke :write 1", "1 :invoke :cas [1 2]", "0 :ok :write 1", "1 :ok :cas [1 2]", "2 :read 1"],
                 "stale read",
@@ -159,6 +180,16 @@ mod tests {
                 &["0 :append \"a\"", "1 :append \"b\"", "2 :read \"a\""],
                 "lost append",
                 "client 2 read \"a\" without \"b\", which had been appended before",
+            ),
+            (
+                &["0 :invoke :add 1", "0 :ok :add 1", "1 :invoke :add 2", "1 :ok :add 3", "2 :read 1"],
+                "lost add",
+                "client 2 read 1, after client 1 had found 3",
+            ),
+            (
+                &["0 :invoke :add 2", "1 :invoke :add 2", "0 :ok :add 2", "1 :ok :add 2"],
+                "lost add",
+                "an add of client 1 made 2, as one of client 0 did",
             ),
             (
                 &[

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::budget::{Budget, Spent};
-use super::observe::{Made, Text, any_appends, made, relevant, seen, shows};
+use super::observe::{Made, Text, grows, made, relevant, seen, shows};
 use super::search::search;
 use crate::history::{Function, Operation, Outcome};
 
@@ -130,12 +130,12 @@ impl Work {
 
     /// The last few operations, with those that may have left what they saw, if they fail by themselves.
     fn failing_end<'a>(&mut self, operations: &[&'a Operation]) -> Option<Vec<&'a Operation>> {
-        let appends = any_appends(operations);
+        let grows = grows(operations);
         let mut count = END_OPERATIONS_MIN;
         while count <= END_OPERATIONS_MAX.min(operations.len()) {
             let start = operations.len() - count;
             let found: BTreeSet<Text<'_>> = operations[start..].iter().filter_map(|one| seen(one)).collect();
-            let is_seen = |made: Made<'_>| found.iter().any(|found| shows(made, *found, appends));
+            let is_seen = |made: Made<'_>| found.iter().any(|found| shows(made, *found, grows));
             let is_gone = |(place, one): (usize, &&Operation)| place < start && !made(one).is_some_and(is_seen);
             let rest = without(operations, operations.iter().enumerate().map(is_gone).collect());
             if self.fail(&rest) {
@@ -200,9 +200,9 @@ fn ends(operations: &[&Operation]) -> Vec<usize> {
 }
 
 /// The history up to the event at `end`. A blind write that was answered later may keep its answer, since it fits
-/// wherever it stands. A cas may not, since the value that it expects may have been written later.
+/// wherever it stands. A cas or an add may not, since what it finds may have been written later.
 fn cut(operations: &[&Operation], end: usize) -> Vec<Operation> {
-    prefix(operations, end, |operation| matches!(operation.f, Function::Get | Function::Cas))
+    prefix(operations, end, |operation| matches!(operation.f, Function::Get | Function::Cas | Function::Add))
 }
 
 /// The history up to the event at `end`. Operations that were answered later are unknown if `is_open`.
@@ -219,7 +219,7 @@ fn prefix(operations: &[&Operation], end: usize, is_open: impl Fn(&Operation) ->
 
 /// `kept` without those that are to be `gone` and whoever could have seen one that goes.
 fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation> {
-    let appends = any_appends(kept);
+    let grows = grows(kept);
     let shadows = Shadows::new(kept, &gone);
     let mut fresh: Vec<usize> = (0..kept.len()).filter(|place| gone[*place]).collect();
     while !fresh.is_empty() {
@@ -229,7 +229,7 @@ fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation
             visible.entry(made).or_default().push((kept[place].invoke_index, shadows.cover(kept[place], made)));
         }
         for (place, operation) in kept.iter().enumerate().filter(|_| !visible.is_empty()) {
-            if !gone[place] && sees(operation, &visible, appends) {
+            if !gone[place] && sees(operation, &visible, grows) {
                 gone[place] = true;
                 fresh.push(place);
             }
@@ -239,14 +239,14 @@ fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation
 }
 
 /// Whether `operation` could have seen one of those that left something visible between two moments.
-fn sees(operation: &Operation, visible: &BTreeMap<Made<'_>, Vec<(usize, usize)>>, appends: bool) -> bool {
+fn sees(operation: &Operation, visible: &BTreeMap<Made<'_>, Vec<(usize, usize)>>, grows: bool) -> bool {
     let Some(found) = seen(operation) else { return false };
     let until = operation.return_index.unwrap_or(usize::MAX);
     let meets =
         |spans: &Vec<(usize, usize)>| spans.iter().any(|(from, to)| until > *from && operation.invoke_index < *to);
-    match appends {
+    match grows {
         false => visible.get(&Made::Value(found)).is_some_and(meets),
-        true => visible.iter().any(|(made, spans)| shows(*made, found, appends) && meets(spans)),
+        true => visible.iter().any(|(made, spans)| shows(*made, found, grows) && meets(spans)),
     }
 }
 

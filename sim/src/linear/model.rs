@@ -3,13 +3,13 @@
 //! Invariants:
 //! - Two contents have the same number only if they are equal, or are [`UNSEEN`].
 //! - [`UNSEEN`] stands for all values that no operation can have seen. They may share a number because only the next
-//!   write can follow. With appends nothing is unseen, since it may be part of a later value.
+//!   write can follow. With appends or adds nothing is unseen, since it may be part of a later value.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::list::Span;
-use super::observe::{Made, Sightings, Text, any_appends, made, seen};
+use super::observe::{Made, Sightings, Text, grows, made, seen};
 use crate::history::{Operation, Outcome};
 
 /// The number of a content.
@@ -30,8 +30,10 @@ pub(super) enum Call {
     Write(Content),
     /// Find the first, leave the second.
     Cas(Content, Content),
-    /// Add this at the end.
+    /// Put this at the end.
     Append(Content),
+    /// Add the first, which is a number, and leave the second, if the sum is known.
+    Add(Content, Option<Content>),
 }
 
 /// An operation as the search sees it.
@@ -51,23 +53,24 @@ impl Step {
 pub(super) struct Model {
     pub(super) steps: Vec<Step>,
     pub(super) contents: Contents,
-    pub(super) appends: bool,
+    /// Whether content may depend on more than the last write.
+    pub(super) grows: bool,
 }
 
 impl Model {
     /// A model of `operations`, which are of one key and hold neither failures nor unanswered reads.
     pub(super) fn new(operations: &[&Operation]) -> Self {
         let sightings = Sightings::new(operations);
-        let appends = any_appends(operations);
+        let grows = grows(operations);
         let mut contents = Contents::new();
         let mut steps = Vec::with_capacity(operations.len());
         for operation in operations {
             assert!(operation.outcome != Outcome::Failed, "a failed operation did not happen");
-            let visible = made(operation).is_none_or(|made| appends || sightings.include(made, operation.invoke_index));
+            let visible = made(operation).is_none_or(|made| grows || sightings.include(made, operation.invoke_index));
             let call = contents.call(operation, visible);
             steps.push(Step { call, span: (operation.invoke_index, operation.return_index) });
         }
-        Self { steps, contents, appends }
+        Self { steps, contents, grows }
     }
 
     /// The content after `call` on `content`; `None` where the call would have found something else.
@@ -77,8 +80,17 @@ impl Model {
             Call::Write(new) => Some(new),
             Call::Cas(expected, new) => (expected == content).then_some(new),
             Call::Append(tail) => Some(self.contents.append(content, tail)),
+            Call::Add(number, sum) => {
+                self.contents.add(content, number).filter(|found| sum.is_none_or(|sum| sum == *found))
+            }
         }
     }
+}
+
+/// The sum after `number` was added to `content`; `None` where that cannot be.
+pub(super) fn plus(content: Text<'_>, number: &str) -> Option<String> {
+    let content = content.map_or(Some(0), |content| content.parse::<i64>().ok())?;
+    Some(content.checked_add(number.parse().ok()?)?.to_string())
 }
 
 /// The numbers of contents.
@@ -86,6 +98,8 @@ pub(super) struct Contents {
     numbers: BTreeMap<Rc<str>, Content>,
     texts: Vec<Rc<str>>,
     appended: BTreeMap<(Content, Content), Content>,
+    /// `None` where the content is no number.
+    added: BTreeMap<(Content, Content), Option<Content>>,
     /// Bytes of text held.
     pub(super) bytes: usize,
 }
@@ -94,7 +108,7 @@ impl Contents {
     fn new() -> Self {
         let none: Rc<str> = "".into();
         let texts = vec![none.clone(), none];
-        Self { numbers: BTreeMap::new(), texts, appended: BTreeMap::new(), bytes: 0 }
+        Self { numbers: BTreeMap::new(), texts, appended: BTreeMap::new(), added: BTreeMap::new(), bytes: 0 }
     }
 
     /// How many there are.
@@ -112,10 +126,14 @@ impl Contents {
     }
 
     fn call(&mut self, operation: &Operation, visible: bool) -> Call {
+        if let Some((number, sum)) = operation.addition() {
+            return Call::Add(self.number(Some(number)), sum.map(|sum| self.number(Some(sum))));
+        }
         let found = seen(operation).map(|text| self.number(text));
         let left = match made(operation) {
             None => None,
             Some(Made::Tail(tail)) => return Call::Append(self.number(Some(tail))),
+            Some(Made::Sum) => unreachable!("an add is told apart before"),
             Some(Made::Value(_)) if !visible => Some(UNSEEN),
             Some(Made::Value(value)) => Some(self.number(value)),
         };
@@ -140,6 +158,18 @@ impl Contents {
         self.texts.push(text.clone());
         self.numbers.insert(text, number);
         number
+    }
+
+    /// `content` plus `number`; `None` where `content` is no number.
+    fn add(&mut self, content: Content, number: Content) -> Option<Content> {
+        assert!(content != UNSEEN, "with adds every value may be seen");
+        if let Some(known) = self.added.get(&(content, number)) {
+            return *known;
+        }
+        let found = (content != MISSING).then(|| &*self.texts[content as usize]);
+        let sum = plus(found, &self.texts[number as usize]).map(|sum| self.number(Some(&sum)));
+        self.added.insert((content, number), sum);
+        sum
     }
 
     fn append(&mut self, content: Content, tail: Content) -> Content {

@@ -8,7 +8,8 @@
 //! - A cas with an unknown outcome may have seen the value that it expects, at any later time.
 //! - Every operation that finds the key missing sees a delete.
 //! - With appends, every read of a longer value sees the value that it begins with and the texts that it contains, and
-//!   all reads see a delete.
+//!   all reads see a delete. With adds, every number shows those before it, and the answer to an add is as good as a
+//!   read.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +25,8 @@ pub(super) enum Made<'a> {
     Value(Text<'a>),
     /// The end of the content.
     Tail(&'a str),
+    /// A number that is not known.
+    Sum,
 }
 
 /// The content after `operation`, if it happens; `None` for a read.
@@ -34,38 +37,45 @@ pub(super) fn made(operation: &Operation) -> Option<Made<'_>> {
         (Function::Set, Value::Text(value)) => Some(Made::Value(value.as_deref())),
         (Function::Cas, Value::Pair([_, new])) => Some(Made::Value(new.as_deref())),
         (Function::Append, Value::Text(Some(tail))) => Some(Made::Tail(tail)),
+        (Function::Add, Value::Text(_)) => Some(Made::Sum),
+        (Function::Add, Value::Pair([_, sum])) => Some(Made::Value(sum.as_deref())),
         _ => panic!("{:?} with the value {:?}", operation.f, operation.value),
     }
 }
 
-/// The content that `operation` finds, if it happens; `None` if it does not look.
+/// The content that `operation` finds, or of an add the sum that it is told, if it happens; `None` if it does not look.
 pub(super) fn seen(operation: &Operation) -> Option<Text<'_>> {
     match (operation.f, &operation.value) {
         (Function::Get, Value::Text(value)) => Some(value.as_deref()),
         (Function::Cas, Value::Pair([expected, _])) => Some(expected.as_deref()),
+        (Function::Add, Value::Pair([_, sum])) => Some(sum.as_deref()),
         _ => None,
     }
 }
 
 /// Whether content that was `seen` can come from what was `made`.
-pub(super) fn shows(made: Made<'_>, seen: Text<'_>, appends: bool) -> bool {
+pub(super) fn shows(made: Made<'_>, seen: Text<'_>, grows: bool) -> bool {
+    let is_number = |text: &str| text.parse::<i64>().is_ok();
     match made {
+        Made::Sum => seen.is_some_and(is_number),
         Made::Tail(tail) => seen.is_some_and(|seen| seen.contains(tail)),
-        Made::Value(value) if !appends => value == seen,
+        Made::Value(value) if !grows => value == seen,
         Made::Value(None) => true,
-        Made::Value(Some(value)) => seen.is_some_and(|seen| seen.starts_with(value)),
+        Made::Value(Some(value)) => {
+            seen.is_some_and(|seen| seen.starts_with(value) || is_number(seen) && is_number(value))
+        }
     }
 }
 
-/// Whether any of `operations` appends, which makes content depend on more than the last write.
-pub(super) fn any_appends(operations: &[&Operation]) -> bool {
-    operations.iter().any(|operation| operation.f == Function::Append)
+/// Whether any of `operations` appends or adds, which makes content depend on more than the last write.
+pub(super) fn grows(operations: &[&Operation]) -> bool {
+    operations.iter().any(|operation| matches!(operation.f, Function::Append | Function::Add))
 }
 
 /// Every content that was seen, with the last moment at which it can have been.
 pub(super) struct Sightings<'a> {
     last: BTreeMap<Text<'a>, usize>,
-    appends: bool,
+    grows: bool,
 }
 
 impl<'a> Sightings<'a> {
@@ -77,14 +87,14 @@ impl<'a> Sightings<'a> {
             let until = operation.return_index.unwrap_or(usize::MAX);
             last.entry(text).and_modify(|last: &mut usize| *last = until.max(*last)).or_insert(until);
         }
-        Self { last, appends: any_appends(operations) }
+        Self { last, grows: grows(operations) }
     }
 
     /// Whether anybody can have seen what was `made` by an operation invoked at `invoke`.
     pub(super) fn include(&self, made: Made<'_>, invoke: usize) -> bool {
         match made {
-            Made::Value(value) if !self.appends => self.last.get(&value).is_some_and(|last| *last > invoke),
-            _ => self.last.iter().any(|(text, last)| *last > invoke && shows(made, *text, self.appends)),
+            Made::Value(value) if !self.grows => self.last.get(&value).is_some_and(|last| *last > invoke),
+            _ => self.last.iter().any(|(text, last)| *last > invoke && shows(made, *text, self.grows)),
         }
     }
 }
@@ -96,6 +106,8 @@ pub(super) fn relevant<'a>(operations: &[&'a Operation]) -> Vec<&'a Operation> {
     kept.retain(|operation| match operation.outcome {
         Outcome::Done => true,
         Outcome::Failed => false,
+        // What an add saw is what it left.
+        Outcome::Unknown if operation.f == Function::Add => true,
         Outcome::Unknown => made(operation).is_some_and(|made| seen(operation).map(Made::Value) != Some(made)),
     });
     // A cas that is dropped no longer sees what it expected, which may free another: so again, until none goes.

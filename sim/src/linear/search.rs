@@ -29,7 +29,7 @@ use std::time::Instant;
 
 use super::budget::{Budget, Spent};
 use super::list::{List, Span};
-use super::model::{Call, Content, MISSING, Model, Step};
+use super::model::{Call, Content, MISSING, Model, Step, plus};
 use super::observe::{Made, made, relevant, seen};
 use crate::history::Operation;
 
@@ -191,7 +191,7 @@ impl Search {
     }
 
     fn settled_block(&self) -> Option<usize> {
-        if self.model.appends {
+        if self.model.grows {
             return None;
         }
         // Operations that began after a blind write had ended, which is still to be placed, cannot find the present
@@ -243,7 +243,7 @@ impl Search {
 
     /// Operations worth placing next, the most urgent first, those without an answer last.
     fn choices(&mut self) -> Vec<usize> {
-        let block = if self.model.appends { None } else { self.whole_block() };
+        let block = if self.model.grows { None } else { self.whole_block() };
         let block = block.map(|step| self.model.steps[step].call);
         let mut choices = self.most_urgent();
         choices.retain(|step| {
@@ -277,14 +277,14 @@ impl Search {
         let finds = |step: &Step| match step.call {
             Call::Read(found) => found == next,
             Call::Cas(expected, _) => expected == next,
-            Call::Write(_) | Call::Append(_) => false,
+            Call::Write(_) | Call::Append(_) | Call::Add(..) => false,
         };
-        next != self.content && (self.model.appends || self.list.available().any(|step| finds(&self.model.steps[step])))
+        next != self.content && (self.model.grows || self.list.available().any(|step| finds(&self.model.steps[step])))
     }
 
     /// Whether the present content, once overwritten by `call`, would be missed for ever.
     fn is_last_chance(&self, call: Call) -> bool {
-        if self.model.appends {
+        if self.model.grows {
             return false;
         }
         let Demand { needed, makers, .. } = self.demands[self.content as usize];
@@ -309,18 +309,18 @@ impl Search {
     /// Whether somebody found what nobody can have left.
     fn is_hopeless(&self) -> bool {
         let missed = |content: usize, demand: &Demand| demand.needed > 0 && demand.makers == 0 && content != 0;
-        !self.model.appends && self.demands.iter().enumerate().any(|(content, demand)| missed(content, demand))
+        !self.model.grows && self.demands.iter().enumerate().any(|(content, demand)| missed(content, demand))
     }
 
     /// Whether appending can no longer lead to what the next read found.
     fn is_misled(&self) -> bool {
-        if !self.model.appends {
+        if !self.model.grows {
             return false;
         }
         for (step, is_return) in self.list.events() {
             match self.model.steps[step].call {
                 Call::Read(found) if is_return => return !self.model.contents.extends(found, self.content),
-                Call::Write(_) | Call::Cas(..) => return false,
+                Call::Write(_) | Call::Cas(..) | Call::Add(..) => return false,
                 Call::Read(_) | Call::Append(_) => {}
             }
         }
@@ -364,7 +364,7 @@ impl Search {
             Call::Read(found) => (Some(found), None),
             Call::Write(left) => (None, Some(left)),
             Call::Cas(found, left) => (Some(found), Some(left)),
-            Call::Append(_) => (None, None),
+            Call::Append(_) | Call::Add(..) => (None, None),
         };
         let is_known = self.model.steps[step].is_known();
         if let Some(found) = found {
@@ -402,9 +402,15 @@ fn assert_explains(operations: &[&Operation], order: &[&Operation]) {
     for operation in order {
         begun = begun.max(operation.invoke_index);
         assert!(operation.return_index.is_none_or(|answer| answer > begun), "placed after one that came later");
+        if let Some((number, sum)) = operation.addition() {
+            content = plus(content.as_deref(), number);
+            assert!(content.is_some() && (sum.is_none() || sum == content.as_deref()), "the sum is another one");
+            continue;
+        }
         assert!(seen(operation).is_none_or(|found| found == content.as_deref()), "found what was not there");
         match made(operation) {
             None => {}
+            Some(Made::Sum) => unreachable!("an add is told apart before"),
             Some(Made::Value(value)) => content = value.map(str::to_string),
             Some(Made::Tail(tail)) => content.get_or_insert_default().push_str(tail),
         }

@@ -149,11 +149,12 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 10] = [
+    let changes: [&dyn Fn(&mut Knobs); 11] = [
         &|knobs| knobs.workloads.clear(),
         &without(Workload::Set),
         &without(Workload::Monotonic),
         &without(Workload::Churn),
+        &without(Workload::Counter),
         &|knobs| knobs.transport = Transport::Datagrams,
         &|knobs| knobs.links = good,
         &|knobs| knobs.key_shape = KeyShape::Short,

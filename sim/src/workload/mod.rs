@@ -12,6 +12,7 @@
 mod beside;
 mod churn;
 mod client;
+mod counter;
 mod etcd;
 mod export;
 mod foreign;
@@ -57,6 +58,7 @@ impl Workload {
             Workload::Set => set::PREFIX,
             Workload::Monotonic => monotonic::PREFIX,
             Workload::Churn => churn::PREFIX,
+            Workload::Counter => counter::PREFIX,
         }
     }
 
@@ -66,6 +68,7 @@ impl Workload {
             Workload::Set => Invariant::Set,
             Workload::Monotonic => Invariant::Order,
             Workload::Churn => Invariant::Comeback,
+            Workload::Counter => Invariant::Linearizable,
         }
     }
 
@@ -75,6 +78,8 @@ impl Workload {
             Workload::Set => elements::check(history, self.prefix(), reads_from),
             Workload::Monotonic => order::check(history, self.prefix()),
             Workload::Churn => comeback::check(history, self.prefix()),
+            // The check of linearizability, which every key has, knows adds.
+            Workload::Counter => Ok(Vec::new()),
         }
     }
 
@@ -82,7 +87,7 @@ impl Workload {
     fn pause_max(self, knobs: &Knobs) -> Duration {
         match self {
             Workload::Set => set::PAUSE_MAX,
-            Workload::Monotonic | Workload::Churn => fair_pause(knobs),
+            Workload::Monotonic | Workload::Churn | Workload::Counter => fair_pause(knobs),
         }
     }
 
@@ -91,6 +96,7 @@ impl Workload {
             Workload::Set => set::askers(knobs),
             Workload::Monotonic => monotonic::askers(),
             Workload::Churn => churn::askers(),
+            Workload::Counter => counter::askers(),
         };
         assert_eq!(askers.len(), self.clients(), "{self}: as many machines as were counted");
         askers

@@ -44,7 +44,7 @@ impl<G: Cluster> Client<G> {
             Told::Unknown => EventType::Info,
         };
         let value = match &told {
-            Told::Done(read) if ask.f == Function::Get => Value::Text(read.clone()),
+            Told::Done(found) if matches!(ask.f, Function::Get | Function::Add) => Value::Text(found.clone()),
             _ => ask.recorded(),
         };
         self.write_down(event_type, node, ask, value);
@@ -60,7 +60,9 @@ impl<G: Cluster> Client<G> {
         if let Some(store) = self.cluster.foreign() {
             return foreign::exchange(self, &store, node, ask).await;
         }
-        if ask.found.is_none() && ask.id.is_none() && self.cluster.knobs().speaks_redis {
+        let needs_redis = matches!(ask.f, Function::Append | Function::Add);
+        let has_command = ask.found.is_none() && ask.id.is_none();
+        if needs_redis || has_command && self.cluster.knobs().speaks_redis {
             return redis::exchange(self, node, ask).await;
         }
         let (method, path, header, body) = ask.request();

@@ -22,7 +22,8 @@ pub(super) async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, as
             let text = found.map(|found| String::from_utf8(found.to_vec()).expect("clients write only text"));
             (Told::Done(text), String::new())
         }
-        Ok(Reply::Done) => (Told::Done(None), String::new()),
+        Ok(Reply::Number(sum)) if ask.f == Function::Add => (Told::Done(Some(sum)), String::new()),
+        Ok(Reply::Done | Reply::Number(_)) => (Told::Done(None), String::new()),
         Ok(Reply::Error(why)) => {
             let did_not_happen = ["LOADING ", "NOTDONE ", "ERR "].iter().any(|name| why.starts_with(name));
             (if did_not_happen { Told::Refused } else { Told::Unknown }, why)
@@ -38,7 +39,7 @@ pub(super) async fn ask_foreign<G: Cluster>(client: &mut Client<G>, node: usize,
     match request(client, node, ask).await {
         Ok(Reply::Text(None)) if ask.f == Function::Cas => foreign::Reply::Unmet,
         Ok(Reply::Text(Some(found))) => foreign::Reply::Done(Some(String::from_utf8_lossy(&found).into_owned())),
-        Ok(Reply::Text(None) | Reply::Done) => foreign::Reply::Done(None),
+        Ok(Reply::Text(None) | Reply::Done | Reply::Number(_)) => foreign::Reply::Done(None),
         Ok(Reply::Error(why)) => foreign::Reply::Error(why),
         Ok(Reply::Nonsense(line)) => foreign::Reply::Nonsense(format!("{line:?}, which is not the Redis protocol")),
         Err(error) => error.into(),
@@ -57,6 +58,7 @@ async fn request<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> 
         (Function::Get, _) => vec![b"GET", key],
         (Function::Delete, _) => vec![b"DEL", key],
         (Function::Append, _) => vec![b"APPEND", key, value],
+        (Function::Add, _) => vec![b"INCRBY", key, value],
         (_, None) => vec![b"SET", key, value],
         (_, Some(millis)) => vec![b"SET", key, value, b"PX", millis.as_bytes()],
     };

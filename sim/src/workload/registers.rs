@@ -111,7 +111,7 @@ fn draw(knobs: &Knobs, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
     // The lowest of several random numbers prefers the first keys.
     let key = (0..knobs.skew).map(|_| rng.below(knobs.keys as u64)).min().expect("skew is not zero") as usize;
     // Long values that grow are too much for the checker.
-    let appends = knobs.speaks_redis && knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
+    let appends = knobs.has_redis() && knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
     let act = match rng.below(10) {
         0..5 if rng.below(SELDOM) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
         0..5 => Act::Get,
@@ -169,7 +169,7 @@ impl<G: Cluster> Client<G> {
                     once::set(&mut self, step.node, Ask { id, ..ask }).await
                 }
                 Act::Delete => self.operate(step.node, &self.ask(Function::Delete, &step, None)).await,
-                Act::Append(bytes) if self.cluster.knobs().speaks_redis => {
+                Act::Append(bytes) if self.cluster.knobs().has_redis() => {
                     // The last byte keeps the texts apart.
                     let text = self.new_value(bytes) + ".";
                     self.operate(step.node, &self.ask(Function::Append, &step, Some(text))).await

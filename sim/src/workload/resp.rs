@@ -8,6 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Done,
+    Number(String),
     Text(Option<Bytes>),
     Error(String),
     /// A line of another protocol.
@@ -69,7 +70,8 @@ fn reply(input: &mut BytesMut) -> Option<Reply> {
         return Some(match kind {
             "$" if rest == "-1" => Reply::Text(None),
             "-" => Reply::Error(rest.to_owned()),
-            "+" | ":" => Reply::Done,
+            "+" => Reply::Done,
+            ":" => Reply::Number(rest.to_owned()),
             _ => Reply::Nonsense(line),
         });
     };
@@ -97,6 +99,6 @@ mod tests {
         }
         let text = Reply::Text(Some("a\r\nb!".into()));
         let (error, nonsense) = (Reply::Error("ERR no".into()), Reply::Nonsense("HTTP/1.1 400".into()));
-        assert_eq!(replies, [Reply::Done, text, Reply::Text(None), error, Reply::Done, nonsense]);
+        assert_eq!(replies, [Reply::Done, text, Reply::Text(None), error, Reply::Number("1".into()), nonsense]);
     }
 }

@@ -30,6 +30,8 @@ const ALL: &[Function] =
     &[Function::Get, Function::Get, Function::Set, Function::Delete, Function::Cas, Function::Append];
 const REGISTER: &[Function] = &[Function::Get, Function::Get, Function::Set, Function::Delete, Function::Cas];
 const GET_SET: &[Function] = &[Function::Get, Function::Set];
+const COUNTER: &[Function] =
+    &[Function::Get, Function::Get, Function::Set, Function::Delete, Function::Add, Function::Add, Function::Add];
 
 struct Pending {
     event: Event,
@@ -86,6 +88,7 @@ fn question(plan: Plan, process: u64, asked: usize, time: u64, rng: &mut Rng) ->
     let value = match f {
         Function::Get | Function::Delete => Value::Text(None),
         Function::Set | Function::Append => Value::Text(Some(text(rng))),
+        Function::Add => Value::Text(Some(rng.i64(-1..4).to_string())),
         Function::Cas => Value::Pair([rng.bool().then(|| text(rng)), (rng.u8(..4) > 0).then(|| text(rng))]),
     };
     let key = format!("k{}", rng.u64(..plan.keys));
@@ -99,6 +102,10 @@ fn act(event: &Event, registers: &mut BTreeMap<String, String>) -> (EventType, V
         (Function::Append, Value::Text(tail)) => {
             (Some(old.unwrap_or_default() + tail.as_deref().unwrap()), (EventType::Ok, event.value.clone()))
         }
+        (Function::Add, Value::Text(number)) => match plus(&old, number.as_deref().unwrap()) {
+            Some(sum) => (Some(sum.clone()), (EventType::Ok, Value::Text(Some(sum)))),
+            None => (old, (EventType::Fail, Value::Text(None))),
+        },
         (Function::Cas, Value::Pair([expected, new])) if *expected == old => {
             (new.clone(), (EventType::Ok, event.value.clone()))
         }
@@ -111,6 +118,11 @@ fn act(event: &Event, registers: &mut BTreeMap<String, String>) -> (EventType, V
         None => _ = registers.remove(&event.key),
     }
     answer
+}
+
+fn plus(content: &Option<String>, number: &str) -> Option<String> {
+    let content: i64 = content.as_deref().map_or(Ok(0), str::parse).ok()?;
+    Some((content + number.parse::<i64>().ok()?).to_string())
 }
 
 /// Whether there is an order, by trying them all; what is left is tried once with each content.
@@ -145,6 +157,10 @@ fn any_order(left: Vec<&Operation>, content: Option<String>, tried: &mut Tried) 
             (Function::Get, Value::Text(read)) if found(read) => content.clone(),
             (Function::Set | Function::Delete, Value::Text(new)) => new.clone(),
             (Function::Append, Value::Text(Some(tail))) => Some(content.clone().unwrap_or_default() + tail),
+            (Function::Add, Value::Text(Some(number))) if plus(&content, number).is_some() => plus(&content, number),
+            (Function::Add, Value::Pair([Some(number), sum])) if sum.is_some() && plus(&content, number) == *sum => {
+                sum.clone()
+            }
             (Function::Cas, Value::Pair([expected, new])) if found(expected) => new.clone(),
             _ => return false,
         };
@@ -152,15 +168,19 @@ fn any_order(left: Vec<&Operation>, content: Option<String>, tried: &mut Tried) 
     })
 }
 
-/// Changes what one read answered. False where there is none.
+/// Changes what one read, or one add, answered. False where there is none.
 fn mutate(history: &mut [Event], rng: &mut Rng, value: impl Fn(&mut Rng) -> Option<String>) -> bool {
-    let is_read = |event: &Event| event.f == Function::Get && event.event_type == EventType::Ok;
+    let is_read = |event: &Event| matches!(event.f, Function::Get | Function::Add) && event.event_type == EventType::Ok;
     let reads: Vec<usize> = (0..history.len()).filter(|place| is_read(&history[*place])).collect();
     if reads.is_empty() {
         return false;
     }
     let new = Value::Text(value(rng));
-    let read = &mut history[reads[rng.usize(..reads.len())]].value;
+    let Event { f, value: read, .. } = &mut history[reads[rng.usize(..reads.len())]];
+    let is_number = |value: &Value| matches!(value, Value::Text(Some(text)) if text.parse::<i64>().is_ok());
+    if *f == Function::Add && !is_number(&new) {
+        return false;
+    }
     let is_other = *read != new;
     *read = new;
     is_other
@@ -179,7 +199,7 @@ fn assert_shortest(verdict: &Verdict, of: &[Operation]) {
     assert_eq!(shortest[explain(shortest).wrong].outcome, Outcome::Done, "an answer is blamed\n{verdict}");
     let names: BTreeSet<usize> = of.iter().map(|operation| operation.invoke_index).collect();
     assert!(shortest.iter().all(|operation| names.contains(&operation.invoke_index)), "the piece is of the history");
-    let appends = shortest.iter().any(|operation| operation.f == Function::Append);
+    let grows = shortest.iter().any(|operation| matches!(operation.f, Function::Append | Function::Add));
     let made = |operation: &Operation| match &operation.value {
         _ if operation.f == Function::Get => None,
         Value::Pair([_, new]) => Some(new.clone()),
@@ -187,13 +207,14 @@ fn assert_shortest(verdict: &Verdict, of: &[Operation]) {
     };
     let seen = |operation: &Operation| match &operation.value {
         Value::Text(text) if operation.f == Function::Get => Some(text.clone()),
+        Value::Pair([_, sum]) if operation.f == Function::Add => Some(sum.clone()),
         Value::Pair([expected, _]) => Some(expected.clone()),
         _ => None,
     };
     for place in 0..shortest.len() {
         let mut rest = shortest.clone();
         let out = rest.remove(place);
-        let is_seen = |made| rest.iter().filter_map(seen).any(|seen| appends || made == seen);
+        let is_seen = |made| rest.iter().filter_map(seen).any(|seen| grows || made == seen);
         if made(&out).is_some_and(is_seen) {
             continue;
         }
@@ -242,9 +263,9 @@ fn agrees_with_brute_force_on_small_histories() {
             clients: rng.usize(2..7),
             operations: [rng.usize(3..8), rng.usize(8..16)][usize::from(rng.u8(..4) == 0)],
             keys: 1 + u64::from(rng.u8(..8) == 0),
-            functions: if rng.bool() { ALL } else { REGISTER },
+            functions: [ALL, REGISTER, COUNTER][rng.usize(..3)],
             unknown_percent: [5, 25][rng.usize(..2)],
-            alphabet: rng.bool().then_some(if rng.bool() { &["a", "b"] } else { &["", "a", "aa"] }),
+            alphabet: rng.bool().then_some([&["a", "b"][..], &["", "a", "aa"], &["1", "2"]][rng.usize(..3)]),
         };
         let mut history = simulate(plan, &mut rng);
         for _ in 0..rng.u8(..6) {
@@ -280,7 +301,7 @@ fn accepts_what_atomic_registers_did() {
             clients: rng.usize(1..20),
             operations: 300,
             keys: 2,
-            functions: [ALL, REGISTER, GET_SET][rng.usize(..3)],
+            functions: [ALL, REGISTER, GET_SET, COUNTER][rng.usize(..4)],
             unknown_percent: 5,
             alphabet: (rng.u8(..4) == 0).then_some(&["a", "b", "c", "d", "e"]),
         };

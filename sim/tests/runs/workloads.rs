@@ -79,9 +79,16 @@ fn keys_deleted_and_made_again_through_all_faults() {
     must_hold_beside(CHURN, &[(Workload::Churn, 150)]);
 }
 
+/// L: no add is lost, and none is done twice.
+#[test]
+fn a_number_is_added_to_through_all_faults() {
+    must_hold_beside(210, &[(Workload::Counter, 150)]);
+}
+
 #[test]
 fn all_workloads_at_once() {
-    must_hold_beside(204, &[(Workload::Set, 15), (Workload::Monotonic, 150), (Workload::Churn, 150)]);
+    let endless = [Workload::Monotonic, Workload::Churn, Workload::Counter].map(|workload| (workload, 150));
+    must_hold_beside(204, &[&[(Workload::Set, 15)], &endless[..]].concat());
 }
 
 /// The same seed with and without: what the registers' clients ask comes from dice of their own.

@@ -56,6 +56,7 @@ fn our_own_history_reads_the_same() {
             (Function::Set, some("7")),
             (Function::Delete, Value::Text(None)),
             (Function::Append, some("x")),
+            (Function::Add, some("7")),
             (Function::Cas, Value::Pair([None, Some("x".into())])),
         ];
         let mut events = Vec::new();
