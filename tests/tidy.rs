@@ -54,6 +54,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "run",
             "shrink",
             "sweep",
+            "steer",
             "mutants",
             "replay",
             "chaos",

@@ -21,6 +21,7 @@ pub mod script;
 pub mod show;
 pub mod shrink;
 mod span;
+pub mod steer;
 pub mod sweep;
 pub mod target;
 pub mod transactions;

@@ -9,9 +9,9 @@ use matrixkv::planted::Bug;
 use crate::{
     check::{Invariant, Violation},
     knobs::Workload,
-    plan::Profile,
     run::{Options, Report, Until, run},
     shrink::{self, Case, Progress, Shrunk, shrink},
+    steer::Source,
 };
 
 /// The invariants that a bug breaks: what finds it must be one of them, since a crash by accident proves little.
@@ -107,11 +107,11 @@ pub fn may_break(bug: Bug, invariant: Invariant) -> bool {
 pub struct Mutant {
     /// The bug.
     pub bug: Bug,
-    /// The run that found it, and the profile that drew it.
-    pub found_by: Option<(Report, Profile)>,
-    /// Seeds that were run, under whatever profile.
+    /// The run that found it, and where it came from.
+    pub found_by: Option<(Report, Source)>,
+    /// Seeds that were run, from all sources.
     pub tried: u64,
-    /// Profiles and seeds that failed for another reason than this bug can have.
+    /// Sources and seeds that failed for another reason than this bug can have.
     pub misfires: Vec<(String, u64)>,
     /// The run after shrinking, if it was shrunk.
     pub left: Option<Shrunk>,
@@ -124,17 +124,16 @@ pub struct Hunt {
     pub seeds: Range<u64>,
     /// Simulated time of each.
     pub length: Duration,
-    /// Which faults: what is not found under the first profile is hunted under the next.
-    pub profiles: Vec<Profile>,
+    /// Where the runs come from: what is not found in those of the first is hunted in those of the next.
+    pub sources: Vec<Source>,
     /// How many seeds are run at a time. It does not change which one is found.
     pub jobs: usize,
 }
 
 impl Hunt {
-    fn runs(&self, bug: Bug, profile: &Profile, seeds: Range<u64>) -> Vec<Report> {
+    fn runs(&self, bug: Bug, source: &Source, seeds: Range<u64>) -> Vec<Report> {
         let run_one = |seed| {
-            let options = Options::of_profile(seed, self.length, profile);
-            let options = Options { bug: Some(bug), until: Until::FirstViolation, ..options };
+            let options = Options { bug: Some(bug), until: Until::FirstViolation, ..source.options(seed, self.length) };
             let report = run(options.clone());
             if expected(bug).contains(&Invariant::Repeatable) { demand_the_same(report, options) } else { report }
         };
@@ -158,8 +157,8 @@ fn demand_the_same(mut report: Report, options: Options) -> Report {
 /// Hunts `bug`.
 pub fn hunt(bug: Bug, ground: &Hunt) -> Mutant {
     let mut mutant = Mutant { bug, found_by: None, tried: 0, misfires: Vec::new(), left: None };
-    for profile in &ground.profiles {
-        mutant.found_by = mutant.hunt_under(profile, ground).map(|report| (report, profile.clone()));
+    for mut source in ground.sources.clone() {
+        mutant.found_by = mutant.hunt_in(&mut source, ground).map(|report| (report, source));
         if mutant.found_by.is_some() {
             break;
         }
@@ -168,14 +167,15 @@ pub fn hunt(bug: Bug, ground: &Hunt) -> Mutant {
 }
 
 impl Mutant {
-    fn hunt_under(&mut self, profile: &Profile, ground: &Hunt) -> Option<Report> {
+    fn hunt_in(&mut self, source: &mut Source, ground: &Hunt) -> Option<Report> {
         let jobs = ground.jobs.max(1);
         for first in ground.seeds.clone().step_by(jobs) {
-            for report in ground.runs(self.bug, profile, first..(first + jobs as u64).min(ground.seeds.end)) {
+            for report in ground.runs(self.bug, source, first..(first + jobs as u64).min(ground.seeds.end)) {
                 self.tried += 1;
+                source.learn(&report);
                 match report.violations.first() {
                     Some(violation) if may_break(self.bug, violation.invariant) => return Some(report),
-                    Some(_) => self.misfires.push((profile.name().to_owned(), report.knobs.seed)),
+                    Some(_) => self.misfires.push((source.name().to_owned(), report.knobs.seed)),
                     None => {}
                 }
             }
@@ -210,12 +210,11 @@ pub fn table(mutants: &[Mutant]) -> impl fmt::Display {
     let header = ["bug", "found by seed", "profile", "seeds tried", "invariant", "may break", "left after shrinking"];
     table.load_style(ASCII_MARKDOWN).set_header(header);
     for mutant in mutants {
-        let first =
-            mutant.found_by.as_ref().map(|(report, profile)| (report.knobs.seed, profile, &report.violations[0]));
+        let first = mutant.found_by.as_ref().map(|(report, source)| (report.knobs.seed, source, &report.violations[0]));
         table.add_row([
             mutant.bug.name().to_owned(),
             first.map_or("never".into(), |(seed, ..)| seed.to_string()),
-            first.map_or(String::new(), |(_, profile, _)| profile.name().to_owned()),
+            first.map_or(String::new(), |(_, source, _)| source.name().to_owned()),
             mutant.tried.to_string(),
             first.map_or(String::new(), |(.., violation)| violation.invariant.letter().to_owned()),
             expected(mutant.bug).iter().map(|invariant| invariant.letter()).collect::<Vec<_>>().join(" "),

@@ -160,6 +160,7 @@ fn report(cluster: &ProcessCluster, options: &Options, reads_from: Option<Durati
         asked: record.take_asked(),
         recorded: Some(Recorded { recording: cluster.take_recording(), faults: record.observer.faults(), history }),
         counters: record.counters(),
+        reached: record.observer.take_reached(),
         trace_hash: None,
         simulated,
         wall: simulated,

@@ -9,6 +9,7 @@
 mod by_key;
 pub mod comeback;
 pub mod converge;
+mod coverage;
 pub mod down;
 pub mod durable;
 pub mod election;
@@ -29,7 +30,7 @@ pub mod sums;
 mod words;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, Mutex},
     time::Duration,
@@ -40,12 +41,13 @@ use tokio::sync::oneshot;
 
 pub use self::{
     by_key::Finding,
+    coverage::Feature,
     moment::Moment,
     story::{Line, Story},
 };
 use self::{
-    election::Elections, events::Events, idle::Unfinished, log::Logs, members::Members, quarantine::Quarantine,
-    ranges::Ranges,
+    coverage::Coverage, election::Elections, events::Events, idle::Unfinished, log::Logs, members::Members,
+    quarantine::Quarantine, ranges::Ranges,
 };
 pub use crate::invariant::Invariant;
 use crate::{history::Operation, show};
@@ -138,6 +140,7 @@ struct Inner {
     /// Is dropped at the first violation.
     unviolated: Option<oneshot::Sender<()>>,
     events: Events,
+    coverage: Coverage,
     last_seen: Duration,
 }
 
@@ -156,6 +159,7 @@ impl Observer {
         inner.last_seen = at;
         inner.count(fact);
         inner.events.fact(node, at, fact);
+        inner.coverage.fact(node, at, fact);
         let inner = &mut *inner;
         inner.tell_moment(node, fact);
         inner.unfinished.fact(node, fact);
@@ -189,6 +193,7 @@ impl Observer {
     pub fn fault(&self, at: Duration, lasts: Duration, text: String) {
         let mut inner = self.lock();
         inner.last_seen = at;
+        inner.coverage.fault(at + lasts, &text);
         inner.events.fault(at, lasts, text);
     }
 
@@ -202,6 +207,7 @@ impl Observer {
         let mut inner = self.lock();
         inner.last_seen = at;
         inner.events.healed(at);
+        inner.coverage.healed();
     }
 
     /// A node says that this store is its own.
@@ -344,6 +350,11 @@ impl Observer {
     /// All numbers.
     pub fn tally(&self) -> Tally {
         self.lock().tally.clone()
+    }
+
+    /// Takes out what the run reached.
+    pub fn take_reached(&self) -> BTreeSet<Feature> {
+        self.lock().coverage.take()
     }
 
     /// Takes out what was found: the violations, and what led to the first.

@@ -9,14 +9,15 @@ use std::{
 
 use clap::Args;
 use matrixkv_sim::{
-    plan::{Profile, file::PlanFile},
-    run::{LENGTH, Options, Report, Verdict, run},
+    plan::file::PlanFile,
+    run::{LENGTH, Report, Verdict, run},
+    steer::Source,
     sweep::for_each,
 };
 
 use super::plans::{self, REGRESSIONS};
 
-/// Seeds of one profile, before the next one has its turn.
+/// Seeds of one profile, before the next one has its turn. A run is steered by those of earlier rounds.
 const ROUND: u64 = 10;
 
 #[derive(Args)]
@@ -27,9 +28,10 @@ pub struct Hunt {
     /// How many seeds at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Which faults, in turn
-    #[arg(long, value_delimiter = ',', default_values = ["all", "calm", "storm", "disk", "membership"])]
-    profile: Vec<Profile>,
+    /// Which faults, several in turn: steered by what earlier runs reached; or all, calm, storm, disk, membership, or a
+    /// file like those in cfg/profiles/
+    #[arg(long, value_delimiter = ',', default_values = ["steered"])]
+    profile: Vec<Source>,
     /// Where failures are kept
     #[arg(long, default_value = REGRESSIONS)]
     keep: PathBuf,
@@ -39,16 +41,19 @@ pub struct Hunt {
 pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     let (began, time) = (Instant::now(), Duration::from_secs(arguments.minutes * 60));
     let (mut seeds, mut failed) = (0, 0);
-    for (profile, round) in arguments.profile.iter().cycle().zip(fresh_rounds()) {
+    let mut sources = arguments.profile.clone();
+    for (turn, round) in fresh_rounds().enumerate() {
         if began.elapsed() >= time {
             break;
         }
-        let failures = failures(profile, &round, arguments.jobs);
+        let turn = turn % sources.len();
+        let source = &mut sources[turn];
+        let failures = failures(source, &round, arguments.jobs);
         seeds += ROUND;
         failed += failures.len();
         for report in failures {
             println!("{report}");
-            println!("kept as {}", keep(report, profile, &arguments.keep)?.display());
+            println!("kept as {}", keep(report, source.name(), &arguments.keep)?.display());
         }
         println!("{seeds} seeds in {:.0} min, {failed} failed", began.elapsed().as_secs_f64() / 60.0);
     }
@@ -61,19 +66,20 @@ fn fresh_rounds() -> impl Iterator<Item = Range<u64>> {
     (now..).step_by(ROUND as usize).map(|first| first..first + ROUND)
 }
 
-fn failures(profile: &Profile, seeds: &Range<u64>, jobs: usize) -> Vec<Report> {
-    let failures = std::sync::Mutex::new(Vec::new());
+fn failures(source: &mut Source, seeds: &Range<u64>, jobs: usize) -> Vec<Report> {
+    let reports = std::sync::Mutex::new(Vec::new());
     for_each(seeds, jobs, |seed| {
-        let report = run(Options::of_profile(seed, LENGTH, profile));
-        if report.verdict() != Verdict::Passed {
-            failures.lock().expect("no worker panics").push(report);
-        }
+        let report = run(source.options(seed, LENGTH));
+        reports.lock().expect("no worker panics").push(report);
     });
-    failures.into_inner().expect("no worker panics")
+    let mut reports = reports.into_inner().expect("no worker panics");
+    reports.iter().for_each(|report| source.learn(report));
+    reports.retain(|report| report.verdict() != Verdict::Passed);
+    reports
 }
 
-fn keep(report: Report, profile: &Profile, folder: &Path) -> Result<PathBuf, String> {
-    let (seed, name) = (report.knobs.seed, profile.name());
+fn keep(report: Report, name: &str, folder: &Path) -> Result<PathBuf, String> {
+    let seed = report.knobs.seed;
     let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
     let about = Some(format!("seed {seed} under {name}: {why}"));
     let path = folder.join(format!("{name}-{seed}.toml"));

@@ -22,6 +22,7 @@ use matrixkv_sim::{
     plan::{Profile, file::PlanFile},
     run::{self, Options, Verdict},
     show,
+    steer::Source,
     sweep::Sweep,
 };
 
@@ -139,9 +140,9 @@ struct Mutants {
     /// Simulated seconds of each seed
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Which faults, as elsewhere; a bug that no seed finds under the first profile is hunted under the next
-    #[arg(long, value_delimiter = ',', default_values = ["all", "membership"])]
-    profile: Vec<Profile>,
+    /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
+    #[arg(long, value_delimiter = ',', default_values = ["all", "steered"])]
+    profile: Vec<Source>,
     /// How many at a time
     #[arg(long, default_value_t = cores())]
     jobs: usize,
@@ -277,8 +278,8 @@ fn mutants(options: Mutants) -> Result<bool, String> {
         Some(_) => vec![one],
         None => Bug::ALL.to_vec(),
     };
-    let Mutants { seeds, seconds, profile: profiles, jobs, .. } = options;
-    let cluster = Hunt { seeds, length: Duration::from_secs(seconds), profiles, jobs };
+    let Mutants { seeds, seconds, profile: sources, jobs, .. } = options;
+    let cluster = Hunt { seeds, length: Duration::from_secs(seconds), sources, jobs };
     let mut mutants = Vec::new();
     for bug in bugs {
         let mut mutant = hunt(bug, &cluster);

@@ -142,7 +142,7 @@ impl Chosen {
     fn origin(&self, seed: u64) -> String {
         match &self.which.plan {
             Some(_) => format!("a plan of seed {seed}"),
-            None => origin(seed, &self.expand.profile),
+            None => origin(seed, self.expand.profile.name()),
         }
     }
 
@@ -213,8 +213,8 @@ pub fn shrink_one(arguments: &Shrink) -> Result<bool, String> {
 
 /// Shrinks what found a bug, and writes what is left into `folder`.
 pub fn shrink_mutant(mutant: &mut Mutant, folder: &Path) -> Result<(), String> {
-    let Some((report, profile)) = &mutant.found_by else { return Ok(()) };
-    let origin = origin(report.knobs.seed, profile);
+    let Some((report, source)) = &mutant.found_by else { return Ok(()) };
+    let origin = origin(report.knobs.seed, source.name());
     let options = shrink::Options { jobs: super::cores(), tries: TRIES, runs_max: RUNS_MAX };
     let (bar, tell) = screen(RUNS_MAX);
     let done = mutant.shrink(options, &tell);
@@ -229,8 +229,8 @@ fn default_out(seed: u64, bug: Option<Bug>) -> PathBuf {
     Path::new(REGRESSIONS).join(format!("{}-{seed}.toml", bug.map_or("seed", Bug::name)))
 }
 
-fn origin(seed: u64, profile: &Profile) -> String {
-    if profile.is_usual() { format!("seed {seed}") } else { format!("seed {seed} under {}", profile.name()) }
+fn origin(seed: u64, profile: &str) -> String {
+    if profile == Profile::all().name() { format!("seed {seed}") } else { format!("seed {seed} under {profile}") }
 }
 
 fn about(shrunk: &Shrunk, origin: &str) -> String {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
 use serde::Deserialize;
 
+use super::Plan;
 use crate::fault::Fault;
 
 /// How often at most a fault may come in one plan.
@@ -62,6 +63,22 @@ impl Profile {
     /// The default profile for another store than MatrixKV.
     pub fn target() -> Self {
         "target".parse().expect("our own profiles are sound")
+    }
+
+    /// One that draws about the faults of `plan`, and now and then others.
+    pub fn like(plan: &Plan) -> Self {
+        let mut profile = Self::all();
+        profile.name = "steered".into();
+        profile.faults.values_mut().for_each(|frequency| frequency.chance /= 4.0);
+        let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
+        for (_, timed) in plan.faults_of(false) {
+            *counts.entry(timed.fault.name()).or_default() += 1;
+        }
+        for (kind, count) in counts {
+            let frequency = Frequency { chance: 0.9, most: (2 * count).min(MOST_MAX) };
+            profile.faults.insert(kind.to_owned(), frequency);
+        }
+        profile
     }
 
     /// The names of those that come with the simulator.

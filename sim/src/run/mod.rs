@@ -145,6 +145,7 @@ fn run_here(options: Options) -> Report {
         asked: record.take_asked(),
         recorded,
         counters: record.counters(),
+        reached: record.observer.take_reached(),
         trace_hash: Some(trace.hash()),
         simulated: end.simulated,
         wall: began.elapsed(),

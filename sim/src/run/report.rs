@@ -2,7 +2,7 @@
 //! repeats the run.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     path::{Path, PathBuf},
     time::Duration,
@@ -12,7 +12,7 @@ use matrixkv::planted::Bug;
 
 use super::Recorded;
 use crate::{
-    check::{Invariant, Line, Story, Violation, converge},
+    check::{Feature, Invariant, Line, Story, Violation, converge},
     knobs::Knobs,
     plan::{Plan, Profile, file::PlanFile},
     record::Counters,
@@ -55,6 +55,8 @@ pub struct Report {
     pub recorded: Option<Recorded>,
     /// All numbers.
     pub counters: Counters,
+    /// What it reached, to be compared with other runs.
+    pub reached: BTreeSet<Feature>,
     /// The hash of the trace; real processes have none.
     pub trace_hash: Option<u64>,
     /// Simulated time, or real time where it is.

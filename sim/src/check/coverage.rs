@@ -1,0 +1,109 @@
+//! What a run reached: which facts followed each other in a shard, and which came during which faults. [`crate::steer`]
+//! compares runs by it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use matrixkv::types::{Fact, ShardId};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// One of the things that a run can reach, as a number.
+pub type Feature = u64;
+
+/// Facts that count as having followed each other, the last one included.
+const IN_A_ROW: usize = 3;
+
+/// Collects what a run reaches.
+#[derive(Default)]
+pub(super) struct Coverage {
+    reached: BTreeSet<Feature>,
+    /// The last facts of each shard, by kind, each with its node.
+    last: BTreeMap<ShardId, [(u8, usize); IN_A_ROW]>,
+    /// Faults by kind, and when they end.
+    faults: Vec<(u64, Duration)>,
+}
+
+impl Coverage {
+    pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+        let Some((shard, kind)) = kind(fact) else { return };
+        let last = self.last.entry(shard).or_default();
+        last.rotate_left(1);
+        last[IN_A_ROW - 1] = (kind, node);
+        // Which of the facts are of the same node, and not which node it is.
+        let [first, second, third] = last.map(|(kind, node)| (u64::from(kind), node));
+        let same = [first.1 == second.1, second.1 == third.1, first.1 == third.1].map(u64::from);
+        let row = [first.0, second.0, third.0, same[0], same[1], same[2]];
+        self.reached.insert(row.into_iter().fold(0, |number, part| number << 8 | part));
+        self.faults.retain(|(_, until)| *until >= at);
+        self.reached.extend(self.faults.iter().map(|(fault, _)| fault << 8 | u64::from(kind)));
+    }
+
+    pub(super) fn fault(&mut self, until: Duration, text: &str) {
+        let kind = text.split(':').next().unwrap_or_default();
+        // The highest bit tells these features from the others.
+        self.faults.push((xxh3_64(kind.as_bytes()) >> 8 | 1 << 55, until));
+    }
+
+    pub(super) fn healed(&mut self) {
+        self.faults.clear();
+    }
+
+    pub(super) fn take(&mut self) -> BTreeSet<Feature> {
+        std::mem::take(&mut self.reached)
+    }
+}
+
+/// The shard of a fact and its kind, from 1 on; `None` for facts that come all the time.
+fn kind(fact: &Fact) -> Option<(ShardId, u8)> {
+    let (shard, kind) = match fact {
+        Fact::Opened { shard, index: 0, .. } => (shard, 1),
+        Fact::Opened { shard, .. } => (shard, 2),
+        Fact::Voting { shard, .. } => (shard, 3),
+        Fact::BecameLeader { shard, .. } => (shard, 4),
+        Fact::Transferring { shard, .. } => (shard, 5),
+        Fact::GaveUp { shard, .. } => (shard, 6),
+        Fact::Staged { shard, .. } => (shard, 7),
+        Fact::Installing { shard, .. } => (shard, 8),
+        Fact::Installed { shard, .. } => (shard, 9),
+        Fact::SplitProposed { shard } => (shard, 10),
+        Fact::Split { left, .. } => (&left.id, 11),
+        Fact::Destroyed { shard, .. } => (shard, 12),
+        Fact::Quarantined { shard, .. } => (shard, 13),
+        Fact::Stale { shard, what } => (shard, 14 + *what as u8),
+        Fact::Described { shard, .. } => (&shard.id, 32 + shard.peers.len().min(15) as u8),
+        _ => return None,
+    };
+    Some((*shard, kind))
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::ReplicaId;
+
+    use super::*;
+
+    #[test]
+    fn the_order_the_nodes_and_the_faults_count() {
+        let reached = |facts: &[(usize, u64)], fault: &str| {
+            let mut coverage = Coverage::default();
+            coverage.fault(Duration::from_secs(5), fault);
+            for (node, index) in facts {
+                let (shard, replica) = (ShardId(3), ReplicaId(1 + *node as u64));
+                let fact = Fact::Opened { shard, replica, index: *index, rolling: 0, term: 0, vote: ReplicaId::NONE };
+                coverage.fact(*node, Duration::from_secs(1), &fact);
+            }
+            coverage.take()
+        };
+        let one = reached(&[(1, 0), (2, 7)], "kill: node1");
+        assert_eq!(one, reached(&[(0, 0), (3, 9)], "kill: node4"), "other names of the same");
+        for other in [
+            reached(&[(1, 7), (2, 0)], "kill: node1"),
+            reached(&[(1, 0), (1, 7)], "kill: node1"),
+            reached(&[(1, 0), (2, 7)], "pause: node1"),
+        ] {
+            assert_ne!(one, other);
+        }
+    }
+}
