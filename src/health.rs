@@ -412,14 +412,14 @@ mod tests {
         Leader::Acts { repairs: 0, blocked: None }
     }
 
-    fn told(health: &Health) -> Vec<(Severity, &str)> {
+    fn findings(health: &Health) -> Vec<(Severity, &str)> {
         health.problems.iter().map(|problem| (problem.severity, problem.what.as_str())).collect()
     }
 
     #[test]
     fn a_cluster_without_trouble_is_healthy() {
         let health = observed([Contact::Answers; 4], acts()).health();
-        assert_eq!((health.stores, health.shards, health.replicas, told(&health)), (4, 2, 3, vec![]));
+        assert_eq!((health.stores, health.shards, health.replicas, findings(&health)), (4, 2, 3, vec![]));
     }
 
     #[test]
@@ -430,7 +430,7 @@ mod tests {
             "node1 (store-2) does not answer",
             "node1, a member of Prophet, does not answer",
         ];
-        assert_eq!(told(&health), expected.map(|what| (Severity::Risk, what)));
+        assert_eq!(findings(&health), expected.map(|what| (Severity::Risk, what)));
         assert!(health.problems.iter().all(|problem| problem.since_ms == Some(9000)), "{health:?}");
         assert!(!health.is_healthy());
     }
@@ -441,16 +441,16 @@ mod tests {
         let health = observed([SILENT(9), SILENT(3), Contact::Answers, Contact::Answers], leader).health();
         let what = "2 of 2 shards can be neither read nor written: too few replicas are in service. Missing are those on \
                     node0 (store-1) and node1 (store-2)";
-        assert_eq!(told(&health)[0], (Severity::Outage, what));
+        assert_eq!(findings(&health)[0], (Severity::Outage, what));
         assert_eq!(health.problems[0].since_ms, Some(3000));
         let what = "Prophet does not answer: 2 of its 3 members do not answer: node0 and node1";
-        assert_eq!(told(&health)[1], (Severity::Risk, what));
+        assert_eq!(findings(&health)[1], (Severity::Risk, what));
     }
 
     #[test]
     fn a_silent_store_without_replicas_is_only_noticed() {
         let health = observed([Contact::Answers, Contact::Answers, Contact::Answers, SILENT(99)], acts()).health();
-        assert_eq!(told(&health), [(Severity::Notice, "node3 (store-4) does not answer")]);
+        assert_eq!(findings(&health), [(Severity::Notice, "node3 (store-4) does not answer")]);
         assert!(health.is_healthy());
     }
 
@@ -459,7 +459,7 @@ mod tests {
         let mut cluster = observed([Contact::Answers; 4], acts());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.available = 0;
         let what = "node1 (store-2) takes no writes: only the reserve of its disk is left";
-        assert_eq!(told(&cluster.health()), [(Severity::Risk, what)]);
+        assert_eq!(findings(&cluster.health()), [(Severity::Risk, what)]);
     }
 
     #[test]
@@ -467,7 +467,7 @@ mod tests {
         let mut cluster = observed([Contact::Answers; 4], acts());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.build = ClusterVersion(9);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
-        assert_eq!(told(&cluster.health()), [(Severity::Notice, what)]);
+        assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
     }
 
     #[test]

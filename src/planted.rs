@@ -41,7 +41,7 @@ bugs! {
     /// The router repeats a write whose outcome is unknown.
     RetryUnknown = "retry-unknown-write",
     /// A store proposes every copy of a duplicated request.
-    ProposeDoubled = "propose-doubled-envelope",
+    ProposeDuplicate = "propose-doubled-envelope",
     /// A node with an empty folder founds a cluster although a running one called it.
     FoundTwice = "found-second-cluster",
     /// A node with an old copy of its data folder takes part.
@@ -84,7 +84,7 @@ bugs! {
     /// The read index of a shard counts for the half that was split off, as long as the reader knows of no other split.
     ReadAcrossSplit = "read-index-kept-across-split",
     /// Every replica whose parent leads takes the first term of a new shard, not only the proposer's.
-    ManyHeirs = "inherit-without-proposing",
+    ManyFirstLeaders = "inherit-without-proposing",
     /// A snapshot leaves old rows where it has no new ones.
     KeepOldRows = "snapshot-over-old-rows",
     /// The router's pause depends on the order of a hash set, whose keys the thread drew before the run. (Within a run
@@ -106,7 +106,7 @@ bugs! {
     /// The keys of an abandoned snapshot stay reserved.
     KeepReservation = "keep-reserved-keys",
     /// A store learns of free disk space from its own commits only.
-    LookForRoomOnce = "look-for-room-once",
+    CheckSpaceOnce = "look-for-room-once",
     /// The engine reads an empty value in the journal as a removed row.
     ReplayEmptyAsRemoved = "replay-empty-as-removed",
     /// A router that found no new route never ends that search, and begins no other.
@@ -182,7 +182,7 @@ mod switch {
 
     /// Plants the bug in `MATRIXKV_PLANT` on all threads, for a real node.
     #[allow(clippy::disallowed_methods, reason = "the edge of the process, before a node runs")]
-    pub fn plant_as_told() -> Result<(), String> {
+    pub fn plant_from_environment() -> Result<(), String> {
         let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
         let found = Bug::ALL.iter().find(|bug| bug.name() == name);
         let bug = found.ok_or_else(|| format!("MATRIXKV_PLANT: there is no bug {name:?}"))?;
@@ -230,7 +230,7 @@ mod switch {
     }
 
     /// This build cannot plant bugs.
-    pub fn plant_as_told() -> Result<(), String> {
+    pub fn plant_from_environment() -> Result<(), String> {
         Ok(())
     }
 

@@ -35,7 +35,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::JudgeTooSoon | Bug::LoseRevision => &[Linearizable],
         // Values go before their lifetime is over.
         Bug::OwnTime | Bug::ExpireNewer => &[Linearizable, Durable],
-        Bug::ProposeDoubled => &[Linearizable],
+        Bug::ProposeDuplicate => &[Linearizable],
         // A write lands in rows that another shard counts, or a membership goes where its decider did not mean it. A
         // shard whose counts cannot be is put out of service at its next split.
         Bug::DropEpochCheck => &[Applied, Linearizable, Durable, Ranges, LogMatching, Quarantined],
@@ -43,7 +43,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::HonourAnyDestroy | Bug::ObeyUnknown => &[Ranges, Durable, Linearizable, Election],
         Bug::SnapshotIndex => &[Applied, LogMatching],
         // Two votes, or two leaders, in one term.
-        Bug::LoseVoteOnSplit | Bug::ManyHeirs => &[Election, LogMatching, Applied, Linearizable],
+        Bug::LoseVoteOnSplit | Bug::ManyFirstLeaders => &[Election, LogMatching, Applied, Linearizable],
         Bug::GiveIdTwice => &[Ranges, Applied, Election, LogMatching, Panic],
         // A replica's data are behind what it says to have applied, and it goes on from there.
         Bug::AppliedAhead => &[Applied, Linearizable, Durable],
@@ -74,7 +74,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         | Bug::CountSplitKey
         | Bug::EndAtEmptyPage
         | Bug::KeepReservation
-        | Bug::LookForRoomOnce
+        | Bug::CheckSpaceOnce
         | Bug::ReplayEmptyAsRemoved
         | Bug::RefreshForEver
         | Bug::WeighTheGone
@@ -155,10 +155,10 @@ fn demand_the_same(mut report: Report, options: Options) -> Report {
 }
 
 /// Hunts `bug`.
-pub fn hunt(bug: Bug, ground: &Hunt) -> Mutant {
+pub fn hunt(bug: Bug, setup: &Hunt) -> Mutant {
     let mut mutant = Mutant { bug, found_by: None, tried: 0, misfires: Vec::new(), left: None };
-    for mut source in ground.sources.clone() {
-        mutant.found_by = mutant.hunt_in(&mut source, ground).map(|report| (report, source));
+    for mut source in setup.sources.clone() {
+        mutant.found_by = mutant.hunt_in(&mut source, setup).map(|report| (report, source));
         if mutant.found_by.is_some() {
             break;
         }
@@ -167,10 +167,10 @@ pub fn hunt(bug: Bug, ground: &Hunt) -> Mutant {
 }
 
 impl Mutant {
-    fn hunt_in(&mut self, source: &mut Source, ground: &Hunt) -> Option<Report> {
-        let jobs = ground.jobs.max(1);
-        for first in ground.seeds.clone().step_by(jobs) {
-            for report in ground.runs(self.bug, source, first..(first + jobs as u64).min(ground.seeds.end)) {
+    fn hunt_in(&mut self, source: &mut Source, setup: &Hunt) -> Option<Report> {
+        let jobs = setup.jobs.max(1);
+        for first in setup.seeds.clone().step_by(jobs) {
+            for report in setup.runs(self.bug, source, first..(first + jobs as u64).min(setup.seeds.end)) {
                 self.tried += 1;
                 source.learn(&report);
                 match report.violations.first() {
@@ -184,14 +184,14 @@ impl Mutant {
     }
 
     /// Shrinks the run that found it.
-    pub fn shrink(&mut self, options: shrink::Options, tell: &dyn Fn(Progress)) -> Result<(), String> {
+    pub fn shrink(&mut self, options: shrink::Options, progress: &dyn Fn(Progress)) -> Result<(), String> {
         let Some((report, _)) = &self.found_by else { return Ok(()) };
         if expected(self.bug).contains(&Invariant::Repeatable) {
             // Such a run differs each time.
             return Ok(());
         }
         let case = Case { knobs: report.knobs.clone(), plan: report.plan.clone() };
-        self.left = Some(shrink(case, Some(self.bug), options, tell)?);
+        self.left = Some(shrink(case, Some(self.bug), options, progress)?);
         Ok(())
     }
 

@@ -14,8 +14,8 @@ use madsim::{
 
 use crate::{
     cluster::Cluster,
-    env::Death,
-    fault::{Drained, Network, Site, Struck, heal_links, post},
+    env::KillKind,
+    fault::{Drained, Injected, Network, Site, heal_links, post},
     plan::{Change, Timed},
     world::{State, World},
 };
@@ -42,7 +42,7 @@ pub fn unleash<'a>(world: &World, faults: impl Iterator<Item = (usize, &'a Timed
 
 async fn inject(site: Site<World>, Timed { at, fault }: Timed) {
     site.cluster.sleep_until(at).await;
-    if fault.simulate(&site).await == Struck::Skipped {
+    if fault.simulate(&site).await == Injected::Skipped {
         site.cluster.record().count(&format!("skipped {}", site.name), 1);
     }
 }
@@ -53,12 +53,12 @@ pub async fn heal(world: &World, nemesis: Nemesis) {
     // A crash that is armed and comes after this line would leave a node that nobody ends.
     world.heal_disks();
     for node in world.crashed() {
-        world.end(node, Death::Power);
+        world.end(node, KillKind::Power);
     }
     // A restart that was cut short leaves a node that stops and that nobody would start again; so does an error of a
     // disk that its node has not heard of yet.
     for node in world.nodes_in(State::Stopping).into_iter().chain(world.erred()) {
-        world.end(node, Death::Process);
+        world.end(node, KillKind::Process);
     }
     // A node that was killed just now, or by a fault that was cut short, still has destructors to run.
     sleep(Duration::from_millis(2)).await;

@@ -198,8 +198,8 @@ mod tests {
     fn what_is_no_step_is_told() {
         for text in ["", "node1", "node1: get", "node1: set 3", "nodeX: get 3", "rest, node1: get 3", "node1: get 3 4"]
         {
-            let told = text.parse::<Step>().unwrap_err();
-            assert!(told.contains(&format!("{text:?}")), "{told}");
+            let reported = text.parse::<Step>().unwrap_err();
+            assert!(reported.contains(&format!("{text:?}")), "{reported}");
         }
     }
 }

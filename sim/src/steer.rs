@@ -1,5 +1,5 @@
 //! Chooses the faults of runs by what earlier runs reached ([`crate::check::coverage`]). A run that reached what few
-//! others did becomes a parent: the next ones have its mixture of faults, and other dice.
+//! others did becomes a parent: the next ones have its mixture of faults, and other random numbers.
 //!
 //! Invariant: the same runs, learnt in the same order, give the same choices.
 

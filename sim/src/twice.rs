@@ -90,8 +90,8 @@ impl Twice {
 
 impl How {
     fn hash(self, binary: &Path, seed: u64) -> Result<String, String> {
-        let said = self.run(binary, seed, &["--hash-only"])?;
-        Ok(said.trim().to_owned())
+        let printed = self.run(binary, seed, &["--hash-only"])?;
+        Ok(printed.trim().to_owned())
     }
 
     fn text(self, binary: &Path, seed: u64) -> Result<String, String> {
@@ -111,11 +111,11 @@ impl How {
             command.args(["--bug", bug.name()]);
         }
         let output = command.output().map_err(|error| format!("{}: {error}", binary.display()))?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        if said.trim().len() == 16 {
-            return Ok(said);
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        if printed.trim().len() == 16 {
+            return Ok(printed);
         }
-        Err(format!("{} ended with {} and said {said}", binary.display(), output.status))
+        Err(format!("{} ended with {} and said {printed}", binary.display(), output.status))
     }
 }
 
@@ -126,12 +126,12 @@ fn difference(a: &str, b: &str) -> String {
     let Some(at) = (0..a.len().max(b.len())).find(|line| a.get(*line) != b.get(*line)) else {
         return "the texts agree this time: a third and a fourth run gave the same".into();
     };
-    let mut told = format!("the traces differ from line {} on:\n", at + 1);
+    let mut text = format!("the traces differ from line {} on:\n", at + 1);
     for line in &a[at.saturating_sub(BEFORE)..at] {
-        told += &format!("    {line}\n");
+        text += &format!("    {line}\n");
     }
     let line = |text: &[&str]| text.get(at).copied().unwrap_or("(the end)").to_owned();
-    told + &format!("  1 {}\n  2 {}", line(&a), line(&b))
+    text + &format!("  1 {}\n  2 {}", line(&a), line(&b))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use matrixkv_sim::env::{SimDisk, Trace, run_seed};
 
 const FOLDER: &str = "/data";
 const SEEDS: u64 = 20;
-const DEATHS: u64 = 180;
+const KILLS: u64 = 180;
 
 /// Small enough that keys are written over and removed all the time.
 const KEYS: u64 = 60;
@@ -41,7 +41,7 @@ type Rows = BTreeMap<Vec<u8>, Bytes>;
 
 /// How a process dies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Death {
+enum KillKind {
     /// Inside an operation, with the power.
     Power,
     /// By the first error of the disk; the operating system lives on, with what it was given.
@@ -53,14 +53,14 @@ enum Death {
 /// An engine that is killed again and again, and what it must hold.
 struct Victim {
     disk: SimDisk,
-    dice: Rng,
+    random: Rng,
     value_bytes_max: u64,
     sizes: Sizes,
     /// The states that it may have: the durable one, and that after each batch since.
     states: Vec<Rows>,
     /// Whether the commit of the last one erred.
     is_undecided: bool,
-    deaths: BTreeMap<Death, u64>,
+    kills: BTreeMap<KillKind, u64>,
     /// How undecided batches ended: absent, there.
     decided: (u64, u64),
     /// Commits that may be lost and were.
@@ -73,12 +73,12 @@ impl Victim {
     fn new(seed: u64, trace: Trace) -> Self {
         Victim {
             disk: powered(seed, trace),
-            dice: Rng::new(seed),
+            random: Rng::new(seed),
             value_bytes_max: VALUE_BYTES_MAX[seed as usize % VALUE_BYTES_MAX.len()],
             sizes: Sizes { segment_bytes: SEGMENT_BYTES[seed as usize / 2 % SEGMENT_BYTES.len()], ..Sizes::default() },
             states: vec![Rows::new()],
             is_undecided: false,
-            deaths: BTreeMap::new(),
+            kills: BTreeMap::new(),
             decided: (0, 0),
             lost: 0,
             opened_dead: 0,
@@ -88,15 +88,16 @@ impl Victim {
 
     /// One life: opens, is checked, commits until it dies.
     fn live(&mut self) {
-        let death = [Death::Power, Death::Power, Death::Power, Death::Error, Death::Kill][self.dice.below(5) as usize];
-        let operation = self.dice.between(1, OPERATIONS_MAX);
-        match death {
-            Death::Power => self.disk.arm_crash(operation),
-            Death::Error => self.disk.arm_error(operation),
-            Death::Kill => {}
+        let kill_kind = [KillKind::Power, KillKind::Power, KillKind::Power, KillKind::Error, KillKind::Kill]
+            [self.random.below(5) as usize];
+        let operation = self.random.between(1, OPERATIONS_MAX);
+        match kill_kind {
+            KillKind::Power => self.disk.arm_crash(operation),
+            KillKind::Error => self.disk.arm_error(operation),
+            KillKind::Kill => {}
         }
         // Often through a compaction, which is a good place to die in.
-        let engine = if self.dice.chance(0.4) {
+        let engine = if self.random.chance(0.4) {
             Engine::open_compact(&self.disk.mount(), &path(), 1, &self.sizes, |_| Ok(0)).map(|(engine, done)| {
                 self.compacted += u64::from(done.is_some());
                 engine
@@ -107,15 +108,15 @@ impl Victim {
         match &engine {
             Ok(engine) => {
                 self.check(engine);
-                self.commit_until_death(engine, death);
+                self.commit_until_killed(engine, kill_kind);
             }
             Err(error) => {
-                assert!(death != Death::Kill, "nothing stood in the way of opening: {error}");
+                assert!(kill_kind != KillKind::Kill, "nothing stood in the way of opening: {error}");
                 self.opened_dead += 1;
             }
         }
-        *self.deaths.entry(death).or_default() += 1;
-        if death == Death::Error && self.dice.chance(0.5) {
+        *self.kills.entry(kill_kind).or_default() += 1;
+        if kill_kind == KillKind::Error && self.random.chance(0.5) {
             // It ends in order, with whatever redb writes then.
             drop(engine);
             self.disk.fence();
@@ -125,34 +126,34 @@ impl Victim {
             self.disk.fence();
             drop(engine);
         }
-        if death == Death::Kill {
+        if kill_kind == KillKind::Kill {
             self.disk.power_loss();
         }
         self.disk.revive();
     }
 
-    fn commit_until_death(&mut self, engine: &Engine, death: Death) {
+    fn commit_until_killed(&mut self, engine: &Engine, kill_kind: KillKind) {
         // Often none at all: what a life showed, and did not touch, stays too.
-        let commits = if death == Death::Kill { self.dice.below(4) } else { OPERATIONS_MAX };
+        let commits = if kill_kind == KillKind::Kill { self.random.below(4) } else { OPERATIONS_MAX };
         let mut held = (engine.view(), self.states.last().expect("there is one").clone());
         for _ in 0..commits {
             // Now and then there is no time for a flush between two commits.
-            let parts = if self.dice.chance(0.3) { 0 } else { self.dice.below(12) };
-            let ends_segment = self.dice.chance(0.1);
+            let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
+            let ends_segment = self.random.chance(0.1);
             if ends_segment && engine.end_segment().is_err() || (0..parts).any(|_| engine.flush().is_err()) {
-                assert!(death != Death::Kill, "nothing stood in the way of this flush");
+                assert!(kill_kind != KillKind::Kill, "nothing stood in the way of this flush");
                 let (next, _) = self.batch(engine);
                 assert!(engine.commit(next).is_err(), "it builds upon a flush that failed");
                 return;
             }
-            if self.dice.chance(0.2) {
+            if self.random.chance(0.2) {
                 if let Ok(found) = held.0.scan(Table::Data, &[], &[]).and_then(Iterator::collect::<Result<Rows, _>>) {
                     assert!(found == held.1, "a view has changed");
                 }
                 held = (engine.view(), self.states.last().expect("there is one").clone());
             }
             let (mut batch, after) = self.batch(engine);
-            let may_be_lost = self.dice.chance(0.3);
+            let may_be_lost = self.random.chance(0.3);
             if may_be_lost {
                 batch.skip_sync();
             }
@@ -160,7 +161,7 @@ impl Victim {
                 Ok(()) if may_be_lost => self.states.push(after),
                 Ok(()) => self.states = vec![after],
                 Err(_) => {
-                    assert!(death != Death::Kill, "nothing stood in the way of this commit");
+                    assert!(kill_kind != KillKind::Kill, "nothing stood in the way of this commit");
                     self.states.push(after);
                     self.is_undecided = true;
                     // A flush that was under way may go on.
@@ -173,21 +174,21 @@ impl Victim {
         }
         // An error in the shutdown that redb writes when a new file is put down is swallowed there; the sync after it
         // made the file durable all the same.
-        assert!(death != Death::Power, "it commits without power");
+        assert!(kill_kind != KillKind::Power, "it commits without power");
     }
 
     /// A batch, and the rows after it.
     fn batch(&mut self, engine: &Engine) -> (Batch, Rows) {
         let mut batch = Batch::new(engine.view());
         let mut after = self.states.last().expect("there is one").clone();
-        for _ in 0..self.dice.between(1, 12) {
-            let key = self.dice.below(KEYS).to_be_bytes().to_vec();
-            if self.dice.chance(0.3) {
+        for _ in 0..self.random.between(1, 12) {
+            let key = self.random.below(KEYS).to_be_bytes().to_vec();
+            if self.random.chance(0.3) {
                 after.remove(&key);
                 batch.delete(Table::Data, key);
             } else {
-                let byte = self.dice.below(256) as u8;
-                let value = Bytes::from(vec![byte; self.dice.below(self.value_bytes_max) as usize]);
+                let byte = self.random.below(256) as u8;
+                let value = Bytes::from(vec![byte; self.random.below(self.value_bytes_max) as usize]);
                 after.insert(key.clone(), value.clone());
                 batch.put(Table::Data, key, value);
             }
@@ -231,7 +232,7 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
         plant(bug);
         let trace = Trace::new();
         let mut victim = Victim::new(seed, trace.clone());
-        (0..DEATHS).for_each(|_| victim.live());
+        (0..KILLS).for_each(|_| victim.live());
         let engine = Engine::open(&victim.disk.mount(), &path()).expect("the last life is an easy one");
         victim.check(&engine);
         (victim, trace.hash())
@@ -242,21 +243,19 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
 /// checkpoint is durable.
 #[test]
 fn a_commit_is_durable_as_a_whole_or_absent_as_a_whole() {
-    let (mut deaths, mut decided, mut opened_dead, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
+    let (mut kills, mut decided, mut opened_dead, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
     let mut compacted = 0;
     for seed in 0..SEEDS {
         let (victim, _) = run(seed, None);
-        for (death, count) in victim.deaths {
-            *deaths.entry(death).or_insert(0) += count;
+        for (kill_kind, count) in victim.kills {
+            *kills.entry(kill_kind).or_insert(0) += count;
         }
         decided = (decided.0 + victim.decided.0, decided.1 + victim.decided.1);
         opened_dead += victim.opened_dead;
         compacted += victim.compacted;
         lost = (lost.0 + victim.lost, lost.1 + victim.disk.counters().bytes_lost);
     }
-    println!(
-        "{deaths:?}; absent, there: {decided:?}; died while opening: {opened_dead}; commits, bytes lost: {lost:?}"
-    );
+    println!("{kills:?}; absent, there: {decided:?}; died while opening: {opened_dead}; commits, bytes lost: {lost:?}");
     println!("{compacted} compactions were survived");
     // Without these the test would have asked nothing.
     assert!(decided.0 > 50 && decided.1 > 50 && opened_dead > 50 && lost.0 > 50 && lost.1 > 100_000);

@@ -6,6 +6,6 @@ use std::process::Command;
 fn a_small_cluster_is_repaired_and_evened_out() {
     let program = env!("CARGO_BIN_EXE_matrixkv-sim");
     let output = Command::new(program).args(["prophet", "--stores", "5", "--shards", "50"]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("heartbeats a second and core"), "{output:?}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && printed.contains("heartbeats a second and core"), "{output:?}");
 }

@@ -51,7 +51,7 @@ pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Conf
     let listener = env.listen(&address.to_string()).await?;
     tracing::warn!(%address, "a fault hook is open: whoever connects to it may cut this node off");
     let hook = Hook { links: links.clone(), last: Arc::default() };
-    let app = Router::new().route("/cuts", get(told).post(cut)).with_state(hook);
+    let app = Router::new().route("/cuts", get(reported).post(cut)).with_state(hook);
     let app = app.route("/panic", post(panic).with_state(env.clone()));
     let serving = crate::http::serve(env.clone(), listener, app, config.limits.clone(), stop);
     env.spawn("fault hook", serving);
@@ -69,7 +69,7 @@ async fn panic(State(env): State<RealEnv>) {
     env.spawn("on purpose", async { panic!("the fault hook was told to") });
 }
 
-async fn told(State(hook): State<Hook>) -> String {
+async fn reported(State(hook): State<Hook>) -> String {
     let last = hook.last.lock().expect("no holder panics");
     serde_json::to_string(&*last).expect("a command is JSON")
 }
@@ -97,8 +97,8 @@ mod tests {
     fn a_hook_opens_on_loopback_alone() {
         check("127.0.0.1:9000".parse().unwrap()).unwrap();
         check("[::1]:9000".parse().unwrap()).unwrap();
-        let told = check("0.0.0.0:9000".parse().unwrap()).unwrap_err();
-        assert_eq!(told, "--fault-hook = \"0.0.0.0:9000\": must be a loopback address, as 127.0.0.1:9000");
+        let reported = check("0.0.0.0:9000".parse().unwrap()).unwrap_err();
+        assert_eq!(reported, "--fault-hook = \"0.0.0.0:9000\": must be a loopback address, as 127.0.0.1:9000");
     }
 
     #[tokio::test]
@@ -110,7 +110,7 @@ mod tests {
         assert!(status == StatusCode::BAD_REQUEST && why.contains("up"), "{status}: {why}");
         let (status, why) = post("{\"number\":1}").await;
         assert!(status == StatusCode::CONFLICT && why.contains("must be above 1"), "{status}: {why}");
-        let last = told(State(hook.clone())).await;
+        let last = reported(State(hook.clone())).await;
         assert_eq!(last, "{\"number\":1,\"cuts\":{\"a:1\":{\"out\":true,\"in\":false}},\"reset\":[]}");
     }
 }

@@ -78,10 +78,10 @@ fn look(dir: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     if prints_rows {
         return print_rows(dir, &engine.view()).map(|()| None);
     }
-    say_size(&path, &engine)?;
+    print_size(&path, &engine)?;
     let prophet = dir.join("prophet.redb");
     if prophet.is_file() {
-        say_size(&prophet, &Engine::open(&disk, &prophet).map_err(|error| error.to_string())?)?;
+        print_size(&prophet, &Engine::open(&disk, &prophet).map_err(|error| error.to_string())?)?;
     }
     let view = engine.view();
     store::inspect(&view).map(Some).map_err(|error| error.to_string())
@@ -108,7 +108,7 @@ fn print_rows(dir: &Path, view: &View) -> Result<(), String> {
     read.map_err(|error| format!("not all rows could be read: {error}"))
 }
 
-fn say_size(path: &Path, engine: &Engine) -> Result<(), String> {
+fn print_size(path: &Path, engine: &Engine) -> Result<(), String> {
     let bytes = fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?.len();
     let used = engine.bytes_used().map_err(|error| error.to_string())?;
     println!("file      {}: {}, {} in use", path.display(), BinaryBytes(bytes), BinaryBytes(used));

@@ -158,7 +158,7 @@ impl<W: Write> Writer<W> {
     /// Writes a line, or counts it as lost.
     fn write(&mut self, line: &[u8]) {
         let lost = self.lost.swap(0, Ordering::Relaxed);
-        let told = match self.format {
+        let reported = match self.format {
             _ if lost == 0 => Ok(()),
             Format::Text => writeln!(self.out, "{lost} lines of this log were lost"),
             Format::Json => writeln!(self.out, "{{\"lost\":{lost}}}"),
@@ -167,7 +167,7 @@ impl<W: Write> Writer<W> {
             Some(node) => &[format!("{{\"node\":{node},").as_bytes(), &line[1..]].concat(),
             None => line,
         };
-        if told.is_err() {
+        if reported.is_err() {
             self.lost.fetch_add(lost + 1, Ordering::Relaxed);
         } else if self.out.write_all(named).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);

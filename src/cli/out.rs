@@ -36,7 +36,7 @@ pub fn print(line: impl Display) {
 }
 
 /// [`line()`], as `println`.
-macro_rules! say {
+macro_rules! print_line {
     ($($line:tt)*) => { $crate::cli::out::line(format_args!($($line)*)) };
 }
-pub(super) use say;
+pub(super) use print_line;

@@ -63,7 +63,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         eprintln!("matrixkv: {error}");
         return ExitCode::from(2);
     }
-    if let Err(error) = crate::planted::plant_as_told() {
+    if let Err(error) = crate::planted::plant_from_environment() {
         eprintln!("matrixkv: {error}");
         return ExitCode::from(2);
     }

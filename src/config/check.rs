@@ -138,27 +138,28 @@ impl ClusterSettings {
 /// Every valid proposal must fit into a frame, or no follower would get it.
 fn check_frames(config: &Config) -> Result<(), Fault> {
     let frame = config.limits.frame_bytes_max;
-    let room = frame.saturating_sub(FRAME_BYTES_OVER);
+    let payload_max = frame.saturating_sub(FRAME_BYTES_OVER);
     let sizes = [
         ("raft.max-entry-bytes", config.raft.max_entry_bytes),
         ("raft.max-size-per-msg", config.raft.max_size_per_msg),
     ];
-    let Some((key, bytes)) = sizes.into_iter().find(|(_, bytes)| *bytes > room) else {
-        return check_chunks(config, room);
+    let Some((key, bytes)) = sizes.into_iter().find(|(_, bytes)| *bytes > payload_max) else {
+        return check_chunks(config, payload_max);
     };
-    let (room, frame) = (format_size(room), format_size(frame));
-    let valid = format!("at most \"{room}\", which is 1MB under limits.frame-bytes-max (\"{frame}\"); or raise that");
+    let (payload_max, frame) = (format_size(payload_max), format_size(frame));
+    let valid =
+        format!("at most \"{payload_max}\", which is 1MB under limits.frame-bytes-max (\"{frame}\"); or raise that");
     Err((key, quoted(&format_size(bytes)), valid))
 }
 
 /// A chunk of a snapshot may exceed its size by a row.
-fn check_chunks(config: &Config, room: u64) -> Result<(), Fault> {
+fn check_chunks(config: &Config, payload_max: u64) -> Result<(), Fault> {
     let row = (config.limits.value_bytes_max + config.limits.key_bytes_max) as u64;
-    let (chunk, room) = (config.snapshot.snap_chunk_size, room.saturating_sub(row));
-    if chunk <= room {
+    let (chunk, payload_max) = (config.snapshot.snap_chunk_size, payload_max.saturating_sub(row));
+    if chunk <= payload_max {
         return Ok(());
     }
-    let valid = format!("at most \"{}\", so that a chunk and a value fit into a message", format_size(room));
+    let valid = format!("at most \"{}\", so that a chunk and a value fit into a message", format_size(payload_max));
     Err(("snapshot.snap-chunk-size", quoted(&format_size(chunk)), valid))
 }
 

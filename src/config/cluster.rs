@@ -262,8 +262,8 @@ mod tests {
             ),
         ] {
             let mut settings = settings();
-            let said = settings.set(key, value).unwrap_err();
-            assert!(said.contains(why), "{key} = {value}: {said}");
+            let output = settings.set(key, value).unwrap_err();
+            assert!(output.contains(why), "{key} = {value}: {output}");
             assert_eq!(settings, Config::default().cluster);
         }
         let long = format!("[{:?}]", "z".repeat(TEXT_BYTES_MAX));

@@ -35,12 +35,12 @@ mod tests {
         let text = "prophet.prophet-node = true\nprophet.replication.max-replicas = 1\nreplication.max-peer-down-time = \"30m\"";
         let mut config = Config::parse(text, "cube.toml").unwrap().0;
         let settings = ClusterSettings { leader_limit: 1, shard_capacity: 2048, ..Config::default().cluster };
-        let said = |config: &Config| config.overruled(&settings).iter().map(Overruled::to_string).collect::<Vec<_>>();
-        let [one] = &said(&config)[..] else { panic!("{:?}", said(&config)) };
+        let output = |config: &Config| config.overruled(&settings).iter().map(Overruled::to_string).collect::<Vec<_>>();
+        let [one] = &output(&config)[..] else { panic!("{:?}", output(&config)) };
         for part in ["max-replicas = 1", "the cluster has 3", "matrixkv ctl config set max-replicas 1"] {
             assert!(one.contains(part), "{one}");
         }
         config.set_shard_capacity(1024);
-        assert!(said(&config)[1].contains("shard-capacity = \"1KB\""), "{:?}", said(&config));
+        assert!(output(&config)[1].contains("shard-capacity = \"1KB\""), "{:?}", output(&config));
     }
 }

@@ -219,7 +219,7 @@ impl<F: File> Backend<F> {
     }
 }
 
-fn is_whole(offset: u64, length: usize) -> bool {
+fn is_aligned(offset: u64, length: usize) -> bool {
     offset.is_multiple_of(BLOCK_BYTES as u64) && length.is_multiple_of(BLOCK_BYTES)
 }
 
@@ -229,7 +229,7 @@ impl<F: File> StorageBackend for Backend<F> {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        if is_whole(offset, out.len()) {
+        if is_aligned(offset, out.len()) {
             return self.kept(self.read_blocks(offset as usize / BLOCK_BYTES, out));
         }
         self.kept(self.around(offset, out.len(), |_, blocks, bytes| {
@@ -248,7 +248,7 @@ impl<F: File> StorageBackend for Backend<F> {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if is_whole(offset, data.len()) {
+        if is_aligned(offset, data.len()) {
             return self.kept(self.write_blocks(offset as usize / BLOCK_BYTES, data));
         }
         self.kept(self.around(offset, data.len(), |first, blocks, bytes| {

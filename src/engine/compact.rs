@@ -22,7 +22,7 @@ use super::{
 use crate::env::{Disk, File};
 
 /// The free space that a compaction needs, as a multiple of the used bytes.
-const ROOM: u64 = 2;
+const SPACE_FACTOR: u64 = 2;
 
 /// The result of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +56,9 @@ impl Engine {
         if !is_wasteful(used) {
             return Ok((engine, None));
         }
-        let room = disk.space(folder_of(path)).map_err(EngineError::disk)?.available;
-        if room < used * ROOM {
-            tracing::warn!(path = %path.display(), used, room, "the file is mostly free; there is no room to make it anew");
+        let available = disk.space(folder_of(path)).map_err(EngineError::disk)?.available;
+        if available < used * SPACE_FACTOR {
+            tracing::warn!(path = %path.display(), used, available, "the file is mostly free; there is no space to rewrite it");
             return Ok((engine, None));
         }
         let found = engine.found();

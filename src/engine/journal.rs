@@ -153,11 +153,11 @@ impl Journal {
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.sync()?;
         self.is_synced = true;
-        self.say_durable()
+        self.write_head()
     }
 
     /// Writes the last durable number into the head. The next sync makes that durable, which is soon enough.
-    fn say_durable(&mut self) -> io::Result<()> {
+    fn write_head(&mut self) -> io::Result<()> {
         self.file.write_at(0, &head(self.last.number))
     }
 
@@ -186,7 +186,7 @@ impl Journal {
     pub fn begin(&mut self, checkpoint: Mark) -> io::Result<()> {
         assert_eq!(checkpoint, self.next_mark(), "nothing came between");
         (self.segment, self.at, self.last) = (0, 0, checkpoint);
-        self.say_durable()
+        self.write_head()
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) struct Done {
 
 /// `/health`.
 #[derive(Serialize)]
-pub(super) struct Said<'a> {
+pub(super) struct HealthBody<'a> {
     pub status: &'a str,
     pub error: &'a str,
 }

@@ -132,7 +132,7 @@ async fn prophet<E: Env>(Authorized(front): Authorized<E>, method: Method, body:
 }
 
 async fn health() -> Response {
-    json(StatusCode::OK, &answers::Said { status: "ok", error: "" })
+    json(StatusCode::OK, &answers::HealthBody { status: "ok", error: "" })
 }
 
 async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {

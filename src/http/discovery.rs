@@ -10,7 +10,7 @@ use axum::{
 use tokio::sync::watch;
 
 use super::{
-    answers::{Said, json},
+    answers::{HealthBody, json},
     routing::{only, unknown_path},
 };
 use crate::client::Discovery;
@@ -31,8 +31,8 @@ async fn members(State(source): State<watch::Receiver<Discovery>>) -> Response {
 /// A member is healthy if it knows a leader.
 async fn health(State(source): State<watch::Receiver<Discovery>>) -> Response {
     if source.borrow().leader.is_none() {
-        let why = Said { status: "unhealthy", error: "no leader of Prophet is known" };
+        let why = HealthBody { status: "unhealthy", error: "no leader of Prophet is known" };
         return json(StatusCode::SERVICE_UNAVAILABLE, &why);
     }
-    json(StatusCode::OK, &Said { status: "healthy", error: "" })
+    json(StatusCode::OK, &HealthBody { status: "healthy", error: "" })
 }

@@ -162,8 +162,8 @@ async fn write<E: Env>(front: &Front<E>, name: &str, op: Op) -> Result<Response,
     let answer = if is_done {
         answer_data(name, Ok(Answer::Written), false)
     } else {
-        let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
-        let why = format!("nothing was changed, since the condition does not hold: the key {now}");
+        let current = version.map_or("is missing".into(), |version| format!("has version {version}"));
+        let why = format!("nothing was changed, since the condition does not hold: the key {current}");
         plain_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
     };
     Ok((tag, answer).into_response())

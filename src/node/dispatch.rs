@@ -57,10 +57,10 @@ impl<E: Env> Dispatcher<E> {
             NetworkEvent::PeerUp { .. } => {}
             NetworkEvent::PeerLost { channel, address } => {
                 self.parts.rpc.lost(channel, &address);
-                self.tell_store_of(channel, &address, store::Input::Unreachable);
+                self.report_to_store(channel, &address, store::Input::Unreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
-                self.tell_store_of(channel, &address, store::Input::Gone);
+                self.report_to_store(channel, &address, store::Input::Gone);
             }
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.parts.rpc.dropped(call),
             NetworkEvent::Dropped { .. } => {}
@@ -76,7 +76,7 @@ impl<E: Env> Dispatcher<E> {
     }
 
     /// Tells the store what happened to a raft connection.
-    fn tell_store_of(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
+    fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
         if channel == Channel::Raft
             && let Some(store) = self.store_at(address)
         {
@@ -172,7 +172,7 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::Data(request)) => {
                 let Identity { node, incarnation, .. } = sender.identity;
                 let is_new = self.dedup.is_new(Origin { node, incarnation, seq: sender.seq });
-                let is_new = is_new || planted(Bug::ProposeDoubled);
+                let is_new = is_new || planted(Bug::ProposeDuplicate);
                 if is_new {
                     return self.queue_in_store(reply_to, request);
                 }

@@ -276,8 +276,8 @@ mod tests {
         let (end, ended) = tokio::sync::oneshot::channel();
         let driver = drive(env.clone(), engine, Hangs(held), inbox, pace, |_, _| {});
         env.spawn("driver", async move { end.send(driver.await.map(drop)).unwrap() });
-        let told = within(&env, limit * 50, watch.watch(env.clone(), limit)).await;
-        assert!(told.is_some(), "nobody noticed");
+        let reported = within(&env, limit * 50, watch.watch(env.clone(), limit)).await;
+        assert!(reported.is_some(), "nobody noticed");
         drop((release, input));
         ended.await.unwrap().unwrap();
         let files = env.disk().list(&folder).unwrap();

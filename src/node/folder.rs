@@ -20,7 +20,7 @@ use crate::{
 };
 
 const RECORD: &[u8] = b"node";
-const BOOK: &[u8] = b"book";
+const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
 
 const STORE_FILE: &str = "store.redb";
@@ -160,7 +160,7 @@ pub(super) async fn save_address_book<E: Env>(
     engine: &Engine,
     address_book: &AddressBook,
 ) -> Result<(), EngineError> {
-    put(env, engine, BOOK, encode(address_book)).await
+    put(env, engine, ADDRESS_BOOK, encode(address_book)).await
 }
 
 /// Makes the users durable.
@@ -195,7 +195,7 @@ fn read(engine: &Engine) -> Result<Known, EngineError> {
     let view = engine.view();
     let record = view.get(Table::Meta, RECORD)?.map(|row| decode(&row)).transpose()?;
     // Losing the address book costs time only.
-    let address_book = view.get(Table::Meta, BOOK)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
+    let address_book = view.get(Table::Meta, ADDRESS_BOOK)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     let users = view.get(Table::Meta, USERS)?.map(|row| decode(&row)).transpose()?;
     Ok((record, address_book, users))
 }

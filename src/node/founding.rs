@@ -133,7 +133,7 @@ impl<E: Env> ProphetTask<E> {
     /// Asks `members`, and all that call meanwhile, until one takes this node in.
     async fn join(&self, engine: &Engine, inbox: &mut Inbox<Input>, mut members: Vec<String>) -> Result<(), NodeError> {
         let request = JoinRequest { member: self.own_info(), build: self.parts.build };
-        let mut told = String::new();
+        let mut logged = String::new();
         loop {
             for address in members.clone() {
                 match ask(&self.parts.rpc, &address, &request).await {
@@ -148,9 +148,9 @@ impl<E: Env> ProphetTask<E> {
                         return Err(NodeError::Identity(format!("Prophet at {address} refuses this node: {why}")));
                     }
                     Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
-                    Some(JoinReply::Later(why)) if why != told => {
+                    Some(JoinReply::Later(why)) if why != logged => {
                         tracing::info!(address, why, "not taken in yet");
-                        told = why;
+                        logged = why;
                     }
                     Some(JoinReply::NotLeader(_) | JoinReply::Later(_)) | None => {}
                 }

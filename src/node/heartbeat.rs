@@ -270,7 +270,7 @@ impl<E: Env> HeartbeatClient<E> {
             if let Ok(Space { capacity, available }) = space {
                 self.parts.inboxes.to_store(store::Input::Space { capacity, available });
             }
-            if planted(Bug::LookForRoomOnce) {
+            if planted(Bug::CheckSpaceOnce) {
                 return Ok(());
             }
             self.parts.env.sleep(DISK_SPACE_INTERVAL).await;

@@ -141,7 +141,7 @@ impl<E: Env> Node<E> {
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });
-        parts.env.spawn("first ready", say_when_ready(parts.env.clone(), parts.router.clone(), http_address));
+        parts.env.spawn("first ready", log_when_ready(parts.env.clone(), parts.router.clone(), http_address));
         Ok(Node { parts, served })
     }
 
@@ -216,7 +216,7 @@ async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
 }
 
 /// Logs that the node is ready.
-async fn say_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
+async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
     let began = env.now();
     while router.ready().is_err() {
         env.sleep(LOOK_WHETHER_READY).await;

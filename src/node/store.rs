@@ -82,10 +82,10 @@ impl<E: Env> Outbox<E> {
     fn send(&mut self, send: Send) {
         match send {
             Send::Raft { to, bulk, message } => {
-                self.tell(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
+                self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
             }
-            Send::Chunk { to, chunk } => self.tell(Channel::Bulk, to, Body::Chunk(chunk)),
-            Send::ChunkAck { to, ack } => self.tell(Channel::Raft, to, Body::ChunkAck(ack)),
+            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
+            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
             Send::Reply { ticket: Ticket(ticket), reply } => self.reply(ticket, reply),
             // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
             Send::StoreHeartbeat(stats) => {
@@ -98,8 +98,8 @@ impl<E: Env> Outbox<E> {
             Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
             Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
             Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
-            Send::Removed { to, removal } => self.tell(Channel::Raft, to, Body::Removed(removal)),
-            Send::Alive { to, without } => self.tell(Channel::Raft, to, Body::Alive { without }),
+            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
+            Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
             Send::Status(change) => {
                 self.elections.count(&change);
                 self.parts.router.learn_local(change.changed, &change.gone, change.quarantined);
@@ -120,7 +120,7 @@ impl<E: Env> Outbox<E> {
     }
 
     /// Sends to another store, if its address is known.
-    fn tell(&self, channel: Channel, store: StoreId, body: Body) {
+    fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
         let address_book = self.parts.address_book.lock().expect("no holder panics");
         let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());
         drop(address_book);

@@ -53,9 +53,9 @@ impl Watch {
         loop {
             env.sleep(limit / LOOKS).await;
             let Some(turns) = turns.upgrade() else { return Ok(()) };
-            let now = Watch(turns).underway();
-            looks = if now.is_some() && now == seen { looks + 1 } else { 0 };
-            seen = now;
+            let current = Watch(turns).underway();
+            looks = if current.is_some() && current == seen { looks + 1 } else { 0 };
+            seen = current;
             if looks >= LOOKS {
                 return Err(NodeError::DiskStalled(limit));
             }
@@ -84,11 +84,11 @@ mod tests {
             }
         };
         let many = within(&env, limit * 5, async {
-            tokio::select! { biased; told = watch.clone().watch(env.clone(), limit) => told, () = busy => unreachable!() }
+            tokio::select! { biased; reported = watch.clone().watch(env.clone(), limit) => reported, () = busy => unreachable!() }
         });
         assert!(many.await.is_none());
         let _hangs = watch.begin();
-        let told = within(&env, limit * 50, watch.clone().watch(env.clone(), limit)).await;
-        assert!(told.unwrap().unwrap_err().to_string().contains("limits.disk-stall-max"));
+        let reported = within(&env, limit * 50, watch.clone().watch(env.clone(), limit)).await;
+        assert!(reported.unwrap().unwrap_err().to_string().contains("limits.disk-stall-max"));
     }
 }

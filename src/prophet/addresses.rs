@@ -49,9 +49,9 @@ impl Prophet {
     pub(super) fn save_addresses(&mut self) {
         let (own, members) = (self.own_info(), self.meta().map(|meta| meta.members()).unwrap_or_default());
         let moved = members.into_iter().find_map(|known| {
-            let now = own.as_ref().filter(|own| own.id == known.id).or_else(|| self.member(known.id))?;
-            let now = known.clone().moved(now);
-            (now != known).then_some(now)
+            let current = own.as_ref().filter(|own| own.id == known.id).or_else(|| self.member(known.id))?;
+            let current = known.clone().moved(current);
+            (current != known).then_some(current)
         });
         if let Some(member) = moved {
             self.propose(Waiting::Nobody, &Command::MoveMember(member));

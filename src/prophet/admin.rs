@@ -183,15 +183,15 @@ impl Prophet {
         if let Some(why) = scheduler::unrest(cluster, heartbeat) {
             return vec![format!("it is not moved for balance or location: {why}")];
         }
-        let told = [
+        let reasons = [
             ("leadership", Kind::BalanceLeaders, scheduler::leaders::why_still(cluster, heartbeat)),
             ("replica", Kind::BalanceShards, scheduler::shards::why_still(cluster, heartbeat)),
         ];
-        let told = told.into_iter().map(|(what, kind, why)| match cluster.limit_reached(kind) {
+        let reasons = reasons.into_iter().map(|(what, kind, why)| match cluster.limit_reached(kind) {
             Some(limit) => format!("no {what} is moved for balance: {limit} operators are under way"),
             None => format!("its {what}, as far as balance goes: {why}"),
         });
-        told.collect()
+        reasons.collect()
     }
 
     /// The reasons for the shard's present state, in sentences.
@@ -203,31 +203,31 @@ impl Prophet {
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
-        let mut said =
+        let mut lines =
             vec![format!("{:?}, {} bytes, led by {:?}", heartbeat.route.shard, heartbeat.size, heartbeat.route.leader)];
         if let Some(operator) = self.view.operators.get(shard) {
             let info = operator.describe(shard, "", 0);
             let next = &info.steps[operator.done.min(info.steps.len() - 1)];
-            said.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
+            lines.push(format!("operator {} ({}): {} is next", info.kind, info.reason, next));
         }
         if let Some(why) = self.view.blocked.get(&shard) {
-            said.push(format!("nothing can be done: {why}"));
+            lines.push(format!("nothing can be done: {why}"));
         }
         for (replica, silent) in &heartbeat.down {
-            said.push(format!("{replica} has been silent for {silent:.1?}"));
+            lines.push(format!("{replica} has been silent for {silent:.1?}"));
         }
         let cluster = self.look().ok_or("Prophet has no data yet")?;
         if !self.has_heard_enough() {
-            said.push("Prophet's leader is new and waits for heartbeats".into());
+            lines.push("Prophet's leader is new and waits for heartbeats".into());
         }
-        said.extend(self.why_still(&cluster, heartbeat));
+        lines.extend(self.why_still(&cluster, heartbeat));
         for store in cluster.stores.keys() {
             let score = cluster.score(*store);
-            said.push(match cluster.unfit(&heartbeat.route.shard, *store) {
+            lines.push(match cluster.unfit(&heartbeat.route.shard, *store) {
                 Some(why) => format!("{store} (score {score:.1}) takes no replica of it: {why}"),
                 None => format!("{store} (score {score:.1}) could take a replica of it"),
             });
         }
-        Ok(said)
+        Ok(lines)
     }
 }

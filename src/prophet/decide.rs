@@ -48,7 +48,7 @@ impl Prophet {
     pub(super) fn consider(&mut self, shard: ShardId) -> Option<ShardOrder> {
         let heartbeat = self.view.shards.get(&shard)?;
         if let Some(outcome) = self.view.operators.observe(heartbeat, self.now) {
-            self.tell(format!("{shard}: operator {outcome}"));
+            self.log_decision(format!("{shard}: operator {outcome}"));
         }
         if self.has_heard_enough() {
             self.check(shard);
@@ -126,7 +126,7 @@ impl Prophet {
             return Err("nothing is to be done".into());
         }
         let (conf_ver, since) = (known.epoch.conf_ver, self.now);
-        self.tell(format!("{shard}: {}: {reason}", draft.kind));
+        self.log_decision(format!("{shard}: {}: {reason}", draft.kind));
         let operator = Operator { kind: draft.kind, steps, done: 0, reason, since, step_since: since, conf_ver };
         self.view.blocked.remove(&shard);
         self.view.operators.start(shard, operator, self.now);
@@ -139,7 +139,7 @@ impl Prophet {
         tracing::info!("Prophet: {decision}");
         self.view.decisions.push_front((self.now, decision.clone()));
         self.view.decisions.truncate(DECISIONS_MAX);
-        self.tell(decision);
+        self.log_decision(decision);
     }
 
     /// A store for decisions: with its node's name, if that is known.
@@ -148,7 +148,7 @@ impl Prophet {
         known.map_or_else(|| store.to_string(), StoreInfo::full_name)
     }
 
-    pub(super) fn tell(&mut self, decision: String) {
+    pub(super) fn log_decision(&mut self, decision: String) {
         tracing::debug!(decision);
         self.next_ready.facts.push(Fact::Decision(decision));
     }

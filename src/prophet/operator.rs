@@ -147,11 +147,11 @@ impl Operator {
 }
 
 fn is_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
-    let now = |peer: &Peer| heartbeat.route.shard.peer(peer.replica).map(|peer| peer.role);
+    let current = |peer: &Peer| heartbeat.route.shard.peer(peer.replica).map(|peer| peer.role);
     match step {
-        ShardStep::Put(peer) if peer.role == PeerRole::Learner => now(peer).is_some(),
-        ShardStep::Put(peer) => now(peer) == Some(PeerRole::Voter),
-        ShardStep::Remove(peer) => now(peer).is_none(),
+        ShardStep::Put(peer) if peer.role == PeerRole::Learner => current(peer).is_some(),
+        ShardStep::Put(peer) => current(peer) == Some(PeerRole::Voter),
+        ShardStep::Remove(peer) => current(peer).is_none(),
         ShardStep::Lead(peer) => heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica),
     }
 }

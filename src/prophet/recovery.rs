@@ -232,7 +232,8 @@ fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
 /// Whether the store may have data of the shard that it has not reported as without a leader. If other data are known,
 /// only a member counts, and no quarantined one.
 fn may_have_data(shard: &Shard, store: StoreId, heard: &HeardStore, is_known: bool) -> bool {
-    let has_said = heard.without.contains(&shard.id) || heard.leaderless.iter().any(|other| other.shard.id == shard.id);
+    let has_reported =
+        heard.without.contains(&shard.id) || heard.leaderless.iter().any(|other| other.shard.id == shard.id);
     let is_quarantined = || heard.quarantined.iter().any(|(id, _)| *id == shard.id);
-    !has_said && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
+    !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
 }

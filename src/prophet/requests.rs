@@ -54,7 +54,7 @@ impl Prophet {
                 ProphetReply::Operators { running, recent, decisions, total }
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
-                Ok(said) => ProphetReply::Explained(said),
+                Ok(lines) => ProphetReply::Explained(lines),
                 Err(why) => ProphetReply::Refused(why),
             },
             // A removed user must not come back with a list that is not complete.
@@ -319,9 +319,9 @@ impl Prophet {
 
     /// Quarantined replicas that are still members.
     fn quarantined(&self) -> Vec<ReplicaId> {
-        let told =
+        let reasons =
             self.view.stores.iter().flat_map(|(store, heard)| heard.quarantined.iter().map(|(id, _)| (*store, *id)));
-        let peers = told.filter_map(|(store, id)| {
+        let peers = reasons.filter_map(|(store, id)| {
             let peer = self.view.shards.get(&id)?.route.shard.peer_on(store)?;
             self.view.is_quarantined(id, peer).then_some(peer.replica)
         });

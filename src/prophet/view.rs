@@ -77,10 +77,10 @@ impl ClusterView {
     pub fn hear_store(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
         let StoreHeartbeat { info, mut quarantined, leaderless, without } = heartbeat;
         quarantined.sort_unstable();
-        let (id, told) = (info.id, quarantined.clone());
+        let (id, reported) = (info.id, quarantined.clone());
         let before =
             self.stores.insert(id, HeardStore { info, quarantined, leaderless, without, at: now, saved: false });
-        before.map(|heard| heard.quarantined).unwrap_or_default() != told
+        before.map(|heard| heard.quarantined).unwrap_or_default() != reported
     }
 
     /// Whether the store has reported that its replica of the shard is quarantined.
@@ -112,8 +112,8 @@ impl ClusterView {
         self.weigh(&heartbeat, u64::wrapping_add);
         if let Some(mut before) = self.shards.insert(id, heartbeat) {
             if planted(Bug::WeighTheGone) {
-                let now = &self.shards[&id].route.shard;
-                before.route.shard.peers.retain(|peer| now.peer(peer.replica).is_some());
+                let current = &self.shards[&id].route.shard;
+                before.route.shard.peers.retain(|peer| current.peer(peer.replica).is_some());
             }
             self.weigh(&before, u64::wrapping_sub);
         }

@@ -91,7 +91,7 @@ impl Reads {
         let (words, rest) = context.as_chunks::<8>();
         let words: Vec<_> = words.iter().map(|word| u64::from_be_bytes(*word)).collect();
         match words[..] {
-            [by, life, _, at] if rest.is_empty() && (by, life) == (replica, incarnation) => Some(Instant(at)),
+            [by, of, _, at] if rest.is_empty() && (by, of) == (replica, incarnation) => Some(Instant(at)),
             _ => None,
         }
     }

@@ -7,6 +7,7 @@
 //! - commands that arrive together run at once, but those on one key run in their order;
 //! - a command on one key is atomic, and so is `MULTI` on one key. Commands on several keys are not.
 
+mod all_keys;
 mod connection;
 mod cursors;
 mod decimal;
@@ -17,6 +18,5 @@ mod parse;
 mod resp;
 mod server;
 mod session;
-mod whole;
 
 pub use connection::serve;

@@ -11,7 +11,7 @@ use crate::{
 
 /// The lifetime of a key after a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Life {
+pub(super) enum Expiry {
     Keep,
     Forever,
     Millis(u64),
@@ -63,18 +63,18 @@ pub(super) enum OnKey {
     Set {
         value: Bytes,
         when: When,
-        life: Life,
+        expiry: Expiry,
         reply: SetReply,
     },
     SetRange(usize, Bytes),
     Add(i64),
     AddFloat(Bytes),
     Append(Bytes),
-    Expire(Life, ExpireIf),
+    Expire(Expiry, ExpireIf),
     Persist,
     Remove,
     GetAndRemove,
-    GetAndExpire(Life),
+    GetAndExpire(Expiry),
 }
 
 /// A key with its value.
@@ -88,31 +88,31 @@ fn error(why: &str) -> Reply {
     Reply::Error(format!("ERR {why}"))
 }
 
-impl Life {
+impl Expiry {
     /// How the store writes it. A life that is over removes the key.
     fn of(self, edit: Edit) -> (Edit, Lifetime) {
         match self {
-            Life::Keep => (edit, Lifetime::Keep),
-            Life::Forever => (edit, Lifetime::Forever),
-            Life::Millis(millis) => (edit, Lifetime::Millis(millis)),
-            Life::Over => (Edit::Remove, Lifetime::Forever),
+            Expiry::Keep => (edit, Lifetime::Keep),
+            Expiry::Forever => (edit, Lifetime::Forever),
+            Expiry::Millis(millis) => (edit, Lifetime::Millis(millis)),
+            Expiry::Over => (Edit::Remove, Lifetime::Forever),
         }
     }
 
     /// The key after a command that left `value`.
     fn state(self, value: Bytes, before: Option<u64>) -> Option<State> {
         match self {
-            Life::Keep => Some(State { value, millis_left: before }),
-            Life::Forever => Some(State { value, millis_left: None }),
-            Life::Millis(millis) => Some(State { value, millis_left: Some(millis) }),
-            Life::Over => None,
+            Expiry::Keep => Some(State { value, millis_left: before }),
+            Expiry::Forever => Some(State { value, millis_left: None }),
+            Expiry::Millis(millis) => Some(State { value, millis_left: Some(millis) }),
+            Expiry::Over => None,
         }
     }
 }
 
 impl ExpireIf {
-    fn holds(self, before: Option<u64>, life: Life) -> bool {
-        let new = if let Life::Millis(millis) = life { millis } else { 0 };
+    fn holds(self, before: Option<u64>, expiry: Expiry) -> bool {
+        let new = if let Expiry::Millis(millis) = expiry { millis } else { 0 };
         match self {
             ExpireIf::Always => true,
             ExpireIf::Forever => before.is_none(),
@@ -142,24 +142,24 @@ impl OnKey {
     /// The operation of the store that does it, if there is one.
     pub fn op(&self, key: &Bytes) -> Option<Op> {
         let key = key.clone();
-        let update = |when, edit, life: Life, wants_old| {
-            let (edit, lifetime) = life.of(edit);
+        let update = |when, edit, expiry: Expiry, wants_old| {
+            let (edit, lifetime) = expiry.of(edit);
             Some(Op::Update { key: key.clone(), update: Update { when, edit, lifetime }, wants_old })
         };
         match self.clone() {
             OnKey::Get => Some(Op::Get { key }),
-            OnKey::Set { value, when: When::Always, life: Life::Forever, reply: SetReply::Ok } => {
+            OnKey::Set { value, when: When::Always, expiry: Expiry::Forever, reply: SetReply::Ok } => {
                 Some(Op::Set { key, value })
             }
-            OnKey::Set { value, when, life, reply } => {
-                update(when, Edit::Put(value), life, reply == SetReply::OldValue)
+            OnKey::Set { value, when, expiry, reply } => {
+                update(when, Edit::Put(value), expiry, reply == SetReply::OldValue)
             }
-            OnKey::Add(by) => update(When::Always, Edit::Add(by), Life::Keep, false),
-            OnKey::Append(tail) => update(When::Always, Edit::Append(tail), Life::Keep, false),
-            OnKey::Expire(life, ExpireIf::Always) => update(When::Present, Edit::Keep, life, false),
+            OnKey::Add(by) => update(When::Always, Edit::Add(by), Expiry::Keep, false),
+            OnKey::Append(tail) => update(When::Always, Edit::Append(tail), Expiry::Keep, false),
+            OnKey::Expire(expiry, ExpireIf::Always) => update(When::Present, Edit::Keep, expiry, false),
             OnKey::Remove => Some(Op::Write { key, when: When::Present, change: Change::Remove }),
-            OnKey::GetAndRemove => update(When::Present, Edit::Remove, Life::Forever, true),
-            OnKey::GetAndExpire(life) => update(When::Present, Edit::Keep, life, true),
+            OnKey::GetAndRemove => update(When::Present, Edit::Remove, Expiry::Forever, true),
+            OnKey::GetAndExpire(expiry) => update(When::Present, Edit::Keep, expiry, true),
             _ => None,
         }
     }
@@ -199,14 +199,14 @@ impl OnKey {
             OnKey::Exists => Reply::Number(value.is_some().into()),
             OnKey::Type => Reply::Status(if value.is_some() { "string" } else { "none" }),
             OnKey::TimeLeft(unit, now) => Reply::Number(time_left(value.is_some(), before, *unit, *now)),
-            OnKey::Set { value: new, when, life, reply } => {
+            OnKey::Set { value: new, when, expiry, reply } => {
                 let is_done = match when {
                     When::Always => true,
                     When::Absent => value.is_none(),
                     When::Present | When::Version(_) => value.is_some(),
                 };
                 if is_done {
-                    *state = life.state(new.clone(), before);
+                    *state = expiry.state(new.clone(), before);
                 }
                 match reply {
                     SetReply::Ok if is_done => Reply::OK,
@@ -224,34 +224,34 @@ impl OnKey {
                 if !part.is_empty() {
                     new.resize(length, 0);
                     new[*at..at + part.len()].copy_from_slice(part);
-                    *state = Life::Keep.state(new.into(), before);
+                    *state = Expiry::Keep.state(new.into(), before);
                 }
                 Reply::Number(length as i64)
             }
             OnKey::Add(by) => edit(state, Edit::Add(*by), value_bytes_max),
             OnKey::AddFloat(by) => match decimal::add(value.as_deref().unwrap_or(b"0"), by) {
                 Ok(sum) => {
-                    *state = Life::Keep.state(sum.clone().into(), before);
+                    *state = Expiry::Keep.state(sum.clone().into(), before);
                     Reply::text(sum)
                 }
                 Err(why) => error(why),
             },
             OnKey::Append(tail) => edit(state, Edit::Append(tail.clone()), value_bytes_max),
-            OnKey::Expire(life, condition) => {
-                let Some(value) = value.filter(|_| condition.holds(before, *life)) else { return Reply::Number(0) };
-                *state = life.state(value, before);
+            OnKey::Expire(expiry, condition) => {
+                let Some(value) = value.filter(|_| condition.holds(before, *expiry)) else { return Reply::Number(0) };
+                *state = expiry.state(value, before);
                 Reply::Number(1)
             }
             OnKey::Persist => {
                 let Some(value) = value.filter(|_| before.is_some()) else { return Reply::Number(0) };
-                *state = Life::Forever.state(value, before);
+                *state = Expiry::Forever.state(value, before);
                 Reply::Number(1)
             }
             OnKey::Remove => Reply::Number(state.take().is_some().into()),
             OnKey::GetAndRemove => Reply::text_or_nil(state.take().map(|old| old.value)),
-            OnKey::GetAndExpire(life) => {
+            OnKey::GetAndExpire(expiry) => {
                 if let Some(value) = &value {
-                    *state = life.state(value.clone(), before);
+                    *state = expiry.state(value.clone(), before);
                 }
                 Reply::text_or_nil(value)
             }
@@ -265,7 +265,7 @@ fn edit(state: &mut Option<State>, edit: Edit, value_bytes_max: usize) -> Reply 
     match edit.result(old, value_bytes_max as u64) {
         Ok((value, number)) => {
             let before = state.as_ref().and_then(|old| old.millis_left);
-            *state = value.and_then(|value| Life::Keep.state(value, before));
+            *state = value.and_then(|value| Expiry::Keep.state(value, before));
             Reply::Number(number)
         }
         Err(why) => error(&why),
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn lifetimes_have_conditions() {
         let expire = |condition, before| {
-            let (reply, state) = after(OnKey::Expire(Life::Millis(50), condition), state("v", before));
+            let (reply, state) = after(OnKey::Expire(Expiry::Millis(50), condition), state("v", before));
             assert_eq!(reply == Reply::Number(1), state.unwrap().millis_left == Some(50));
             reply == Reply::Number(1)
         };
@@ -327,7 +327,7 @@ mod tests {
         assert!(!expire(ExpireIf::Forever, Some(9)) && !expire(ExpireIf::Limited, None));
         assert!(expire(ExpireIf::Longer, Some(9)) && !expire(ExpireIf::Longer, None));
         assert!(expire(ExpireIf::Shorter, None) && !expire(ExpireIf::Shorter, Some(9)));
-        assert_eq!(after(OnKey::Expire(Life::Over, ExpireIf::Always), state("v", None)), (Reply::Number(1), None));
+        assert_eq!(after(OnKey::Expire(Expiry::Over, ExpireIf::Always), state("v", None)), (Reply::Number(1), None));
         assert_eq!(after(OnKey::Persist, state("v", Some(1))), (Reply::Number(1), state("v", None)));
         assert_eq!(after(OnKey::Persist, state("v", None)).0, Reply::Number(0));
         let left = |command| after(command, state("v", Some(1600))).0;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::on_key::{ExpireIf, Life, OnKey, SetReply, Unit};
+use super::on_key::{ExpireIf, Expiry, OnKey, SetReply, Unit};
 use crate::wire::{Lifetime, When, number};
 
 const MILLIS_MAX: i64 = Lifetime::MILLIS_MAX as i64;
@@ -61,7 +61,7 @@ pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
             let [(key, OnKey::Set { value, .. })] = &pairs[..] else {
                 return Err("ERR MSETNX takes one key, since others may be in other shards".into());
             };
-            let command = set(value, When::Absent, Life::Forever, SetReply::Number);
+            let command = set(value, When::Absent, Expiry::Forever, SetReply::Number);
             return Ok(Command::OnKeys(vec![(key.clone(), command)], Combine::One));
         }
         _ => return Ok(Command::Other(name.clone(), args.args.to_vec())),
@@ -94,13 +94,13 @@ impl Args<'_> {
     /// Keys with their values. The last value of a key counts.
     fn pairs(&self) -> Result<Vec<(Bytes, OnKey)>, String> {
         let (pairs, rest) = self.some()?.as_chunks::<2>();
-        let set = |[key, value]: &[Bytes; 2]| (key.clone(), set(value, When::Always, Life::Forever, SetReply::Ok));
+        let set = |[key, value]: &[Bytes; 2]| (key.clone(), set(value, When::Always, Expiry::Forever, SetReply::Ok));
         let pairs: BTreeMap<_, _> = pairs.iter().map(set).collect();
         if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(self.wrong_number()) }
     }
 
     /// A lifetime in these words: `EX`, `PX`, `EXAT` or `PXAT`.
-    fn life(&self, unit: &str, length: &str) -> Result<Life, String> {
+    fn expiry(&self, unit: &str, length: &str) -> Result<Expiry, String> {
         let length = number(length.as_bytes()).ok_or(NO_INTEGER)?;
         let invalid = || format!("ERR invalid expire time in '{}' command", self.name.to_ascii_lowercase());
         let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
@@ -109,8 +109,8 @@ impl Args<'_> {
         // Only `EXPIRE` takes a time that is over.
         let may_be_over = is_absolute && millis > 0 || self.name.contains("EXPIRE");
         match left {
-            ..=0 if may_be_over => Ok(Life::Over),
-            1..=MILLIS_MAX => Ok(Life::Millis(left as u64)),
+            ..=0 if may_be_over => Ok(Expiry::Over),
+            1..=MILLIS_MAX => Ok(Expiry::Millis(left as u64)),
             _ => Err(invalid()),
         }
     }
@@ -151,16 +151,16 @@ impl Args<'_> {
             }
             "SET" => self.set(),
             "SETNX" => {
-                self.exactly().map(|[key, value]| (key, set(&value, When::Absent, Life::Forever, SetReply::Number)))
+                self.exactly().map(|[key, value]| (key, set(&value, When::Absent, Expiry::Forever, SetReply::Number)))
             }
             "GETSET" => {
-                self.exactly().map(|[key, value]| (key, set(&value, When::Always, Life::Forever, SetReply::OldValue)))
+                self.exactly().map(|[key, value]| (key, set(&value, When::Always, Expiry::Forever, SetReply::OldValue)))
             }
             "SETEX" | "PSETEX" => {
                 let [key, length, value] = self.exactly()?;
-                let life =
-                    self.life(if self.name == "SETEX" { "EX" } else { "PX" }, &String::from_utf8_lossy(&length))?;
-                Ok((key, set(&value, When::Always, life, SetReply::Ok)))
+                let expiry =
+                    self.expiry(if self.name == "SETEX" { "EX" } else { "PX" }, &String::from_utf8_lossy(&length))?;
+                Ok((key, set(&value, When::Always, expiry, SetReply::Ok)))
             }
             "GETEX" => self.get_and_expire(),
             "EXPIRE" | "PEXPIRE" | "EXPIREAT" | "PEXPIREAT" => self.expire(),
@@ -171,29 +171,29 @@ impl Args<'_> {
 
     fn set(&self) -> Result<(Bytes, OnKey), String> {
         let ([key, value], options) = self.with_options()?;
-        let (mut when, mut life, mut reply) = (None, None, SetReply::Ok);
+        let (mut when, mut expiry, mut reply) = (None, None, SetReply::Ok);
         let mut options = options.iter().map(String::as_str);
         while let Some(option) = options.next() {
             match option {
                 "NX" if when.is_none() => when = Some(When::Absent),
                 "XX" if when.is_none() => when = Some(When::Present),
                 "GET" => reply = SetReply::OldValue,
-                "KEEPTTL" if life.is_none() => life = Some(Life::Keep),
-                "EX" | "PX" | "EXAT" | "PXAT" if life.is_none() => {
-                    life = Some(self.life(option, options.next().ok_or(SYNTAX)?)?);
+                "KEEPTTL" if expiry.is_none() => expiry = Some(Expiry::Keep),
+                "EX" | "PX" | "EXAT" | "PXAT" if expiry.is_none() => {
+                    expiry = Some(self.expiry(option, options.next().ok_or(SYNTAX)?)?);
                 }
                 _ => return Err(SYNTAX.into()),
             }
         }
-        Ok((key, set(&value, when.unwrap_or(When::Always), life.unwrap_or(Life::Forever), reply)))
+        Ok((key, set(&value, when.unwrap_or(When::Always), expiry.unwrap_or(Expiry::Forever), reply)))
     }
 
     fn get_and_expire(&self) -> Result<(Bytes, OnKey), String> {
         let ([key], options) = self.with_options()?;
         let on_key = match &options.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] => OnKey::Get,
-            ["PERSIST"] => OnKey::GetAndExpire(Life::Forever),
-            [unit @ ("EX" | "PX" | "EXAT" | "PXAT"), length] => OnKey::GetAndExpire(self.life(unit, length)?),
+            ["PERSIST"] => OnKey::GetAndExpire(Expiry::Forever),
+            [unit @ ("EX" | "PX" | "EXAT" | "PXAT"), length] => OnKey::GetAndExpire(self.expiry(unit, length)?),
             _ => return Err(SYNTAX.into()),
         };
         Ok((key, on_key))
@@ -215,16 +215,16 @@ impl Args<'_> {
             _ => return Err(format!("ERR Unsupported option {}", options[0])),
         };
         let unit = if self.name.starts_with('P') { "P" } else { "" };
-        let life = self.life(
+        let expiry = self.expiry(
             &format!("{unit}{}", if self.name.ends_with("AT") { "XAT" } else { "X" }),
             &String::from_utf8_lossy(&length),
         )?;
-        Ok((key, OnKey::Expire(life, condition)))
+        Ok((key, OnKey::Expire(expiry, condition)))
     }
 }
 
-fn set(value: &Bytes, when: When, life: Life, reply: SetReply) -> OnKey {
-    OnKey::Set { value: value.clone(), when, life, reply }
+fn set(value: &Bytes, when: When, expiry: Expiry, reply: SetReply) -> OnKey {
+    OnKey::Set { value: value.clone(), when, expiry, reply }
 }
 
 #[cfg(test)]
@@ -244,15 +244,15 @@ mod tests {
 
     #[test]
     fn a_set_has_many_options() {
-        let life = |text: &str| match on_key(text) {
-            OnKey::Set { life, .. } => life,
+        let expiry = |text: &str| match on_key(text) {
+            OnKey::Set { expiry, .. } => expiry,
             other => panic!("{other:?}"),
         };
-        assert_eq!(life("set k v"), Life::Forever);
-        assert_eq!(life("SET k v ex 5"), Life::Millis(5000));
-        assert_eq!(life("SET k v PXAT 1000007"), Life::Millis(7));
-        assert_eq!(life("SET k v EXAT 7"), Life::Over);
-        assert_eq!(life("SET k v KEEPTTL GET XX"), Life::Keep);
+        assert_eq!(expiry("set k v"), Expiry::Forever);
+        assert_eq!(expiry("SET k v ex 5"), Expiry::Millis(5000));
+        assert_eq!(expiry("SET k v PXAT 1000007"), Expiry::Millis(7));
+        assert_eq!(expiry("SET k v EXAT 7"), Expiry::Over);
+        assert_eq!(expiry("SET k v KEEPTTL GET XX"), Expiry::Keep);
         for (wrong, part) in [
             ("SET k", "wrong number of arguments for 'set'"),
             ("SET k v NX XX", "syntax"),
@@ -275,9 +275,9 @@ mod tests {
 
     #[test]
     fn a_lifetime_may_be_over() {
-        assert_eq!(on_key("EXPIRE k -5"), OnKey::Expire(Life::Over, ExpireIf::Always));
-        assert_eq!(on_key("EXPIREAT k 1003 GT"), OnKey::Expire(Life::Millis(3000), ExpireIf::Longer));
-        assert_eq!(on_key("PEXPIRE k 30"), OnKey::Expire(Life::Millis(30), ExpireIf::Always));
-        assert_eq!(on_key("GETEX k PERSIST"), OnKey::GetAndExpire(Life::Forever));
+        assert_eq!(on_key("EXPIRE k -5"), OnKey::Expire(Expiry::Over, ExpireIf::Always));
+        assert_eq!(on_key("EXPIREAT k 1003 GT"), OnKey::Expire(Expiry::Millis(3000), ExpireIf::Longer));
+        assert_eq!(on_key("PEXPIRE k 30"), OnKey::Expire(Expiry::Millis(30), ExpireIf::Always));
+        assert_eq!(on_key("GETEX k PERSIST"), OnKey::GetAndExpire(Expiry::Forever));
     }
 }

@@ -11,12 +11,13 @@ use std::{
 use bytes::Bytes;
 
 use super::{
+    all_keys,
     cursors::Cursors,
     execute::{Batch, fetch},
     glob,
     parse::{Command, OnKeys},
     resp::Reply,
-    server, whole,
+    server,
 };
 use crate::{
     client::Failure,
@@ -175,9 +176,9 @@ impl<E: Env> Session<E> {
                 let now = front.env.unix_time();
                 Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
             }
-            ("DBSIZE", []) => whole::count(front).await?,
-            ("KEYS", [pattern]) => whole::keys(front, pattern).await?,
-            ("FLUSHDB" | "FLUSHALL", [] | [_]) => whole::flush(front).await?,
+            ("DBSIZE", []) => all_keys::count(front).await?,
+            ("KEYS", [pattern]) => all_keys::keys(front, pattern).await?,
+            ("FLUSHDB" | "FLUSHALL", [] | [_]) => all_keys::flush(front).await?,
             ("SCAN", [cursor, options @ ..]) => self.scan(front, cursor, options).await?,
             ("MULTI", []) if self.is_queueing() => self.refuse("ERR MULTI calls can not be nested".into()),
             ("MULTI", []) => {
@@ -290,7 +291,7 @@ impl<E: Env> Session<E> {
         if !rest.is_empty() {
             return Err(invalid("syntax error"));
         }
-        let (mut keys, next) = whole::page(front, start, count).await?;
+        let (mut keys, next) = all_keys::page(front, start, count).await?;
         keys.retain(|key| is_string && pattern.is_none_or(|pattern| glob::matches(pattern, key)));
         let next = next.map_or(0, |next| lock().add(next));
         Ok(Reply::List(vec![Reply::text(next.to_string()), Reply::List(keys.into_iter().map(Reply::Text).collect())]))

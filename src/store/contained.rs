@@ -35,7 +35,7 @@ mod tests {
     #[test]
     fn what_a_panic_said_is_the_reason() {
         assert_eq!(contained(|| 7), Ok(7));
-        let told = contained(|| panic!("{} is not {}", 1, 2)).unwrap_err();
-        assert_eq!(told, "panic: 1 is not 2");
+        let reported = contained(|| panic!("{} is not {}", 1, 2)).unwrap_err();
+        assert_eq!(reported, "panic: 1 is not 2");
     }
 }

@@ -184,7 +184,7 @@ impl Store {
         Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
         let first_leader = match leads {
             _ if was_proposed_here => Some(FirstLeader::Inherit),
-            true if planted(Bug::ManyHeirs) => Some(FirstLeader::Inherit),
+            true if planted(Bug::ManyFirstLeaders) => Some(FirstLeader::Inherit),
             true => Some(FirstLeader::Campaign),
             false => None,
         };

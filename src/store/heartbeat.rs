@@ -56,7 +56,7 @@ impl Store {
         self.next_ready.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
         self.next_ready.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: (self.replicas.open_count() + self.replicas.all_quarantined().len()) as u64,
-            quarantined: self.quarantined_told(),
+            quarantined: self.quarantined_reported(),
             leaderless: self.leaderless(),
             without: self.sought.iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Faults that are described. Further ones are only counted.
-const FAULTS_TOLD: usize = 20;
+const FAULTS_SHOWN: usize = 20;
 
 /// The result.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub struct Inspection {
 
 impl Inspection {
     fn fault(&mut self, what: String) {
-        if self.faults.len() < FAULTS_TOLD {
+        if self.faults.len() < FAULTS_SHOWN {
             self.faults.push(what);
         } else {
             self.faults_untold += 1;

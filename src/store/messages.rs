@@ -76,9 +76,9 @@ impl Store {
     /// An order has no answer: the next heartbeat shows its effect.
     fn follow_order(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
         let Some(group) = self.replicas.group(shard) else { return };
-        let now = group.machine().map(|machine| machine.shard().epoch.conf_ver);
-        let conf_ver = if planted(Bug::ObeyStale) { now.unwrap_or(conf_ver) } else { conf_ver };
-        let Some(now) = now.filter(|now| *now == conf_ver) else {
+        let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
+        let conf_ver = if planted(Bug::ObeyStale) { current.unwrap_or(conf_ver) } else { conf_ver };
+        let Some(current) = current.filter(|current| *current == conf_ver) else {
             return self.note_stale(shard, Stale::Order);
         };
         if !group.leads() {
@@ -86,7 +86,7 @@ impl Store {
         }
         self.next_token += 1;
         let token = self.next_token;
-        self.with_group(shard, |group| carry_out(group, token, now, step));
+        self.with_group(shard, |group| carry_out(group, token, current, step));
         self.touch(shard);
     }
 }

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Quarantined replicas in one report. More are reported when these were replaced.
-const TOLD_MAX: usize = 1024;
+const REPORTED_MAX: usize = 1024;
 
 impl Quarantined {
     fn of(group: &Group<KvMachine>, why: String) -> Quarantined {
@@ -116,16 +116,16 @@ impl Store {
     }
 
     /// The quarantined replicas for the store's heartbeat, ascending.
-    pub(super) fn quarantined_told(&self) -> Vec<(ShardId, ReplicaId)> {
+    pub(super) fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
         let all = self.replicas.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
-        all.take(TOLD_MAX).collect()
+        all.take(REPORTED_MAX).collect()
     }
 
     /// The quarantined replicas of shards that this store shares with `store`.
     pub(super) fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.replicas.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
-        all.map(|(shard, _)| shard).take(TOLD_MAX).collect()
+        all.map(|(shard, _)| shard).take(REPORTED_MAX).collect()
     }
 
     /// The stores that share a shard with a quarantined replica.

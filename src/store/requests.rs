@@ -191,8 +191,8 @@ impl Store {
                 DataReply::Updated(updated)
             }
             Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::Invalid(why)),
-            Outcome::Applied(Reply::StaleEpoch(now) | Reply::Changed(now)) => {
-                DataReply::Refused(Refusal::StaleEpoch(self.routes_between(Some(&now), op.key())))
+            Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
+                DataReply::Refused(Refusal::StaleEpoch(self.routes_between(Some(&current), op.key())))
             }
             Outcome::Refused(refused) => DataReply::Refused(self.refusal_of(shard, refused)),
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),

@@ -80,7 +80,7 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     // In the same folder.
     let mut chaos = start(&folder, &["--chaos"]);
     let mut lines = BufReader::new(chaos.0.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let back = lines.find(|line| line.contains("all is whole")).unwrap();
+    let back = lines.find(|line| line.contains("all shards are fully replicated")).unwrap();
     assert!(back.ends_with(" 0 writes lost") && !back.contains(" 0 writes acknowledged"), "{back}");
     signal("-INT", chaos.0.id());
     assert_eq!(wait(&mut chaos.0).code(), Some(0));

@@ -75,7 +75,7 @@ const BUGS: &[(Bug, &str)] = &[
     (Bug::ForgetSnapshotTerm, "a_new_replica_starts_from_a_snapshot"),
     (Bug::KeepReservation, "keys_of_an_abandoned_snapshot_are_free"),
     (Bug::LoseRevision, "versions_go_on_after_a_split"),
-    (Bug::ManyHeirs, "a_split_has_one_heir"),
+    (Bug::ManyFirstLeaders, "a_split_has_one_heir"),
     (Bug::ObeyStale, "a_stale_order_is_void"),
     (Bug::OwnTime, "a_new_leader_goes_on_with_the_time_of_the_shard"),
     (Bug::ReadWithoutLeader, "a_follower_answers_reads"),

@@ -2,7 +2,7 @@
 //! and over disk, network and byte streams of our own.
 //!
 //! Invariants:
-//! - everything that is drawn here is drawn from the seed, from dice that nobody else throws: removing one fault leaves
+//! - everything that is drawn here is drawn from the seed, from random numbers that nobody else throws: removing one fault leaves
 //!   the others as they were;
 //! - whatever happens goes through the [`Trace`].
 //!
@@ -41,11 +41,11 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
 pub use disk::{Among, DiskCounters, Image, SimDisk, SimFile};
-pub use net::{Death, Net, NetCounters, Policy, SimListener, SimNetwork, SimStream};
+pub use net::{KillKind, Net, NetCounters, Policy, SimListener, SimNetwork, SimStream};
 pub use network::EitherNetwork;
 #[cfg(not(test))]
 pub use node::run_node;
-pub use recording::{Life, Recording};
+pub use recording::{NodeState, Recording};
 pub use time::{Clock, now, pause};
 pub use trace::Trace;
 
@@ -82,7 +82,7 @@ pub struct SimEnvSetup {
     pub kind: NetworkKind,
 }
 
-/// The world of one life of a node. Made on its madsim node, at the start of that life: the machine is powered from
+/// The world of one life of a node. Made on its madsim node, at the start of that incarnation: the machine is powered from
 /// then on, and earlier lives can use neither disk nor network any more.
 #[derive(Clone)]
 pub struct SimEnv(Arc<Inner>);
@@ -105,7 +105,7 @@ impl SimEnv {
         assert_eq!(seed, net.seed(), "one seed decides a world");
         let (disk, clock) = (disk.mount(), net.start_host(node));
         let losing = net.clone();
-        disk.when_power_is_lost(move || losing.kill_node(node, Death::Power));
+        disk.when_power_is_lost(move || losing.kill_node(node, KillKind::Power));
         let machine = Handle::current().get_node(madsim::plugin::node()).expect("the node that runs this exists");
         SimEnv(Arc::new(Inner { node, disk, net, clock, trace, facts, kind, machine }))
     }
@@ -140,7 +140,7 @@ impl Env for SimEnv {
     }
 
     fn rng(&self) -> Rng {
-        self.0.net.dice(self.0.node)
+        self.0.net.rng_for(self.0.node)
     }
 
     fn disk(&self) -> &SimDisk {
@@ -177,8 +177,8 @@ impl Env for SimEnv {
     }
 }
 
-/// Dice for one purpose: `name` and `numbers` say which.
-fn dice(seed: u64, name: &str, numbers: &[u64]) -> Rng {
+/// A generator for one purpose: `name` and `numbers` say which.
+fn rng_for(seed: u64, name: &str, numbers: &[u64]) -> Rng {
     let mut hash = Xxh3::new();
     hash.update(&seed.to_le_bytes());
     hash.update(name.as_bytes());

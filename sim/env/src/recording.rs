@@ -16,7 +16,7 @@ pub const FACTS_MAX: usize = 500_000;
 
 /// The content of a message.
 #[derive(Clone, Debug)]
-pub enum Said {
+pub enum Payload {
     /// An envelope, encoded.
     Envelope(Bytes),
     /// Something of the connection itself.
@@ -37,7 +37,7 @@ pub struct Flight {
     /// The fate of the message, in a word.
     pub fate: &'static str,
     /// The content.
-    pub said: Said,
+    pub payload: Payload,
 }
 
 /// Something of a stream: bytes that one end wrote, or the other one got.
@@ -64,7 +64,7 @@ pub enum Moved {
 
 /// How a node is from some time on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum NodeState {
     /// It runs.
     Up,
     /// It stands still.
@@ -83,7 +83,7 @@ pub struct Recording {
     /// Facts: when, on which node.
     pub facts: Vec<(u64, usize, Fact)>,
     /// When a node became so.
-    pub lives: Vec<(u64, usize, Life)>,
+    pub states: Vec<(u64, usize, NodeState)>,
     /// When one direction was cut (true) or mended.
     pub cuts: Vec<(u64, (usize, usize), bool)>,
     /// Messages, pieces and facts beyond the limits.

@@ -200,7 +200,7 @@ fn small_world(seed: u64, kind: NetworkKind, simulated: Duration) -> (Outcome, N
         let facts = Arc::new(AtomicU64::new(0));
         let machines: Vec<_> =
             (0..3).map(|node| machine(seed, kind, node, (&net, &trace, &disks[node]), facts.clone())).collect();
-        disturb(&net, &disks, &machines, simulated, &mut dice(seed, "test", &[])).await;
+        disturb(&net, &disks, &machines, simulated, &mut rng_for(seed, "test", &[])).await;
         // The tasks of nodes that live to the end are never dropped otherwise, and their memory is not given back.
         machines.iter().for_each(|machine| Handle::current().kill(*machine));
         sleep(Duration::from_millis(1)).await;
@@ -244,12 +244,12 @@ async fn disturb(net: &Net, disks: &[SimDisk], machines: &[NodeId], simulated: D
             2 => net.reset(node, (node + 1) % 3),
             3 => disks[node].arm_crash(rng.between(1, 40)),
             _ => {
-                let death = if rng.chance(0.5) { Death::Process } else { Death::Power };
+                let kill_kind = if rng.chance(0.5) { KillKind::Process } else { KillKind::Power };
                 disks[node].fence();
-                net.kill_node(node, death);
+                net.kill_node(node, kill_kind);
                 Handle::current().kill(machines[node]);
                 sleep(Duration::from_millis(1)).await;
-                if death == Death::Power {
+                if kill_kind == KillKind::Power {
                     disks[node].power_loss();
                 }
                 sleep(rng.jitter(Duration::from_millis(400))).await;

@@ -17,7 +17,7 @@ const MILLION: i128 = 1_000_000;
 /// How often what waits for a clock that stands still looks whether it goes on.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// Where the clock of a new life starts at most.
+/// Where the clock of a new incarnation starts at most.
 const START_MAX: Duration = Duration::from_secs(1 << 30);
 
 /// True nanoseconds since the start of the run; `None` outside of it, where nothing that happens counts.
@@ -36,7 +36,7 @@ fn until(deadline: Instant) -> impl Future<Output = ()> + Send + 'static {
     timer
 }
 
-/// The monotonic clock of a machine in one life. Clones are one clock.
+/// The monotonic clock of a machine in one incarnation. Clones are one clock.
 #[derive(Clone, Debug)]
 pub struct Clock(Arc<Mutex<State>>);
 

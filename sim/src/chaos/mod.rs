@@ -109,7 +109,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
     cluster.sleep_until(plan.heal_at).await;
     nemesis::heal(cluster, nemesis).await;
     println!("all faults are healed after {}", show::time(plan.heal_at));
-    let whole = demand_full_replication(cluster, converge::bound(knobs, plan.longest_down()) + SLACK).await;
+    let converged = demand_full_replication(cluster, converge::bound(knobs, plan.longest_down()) + SLACK).await;
     cluster.sleep_until(plan.end_at).await;
     for client in clients {
         client.await?;
@@ -117,7 +117,7 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
     for client in beside {
         client.await?;
     }
-    let reads_from = if whole { read_all(cluster, 0, "all nodes are up").await } else { None };
+    let reads_from = if converged { read_all(cluster, 0, "all nodes are up").await } else { None };
     if reads_from.is_some() {
         lose_a_leader(cluster).await;
     }

@@ -7,7 +7,7 @@ use tokio::task::JoinHandle;
 use super::cluster::ProcessCluster;
 use crate::{
     cluster::Cluster,
-    fault::{Breakable, Drained, Network, Site, Struck},
+    fault::{Breakable, Drained, Injected, Network, Site},
     plan::Timed,
 };
 
@@ -34,7 +34,7 @@ pub fn unleash<'a>(
 
 async fn inject(site: Site<ProcessCluster>, Timed { at, fault }: Timed) {
     site.cluster.sleep_until(at).await;
-    if fault.strike(&site).await == Struck::Skipped {
+    if fault.inject(&site).await == Injected::Skipped {
         site.cluster.record().count(&format!("skipped {}", site.name), 1);
     }
 }

@@ -12,17 +12,17 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 
-use crate::env::Life;
+use crate::env::NodeState;
 
 /// A node.
 pub struct Process {
     child: Option<Child>,
     /// How it is.
-    pub life: Life,
+    pub state: NodeState,
     /// Whether it is asked to stop.
     pub is_stopping: bool,
     /// The number of the last cuts that it knows of.
-    pub told: u64,
+    pub sent: u64,
     /// Whether it was ever started.
     pub was_started: bool,
 }
@@ -30,14 +30,14 @@ pub struct Process {
 impl Process {
     /// It was never started.
     pub fn new() -> Self {
-        Process { child: None, life: Life::Down, is_stopping: false, told: 0, was_started: false }
+        Process { child: None, state: NodeState::Down, is_stopping: false, sent: 0, was_started: false }
     }
 
     /// Starts it with `command`. Its output is added to the file `log`.
     pub fn start(&mut self, mut command: Command, log: &Path) -> Result<(), String> {
-        let told = |error: io::Error| format!("{}: {error}", log.display());
-        let errors = File::options().create(true).append(true).open(log).map_err(told)?;
-        let output = errors.try_clone().map_err(told)?;
+        let sent = |error: io::Error| format!("{}: {error}", log.display());
+        let errors = File::options().create(true).append(true).open(log).map_err(sent)?;
+        let output = errors.try_clone().map_err(sent)?;
         command
             .stdin(Stdio::null())
             .stdout(output)
@@ -47,7 +47,7 @@ impl Process {
             .kill_on_drop(true);
         let program = command.as_std().get_program().display().to_string();
         let child = command.spawn().map_err(|error| format!("cannot start {program}: {error}"))?;
-        *self = Process { child: Some(child), life: Life::Up, is_stopping: false, told: 0, was_started: true };
+        *self = Process { child: Some(child), state: NodeState::Up, is_stopping: false, sent: 0, was_started: true };
         Ok(())
     }
 
@@ -86,17 +86,17 @@ fn signal_group(group: Option<i32>, signal: Signal) {
 /// Makes an empty folder of `folder`. Only what an earlier run of this program left there is removed: a folder that
 /// holds anything else is refused.
 pub fn make_folder(folder: &Path) -> Result<(), String> {
-    let told = |error: std::io::Error| format!("{}: {error}", folder.display());
+    let sent = |error: std::io::Error| format!("{}: {error}", folder.display());
     let mark = folder.join(MARK);
     if folder.exists() {
-        let is_empty = fs::read_dir(folder).map_err(told)?.next().is_none();
+        let is_empty = fs::read_dir(folder).map_err(sent)?.next().is_none();
         if !is_empty && !mark.exists() {
             return Err(format!("{}: is not empty, and not a chaos run's: name another one", folder.display()));
         }
-        fs::remove_dir_all(folder).map_err(told)?;
+        fs::remove_dir_all(folder).map_err(sent)?;
     }
-    fs::create_dir_all(folder).map_err(told)?;
-    fs::write(mark, "Written by `matrixkv-sim chaos`; the next run with this folder removes it.\n").map_err(told)
+    fs::create_dir_all(folder).map_err(sent)?;
+    fs::write(mark, "Written by `matrixkv-sim chaos`; the next run with this folder removes it.\n").map_err(sent)
 }
 
 /// Says whose folder it is.

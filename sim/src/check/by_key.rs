@@ -22,7 +22,7 @@ impl Finding {
         const { assert!(N > 0) };
         let mut operations = operations.map(Operation::clone).to_vec();
         operations.sort_by_key(|one| one.invoke_index);
-        let all = operations.iter().map(told).collect::<Vec<_>>().join("; ");
+        let all = operations.iter().map(described).collect::<Vec<_>>().join("; ");
         Finding { message: format!("key {}: {wrong}: {all}", show::text(&operations[0].key)), operations }
     }
 }
@@ -76,7 +76,7 @@ impl<T: Ord + Copy> Peaks<T> {
 }
 
 /// An operation in words, with its node and its moments.
-fn told(operation: &Operation) -> String {
+fn described(operation: &Operation) -> String {
     let asked = show::nanos(operation.invoke_time);
     let when = match operation.return_time {
         Some(answered) => format!("from {asked} to {}", show::nanos(answered)),

@@ -106,10 +106,10 @@ mod tests {
     }
 
     /// The only complaint has these words.
-    fn must_say(lines: &str, words: &[&str]) {
-        let told = judge(lines);
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(words.iter().all(|word| told[0].contains(word)), "{told:?}");
+    fn must_report(lines: &str, words: &[&str]) {
+        let described = judge(lines);
+        assert_eq!(described.len(), 1, "{described:?}");
+        assert!(words.iter().all(|word| described[0].contains(word)), "{described:?}");
     }
 
     #[test]
@@ -135,34 +135,34 @@ mod tests {
     #[test]
     fn what_was_deleted_and_is_there_again_is_told() {
         let lines = "1 set a\n1 ok\n2 delete\n2 ok\n3 get\n3 ok\n4 get\n4 ok a";
-        must_say(lines, &["\"churn/0\"", "a value came back", "node4 from 6 s", "a delete through node2 from 2 s"]);
+        must_report(lines, &["\"churn/0\"", "a value came back", "node4 from 6 s", "a delete through node2 from 2 s"]);
     }
 
     /// It was seen, so it has acted, though nobody knows how it ended.
     #[test]
     fn an_unknown_write_acts_once() {
         let lines = "1 set a\n1 info\n3 get\n3 ok a\n2 delete\n2 ok\n3 get\n3 ok a";
-        must_say(lines, &["a value came back", "node3 from 6 s", "unknown"]);
+        must_report(lines, &["a value came back", "node3 from 6 s", "unknown"]);
         // It is still under way: its second coming is as wrong.
         let lines = "1 set a\n3 get\n3 ok a\n2 delete\n2 ok\n3 get\n3 ok a\n1 ok";
-        must_say(lines, &["a value came back", "node3 from 5 s"]);
+        must_report(lines, &["a value came back", "node3 from 5 s"]);
     }
 
     #[test]
     fn what_was_replaced_and_is_there_again_is_told() {
-        must_say("1 set a\n1 ok\n2 set b\n2 ok\n3 get\n3 ok a", &["a value came back", "a write of \"b\""]);
+        must_report("1 set a\n1 ok\n2 set b\n2 ok\n3 get\n3 ok a", &["a value came back", "a write of \"b\""]);
     }
 
     #[test]
     fn what_is_gone_without_a_delete_is_told() {
         let lines = "2 delete\n2 ok\n1 set a\n1 ok\n3 get\n3 ok";
-        must_say(lines, &["\"churn/0\"", "gone without a delete", "node3 from 4 s"]);
+        must_report(lines, &["\"churn/0\"", "gone without a delete", "node3 from 4 s"]);
     }
 
     #[test]
     fn what_nobody_wrote_or_was_refused_is_told() {
-        must_say("3 get\n3 ok a", &["no client wrote", "node3 from 0 s"]);
-        must_say("1 set a\n1 fail\n3 get\n3 ok a", &["a refused write is there", "node3"]);
-        must_say("3 get\n3 ok a\n1 set a\n1 ok", &["before it was written"]);
+        must_report("3 get\n3 ok a", &["no client wrote", "node3 from 0 s"]);
+        must_report("1 set a\n1 fail\n3 get\n3 ok a", &["a refused write is there", "node3"]);
+        must_report("3 get\n3 ok a\n1 set a\n1 ok", &["before it was written"]);
     }
 }

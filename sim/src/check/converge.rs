@@ -128,8 +128,8 @@ fn judge_cover(shards: &[ShardView]) -> Result<(), String> {
     if !ranges.is_empty() && starts.eq(ends) {
         return Ok(());
     }
-    let told = ranges.iter().map(|(start, end)| format!("{} to {}", show::text(start), show::text(end)));
-    Err(format!("the shards do not cover all keys once, their ranges are {}", show::list(told)))
+    let described = ranges.iter().map(|(start, end)| format!("{} to {}", show::text(start), show::text(end)));
+    Err(format!("the shards do not cover all keys once, their ranges are {}", show::list(described)))
 }
 
 fn judge_shard(demand: &Demand, live: &Live, shard: &ShardView) -> Result<(), String> {
@@ -246,8 +246,11 @@ mod tests {
         assert_eq!(judge_replicas(&full, 4, false), Ok(()));
         assert!(judge_replicas(&full, 3, false).unwrap_err().contains("store-4 does not run"));
         assert_eq!(judge_replicas(&full, 3, true), Ok(()));
-        let told = judge_replicas(&full[..2], 4, false).unwrap_err();
-        assert!(told.contains("should have 3 voters, and has voters on store 1 (node0) and store 2 (node1)"), "{told}");
+        let described = judge_replicas(&full[..2], 4, false).unwrap_err();
+        assert!(
+            described.contains("should have 3 voters, and has voters on store 1 (node0) and store 2 (node1)"),
+            "{described}"
+        );
     }
 
     #[test]

@@ -101,9 +101,13 @@ mod tests {
             (2, Invoke, Get, None),
             (2, Done, Get, Some("a")),
         ];
-        let told = check(&history(&lines), 4).unwrap();
-        assert_eq!(told.len(), 1);
-        assert!(told[0].message.contains("write is lost") && told[0].operations.len() == 2, "{}", told[0].message);
+        let described = check(&history(&lines), 4).unwrap();
+        assert_eq!(described.len(), 1);
+        assert!(
+            described[0].message.contains("write is lost") && described[0].operations.len() == 2,
+            "{}",
+            described[0].message
+        );
     }
 
     #[test]

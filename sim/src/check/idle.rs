@@ -44,19 +44,19 @@ mod tests {
     #[test]
     fn a_count_that_stays_is_a_leak() {
         let mut unfinished = Unfinished::default();
-        let mut say = |part, counts: &[(&'static str, u64)]| {
+        let mut describe = |part, counts: &[(&'static str, u64)]| {
             unfinished.fact(2, &Fact::Unfinished { part, counts: counts.to_vec() });
             unfinished.leak()
         };
-        assert_eq!(say(Part::Store, &[]), None);
+        assert_eq!(describe(Part::Store, &[]), None);
         unfinished.ask(&[2]);
-        let mut say = |part, counts: &[(&'static str, u64)]| {
+        let mut describe = |part, counts: &[(&'static str, u64)]| {
             unfinished.fact(2, &Fact::Unfinished { part, counts: counts.to_vec() });
             unfinished.leak()
         };
-        assert!(say(Part::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
-        assert!(say(Part::Store, &[]).unwrap().contains("says nothing of its Calls"));
-        assert_eq!(say(Part::Calls, &[]), None);
-        assert_eq!(say(Part::Store, &[("splits", 1)]), None);
+        assert!(describe(Part::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
+        assert!(describe(Part::Store, &[]).unwrap().contains("says nothing of its Calls"));
+        assert_eq!(describe(Part::Calls, &[]), None);
+        assert_eq!(describe(Part::Store, &[("splits", 1)]), None);
     }
 }

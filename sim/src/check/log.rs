@@ -22,7 +22,7 @@ struct Step {
     rolling: u64,
     /// Known once somebody applied the entry or installed a snapshot of it.
     data: Option<u64>,
-    said_by: ReplicaKey,
+    reported_by: ReplicaKey,
 }
 
 /// All committed entries of all groups, as far as anybody applied them.
@@ -36,14 +36,14 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// `node` starts a new life.
-    pub(super) fn born(&mut self, node: usize) {
-        self.applied.retain(|(lives_on, _, _), _| *lives_on != node);
+    /// `node` starts a new incarnation.
+    pub(super) fn started(&mut self, node: usize) {
+        self.applied.retain(|(survives, _, _), _| *survives != node);
     }
 
     /// Nothing that `node` had on disk is there.
     pub(super) fn lost_folder(&mut self, node: usize) {
-        self.installing.retain(|(lives_on, _, _), _| *lives_on != node);
+        self.installing.retain(|(survives, _, _), _| *survives != node);
     }
 
     /// `node` says `fact`.
@@ -126,19 +126,19 @@ impl Logs {
         let known = self.steps.entry((key.1, index)).or_insert(now);
         let found = known.contradiction(&now);
         let who = |(node, _, replica): ReplicaKey| format!("{replica} on node{node}");
-        let told = found.map(|(invariant, what)| {
-            let (shard, first, second) = (key.1, who(known.said_by), who(key));
+        let described = found.map(|(invariant, what)| {
+            let (shard, first, second) = (key.1, who(known.reported_by), who(key));
             (invariant, format!("{shard}: {first} and {second} differ after index {index}: {what}"))
         });
         known.term = known.term.or(now.term);
         known.data = known.data.or(now.data);
-        told
+        described
     }
 }
 
 impl Step {
-    fn new(term: Option<u64>, rolling: u64, data: Option<u64>, said_by: ReplicaKey) -> Self {
-        Self { term, rolling, data, said_by }
+    fn new(term: Option<u64>, rolling: u64, data: Option<u64>, reported_by: ReplicaKey) -> Self {
+        Self { term, rolling, data, reported_by }
     }
 
     fn contradiction(&self, now: &Step) -> Option<(Invariant, String)> {
@@ -203,7 +203,7 @@ mod tests {
         logs.fact(0, &opened(1, 5, 50));
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         assert_eq!(invariant(logs.fact(0, &applied(1, 6, 1, 60, 600))), Some(Invariant::Applied));
-        logs.born(0);
+        logs.started(0);
         assert!(logs.fact(0, &opened(1, 5, 50)).is_none(), "what was not synced may be applied again");
         assert!(logs.fact(0, &applied(1, 6, 1, 60, 600)).is_none());
     }
@@ -222,11 +222,11 @@ mod tests {
         let mut logs = Logs::default();
         assert_eq!(logs.fact(0, &opened(1, 5, 0)), None);
         assert_eq!(logs.fact(0, &installing(9)), None);
-        logs.born(0);
+        logs.started(0);
         assert_eq!(logs.fact(0, &opened(1, 5, 0)), None);
         assert!(logs.fact(0, &applied(1, 6, 1, 6, 6)).is_some(), "it goes on with half its rows");
         assert!(logs.fact(0, &installing(12)).is_some(), "the earlier one is forgotten");
-        logs.born(0);
+        logs.started(0);
         assert_eq!(logs.fact(0, &opened(1, 12, 1)), None, "it ended, and its node died before it said so");
         assert_eq!(logs.fact(0, &applied(1, 13, 1, 13, 13)), None);
     }

@@ -161,7 +161,7 @@ impl Observer {
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
         let inner = &mut *inner;
-        inner.tell_moment(node, fact);
+        inner.report_moment(node, fact);
         inner.unfinished.fact(node, fact);
         let found =
             inner.elections.fact(node, fact, inner.calm_since.is_some()).or_else(|| inner.logs.fact(node, fact));
@@ -267,19 +267,19 @@ impl Observer {
         !self.lock().violations.is_empty()
     }
 
-    /// `node` starts a new life: what it applied and did not keep, it may apply again, and it tells which replicas it
+    /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it tells which replicas it
     /// has.
-    pub fn born(&self, node: usize) {
+    pub fn started(&self, node: usize) {
         let mut inner = self.lock();
-        inner.logs.born(node);
-        inner.ranges.born(node);
+        inner.logs.started(node);
+        inner.ranges.started(node);
     }
 
     /// The node at which this moment comes next; `None` where the run ends before.
     pub async fn next_moment(&self, moment: Moment) -> Option<usize> {
-        let (tell, told) = oneshot::channel();
-        self.lock().waiting.push((moment, tell));
-        told.await.ok()
+        let (report, described) = oneshot::channel();
+        self.lock().waiting.push((moment, report));
+        described.await.ok()
     }
 
     /// `node` has lost its folder, or what was there since it was copied: nothing is known of it any more.
@@ -394,7 +394,7 @@ impl Inner {
         }
     }
 
-    fn tell_moment(&mut self, node: usize, fact: &Fact) {
+    fn report_moment(&mut self, node: usize, fact: &Fact) {
         let Some(now) = Moment::of(fact, |shard| !self.ranges.knows(shard)) else { return };
         for (_, waiting) in self.waiting.extract_if(.., |(moment, _)| *moment == now) {
             // A fault that everything was healed before has left.

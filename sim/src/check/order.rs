@@ -71,10 +71,10 @@ mod tests {
     }
 
     /// The only complaint has these words.
-    fn must_say(lines: &str, words: &[&str]) {
-        let told = judge(lines);
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(words.iter().all(|word| told[0].contains(word)), "{told:?}");
+    fn must_report(lines: &str, words: &[&str]) {
+        let described = judge(lines);
+        assert_eq!(described.len(), 1, "{described:?}");
+        assert!(words.iter().all(|word| described[0].contains(word)), "{described:?}");
     }
 
     #[test]
@@ -97,24 +97,27 @@ mod tests {
     #[test]
     fn less_than_was_acknowledged_is_told() {
         let lines = "1 set 1\n1 ok\n1 set 2\n1 ok\n2 get\n2 ok 1";
-        must_say(lines, &["\"monotonic/00\"", "less than was acknowledged", "\"1\" through node2 from 4 s", "\"2\""]);
-        must_say("1 set 1\n1 ok\n2 get\n2 ok", &["less than was acknowledged", "a read of nothing"]);
+        must_report(
+            lines,
+            &["\"monotonic/00\"", "less than was acknowledged", "\"1\" through node2 from 4 s", "\"2\""],
+        );
+        must_report("1 set 1\n1 ok\n2 get\n2 ok", &["less than was acknowledged", "a read of nothing"]);
     }
 
     #[test]
     fn going_back_is_told_also_across_readers() {
         let lines = "1 set 1\n1 ok\n1 set 2\n2 get\n2 ok 2\n3 get\n3 ok 1\n1 ok";
-        must_say(lines, &["less than an earlier one", "\"1\" through node3 from 5 s", "\"2\" through node2"]);
-        must_say("1 set 1\n1 info\n2 get\n2 ok 1\n2 get\n2 ok", &["less than an earlier one", "a read of nothing"]);
+        must_report(lines, &["less than an earlier one", "\"1\" through node3 from 5 s", "\"2\" through node2"]);
+        must_report("1 set 1\n1 info\n2 get\n2 ok 1\n2 get\n2 ok", &["less than an earlier one", "a read of nothing"]);
     }
 
     #[test]
     fn what_was_not_tried_or_refused_is_told() {
-        must_say(
+        must_report(
             "1 set 1\n1 ok\n2 get\n2 ok 2\n1 set 2\n1 ok",
             &["more than was written, which is 1", "node2 from 2 s"],
         );
-        must_say("1 set 1\n1 ok\n1 set 2\n1 fail\n2 get\n2 ok 2", &["a refused write is there", "node2 from 4 s"]);
-        must_say("1 set 1\n1 ok\n2 get\n2 ok one", &["\"one\"", "no number"]);
+        must_report("1 set 1\n1 ok\n1 set 2\n1 fail\n2 get\n2 ok 2", &["a refused write is there", "node2 from 4 s"]);
+        must_report("1 set 1\n1 ok\n2 get\n2 ok one", &["\"one\"", "no number"]);
     }
 }

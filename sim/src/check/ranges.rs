@@ -20,7 +20,7 @@ use crate::show;
 #[derive(Default)]
 pub struct Ranges {
     newest: BTreeMap<ShardId, Shard>,
-    said: BTreeMap<(ShardId, u64, u64), Shard>,
+    reported: BTreeMap<(ShardId, u64, u64), Shard>,
     epochs: BTreeMap<ReplicaKey, Epoch>,
     homes: BTreeMap<ReplicaId, (ShardId, StoreId)>,
     /// The replica of each shard on a node.
@@ -87,7 +87,7 @@ impl Ranges {
 
     /// `node` starts, and will report each of its replicas. A replica that was destroyed just before the last end,
     /// without a report, is not among them.
-    pub(super) fn born(&mut self, node: usize) {
+    pub(super) fn started(&mut self, node: usize) {
         self.living.retain(|(home, _), _| *home != node);
     }
 
@@ -172,9 +172,13 @@ impl Ranges {
 
     fn learn(&mut self, shard: &Shard) -> Option<String> {
         let Epoch { conf_ver, version } = shard.epoch;
-        let said = self.said.entry((shard.id, conf_ver, version)).or_insert_with(|| shard.clone());
-        if said != shard {
-            return Some(format!("two descriptors of one epoch: {}; and {}", show::shard(said), show::shard(shard)));
+        let reported = self.reported.entry((shard.id, conf_ver, version)).or_insert_with(|| shard.clone());
+        if reported != shard {
+            return Some(format!(
+                "two descriptors of one epoch: {}; and {}",
+                show::shard(reported),
+                show::shard(shard)
+            ));
         }
         if self.newest.get(&shard.id).is_some_and(|known| !known.epoch.is_older_than(shard.epoch)) {
             return None;
@@ -199,9 +203,9 @@ impl Ranges {
         shard.peers.iter().find_map(|peer| {
             let home = (shard.id, peer.store);
             let known = *self.homes.entry(peer.replica).or_insert(home);
-            let told = |(shard, store)| format!("{shard} on {store}");
+            let describe = |(shard, store)| format!("{shard} on {store}");
             (known != home)
-                .then(|| format!("{} is two replicas: of {} and of {}", peer.replica, told(known), told(home)))
+                .then(|| format!("{} is two replicas: of {} and of {}", peer.replica, describe(known), describe(home)))
         })
     }
 
@@ -220,9 +224,9 @@ impl Ranges {
             gap |= pair[0].range.end != pair[1].range.start;
         }
         self.covered |= !gap;
-        let told = |shard: &&Shard| format!("{} with {}", shard.id, show::range(&shard.range));
+        let describe = |shard: &&Shard| format!("{} with {}", shard.id, show::range(&shard.range));
         self.gap = (gap && self.covered)
-            .then(|| format!("some keys are in no shard; there are {}", show::list(shards.iter().map(told))));
+            .then(|| format!("some keys are in no shard; there are {}", show::list(shards.iter().map(describe))));
         None
     }
 }
@@ -309,11 +313,11 @@ mod tests {
         ranges.fact(0, &opened(shard_id, replica));
         ranges.fact(1, &described(shard(1, "", "", 2, 1, &[12])));
         assert!(ranges.lingering().is_some());
-        ranges.born(0);
+        ranges.started(0);
         assert_eq!(ranges.lingering(), None, "it is not on the disk");
         ranges.fact(0, &opened(shard_id, replica));
         assert!(ranges.lingering().is_some(), "it is");
-        ranges.born(0);
+        ranges.started(0);
         ranges.fact(0, &Fact::Quarantined { shard: shard_id, replica, why: String::new() });
         assert!(ranges.lingering().is_some(), "it is, and does not read");
     }

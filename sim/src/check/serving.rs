@@ -80,11 +80,11 @@ mod tests {
             node: None,
         };
         let history = [event(EventType::Invoke, 2_000_000_000), event(EventType::Ok, 3_000_000_000)];
-        let told = |from, until| {
+        let described = |from, until| {
             let demand = Serving { from: Duration::from_secs(from), until: Duration::from_secs(until) };
             check(&history, ["k".to_owned()].into_iter(), [&demand]).unwrap().len()
         };
-        assert_eq!(told(1, 4), 1, "it is not written");
-        assert_eq!(told(1, 2), 2, "nor read, where the answer comes later");
+        assert_eq!(described(1, 4), 1, "it is not written");
+        assert_eq!(described(1, 2), 2, "nor read, where the answer comes later");
     }
 }

@@ -71,10 +71,10 @@ mod tests {
     }
 
     /// The only complaint has these words.
-    fn must_say(lines: &str, reads_from: u64, words: &[&str]) {
-        let told = judge(lines, reads_from);
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(words.iter().all(|word| told[0].contains(word)), "{told:?}");
+    fn must_report(lines: &str, reads_from: u64, words: &[&str]) {
+        let described = judge(lines, reads_from);
+        assert_eq!(described.len(), 1, "{described:?}");
+        assert!(words.iter().all(|word| described[0].contains(word)), "{described:?}");
     }
 
     #[test]
@@ -96,20 +96,20 @@ mod tests {
     #[test]
     fn an_acknowledged_one_that_one_node_lacks_is_told() {
         let lines = "1 set a\n1 ok\n2 get\n2 ok a\n3 get\n3 ok";
-        must_say(lines, 2, &["\"set/0/007\"", "added element is not there", "node1 from 0 s", "node3 from 4 s"]);
+        must_report(lines, 2, &["\"set/0/007\"", "added element is not there", "node1 from 0 s", "node3 from 4 s"]);
     }
 
     #[test]
     fn what_nobody_added_or_was_refused_is_told() {
-        must_say("1 get\n1 ok a", 0, &["\"set/0/007\"", "node1 from 0 s", "no client added"]);
-        must_say("1 set a\n1 fail\n2 get\n2 ok a", 2, &["refused element is there", "node2 from 2 s"]);
-        must_say("2 get\n2 ok a\n1 set a\n1 ok", 0, &["before it was added"]);
-        must_say("1 set a\n1 ok\n2 get\n2 ok b", 2, &["as something else", "a read of \"b\""]);
+        must_report("1 get\n1 ok a", 0, &["\"set/0/007\"", "node1 from 0 s", "no client added"]);
+        must_report("1 set a\n1 fail\n2 get\n2 ok a", 2, &["refused element is there", "node2 from 2 s"]);
+        must_report("2 get\n2 ok a\n1 set a\n1 ok", 0, &["before it was added"]);
+        must_report("1 set a\n1 ok\n2 get\n2 ok b", 2, &["as something else", "a read of \"b\""]);
     }
 
     #[test]
     fn what_was_there_and_is_gone_is_told() {
-        must_say("1 set a\n1 info\n2 get\n2 ok a\n3 get\n3 ok", 2, &["was there and is gone", "node3 from 4 s"]);
+        must_report("1 set a\n1 info\n2 get\n2 ok a\n3 get\n3 ok", 2, &["was there and is gone", "node3 from 4 s"]);
     }
 
     /// It turns up between two final reads: it may where it was asked just before, and not where that is long ago.
@@ -117,7 +117,7 @@ mod tests {
     fn a_settled_one_is_the_same_through_every_node() {
         let pause = "4 get\n4 fail\n".repeat(8);
         let lines = format!("1 set a\n1 info\n{pause}2 get\n2 ok\n3 get\n3 ok a");
-        must_say(&lines, 18, &["through one node and not through another", "node3", "node2 from 18 s"]);
+        must_report(&lines, 18, &["through one node and not through another", "node3", "node2 from 18 s"]);
         assert!(judge("1 set a\n1 info\n2 get\n2 ok\n3 get\n3 ok a", 2).is_empty());
     }
 }

@@ -53,26 +53,30 @@ impl Events {
     pub(super) fn story(&self, violation: &Violation) -> Story {
         let scene = self.scene(violation);
         let named = |text: &str| show::named(text, &self.homes);
-        let mut told = Vec::new();
+        let mut candidates = Vec::new();
         let first = violation.operations.len().saturating_sub(OPERATIONS_MAX);
         for one in &violation.operations[first..] {
-            told.push(Told { at: Duration::from_nanos(one.invoke_time), far: None, text: format!("> {}", line(one)) });
+            candidates.push(Candidate {
+                at: Duration::from_nanos(one.invoke_time),
+                far: None,
+                text: format!("> {}", line(one)),
+            });
         }
         for fault in &self.faults {
             let Some(far) = scene.before(fault.at) else { continue };
             let far = Some(far).filter(|_| !self.may_have_begun_it(&scene, fault));
-            told.push(Told { at: fault.at, far, text: format!("fault {}", named(&fault.text)) });
+            candidates.push(Candidate { at: fault.at, far, text: format!("fault {}", named(&fault.text)) });
         }
         let votes = violation.invariant == Invariant::Election;
-        let is_told = |what: &What| votes || !matches!(what, What::Fact(_, Fact::Voted { .. }));
+        let is_shown = |what: &What| votes || !matches!(what, What::Fact(_, Fact::Voted { .. }));
         let mut known = Known::default();
-        for (at, what) in self.kept.iter().filter(|(_, what)| is_told(what)) {
-            let (Some(far), Some(text)) = (scene.before(*at), known.told(what)) else { continue };
+        for (at, what) in self.kept.iter().filter(|(_, what)| is_shown(what)) {
+            let (Some(far), Some(text)) = (scene.before(*at), known.describe(what)) else { continue };
             if scene.concerns(&text, &named(&text)) {
-                told.push(Told { at: *at, far: Some(far), text: named(&text) });
+                candidates.push(Candidate { at: *at, far: Some(far), text: named(&text) });
             }
         }
-        Story { about: scene.about(), lines: closest(told) }
+        Story { about: scene.about(), lines: closest(candidates) }
     }
 
     fn scene(&self, violation: &Violation) -> Scene {
@@ -97,7 +101,7 @@ impl Events {
     fn last_of(&self, replica: ReplicaId, until: Duration) -> Option<Duration> {
         let mut known = Known::default();
         let of_replica = self.kept.iter().filter(|(at, what)| {
-            known.told(what).is_some_and(|text| *at <= until && show::replicas_in(&text).contains(&replica))
+            known.describe(what).is_some_and(|text| *at <= until && show::replicas_in(&text).contains(&replica))
         });
         of_replica.map(|(at, _)| *at).last()
     }
@@ -121,7 +125,7 @@ impl Events {
 }
 
 /// An event that may be shown.
-struct Told {
+struct Candidate {
     at: Duration,
     /// How long before a moment of the violation it came; `None` if it is shown in any case.
     far: Option<Duration>,
@@ -129,13 +133,13 @@ struct Told {
 }
 
 /// The lines that are always shown, and the closest of the others, in order of time.
-fn closest(mut told: Vec<Told>) -> Vec<Line> {
-    told.sort_by_key(|told| told.far);
-    let shown = told.iter().filter(|told| told.far.is_none()).count().max(LINES_MAX);
-    let mut told: Vec<_> = told.into_iter().enumerate().map(|(place, told)| (place < shown, told)).collect();
-    told.sort_by_key(|(_, told)| told.at);
+fn closest(mut candidates: Vec<Candidate>) -> Vec<Line> {
+    candidates.sort_by_key(|one| one.far);
+    let shown = candidates.iter().filter(|one| one.far.is_none()).count().max(LINES_MAX);
+    let mut candidates: Vec<_> = candidates.into_iter().enumerate().map(|(place, one)| (place < shown, one)).collect();
+    candidates.sort_by_key(|(_, one)| one.at);
     let (mut lines, mut left_out) = (Vec::new(), 0);
-    for (is_shown, Told { at, text, .. }) in told {
+    for (is_shown, Candidate { at, text, .. }) in candidates {
         match is_shown {
             true => lines.push(Line { at, text, left_out: std::mem::take(&mut left_out) }),
             false => left_out += 1,
@@ -185,7 +189,7 @@ mod tests {
     }
 
     /// A shard of one replica, which is on the store with the number after its node's.
-    fn described(id: u64, (start, end): (&str, &str), version: u64, node: u64) -> Fact {
+    fn candidates(id: u64, (start, end): (&str, &str), version: u64, node: u64) -> Fact {
         let (replica, store) = (ReplicaId(10 * id + node), StoreId(node + 1));
         let range = KeyRange { start: start.into(), end: end.into() };
         let peers = vec![Peer { replica, store, role: PeerRole::Voter }];
@@ -211,7 +215,7 @@ mod tests {
         let mut events = Events::default();
         for (node, range) in [(1, ("", "m")), (2, ("m", ""))] {
             events.fact(node, secs(0), &opened(node as u64));
-            events.fact(node, secs(0), &described(node as u64, range, 1, node as u64));
+            events.fact(node, secs(0), &candidates(node as u64, range, 1, node as u64));
         }
         events
     }

@@ -13,17 +13,19 @@ pub(super) struct Known(BTreeMap<ShardId, Shard>);
 
 impl Known {
     /// The event in words, with ids as the types print them; `None` if it is no news.
-    pub(super) fn told(&mut self, what: &What) -> Option<String> {
+    pub(super) fn describe(&mut self, what: &What) -> Option<String> {
         match what {
             What::World(text) => Some(text.clone()),
             What::Fact(_, Fact::Decision(text)) if text.ends_with("operator done") => None,
             What::Fact(node, Fact::Decision(text)) => Some(format!("Prophet on node{node}: {text}")),
-            What::Fact(node, fact) => self.said(fact).map(|said| format!("node{node}: {said}")),
+            What::Fact(node, fact) => {
+                self.describe_fact(fact).map(|describe_fact| format!("node{node}: {describe_fact}"))
+            }
         }
     }
 
-    fn said(&mut self, fact: &Fact) -> Option<String> {
-        let said = match fact {
+    fn describe_fact(&mut self, fact: &Fact) -> Option<String> {
+        let describe_fact = match fact {
             Fact::Described { shard, .. } => return self.learn(shard),
             Fact::Split { left, right, .. } => {
                 let is_news = self.learn(left).is_some() | self.learn(right).is_some();
@@ -55,7 +57,7 @@ impl Known {
             Fact::Disk(DiskFact::Failed(why)) => format!("the disk failed: {why}"),
             fact => format!("{fact:?}"),
         };
-        Some(said)
+        Some(describe_fact)
     }
 
     /// The news in `shard`.

@@ -144,16 +144,16 @@ impl Chaos {
 
     fn write(&self, options: &Options, report: &Report) -> Result<(), String> {
         let recorded = report.recorded.as_ref().expect("such a run is recorded");
-        let told = |path: &PathBuf, error: std::io::Error| format!("{}: {error}", path.display());
+        let named = |path: &PathBuf, error: std::io::Error| format!("{}: {error}", path.display());
         if let Some(path) = &self.history {
-            write_events(path, &recorded.history).map_err(|error| told(path, error))?;
+            write_events(path, &recorded.history).map_err(|error| named(path, error))?;
         }
         if let Some((path, card)) = self.svg.as_ref().zip(replay::card_of_run(report)) {
-            std::fs::write(path, card).map_err(|error| told(path, error))?;
+            std::fs::write(path, card).map_err(|error| named(path, error))?;
         }
         if let Some(path) = &self.html {
             let page = replay::page(report, self.command(options.knobs.seed));
-            std::fs::write(path, &page).map_err(|error| told(path, error))?;
+            std::fs::write(path, &page).map_err(|error| named(path, error))?;
             println!("drawn in {} ({} bytes)", path.display(), page.len());
         }
         Ok(())

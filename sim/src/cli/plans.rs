@@ -23,7 +23,7 @@ use matrixkv_sim::{
 /// Where regressions are kept, seen from the root of the repository.
 pub const REGRESSIONS: &str = "sim/tests/regressions";
 
-/// Dice that each smaller run is tried with, unless said otherwise.
+/// Random numbers that each smaller run is tried with, unless said otherwise.
 const TRIES: u64 = 3;
 
 /// Runs after which nothing more is tried, unless said otherwise.
@@ -101,7 +101,7 @@ pub struct Shrink {
     /// Runs at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Dice that each smaller run is tried with before it is given up
+    /// Random numbers that each smaller run is tried with before it is given up
     #[arg(long, default_value_t = TRIES, value_parser = clap::value_parser!(u64).range(1..=100))]
     tries: u64,
     /// Runs after which nothing more is tried
@@ -199,9 +199,9 @@ pub fn shrink_one(arguments: &Shrink) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(false)?;
     let seed = knobs.seed;
     let out = arguments.out.clone().unwrap_or_else(|| default_out(seed, bug));
-    let (bar, tell) = screen(arguments.runs);
+    let (bar, show_progress) = screen(arguments.runs);
     let options = shrink::Options { jobs: arguments.jobs, tries: arguments.tries, runs_max: arguments.runs };
-    let shrunk = shrink(Case { knobs, plan }, bug, options, &tell);
+    let shrunk = shrink(Case { knobs, plan }, bug, options, &show_progress);
     bar.finish_and_clear();
     let mut shrunk = shrunk?;
     shrunk.smallest.report.plan_file = Some(out.clone());
@@ -216,8 +216,8 @@ pub fn shrink_mutant(mutant: &mut Mutant, folder: &Path) -> Result<(), String> {
     let Some((report, source)) = &mutant.found_by else { return Ok(()) };
     let origin = origin(report.knobs.seed, source.name());
     let options = shrink::Options { jobs: super::cores(), tries: TRIES, runs_max: RUNS_MAX };
-    let (bar, tell) = screen(RUNS_MAX);
-    let done = mutant.shrink(options, &tell);
+    let (bar, show_progress) = screen(RUNS_MAX);
+    let done = mutant.shrink(options, &show_progress);
     bar.finish_and_clear();
     done?;
     // A failure that the seed does not decide cannot be shrunk.
@@ -266,7 +266,7 @@ fn screen(runs_max: u64) -> (ProgressBar, impl Fn(Progress)) {
     bar.set_style(style.expect("the template is fine"));
     let shown = bar.clone();
     let terminal = std::io::stderr().is_terminal();
-    let tell = move |progress: Progress| {
+    let show_progress = move |progress: Progress| {
         let requests = progress.requests.map_or(String::new(), |requests| format!(", {requests} requests"));
         let left = format!("{} faults{requests}", progress.faults);
         if terminal {
@@ -276,5 +276,5 @@ fn screen(runs_max: u64) -> (ProgressBar, impl Fn(Progress)) {
             eprintln!("{} runs: {left}", progress.runs);
         }
     };
-    (bar, tell)
+    (bar, show_progress)
 }

@@ -30,8 +30,8 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     let someone = someone(cluster)?;
     converge::judge_operators(&get(cluster, someone, "/operators").await?)?;
     let (up, knobs) = (cluster.nodes_up().len(), cluster.knobs());
-    let is_whole = up == knobs.nodes && knobs.replicas <= up;
-    if is_whole && (!cluster.lost_a_folder() || is_replaced(cluster, up)) {
+    let is_converged = up == knobs.nodes && knobs.replicas <= up;
+    if is_converged && (!cluster.lost_a_folder() || is_replaced(cluster, up)) {
         converge::judge_health(&get(cluster, someone, "/status").await?)?;
     }
     if knobs.has_users && !cluster.lost_a_folder() {

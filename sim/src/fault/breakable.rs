@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::GLANCE;
 use crate::{
     cluster::Cluster,
-    env::Death,
+    env::KillKind,
     knobs::Links,
     target::Target,
     world::{State, World},
@@ -31,11 +31,11 @@ pub trait Breakable: Cluster {
     /// Starts a node that is away.
     fn restart(&self, node: usize);
 
-    /// Has a process stand still. The number of its life, if it runs.
+    /// Has a process stand still. The number of its incarnation, if it runs.
     fn pause(&self, node: usize) -> Option<u64>;
 
-    /// Has it go on, if it is still in that life.
-    fn resume(&self, node: usize, life: u64);
+    /// Has it go on, if it is still in that incarnation.
+    fn resume(&self, node: usize, incarnation: u64);
 
     /// Messages from `from` to `to` are lost from now on.
     fn cut(&self, from: usize, to: usize);
@@ -70,14 +70,14 @@ impl Breakable for World {
         while self.state(node) == State::Stopping && self.now() < patience {
             self.sleep(GLANCE).await;
         }
-        if self.kill(node, Death::Process).await {
+        if self.kill(node, KillKind::Process).await {
             self.record().count("stops that had to be forced", 1);
         }
     }
 
     async fn kill(&self, node: usize) -> bool {
         let learners = self.record().observer.learners_on(node);
-        let was_there = self.kill(node, Death::Process).await;
+        let was_there = self.kill(node, KillKind::Process).await;
         if was_there {
             self.record().count("learners killed", learners as u64);
         }
@@ -92,8 +92,8 @@ impl Breakable for World {
         self.pause(node)
     }
 
-    fn resume(&self, node: usize, life: u64) {
-        self.resume(node, life);
+    fn resume(&self, node: usize, incarnation: u64) {
+        self.resume(node, incarnation);
     }
 
     fn cut(&self, from: usize, to: usize) {
@@ -105,11 +105,11 @@ impl Breakable for World {
     }
 
     async fn reset(&self, a: usize, b: usize) -> bool {
-        let struck = a != b && [a, b].iter().all(|node| self.state(*node) == State::Up);
-        if struck {
+        let injected = a != b && [a, b].iter().all(|node| self.state(*node) == State::Up);
+        if injected {
             self.net().reset(a, b);
         }
-        struck
+        injected
     }
 
     fn can_have(&self, _: &Links) -> bool {

@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Site, Struck};
+use super::{Drawn, FaultType, Injected, Site};
 use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
 /// How many millionths a clock may run too fast.
@@ -41,12 +41,12 @@ impl FaultType for ClockJump {
         format!("{}, {} ahead", self.node.words(), show::time(self.by))
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
-        let Some(node) = site.cluster.resolve(self.node) else { return Struck::Skipped };
-        let Some(clock) = site.cluster.clock(node) else { return Struck::Skipped };
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let Some(node) = site.cluster.resolve(self.node) else { return Injected::Skipped };
+        let Some(clock) = site.cluster.clock(node) else { return Injected::Skipped };
         clock.jump(self.by);
-        site.tell(Duration::ZERO, &format!("the clock of node{node} goes {} ahead", show::time(self.by)));
-        Struck::Yes
+        site.report(Duration::ZERO, &format!("the clock of node{node} goes {} ahead", show::time(self.by)));
+        Injected::Yes
     }
 }
 
@@ -95,7 +95,7 @@ impl FaultType for ClockDrift {
         if DRIFTS.contains(&self.millionths) { Ok(()) } else { Err("millionths: -500000 to 1000000".into()) }
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         run_wrong(site, self.node, self.millionths, self.lasts, &format!("runs {}", self.how())).await
     }
 }
@@ -131,18 +131,18 @@ impl FaultType for ClockFreeze {
         self.node.words()
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         run_wrong(site, self.node, STILL, self.lasts, "stands still").await
     }
 }
 
-async fn run_wrong(site: &Site<World>, node: Target, millionths: i32, lasts: Duration, how: &str) -> Struck {
+async fn run_wrong(site: &Site<World>, node: Target, millionths: i32, lasts: Duration, how: &str) -> Injected {
     let world = &site.cluster;
-    let Some(node) = world.resolve(node) else { return Struck::Skipped };
-    let Some(clock) = world.clock(node) else { return Struck::Skipped };
+    let Some(node) = world.resolve(node) else { return Injected::Skipped };
+    let Some(clock) = world.clock(node) else { return Injected::Skipped };
     world.set_drift(&clock, millionths);
-    site.tell(lasts, &format!("the clock of node{node} {how}"));
+    site.report(lasts, &format!("the clock of node{node} {how}"));
     world.sleep(lasts).await;
     world.set_drift(&clock, 0);
-    Struck::Yes
+    Injected::Yes
 }

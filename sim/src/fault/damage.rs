@@ -10,11 +10,11 @@ use matrixkv::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Site, Struck, pick};
+use super::{Drawn, FaultType, Injected, Site, pick};
 use crate::{
     check::sums::{JOURNAL, PROPHET, PROPHET_JOURNAL, STORE},
     cluster::{Cluster, probe},
-    env::Death,
+    env::KillKind,
     knobs::Knobs,
     target::Target,
     world::{State, World},
@@ -83,19 +83,19 @@ impl FaultType for Damage {
         format!("{} on {}", self.what, self.node.words())
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Struck::Skipped };
-        let struck = match at_rest(world, node, self.group, self.what) {
+        let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Injected::Skipped };
+        let injected = match at_rest(world, node, self.group, self.what) {
             Ok(Some(shard)) => {
-                site.tell(Duration::ZERO, &format!("{} of {shard} on node{node}", self.what));
-                Struck::Yes
+                site.report(Duration::ZERO, &format!("{} of {shard} on node{node}", self.what));
+                Injected::Yes
             }
-            Ok(None) => Struck::Skipped,
+            Ok(None) => Injected::Skipped,
             Err(error) => sound(node, &error),
         };
         world.restart(node);
-        struck
+        injected
     }
 }
 
@@ -174,15 +174,15 @@ impl FaultType for BitFlip {
         format!("{} on {}", self.part, self.node.words())
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Struck::Skipped };
-        let struck = !world.is_spoiled(node) && self.flip(world, node);
-        if struck {
-            site.tell(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
+        let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Injected::Skipped };
+        let injected = !world.is_spoiled(node) && self.flip(world, node);
+        if injected {
+            site.report(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
         }
         world.restart(node);
-        if struck { Struck::Yes } else { Struck::Skipped }
+        if injected { Injected::Yes } else { Injected::Skipped }
     }
 }
 
@@ -223,7 +223,7 @@ async fn kill_when_fully_replicated(world: &World, node: Target) -> Option<usize
         world.sleep(GLANCE).await;
     }
     let node = world.resolve(node)?;
-    (world.kill(node, Death::Process).await && world.state(node) == State::Down).then_some(node)
+    (world.kill(node, KillKind::Process).await && world.state(node) == State::Down).then_some(node)
 }
 
 async fn has_all(world: &World) -> bool {

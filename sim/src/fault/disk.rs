@@ -5,11 +5,11 @@ use std::{fmt, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Site, Struck, running};
+use super::{Drawn, FaultType, Injected, Site, running};
 use crate::{
     check::Invariant,
     cluster::Cluster,
-    env::{Among, Death},
+    env::{Among, KillKind},
     knobs::{DISK_RESERVE, Knobs},
     show, span,
     target::Target,
@@ -56,17 +56,17 @@ impl FaultType for DiskStall {
         self.node.words()
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Struck::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped };
         world.disk(node).stall_for(self.lasts);
-        site.tell(self.lasts, &format!("no operation of the disk of node{node} ends"));
+        site.report(self.lasts, &format!("no operation of the disk of node{node} ends"));
         world.sleep(self.lasts).await;
         // An administrator would have given it another disk.
         if world.gave_up(node) {
             world.restart(node);
         }
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -103,15 +103,15 @@ impl FaultType for SlowDisk {
         format!("{}, {} an operation", self.node.words(), show::time(self.latency))
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, latency) = (&site.cluster, self.latency);
-        let Some(node) = running(world, self.node) else { return Struck::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped };
         world.disk(node).set_latency(latency, latency);
-        site.tell(self.lasts, &format!("each operation of the disk of node{node} takes {}", show::time(latency)));
+        site.report(self.lasts, &format!("each operation of the disk of node{node} takes {}", show::time(latency)));
         world.sleep(self.lasts).await;
         let (low, high) = world.knobs().disk_latency;
         world.disk(node).set_latency(low, high);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -177,16 +177,16 @@ impl FaultType for DiskError {
         format!("{}, {} {} from then", self.node.words(), self.on, self.operation)
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Struck::Skipped };
+        let Some(node) = running(world, self.node) else { return Injected::Skipped };
         let disk = world.disk(node);
         match self.on {
             Access::Change => disk.arm_error(self.operation),
             Access::Sync => disk.arm_error_among(Among::Syncs, self.operation),
             Access::Read => {
-                if !world.kill(node, Death::Process).await {
-                    return Struck::Skipped;
+                if !world.kill(node, KillKind::Process).await {
+                    return Injected::Skipped;
                 }
                 world.restart(node);
                 disk.arm_read_error(self.operation);
@@ -202,12 +202,12 @@ impl FaultType for DiskError {
         }
         if world.state(node) != State::Down || !disk.failed() {
             disk.disarm();
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(self.down, &format!("a {} of the disk of node{node} fails, and the node stops", self.on));
+        site.report(self.down, &format!("a {} of the disk of node{node} fails, and the node stops", self.on));
         world.sleep(self.down).await;
         world.restart(node);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -250,13 +250,13 @@ impl FaultType for DiskFull {
         if is_enough { Ok(()) } else { Err("left: at least a quarter of limits.disk-reserve".into()) }
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
-        let Some(node) = running(&site.cluster, self.node) else { return Struck::Skipped };
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped };
         site.cluster.disk(node).fill_up(self.left);
-        site.tell(self.lasts, &format!("the disk of node{node} has {} bytes left", self.left));
+        site.report(self.lasts, &format!("the disk of node{node} has {} bytes left", self.left));
         site.cluster.sleep(self.lasts).await;
-        site.cluster.disk(node).make_room();
-        Struck::Yes
+        site.cluster.disk(node).free_space();
+        Injected::Yes
     }
 }
 
@@ -291,19 +291,19 @@ impl FaultType for FullStart {
         self.node.words()
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let has_ballast = |node: &usize| world.disk(*node).has_file(BALLAST);
-        let Some(node) = running(world, self.node).filter(has_ballast) else { return Struck::Skipped };
-        if !world.kill(node, Death::Process).await {
-            return Struck::Skipped;
+        let Some(node) = running(world, self.node).filter(has_ballast) else { return Injected::Skipped };
+        if !world.kill(node, KillKind::Process).await {
+            return Injected::Skipped;
         }
         world.disk(node).fill_up(0);
-        site.tell(self.lasts, &format!("node{node} is killed, and starts again on a disk without a free byte"));
+        site.report(self.lasts, &format!("node{node} is killed, and starts again on a disk without a free byte"));
         world.restart(node);
         world.sleep(self.lasts).await;
-        world.disk(node).make_room();
-        Struck::Yes
+        world.disk(node).free_space();
+        Injected::Yes
     }
 }
 
@@ -334,16 +334,16 @@ impl FaultType for Overload {
         format!("all nodes, {} an operation of a disk", show::time(self.latency))
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, latency) = (&site.cluster, self.latency);
         let disks: Vec<_> = (0..world.knobs().nodes).map(|node| world.disk(node)).collect();
         disks.iter().for_each(|disk| disk.set_latency(latency, latency));
         world.flood(self.lasts);
         let each = show::time(latency);
-        site.tell(self.lasts, &format!("all clients ask without a pause, and each operation of a disk takes {each}"));
+        site.report(self.lasts, &format!("all clients ask without a pause, and each operation of a disk takes {each}"));
         world.sleep(self.lasts).await;
         let (low, high) = world.knobs().disk_latency;
         disks.iter().for_each(|disk| disk.set_latency(low, high));
-        Struck::Yes
+        Injected::Yes
     }
 }

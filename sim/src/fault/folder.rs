@@ -7,14 +7,14 @@ use matrixkv::types::{ReplicaId, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Drawn, FaultType, GLANCE, Site, Struck, draw_node,
+    Drawn, FaultType, GLANCE, Injected, Site, draw_node,
     operator::{post, store_of},
     power::lose_power_everywhere,
 };
 use crate::{
     check::Invariant,
     cluster::{Cluster, probe},
-    env::{Death, Image},
+    env::{Image, KillKind},
     knobs::Knobs,
     show, span,
     world::{State, World},
@@ -28,7 +28,7 @@ pub const CONTACT_MARGIN: Duration = Duration::from_secs(6);
 pub const EMPTY_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The time for which a node runs on after its folder was copied, so that others hear of that incarnation.
-const OLD_LIFE: Duration = Duration::from_secs(4);
+const OLD_INCARNATION: Duration = Duration::from_secs(4);
 
 /// How much later than a store a member of Prophet may come back: its leader, who may change, must miss the lost one
 /// first.
@@ -69,19 +69,19 @@ impl EmptyFolder {
     }
 
     /// All these nodes lose their folders at once, and an administrator gives up their stores.
-    async fn lose_majorities(&self, site: &Site<World>) -> Struck {
+    async fn lose_majorities(&self, site: &Site<World>) -> Injected {
         let (world, nodes) = (&site.cluster, self.nodes());
         let mut stores = Vec::new();
         for node in &nodes {
             stores.extend(store_of(world, *node).await);
         }
         for node in &nodes {
-            if !world.kill(*node, Death::Power).await {
-                return Struck::Skipped;
+            if !world.kill(*node, KillKind::Power).await {
+                return Injected::Skipped;
             }
         }
         nodes.iter().for_each(|node| world.lose_folder(*node));
-        site.tell(self.down, &format!("{} lose all that was on their disks", self.words()));
+        site.report(self.down, &format!("{} lose all that was on their disks", self.words()));
         world.sleep(self.down).await;
         nodes.iter().for_each(|node| world.restart(*node));
         let lost: Vec<_> = nodes.iter().map(|node| Knobs::host(*node)).collect();
@@ -95,7 +95,7 @@ impl EmptyFolder {
             }
             world.record().count("stores given up", 1);
         }
-        Struck::Yes
+        Injected::Yes
     }
 
     async fn start_others(&self, world: &World, others: Vec<usize>) {
@@ -129,23 +129,23 @@ impl FaultType for EmptyFolder {
         if self.ahead.is_zero() { node } else { format!("{node}, {} before all others", show::time(self.ahead)) }
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         if !wait_for_a_loss(world).await {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         if !self.also.is_empty() {
             return self.lose_majorities(site).await;
         }
         let store = store_of(world, node).await;
         let member = world.record().observer.prophet_members().remove(&node);
-        if !world.kill(node, Death::Power).await {
-            return Struck::Skipped;
+        if !world.kill(node, KillKind::Power).await {
+            return Injected::Skipped;
         }
         let others = self.stop_others(world).await;
         world.lose_folder(node);
         let beside = if others.is_empty() { "" } else { ", and all others lose power" };
-        site.tell(self.lasts(), &format!("node{node} loses all that was on its disk{beside}"));
+        site.report(self.lasts(), &format!("node{node} loses all that was on its disk{beside}"));
         world.sleep(self.down).await;
         world.restart(node);
         self.start_others(world, others).await;
@@ -154,7 +154,7 @@ impl FaultType for EmptyFolder {
             demand_another_member(world, node, member).await;
         }
         demand_another(world, node, store).await;
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -177,7 +177,7 @@ impl OldFolder {
         if node % 2 == 1 {
             return Some(world.disk(node).image());
         }
-        if !world.kill(node, Death::Process).await {
+        if !world.kill(node, KillKind::Process).await {
             return None;
         }
         let image = world.disk(node).image();
@@ -196,7 +196,7 @@ impl FaultType for OldFolder {
     }
 
     fn lasts(&self) -> Duration {
-        self.down * 3 + OLD_LIFE + EMPTY_PATIENCE + CONTACT_MARGIN
+        self.down * 3 + OLD_INCARNATION + EMPTY_PATIENCE + CONTACT_MARGIN
     }
 
     fn nodes(&self) -> Vec<usize> {
@@ -207,28 +207,28 @@ impl FaultType for OldFolder {
         format!("node{}", self.node)
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         if !wait_for_a_loss(world).await {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        let Some(image) = self.copy(world).await else { return Struck::Skipped };
-        world.sleep(OLD_LIFE).await;
-        if !wait_for_a_loss(world).await || !world.kill(node, Death::Power).await {
-            return Struck::Skipped;
+        let Some(image) = self.copy(world).await else { return Injected::Skipped };
+        world.sleep(OLD_INCARNATION).await;
+        if !wait_for_a_loss(world).await || !world.kill(node, KillKind::Power).await {
+            return Injected::Skipped;
         }
         world.put_back(node, &image);
-        site.tell(self.down, &format!("the disk of node{node} is put back to an old copy"));
+        site.report(self.down, &format!("the disk of node{node} is put back to an old copy"));
         // A copy must be refused each time that it starts.
         for _ in 0..2 {
             world.sleep(self.down).await;
             world.restart(node);
             world.sleep(CONTACT_MARGIN).await;
             demand_silence(world, node).await;
-            world.kill(node, Death::Process).await;
+            world.kill(node, KillKind::Process).await;
         }
         world.take_away(node);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -287,8 +287,8 @@ async fn demand_another(world: &World, node: usize, before: Option<u64>) {
 
 /// A node with an old copy ends, or is heard by nobody.
 async fn demand_silence(world: &World, node: usize) {
-    if let Ok(says) = probe::get(world, node, "/ready").await {
-        let message = format!("node{node} came back with an old copy of its folder, and is ready: {says}");
+    if let Ok(reports) = probe::get(world, node, "/ready").await {
+        let message = format!("node{node} came back with an old copy of its folder, and is ready: {reports}");
         world.record().violation(Invariant::Ranges, world.now(), message);
     }
 }

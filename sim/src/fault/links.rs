@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Site, Struck, draw_pair, network::check_pair, pick};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair, network::check_pair, pick};
 use crate::{
     env::Policy,
     knobs::{Knobs, Links},
@@ -83,17 +83,17 @@ impl FaultType for BadLinks {
         check_links(&self.links)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if !site.cluster.can_have(&self.links) {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(self.lasts, &self.words());
+        site.report(self.lasts, &self.words());
         site.network.harm().links.insert(site.number, self.links);
         site.apply_links();
         site.cluster.sleep(self.lasts).await;
         site.network.harm().links.remove(&site.number);
         site.apply_links();
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -137,17 +137,17 @@ impl FaultType for BadLink {
         check_pair(self.from, self.to).and_then(|()| check_links(&self.links))
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if !site.cluster.can_have(&self.links) {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(self.lasts, &format!("the link {}", self.words()));
+        site.report(self.lasts, &format!("the link {}", self.words()));
         site.network.harm().single.insert(site.number, ((self.from, self.to), self.links));
         site.apply_links();
         site.cluster.sleep(self.lasts).await;
         site.network.harm().single.remove(&site.number);
         site.apply_links();
-        Struck::Yes
+        Injected::Yes
     }
 }
 

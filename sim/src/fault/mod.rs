@@ -89,20 +89,20 @@ pub trait FaultType: Sized + Sync {
         Ok(())
     }
 
-    /// Strikes any cluster.
-    fn strike<C: Breakable>(&self, _site: &Site<C>) -> impl Future<Output = Struck> + Send {
-        async { Struck::Skipped }
+    /// Injects the fault into any cluster.
+    fn inject<C: Breakable>(&self, _site: &Site<C>) -> impl Future<Output = Injected> + Send {
+        async { Injected::Skipped }
     }
 
-    /// Strikes the simulated world.
-    fn simulate(&self, site: &Site<World>) -> impl Future<Output = Struck> + Send {
-        async { self.strike(site).await }
+    /// Injects the fault into the simulated world.
+    fn simulate(&self, site: &Site<World>) -> impl Future<Output = Injected> + Send {
+        async { self.inject(site).await }
     }
 }
 
 /// Whether a fault found something to harm.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Struck {
+pub enum Injected {
     /// It did.
     Yes,
     /// Its node was away, or this cluster cannot have such a fault.
@@ -126,7 +126,7 @@ pub struct Site<C> {
 
 impl<C: Cluster> Site<C> {
     /// The fault has happened, and lasts for so long.
-    fn tell(&self, lasts: Duration, what: &str) {
+    fn report(&self, lasts: Duration, what: &str) {
         self.cluster.record().fault(self.name, self.cluster.now(), lasts, what);
     }
 }
@@ -277,13 +277,13 @@ macro_rules! faults {
                 match self { $(Fault::$fault(fault) => fault.check(knobs),)* }
             }
 
-            /// Strikes real processes.
-            pub async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
-                match self { $(Fault::$fault(fault) => fault.strike(site).await,)* }
+            /// Injects the fault into real processes.
+            pub async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+                match self { $(Fault::$fault(fault) => fault.inject(site).await,)* }
             }
 
-            /// Strikes the simulated world.
-            pub async fn simulate(&self, site: &Site<World>) -> Struck {
+            /// Injects the fault into the simulated world.
+            pub async fn simulate(&self, site: &Site<World>) -> Injected {
                 match self { $(Fault::$fault(fault) => fault.simulate(site).await,)* }
             }
         }

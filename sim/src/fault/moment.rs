@@ -5,7 +5,9 @@ use std::{fmt, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{ArmedCrash, DiskStall, Drawn, FaultType, Isolate, Kill, Pause, PowerLoss, Site, Struck, draw_span, pick};
+use super::{
+    ArmedCrash, DiskStall, Drawn, FaultType, Injected, Isolate, Kill, Pause, PowerLoss, Site, draw_span, pick,
+};
 use crate::{check::Moment, env::pause, knobs::Knobs, show, span, target::Target, world::World};
 
 /// The harm to the node at which the moment comes.
@@ -113,9 +115,9 @@ impl FaultType for AtMoment {
         format!("{}, {} after {}", self.harm, show::time(self.delay), self.moment)
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let Some(number) = site.cluster.record().observer.next_moment(self.moment).await else {
-            return Struck::Skipped;
+            return Injected::Skipped;
         };
         pause(self.delay).await;
         let (node, lasts) = (Target::Node(number), self.lasts);
@@ -156,14 +158,14 @@ impl FaultType for Rush {
         format!("{} after {}", show::time(self.delay), self.moment)
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let Some(node) = site.cluster.record().observer.next_moment(self.moment).await else {
-            return Struck::Skipped;
+            return Injected::Skipped;
         };
         pause(self.delay).await;
         site.cluster.rush();
-        site.tell(Duration::ZERO, &format!("all clients ask at once, {} on node{node}", self.words()));
-        Struck::Yes
+        site.report(Duration::ZERO, &format!("all clients ask at once, {} on node{node}", self.words()));
+        Injected::Yes
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Site, Struck, draw_pair};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair};
 use crate::{knobs::Knobs, knobs::Links, show, span, target::Target, world::World};
 
 /// From one node to another.
@@ -56,15 +56,15 @@ impl<C: Breakable> Site<C> {
         }
     }
 
-    async fn cut_for(&self, directions: &[Direction], lasts: Duration) -> Struck {
+    async fn cut_for(&self, directions: &[Direction], lasts: Duration) -> Injected {
         self.cut(directions);
         self.cluster.sleep(lasts).await;
         self.mend(directions);
-        Struck::Yes
+        Injected::Yes
     }
 
-    async fn cut_sides(&self, a: &[usize], b: &[usize], lasts: Duration) -> Struck {
-        self.tell(lasts, &format!("{} cut off from {}", show::nodes(a), show::nodes(b)));
+    async fn cut_sides(&self, a: &[usize], b: &[usize], lasts: Duration) -> Injected {
+        self.report(lasts, &format!("{} cut off from {}", show::nodes(a), show::nodes(b)));
         let directions = a.iter().flat_map(|a| b.iter().flat_map(move |b| [(*a, *b), (*b, *a)]));
         self.cut_for(&directions.collect::<Vec<_>>(), lasts).await
     }
@@ -74,8 +74,8 @@ impl<C: Breakable> Site<C> {
     }
 
     /// `node` hears no other one, and is heard.
-    pub(super) async fn deafen(&self, node: usize, lasts: Duration) -> Struck {
-        self.tell(lasts, &format!("node{node} hears no other node"));
+    pub(super) async fn deafen(&self, node: usize, lasts: Duration) -> Injected {
+        self.report(lasts, &format!("node{node} hears no other node"));
         let directions: Vec<_> = self.others(&[node]).into_iter().map(|other| (other, node)).collect();
         self.cut_for(&directions, lasts).await
     }
@@ -134,7 +134,7 @@ impl FaultType for CutPair {
         check_pair(self.a, self.b)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         site.cut_sides(&[self.a], &[self.b], self.lasts).await
     }
 }
@@ -176,8 +176,8 @@ impl FaultType for CutOneWay {
         check_pair(self.from, self.to)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
-        site.tell(self.lasts, &format!("node{} does not hear node{}", self.to, self.from));
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        site.report(self.lasts, &format!("node{} does not hear node{}", self.to, self.from));
         site.cut_for(&[(self.from, self.to)], self.lasts).await
     }
 }
@@ -216,8 +216,8 @@ impl FaultType for Isolate {
         self.node.words()
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Struck::Skipped };
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
         site.cut_sides(&[node], &site.others(&[node]), self.lasts).await
     }
 }
@@ -258,7 +258,7 @@ impl FaultType for Split {
         if has_two_sides { Ok(()) } else { Err("each side needs a node".into()) }
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         site.cut_sides(&self.side, &site.others(&self.side), self.lasts).await
     }
 }
@@ -293,18 +293,18 @@ impl FaultType for Reset {
         check_pair(self.a, self.b)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let observer = &site.cluster.record().observer;
         let before = observer.leaders();
         if !site.cluster.reset(self.a, self.b).await {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(Duration::ZERO, &format!("the connections between node{} and node{} break", self.a, self.b));
+        site.report(Duration::ZERO, &format!("the connections between node{} and node{} break", self.a, self.b));
         site.cluster.sleep(site.cluster.knobs().election_timeout() * 2).await;
         let after: BTreeMap<_, _> = observer.leaders().into_iter().collect();
         let lost = before.iter().filter(|(shard, leader)| after.get(shard) != Some(leader)).count();
         site.cluster.record().count("leaders that changed after a reset", lost as u64);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -354,9 +354,9 @@ impl FaultType for Swizzle {
         if is_sound { Ok(()) } else { Err("back: the nodes of order, each once".into()) }
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (order, back) = (show::nodes(&self.order), show::nodes(&self.back));
-        site.tell(self.lasts(), &format!("{order} are cut off one by one, and come back as {back}"));
+        site.report(self.lasts(), &format!("{order} are cut off one by one, and come back as {back}"));
         for node in &self.order {
             site.cut(&site.around(*node));
             site.cluster.sleep(self.every).await;
@@ -365,7 +365,7 @@ impl FaultType for Swizzle {
             site.mend(&site.around(*node));
             site.cluster.sleep(self.every).await;
         }
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -417,11 +417,11 @@ impl FaultType for Flapping {
         check_pair(self.a, self.b)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, both) = (&site.cluster, [(self.a, self.b), (self.b, self.a)]);
         let every = show::time(self.every);
         let what = format!("the link between node{} and node{} comes and goes every {every}", self.a, self.b);
-        site.tell(self.lasts, &what);
+        site.report(self.lasts, &what);
         let until = cluster.now() + self.lasts;
         while cluster.now() < until {
             site.cut(&both);
@@ -429,6 +429,6 @@ impl FaultType for Flapping {
             site.mend(&both);
             cluster.sleep(self.every).await;
         }
-        Struck::Yes
+        Injected::Yes
     }
 }

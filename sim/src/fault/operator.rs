@@ -10,7 +10,7 @@ use std::{
 use matrixkv::types::{Rng, ShardId, StoreId};
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Site, Struck, draw_node};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node};
 use crate::{
     cluster::{Cluster, probe},
     knobs::Knobs,
@@ -96,13 +96,13 @@ impl FaultType for SplitAt {
         if self.key < knobs.keys { Ok(()) } else { Err("key: there are not so many".into()) }
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let key = site.cluster.knobs().key(self.key);
         if !post(&site.cluster, self.key as u64, "/split", serde_json::json!({ "key": key }).to_string()).await {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(Duration::ZERO, &format!("an administrator splits a shard at {}", show::text(&key)));
-        Struck::Yes
+        site.report(Duration::ZERO, &format!("an administrator splits a shard at {}", show::text(&key)));
+        Injected::Yes
     }
 }
 
@@ -155,19 +155,19 @@ impl FaultType for Move {
         format!("a shard, node{}", self.node)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, group) = (&site.cluster, self.group);
-        let Some(store) = store_of(cluster, self.node).await else { return Struck::Skipped };
-        let Some(asked) = somebody(cluster, group) else { return Struck::Skipped };
+        let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
+        let Some(asked) = somebody(cluster, group) else { return Injected::Skipped };
         let all = shards(cluster, asked).await.and_then(|shards| shards.shards).unwrap_or_default();
-        let Some(index) = group.checked_rem(all.len() as u64) else { return Struck::Skipped };
+        let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped };
         let shard = all[index as usize].shard_id;
         if self.what == Operator::Remove {
             cluster.record().observer.may_shrink(ShardId(shard));
         }
         let body = format!("{{\"command\":\"{}\",\"shard\":{shard},\"store\":{store}}}", self.name());
         if !post(cluster, group, "/operators", body).await {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         let (shard, store) = (ShardId(shard), StoreId(store));
         let what = match self.what {
@@ -175,8 +175,8 @@ impl FaultType for Move {
             Operator::Add => format!("an administrator adds a replica of {shard} on {store}"),
             Operator::Remove => format!("an administrator removes the replica of {shard} from {store}"),
         };
-        site.tell(Duration::ZERO, &what);
-        Struck::Yes
+        site.report(Duration::ZERO, &what);
+        Injected::Yes
     }
 }
 
@@ -210,19 +210,19 @@ impl FaultType for Drain {
         format!("node{}", self.node)
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, drained) = (&site.cluster, &site.drained);
-        let Some(store) = store_of(cluster, self.node).await else { return Struck::Skipped };
+        let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
         drained.0.lock().expect("no holder panics").insert(store);
         if !post(cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await {
             // It may have been decided all the same.
             drained.undrain(cluster, store).await;
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(self.lasts, &format!("an administrator drains {}", StoreId(store)));
+        site.report(self.lasts, &format!("an administrator drains {}", StoreId(store)));
         cluster.sleep(self.lasts).await;
         drained.undrain(cluster, store).await;
-        Struck::Yes
+        Injected::Yes
     }
 }
 

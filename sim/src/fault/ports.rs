@@ -5,10 +5,10 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Site, Struck};
+use super::{Drawn, FaultType, Injected, Site};
 use crate::{
     cluster::{Cluster, probe},
-    env::Death,
+    env::KillKind,
     knobs::Knobs,
     show, span,
     target::Target,
@@ -51,23 +51,23 @@ impl FaultType for NewPorts {
 
     /// Only while Prophet's group has all its voters: a new member that has no data yet does not report its address, so
     /// the leader would look for it at the old one for ever.
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if probe::has_all_members(world).await.is_err() {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         let nodes: Vec<usize> = match self.node {
             Some(node) => world.resolve(node).into_iter().collect(),
             None => (0..world.knobs().nodes).collect(),
         };
-        let killed: Vec<_> = nodes.iter().copied().filter(|node| world.end(*node, Death::Process)).collect();
+        let killed: Vec<_> = nodes.iter().copied().filter(|node| world.end(*node, KillKind::Process)).collect();
         if killed.is_empty() {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         nodes.into_iter().for_each(|node| world.change_ports(node));
-        site.tell(self.down, &format!("{}: killed, and started again at other ports", show::nodes(&killed)));
+        site.report(self.down, &format!("{}: killed, and started again at other ports", show::nodes(&killed)));
         world.sleep(self.down).await;
         killed.into_iter().for_each(|node| world.restart(node));
-        Struck::Yes
+        Injected::Yes
     }
 }

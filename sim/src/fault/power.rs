@@ -5,10 +5,10 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, GLANCE, Site, Struck, draw_span, running};
+use super::{Drawn, FaultType, GLANCE, Injected, Site, draw_span, running};
 use crate::{
     cluster::Cluster,
-    env::{Among, Death},
+    env::{Among, KillKind},
     knobs::Knobs,
     show, span,
     target::Target,
@@ -49,17 +49,17 @@ impl FaultType for PowerLoss {
         self.node.words()
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = world.resolve(self.node) else { return Struck::Skipped };
-        if !world.kill(node, Death::Power).await {
-            return Struck::Skipped;
+        let Some(node) = world.resolve(self.node) else { return Injected::Skipped };
+        if !world.kill(node, KillKind::Power).await {
+            return Injected::Skipped;
         }
         world.lose_power(node);
-        site.tell(self.down, &format!("node{node} loses power"));
+        site.report(self.down, &format!("node{node} loses power"));
         world.sleep(self.down).await;
         world.restart(node);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -91,27 +91,27 @@ impl FaultType for PowerLossAll {
         if self.down.len() == knobs.nodes { Ok(()) } else { Err("down: one time for each node".into()) }
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, down) = (&site.cluster, &self.down);
         let nodes = lose_power_everywhere(world).await;
         if nodes.is_empty() {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         let lasts = nodes.iter().map(|node| down[*node]).max().unwrap_or_default();
-        site.tell(lasts, &format!("{} lose power", show::nodes(&nodes)));
+        site.report(lasts, &format!("{} lose power", show::nodes(&nodes)));
         let mut back: Vec<_> = nodes.iter().map(|node| (world.now() + down[*node], *node)).collect();
         back.sort();
         for (at, node) in back {
             world.sleep_until(at).await;
             world.restart(node);
         }
-        Struck::Yes
+        Injected::Yes
     }
 }
 
 /// All nodes lose power, those that are away too. Gives those that ran.
 pub(super) async fn lose_power_everywhere(world: &World) -> Vec<usize> {
-    let nodes: Vec<_> = (0..world.knobs().nodes).filter(|node| world.end(*node, Death::Power)).collect();
+    let nodes: Vec<_> = (0..world.knobs().nodes).filter(|node| world.end(*node, KillKind::Power)).collect();
     if !nodes.is_empty() {
         world.sleep(GLANCE).await;
         world.nodes_in(State::Down).into_iter().for_each(|node| world.lose_power(node));
@@ -152,8 +152,8 @@ impl FaultType for ArmedCrash {
         format!("{}, inside disk operation {} from then", self.node.words(), self.operation)
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
-        let Some(node) = running(&site.cluster, self.node) else { return Struck::Skipped };
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped };
         site.cluster.disk(node).arm_crash(self.operation);
         crash_as_armed(site, node, &format!("node{node} loses power inside a disk operation"), self.down).await
     }
@@ -191,28 +191,28 @@ impl FaultType for CheckpointCrash {
         format!("{}, inside operation {} of a checkpoint", self.node.words(), self.operation)
     }
 
-    async fn simulate(&self, site: &Site<World>) -> Struck {
-        let Some(node) = running(&site.cluster, self.node) else { return Struck::Skipped };
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped };
         site.cluster.disk(node).arm_crash_among(Among::Files(".redb"), self.operation);
         crash_as_armed(site, node, &format!("node{node} loses power inside a checkpoint"), self.down).await
     }
 }
 
 /// Waits until the disk of `node` loses power, as it was armed to.
-async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Duration) -> Struck {
+async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Duration) -> Injected {
     let world = &site.cluster;
     let disk = world.disk(node);
     let patience = world.now() + ARMED_MAX;
     while !disk.crashed() {
         if world.state(node) != State::Up || world.now() > patience {
             disk.disarm();
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         world.sleep(GLANCE).await;
     }
-    world.kill(node, Death::Power).await;
-    site.tell(down, what);
+    world.kill(node, KillKind::Power).await;
+    site.report(down, what);
     world.sleep(down).await;
     world.restart(node);
-    Struck::Yes
+    Injected::Yes
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Site, Struck, draw_span};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_span};
 use crate::{knobs::Knobs, show, span, target::Target};
 
 /// How long a node that dies in a loop stays away each time.
@@ -41,16 +41,16 @@ impl FaultType for Restart {
         self.node.words()
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let cluster = &site.cluster;
         let Some(node) = cluster.resolve(self.node).await.filter(|node| cluster.ask_to_stop(*node)) else {
-            return Struck::Skipped;
+            return Injected::Skipped;
         };
-        site.tell(self.down, &format!("node{node} is stopped, and started again"));
+        site.report(self.down, &format!("node{node} is stopped, and started again"));
         cluster.wait_until_gone(node).await;
         cluster.sleep(self.down).await;
         cluster.restart(node);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -88,15 +88,15 @@ impl FaultType for Kill {
         self.node.words()
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Struck::Skipped };
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
         if !site.cluster.kill(node).await {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
-        site.tell(self.down, &format!("node{node} is killed"));
+        site.report(self.down, &format!("node{node} is killed"));
         site.cluster.sleep(self.down).await;
         site.cluster.restart(node);
-        Struck::Yes
+        Injected::Yes
     }
 }
 
@@ -131,19 +131,19 @@ impl FaultType for KillLoop {
         format!("{}, which lives {lives} each time", self.node.words())
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Struck::Skipped };
-        let mut struck = Struck::Skipped;
-        for life in &self.lives {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
+        let mut injected = Injected::Skipped;
+        for uptime in &self.lives {
             if site.cluster.kill(node).await {
-                site.tell(LOOP_DOWN, &format!("node{node} is killed"));
-                struck = Struck::Yes;
+                site.report(LOOP_DOWN, &format!("node{node} is killed"));
+                injected = Injected::Yes;
                 site.cluster.sleep(LOOP_DOWN).await;
                 site.cluster.restart(node);
             }
-            site.cluster.sleep(*life).await;
+            site.cluster.sleep(*uptime).await;
         }
-        struck
+        injected
     }
 }
 
@@ -179,12 +179,12 @@ impl FaultType for Pause {
         self.node.words()
     }
 
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Struck::Skipped };
-        let Some(life) = site.cluster.pause(node) else { return Struck::Skipped };
-        site.tell(self.lasts, &format!("node{node} stands still"));
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
+        let Some(incarnation) = site.cluster.pause(node) else { return Injected::Skipped };
+        site.report(self.lasts, &format!("node{node} stands still"));
         site.cluster.sleep(self.lasts).await;
-        site.cluster.resume(node, life);
-        Struck::Yes
+        site.cluster.resume(node, incarnation);
+        Injected::Yes
     }
 }

@@ -19,7 +19,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-use super::{Breakable, Drawn, FaultType, Site, Struck, draw_node, pick};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, pick};
 use crate::{
     check::Invariant,
     cluster::probe,
@@ -67,8 +67,8 @@ impl Stranger {
     /// Connects and says the first words. The fault has happened if there was a node to hear them.
     async fn enter<C: Breakable>(&self, site: &Site<C>, env: &C::Env) -> Option<<C::Env as Env>::Stream> {
         let address = site.cluster.peer_address(self.node);
-        let stream = within(env, PATIENCE, say(env, &address, &words(self.who))).await.flatten()?;
-        site.tell(Duration::ZERO, &self.words());
+        let stream = within(env, PATIENCE, send(env, &address, &words(self.who))).await.flatten()?;
+        site.report(Duration::ZERO, &self.words());
         Some(stream)
     }
 
@@ -92,20 +92,20 @@ impl Stranger {
     }
 
     /// On the machine from which the run looks at the cluster.
-    async fn enter_world(&self, site: &Site<World>) -> Struck {
+    async fn enter_world(&self, site: &Site<World>) -> Injected {
         // Behind the numbers of all clients.
         let (world, node) = (&site.cluster, self.node);
-        let (own, life) = (FIRST_CLIENT + world.knobs().lanes(), world.life(node));
+        let (own, incarnation) = (FIRST_CLIENT + world.knobs().lanes(), world.incarnation(node));
         let env = world.env(own);
-        let Some(stream) = self.enter(site, &env).await else { return Struck::Skipped };
+        let Some(stream) = self.enter(site, &env).await else { return Injected::Skipped };
         if self.who == Who::HalfFrame {
             // As long as it is open: a stream that was closed ends in an orderly way.
             world.net().reset(own, node);
-            return Struck::Yes;
+            return Injected::Yes;
         }
         // Another life may have lost its folder, and is in no cluster.
-        self.listen(site, &env, stream, || world.life(node) == life).await;
-        Struck::Yes
+        self.listen(site, &env, stream, || world.incarnation(node) == incarnation).await;
+        Injected::Yes
     }
 }
 
@@ -125,24 +125,24 @@ impl FaultType for Stranger {
     }
 
     /// The node is in its cluster, and stays in it: processes lose no folder.
-    async fn strike<C: Breakable>(&self, site: &Site<C>) -> Struck {
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if probe::get(&site.cluster, self.node, "/ready").await.is_err() {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         let env = site.cluster.client_env(0);
-        let Some(stream) = self.enter(site, &env).await else { return Struck::Skipped };
+        let Some(stream) = self.enter(site, &env).await else { return Injected::Skipped };
         // Half a frame is all that comes: the stream ends here.
         if self.who != Who::HalfFrame {
             self.listen(site, &env, stream, || true).await;
         }
-        Struck::Yes
+        Injected::Yes
     }
 
     /// A node that is in no cluster yet may talk to any.
-    async fn simulate(&self, site: &Site<World>) -> Struck {
+    async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if world.knobs().transport != Transport::Streams || probe::get(world, self.node, "/ready").await.is_err() {
-            return Struck::Skipped;
+            return Injected::Skipped;
         }
         // It judges by itself: this task may be aborted before it ends.
         let (stranger, site) = (self.clone(), site.clone());
@@ -174,7 +174,7 @@ fn words(who: Who) -> Vec<u8> {
     words
 }
 
-async fn say<E: Env>(env: &E, address: &str, words: &[u8]) -> Option<E::Stream> {
+async fn send<E: Env>(env: &E, address: &str, words: &[u8]) -> Option<E::Stream> {
     let mut stream = env.connect(address).await.ok()?;
     stream.write_all(words).await.ok()?;
     Some(stream)

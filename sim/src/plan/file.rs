@@ -224,21 +224,21 @@ mod tests {
             PlanFile::parse(&good.replacen(from, to, 1)).unwrap_err()
         };
         let knobs = Knobs::draw(1);
-        let told = changed(&format!("nodes = {}", knobs.nodes), "nodes = 2");
-        assert!(told.contains("knobs.nodes: 2, must be 3 to 9"), "{told}");
-        let told = changed("heal-at = \"45s\"", "heal-at = \"2h\"");
-        assert!(told.contains("heal-at"), "{told}");
-        let told = changed("heal-at = \"45s\"", "heal-at = \"soon\"");
-        assert!(told.contains("heal-at") && told.contains("soon"), "{told}");
-        let told = changed("heal-at", "healed = true\nheal-at");
-        assert!(told.contains("healed"), "{told}");
-        let told = PlanFile::parse(&format!(
+        let reported = changed(&format!("nodes = {}", knobs.nodes), "nodes = 2");
+        assert!(reported.contains("knobs.nodes: 2, must be 3 to 9"), "{reported}");
+        let reported = changed("heal-at = \"45s\"", "heal-at = \"2h\"");
+        assert!(reported.contains("heal-at"), "{reported}");
+        let reported = changed("heal-at = \"45s\"", "heal-at = \"soon\"");
+        assert!(reported.contains("heal-at") && reported.contains("soon"), "{reported}");
+        let reported = changed("heal-at", "healed = true\nheal-at");
+        assert!(reported.contains("healed"), "{reported}");
+        let reported = PlanFile::parse(&format!(
             "{good}\n[[fault]]\nat = \"1s\"\nfault = \"kill\"\nnode = \"node9\"\ndown = \"1s\"\n"
         ));
-        assert!(told.as_ref().is_err_and(|told| told.contains("node9")), "{told:?}");
-        let told = PlanFile::parse(&format!(
+        assert!(reported.as_ref().is_err_and(|reported| reported.contains("node9")), "{reported:?}");
+        let reported = PlanFile::parse(&format!(
             "{good}\n[[fault]]\nat = \"1s\"\nfault = \"kill\"\nnode = \"node1\"\nup = \"1s\"\n"
         ));
-        assert!(told.as_ref().is_err_and(|told| told.contains("up")), "{told:?}");
+        assert!(reported.as_ref().is_err_and(|reported| reported.contains("up")), "{reported:?}");
     }
 }

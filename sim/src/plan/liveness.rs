@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The least time that the cluster has to become fully replicated before the minority fails.
-const WHOLE_WITHIN: Duration = Duration::from_secs(5);
+const CONVERGED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The time for requests to all other nodes, one after the other, without elections and deadlines.
 const REQUESTS: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ impl Plan {
     pub(super) fn draw_liveness(&mut self, knobs: &Knobs, chance: f64) -> Option<(usize, Failing)> {
         let mut rng = seeded_rng(knobs.seed, "liveness");
         let (from, heal_at) = (self.end_at / 3, self.end_at * 11 / 12);
-        let fits = from + WHOLE_WITHIN + Liveness::patience(knobs) <= heal_at;
+        let fits = from + CONVERGED_WITHIN + Liveness::patience(knobs) <= heal_at;
         let drawn = rng.chance(chance);
         let (node, failing) = (rng.below(knobs.nodes as u64) as usize, rng.below(Failing::ALL.len() as u64) as usize);
         // With fewer than three replicas one node is no minority.

@@ -170,13 +170,13 @@ mod tests {
 
     #[test]
     fn what_makes_no_sense_is_refused_with_the_field() {
-        let told = Profile::parse("x", "about = \"\"\nliveness = 2.0\n[faults]").unwrap_err();
-        assert_eq!(told, "x: liveness: 2, must be 0 to 1");
-        let told = |faults: &str| Profile::parse("x", &format!("about = \"\"\n[faults]\n{faults}")).unwrap_err();
-        assert!(told("kill = { chance = 1.5, most = 1 }").contains("faults.kill.chance: 1.5, must be 0 to 1"));
-        assert!(told("kill = { chance = 0.5, most = 0 }").contains("faults.kill.most: 0, must be 1 to 1000"));
-        assert!(told("tsunami = { chance = 0.5, most = 1 }").contains("tsunami"));
-        assert!(told("kill = { chance = 0.5, most = 1, least = 1 }").contains("least"));
+        let reported = Profile::parse("x", "about = \"\"\nliveness = 2.0\n[faults]").unwrap_err();
+        assert_eq!(reported, "x: liveness: 2, must be 0 to 1");
+        let reported = |faults: &str| Profile::parse("x", &format!("about = \"\"\n[faults]\n{faults}")).unwrap_err();
+        assert!(reported("kill = { chance = 1.5, most = 1 }").contains("faults.kill.chance: 1.5, must be 0 to 1"));
+        assert!(reported("kill = { chance = 0.5, most = 0 }").contains("faults.kill.most: 0, must be 1 to 1000"));
+        assert!(reported("tsunami = { chance = 0.5, most = 1 }").contains("tsunami"));
+        assert!(reported("kill = { chance = 0.5, most = 1, least = 1 }").contains("least"));
         assert!("windy".parse::<Profile>().unwrap_err().contains("calm"));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use matrixkv::types::Fact;
 use serde::Serialize;
 
-use crate::env::{Life, Recording};
+use crate::env::{NodeState, Recording};
 
 /// From, until, node, whether it stands still (and is not away).
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -25,16 +25,16 @@ fn micros(nanos: u64) -> u64 {
 
 /// When nodes did not run. A node that was never started yet is away.
 pub fn away(recording: &Recording, end: u64) -> Vec<Away> {
-    let mut since: BTreeMap<usize, (u64, Life)> = BTreeMap::new();
+    let mut since: BTreeMap<usize, (u64, NodeState)> = BTreeMap::new();
     let mut bands = Vec::new();
-    for (at, node, life) in &recording.lives {
-        let (from, before) = since.insert(*node, (*at, *life)).unwrap_or((0, Life::Down));
-        if before != Life::Up && from < *at {
-            bands.push(Away(micros(from), micros(*at), *node, before == Life::Paused));
+    for (at, node, state) in &recording.states {
+        let (from, before) = since.insert(*node, (*at, *state)).unwrap_or((0, NodeState::Down));
+        if before != NodeState::Up && from < *at {
+            bands.push(Away(micros(from), micros(*at), *node, before == NodeState::Paused));
         }
     }
-    let left = since.into_iter().filter(|(_, (_, life))| *life != Life::Up);
-    bands.extend(left.map(|(node, (from, life))| Away(micros(from), end, node, life == Life::Paused)));
+    let left = since.into_iter().filter(|(_, (_, state))| *state != NodeState::Up);
+    bands.extend(left.map(|(node, (from, state))| Away(micros(from), end, node, state == NodeState::Paused)));
     bands
 }
 
@@ -61,9 +61,9 @@ pub fn led(recording: &Recording, end: u64) -> Vec<Led> {
         let over = leading.extract_if(.., |_, led| is_over(led));
         bands.extend(over.map(|(_, led)| Led(led.0, at, led.2, led.3, led.4, led.5)));
     };
-    let mut lives = recording.lives.iter().filter(|(_, _, life)| *life == Life::Down).peekable();
+    let mut states = recording.states.iter().filter(|(_, _, state)| *state == NodeState::Down).peekable();
     for (at, node, fact) in &recording.facts {
-        while let Some((died, gone, _)) = lives.next_if(|(died, ..)| died <= at) {
+        while let Some((died, gone, _)) = states.next_if(|(died, ..)| died <= at) {
             close(&mut leading, micros(*died), &|led| led.2 == *gone);
         }
         let now = micros(*at);
@@ -78,7 +78,7 @@ pub fn led(recording: &Recording, end: u64) -> Vec<Led> {
             _ => {}
         }
     }
-    for (died, gone, _) in lives {
+    for (died, gone, _) in states {
         close(&mut leading, micros(*died), &|led| led.2 == *gone);
     }
     close(&mut leading, end, &|_| true);
@@ -99,12 +99,12 @@ mod tests {
         let leads =
             |shard, replica, term| Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term };
         let recording = Recording {
-            lives: vec![
-                (S, 0, Life::Up),
-                (2 * S, 1, Life::Up),
-                (4 * S, 0, Life::Down),
-                (5 * S, 0, Life::Up),
-                (6 * S, 1, Life::Paused),
+            states: vec![
+                (S, 0, NodeState::Up),
+                (2 * S, 1, NodeState::Up),
+                (4 * S, 0, NodeState::Down),
+                (5 * S, 0, NodeState::Up),
+                (6 * S, 1, NodeState::Paused),
             ],
             cuts: vec![(S, (0, 1), true), (2 * S, (0, 1), false), (3 * S, (1, 0), true)],
             facts: vec![(3 * S, 0, leads(7, 70, 1)), (3 * S, 1, leads(8, 81, 1)), (5 * S, 1, leads(8, 82, 2))],

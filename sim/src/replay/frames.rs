@@ -124,14 +124,14 @@ mod tests {
                 piece(40, Moved::Arrived(bytes.len() - first - 1)),
             ];
             let found = frames(&pieces);
-            let told = found.iter().map(|framed| match &framed.frame {
+            let reported = found.iter().map(|framed| match &framed.frame {
                 Frame::Refusal(why) => (why.as_str(), framed.at, framed.arrives),
                 other => panic!("{other:?}"),
             });
             let at = |start: usize| if start < cut { 10 } else { 20 };
             let third = bytes.len() - first;
             let expected = [("first", 10, Some(30)), ("second", at(first), Some(40)), ("third", at(third), None)];
-            assert_eq!(told.collect::<Vec<_>>(), expected, "cut at {cut}");
+            assert_eq!(reported.collect::<Vec<_>>(), expected, "cut at {cut}");
         }
     }
 

@@ -16,7 +16,7 @@ use super::{
     words::{Word, Words},
 };
 use crate::{
-    env::recording::{Flight, Recording, Said},
+    env::recording::{Flight, Payload, Recording},
     history::{Event, EventType, Operation, Value},
     linear,
 };
@@ -63,10 +63,10 @@ pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
         Message(at / 1000, from, to, arrives.map(|at| at / 1000), fate, kind, shard, text)
     };
     let mut messages = Vec::new();
-    for Flight { at, from, to, arrives, fate, said } in &recording.flights {
-        let described = match said {
-            Said::Handshake(word) => ("handshake", 0, (*word).to_owned()),
-            Said::Envelope(bytes) => match wire::decode(bytes) {
+    for Flight { at, from, to, arrives, fate, payload } in &recording.flights {
+        let described = match payload {
+            Payload::Handshake(word) => ("handshake", 0, (*word).to_owned()),
+            Payload::Envelope(bytes) => match wire::decode(bytes) {
                 Ok(envelope) => describe(&envelope),
                 Err(_) => ("unreadable", 0, format!("{} bytes", bytes.len())),
             },
@@ -143,10 +143,10 @@ fn raft(message: &RaftMessage) -> Described {
 
 /// All facts but commits of a disk, which say nothing of a shard.
 pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
-    let says_little = |fact: &Fact| {
+    let is_routine = |fact: &Fact| {
         matches!(fact, Fact::Disk(DiskFact::Committed { .. }) | Fact::Unfinished { .. } | Fact::Uses { .. })
     };
-    let shown = recording.facts.iter().filter(|(_, _, fact)| !says_little(fact));
+    let shown = recording.facts.iter().filter(|(_, _, fact)| !is_routine(fact));
     let shown = shown.map(|(at, node, fact)| {
         let (kind, shard) = kind(fact);
         let text = match fact {

@@ -53,7 +53,7 @@ struct Run<'a> {
     messages: Vec<lines::Message>,
     events: Vec<lines::Happening>,
     asks: Vec<lines::Ask>,
-    lives: Vec<bands::Away>,
+    states: Vec<bands::Away>,
     cuts: Vec<bands::Cut>,
     leaders: Vec<bands::Led>,
 }
@@ -170,7 +170,7 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
         messages,
         events,
         asks,
-        lives: bands::away(recording, end),
+        states: bands::away(recording, end),
         cuts: bands::cuts(recording, end),
         leaders: bands::led(recording, end),
         words: words.into_list(),
@@ -196,12 +196,12 @@ mod tests {
         let knobs = Knobs { transport, ..Knobs::draw(3) };
         let (at, lasts) = (Duration::from_secs(4), Duration::from_secs(2));
         // A machine without power reports nothing to its peers.
-        let death: Fault = match transport {
+        let kill_kind: Fault = match transport {
             Transport::Datagrams => Kill { node: Target::Node(1), down: lasts }.into(),
             Transport::Streams => PowerLoss { node: Target::Node(1), down: lasts }.into(),
         };
         let plan = Plan::empty(Duration::from_secs(10))
-            .with(at, death)
+            .with(at, kill_kind)
             .with(at + lasts, Isolate { node: Target::Node(2), lasts: lasts / 2 });
         run(Options { recording: true, ..Options::of_plan(knobs, plan) })
     }
@@ -229,7 +229,9 @@ mod tests {
             of("events").iter().any(|event| words(&event[2]) == "fault" && words(&event[4]).starts_with("kill: node1"))
         );
         assert!(of("events").iter().any(|event| words(&event[2]) == "leads"));
-        assert!(of("lives").iter().any(|away| away[2] == 1 && away[3] == false && away[0].as_u64() >= Some(4_000_000)));
+        assert!(
+            of("states").iter().any(|away| away[2] == 1 && away[3] == false && away[0].as_u64() >= Some(4_000_000))
+        );
         assert!(of("cuts").iter().any(|cut| cut[2] == 2) && of("cuts").iter().any(|cut| cut[3] == 2));
         assert!(of("asks").len() as u64 >= report.counters.operations().1);
         assert_eq!(

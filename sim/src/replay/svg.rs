@@ -60,7 +60,7 @@ impl Picture<'_> {
             self.text("", 10.0, y + 4.0, &format!("node{node}"));
         }
         let run = self.run;
-        for away in &run.lives {
+        for away in &run.states {
             let top = Self::node_y(away.2) - NODE_HEIGHT / 2.0 + 3.0;
             self.bar("away", away.0, away.1, top, NODE_HEIGHT - 6.0);
             if (self.from..self.until).contains(&away.0) {

@@ -9,7 +9,7 @@ use super::liveness::{demand_service, wait_for_faulty_minority};
 use crate::{
     check::{Invariant, converge, matching::Kept, sums},
     cluster::{Cluster, probe, users},
-    env::Death,
+    env::KillKind,
     nemesis,
     plan::Plan,
     show,
@@ -55,8 +55,8 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     }
     world.sleep_until(plan.heal_at).await;
     nemesis::heal(world, nemesis).await;
-    let whole = demand_full_replication(world, converge::bound(world.knobs(), plan.longest_down())).await;
-    if whole {
+    let converged = demand_full_replication(world, converge::bound(world.knobs(), plan.longest_down())).await;
+    if converged {
         // A connection that a fault broke without a word is noticed by the first request over it, whose outcome is then
         // unknown.
         world.break_connections();
@@ -71,22 +71,22 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     for client in beside {
         client.await.expect("clients do not die");
     }
-    if whole {
+    if converged {
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
         demand_everything_everywhere(world).await;
         demand_nothing_under_way(world).await;
     }
-    let reads_from = if whole { read_all(world, 0, "all nodes are up").await } else { None };
-    world.tell_stores_down();
+    let reads_from = if converged { read_all(world, 0, "all nodes are up").await } else { None };
+    world.report_stores_down();
     world.record().observer.set_calm(None);
     if reads_from.is_some() {
         lose_a_leader(world).await;
     }
-    if whole {
+    if converged {
         stop_nodes(world).await;
         recount(world);
     }
-    world.tell_counters();
+    world.report_counters();
     End { simulated: world.now(), reads_from }
 }
 
@@ -112,8 +112,8 @@ pub(crate) fn start_all<G: Cluster>(
 pub(crate) async fn demand_full_replication(world: &impl Cluster, bound: Duration) -> bool {
     let healed = world.now();
     match probe::wait_until_fully_replicated(world, healed + bound).await {
-        Ok(whole) => {
-            world.record().count("convergence in ms", (whole - healed).as_millis() as u64);
+        Ok(converged) => {
+            world.record().count("convergence in ms", (converged - healed).as_millis() as u64);
             true
         }
         Err(why) => {
@@ -177,8 +177,8 @@ async fn lose_a_leader(world: &World) {
     let seed = world.knobs().seed;
     let may_lose_one = !world.lost_a_folder() && world.knobs().replicas >= 3;
     let Some(node) = world.resolve(Target::Leader(seed)).filter(|_| may_lose_one) else { return };
-    let death = if seed.is_multiple_of(2) { Death::Process } else { Death::Power };
-    if world.kill(node, death).await {
+    let kill_kind = if seed.is_multiple_of(2) { KillKind::Process } else { KillKind::Power };
+    if world.kill(node, kill_kind).await {
         world.record().count("leaders lost at the end", 1);
         read_all(world, 1, &format!("node{node} is gone")).await;
     }

@@ -15,9 +15,9 @@ pub(crate) const FAULTY_MINORITIES: &str = "faulty minorities";
 pub async fn wait_for_faulty_minority(cluster: &impl Cluster, plan: &Plan, liveness: &Liveness) -> bool {
     let latest = plan.heal_at - Liveness::patience(cluster.knobs());
     assert!(liveness.from <= latest, "a plan is checked before it runs");
-    let whole = probe::wait_until_fully_replicated(cluster, latest).await.is_ok();
-    cluster.record().count(if whole { FAULTY_MINORITIES } else { "skipped liveness" }, 1);
-    whole
+    let converged = probe::wait_until_fully_replicated(cluster, latest).await.is_ok();
+    cluster.record().count(if converged { FAULTY_MINORITIES } else { "skipped liveness" }, 1);
+    converged
 }
 
 /// V, while it lasts.
@@ -28,7 +28,7 @@ pub async fn demand_service(cluster: &impl Cluster, liveness: &Liveness) {
     match asking.await.unwrap_or_else(Err) {
         Ok(()) => {
             let took = (cluster.now() - from).as_millis() as u64;
-            cluster.record().count("service beside the ill in ms", took);
+            cluster.record().count("service beside a faulty minority in ms", took);
         }
         Err(why) => {
             let (faulty, patience) = (show::nodes(&liveness.faulty), show::time(patience));

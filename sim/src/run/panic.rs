@@ -10,13 +10,13 @@ use std::{
 
 thread_local! {
     /// The first panics of this thread; those after one that ended the run are what it broke.
-    static SAID: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static MESSAGES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     /// Whether this thread runs a seed.
     static CAUGHT: RefCell<bool> = const { RefCell::new(false) };
 }
 
 /// Panics of one run that are reported.
-const SAID_MAX: usize = 8;
+const MESSAGES_MAX: usize = 8;
 
 /// Catches the panics of threads that ask for it; those of others are printed as ever.
 pub fn install() {
@@ -27,9 +27,9 @@ pub fn install() {
             if !CAUGHT.with_borrow(|caught| *caught) {
                 return usual(info);
             }
-            SAID.with_borrow_mut(|said| {
-                if said.len() < SAID_MAX {
-                    said.push(describe(info));
+            MESSAGES.with_borrow_mut(|output| {
+                if output.len() < MESSAGES_MAX {
+                    output.push(describe(info));
                 }
             });
         }));
@@ -49,14 +49,14 @@ fn describe(info: &panic::PanicHookInfo<'_>) -> String {
 /// contained.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<(T, Vec<String>), String> {
     CAUGHT.set(true);
-    SAID.take();
+    MESSAGES.take();
     let result = panic::catch_unwind(AssertUnwindSafe(work));
     CAUGHT.set(false);
-    let said = SAID.take();
+    let output = MESSAGES.take();
     match result {
-        Ok(value) => Ok((value, said)),
-        Err(_) if said.is_empty() => Err("a panic without a word".into()),
-        Err(_) => Err(said.join("; then ")),
+        Ok(value) => Ok((value, output)),
+        Err(_) if output.is_empty() => Err("a panic without a word".into()),
+        Err(_) => Err(output.join("; then ")),
     }
 }
 
@@ -67,10 +67,10 @@ mod tests {
     #[test]
     fn a_panic_is_told_with_its_place() {
         install();
-        let told = catch(|| panic!("the {} broke", "log")).unwrap_err();
-        assert!(told.starts_with("the log broke (") && told.contains("panic.rs:"), "{told}");
+        let reported = catch(|| panic!("the {} broke", "log")).unwrap_err();
+        assert!(reported.starts_with("the log broke (") && reported.contains("panic.rs:"), "{reported}");
         assert_eq!(catch(|| 7), Ok((7, vec![])));
-        let (_, said) = catch(|| panic::catch_unwind(|| panic!("contained")).is_err()).unwrap();
-        assert!(said[0].starts_with("contained"), "{said:?}");
+        let (_, output) = catch(|| panic::catch_unwind(|| panic!("contained")).is_err()).unwrap();
+        assert!(output[0].starts_with("contained"), "{output:?}");
     }
 }

@@ -26,7 +26,7 @@ struct Trial {
 pub struct Judge<'a> {
     trial: Trial,
     options: Options,
-    tell: &'a dyn Fn(Progress),
+    show_progress: &'a dyn Fn(Progress),
     runs: u64,
 }
 
@@ -43,8 +43,8 @@ pub fn run_once(case: &Case, bug: Option<Bug>) -> Report {
 type Lowest = Option<(usize, Failing)>;
 
 impl<'a> Judge<'a> {
-    pub fn new(bug: Option<Bug>, breaks: Invariant, options: Options, tell: &'a dyn Fn(Progress)) -> Self {
-        Judge { trial: Trial { bug, breaks, tries: options.tries.max(1) }, options, tell, runs: 1 }
+    pub fn new(bug: Option<Bug>, breaks: Invariant, options: Options, show_progress: &'a dyn Fn(Progress)) -> Self {
+        Judge { trial: Trial { bug, breaks, tries: options.tries.max(1) }, options, show_progress, runs: 1 }
     }
 
     /// Runs that the outcome needed. (Those that other jobs ran in vain do not count: the limit would depend on their
@@ -57,9 +57,9 @@ impl<'a> Judge<'a> {
         self.runs >= self.options.runs_max
     }
 
-    pub fn tell(&self, best: &Failing) {
+    pub fn show_progress(&self, best: &Failing) {
         let plan = &best.case.plan;
-        (self.tell)(Progress { runs: self.runs, faults: plan.faults.len(), requests: plan.requests() });
+        (self.show_progress)(Progress { runs: self.runs, faults: plan.faults.len(), requests: plan.requests() });
     }
 
     /// The first of `cases` that still fails, and which one it is.

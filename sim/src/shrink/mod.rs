@@ -28,7 +28,7 @@ use judge::Judge;
 pub struct Options {
     /// Runs at a time.
     pub jobs: usize,
-    /// Dice that each candidate is tried with, 1 at least.
+    /// Random numbers that each candidate is tried with, 1 at least.
     pub tries: u64,
     /// Runs after which nothing more is tried.
     pub runs_max: u64,
@@ -79,13 +79,18 @@ pub struct Progress {
 }
 
 /// Shrinks `case`. Fails if it passes.
-pub fn shrink(case: Case, bug: Option<Bug>, options: Options, tell: &dyn Fn(Progress)) -> Result<Shrunk, String> {
+pub fn shrink(
+    case: Case,
+    bug: Option<Bug>,
+    options: Options,
+    show_progress: &dyn Fn(Progress),
+) -> Result<Shrunk, String> {
     let first = judge::run_once(&case, bug);
     let Some(violation) = first.violations.first() else {
         return Err(format!("nothing to shrink: {}", first.summary()));
     };
     let breaks = violation.invariant;
-    let mut judge = Judge::new(bug, breaks, options, tell);
+    let mut judge = Judge::new(bug, breaks, options, show_progress);
     let mut best = Failing { case, report: first };
     passes::all(&mut judge, &mut best);
     Ok(Shrunk { smallest: best, breaks, bug, runs: judge.runs(), gave_up: judge.gave_up() })

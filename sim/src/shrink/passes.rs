@@ -42,7 +42,7 @@ fn size(case: &Case) -> (usize, usize, Duration) {
 fn improve(judge: &mut Judge<'_>, best: &mut Failing, cases: &[Case]) -> Option<usize> {
     let (chosen, failing) = judge.first_failing(cases)?;
     *best = failing;
-    judge.tell(best);
+    judge.show_progress(best);
     Some(chosen)
 }
 

@@ -6,7 +6,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{BACK_OFF, Client, FIRST_PAUSE_MAX, Told},
+    client::{Answered, BACK_OFF, Client, FIRST_PAUSE_MAX},
 };
 use crate::{
     cluster::Cluster,
@@ -52,14 +52,14 @@ impl<G: Cluster> Beside<G> {
             }
             let Some(ask) = self.asker.next(&mut self.rng) else { return };
             let node = self.rng.below(cluster.knobs().nodes as u64) as usize;
-            let told = self.client.operate(node, &ask).await;
-            let outcome = match told {
-                Told::Done(_) => "done",
-                Told::Refused | Told::Unmet => "refused",
-                Told::Unknown => "unknown",
+            let answered = self.client.operate(node, &ask).await;
+            let outcome = match answered {
+                Answered::Done(_) => "done",
+                Answered::Refused | Answered::Unmet => "refused",
+                Answered::Unknown => "unknown",
             };
             cluster.record().count(&format!("{} {outcome}", self.workload), 1);
-            self.asker.told(&ask, &told);
+            self.asker.answered(&ask, &answered);
             if outcome != "done" {
                 cluster.sleep(self.rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
             }

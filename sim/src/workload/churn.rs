@@ -5,7 +5,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Ask, Told},
+    client::{Answered, Ask},
 };
 use crate::{
     history::Function,
@@ -42,5 +42,5 @@ impl Asker for Churner {
         Some(Ask::new(f, key, value))
     }
 
-    fn told(&mut self, _ask: &Ask, _told: &Told) {}
+    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
 }

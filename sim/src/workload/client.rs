@@ -30,7 +30,7 @@ pub(super) const BACK_OFF: (Duration, Duration) = (Duration::from_millis(20), Du
 
 /// The answer to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Told {
+pub(super) enum Answered {
     /// Done; what was read, if it was a read.
     Done(Option<String>),
     /// It did not happen.
@@ -122,20 +122,20 @@ impl<G: Cluster> Client<G> {
         value
     }
 
-    pub fn count(&self, told: &Told) {
-        let counter = match told {
-            Told::Done(_) | Told::Unmet => DONE,
-            Told::Refused => REFUSED,
-            Told::Unknown => UNKNOWN,
+    pub fn count(&self, answered: &Answered) {
+        let counter = match answered {
+            Answered::Done(_) | Answered::Unmet => DONE,
+            Answered::Refused => REFUSED,
+            Answered::Unknown => UNKNOWN,
         };
         self.cluster.record().count(counter, 1);
     }
 
     /// V: once the cluster is fully replicated and calm, every request is done.
-    pub fn demand_done(&self, asked_at: Duration, node: usize, told: &Told, what: impl Fn() -> String) {
+    pub fn demand_done(&self, asked_at: Duration, node: usize, answered: &Answered, what: impl Fn() -> String) {
         let is_due = self.cluster.record().observer.is_calm_since(asked_at) && self.cluster.nodes_up().contains(&node);
-        if !matches!(told, Told::Done(_) | Told::Unmet) && is_due {
-            let how = if *told == Told::Refused { "refuses" } else { "does not know the outcome of" };
+        if !matches!(answered, Answered::Done(_) | Answered::Unmet) && is_due {
+            let how = if *answered == Answered::Refused { "refuses" } else { "does not know the outcome of" };
             let message = format!("the cluster is fully replicated and calm, and node{node} {how} {}", what());
             self.cluster.record().violation(Invariant::Converged, self.cluster.now(), message);
         }

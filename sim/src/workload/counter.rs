@@ -5,7 +5,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Ask, Told},
+    client::{Answered, Ask},
 };
 use crate::{history::Function, knobs::Workload};
 
@@ -29,5 +29,5 @@ impl Asker for Adder {
         Some(Ask::new(f, format!("{PREFIX}0"), value))
     }
 
-    fn told(&mut self, _ask: &Ask, _told: &Told) {}
+    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
 }

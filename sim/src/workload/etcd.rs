@@ -68,22 +68,22 @@ pub(super) fn reply(ask: &Ask, answer: &Answer) -> Reply {
 mod tests {
     use super::*;
 
-    fn told(f: Function, status: u16, body: &'static str) -> Reply {
+    fn answered(f: Function, status: u16, body: &'static str) -> Reply {
         reply(&Ask::new(f, "k".into(), None), &Answer { status, tag: None, body: body.into() })
     }
 
     #[test]
     fn replies_are_understood_or_nonsense() {
         assert_eq!(
-            told(Function::Get, 200, r#"{"header":{},"kvs":[{"value":"YzEtMQ=="}]}"#),
+            answered(Function::Get, 200, r#"{"header":{},"kvs":[{"value":"YzEtMQ=="}]}"#),
             Reply::Done(Some("c1-1".into()))
         );
-        assert_eq!(told(Function::Get, 200, r#"{"header":{}}"#), Reply::Done(None));
-        assert_eq!(told(Function::Cas, 200, r#"{"header":{}}"#), Reply::Unmet);
+        assert_eq!(answered(Function::Get, 200, r#"{"header":{}}"#), Reply::Done(None));
+        assert_eq!(answered(Function::Cas, 200, r#"{"header":{}}"#), Reply::Unmet);
         assert_eq!(
-            told(Function::Set, 503, r#"{"error":"etcdserver: no leader"}"#),
+            answered(Function::Set, 503, r#"{"error":"etcdserver: no leader"}"#),
             Reply::Error("etcdserver: no leader".into())
         );
-        assert!(matches!(told(Function::Set, 200, "{}"), Reply::Nonsense(_)));
+        assert!(matches!(answered(Function::Set, 200, "{}"), Reply::Nonsense(_)));
     }
 }

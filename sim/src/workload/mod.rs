@@ -40,7 +40,7 @@ use crate::{
     history::{Event, HistoryError},
     knobs::{Knobs, USUAL_ANSWER, Workload},
 };
-use client::{Ask, Told};
+use client::{Answered, Ask};
 
 /// A client of a workload, as a value that is turned by hand.
 trait Asker: Send {
@@ -48,7 +48,7 @@ trait Asker: Send {
     fn next(&mut self, rng: &mut Rng) -> Option<Ask>;
 
     /// The answer to `ask`.
-    fn told(&mut self, ask: &Ask, told: &Told);
+    fn answered(&mut self, ask: &Ask, answered: &Answered);
 }
 
 impl Workload {

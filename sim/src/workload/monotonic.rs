@@ -13,7 +13,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Ask, Told},
+    client::{Answered, Ask},
 };
 use crate::{
     history::Function,
@@ -54,10 +54,10 @@ impl Asker for Writer {
         (index < MONOTONIC_KEYS_MAX as u64).then(ask)
     }
 
-    fn told(&mut self, _ask: &Ask, told: &Told) {
-        match told {
-            Told::Done(_) | Told::Refused | Told::Unmet => self.number += 1,
-            Told::Unknown => {
+    fn answered(&mut self, _ask: &Ask, answered: &Answered) {
+        match answered {
+            Answered::Done(_) | Answered::Refused | Answered::Unmet => self.number += 1,
+            Answered::Unknown => {
                 self.current.fetch_add(1, Ordering::Relaxed);
                 self.number = 1;
             }
@@ -76,7 +76,7 @@ impl Asker for Reader {
         Some(Ask::new(Function::Get, key(index), None))
     }
 
-    fn told(&mut self, _ask: &Ask, _told: &Told) {}
+    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
 }
 
 #[cfg(test)]
@@ -87,15 +87,16 @@ mod tests {
     fn after_an_unknown_write_the_key_is_left() {
         let mut askers = askers();
         let mut rng = Rng::new(1);
-        let mut write = |told: Told| {
+        let mut write = |answered: Answered| {
             let ask = askers[0].next(&mut rng).expect("it is not done yet");
-            askers[0].told(&ask, &told);
+            askers[0].answered(&ask, &answered);
             (ask.key, ask.value.unwrap_or_default())
         };
-        let told = [Told::Done(None), Told::Refused, Told::Unknown, Told::Done(None)].map(&mut write);
+        let answered =
+            [Answered::Done(None), Answered::Refused, Answered::Unknown, Answered::Done(None)].map(&mut write);
         let expected = [("00", "1"), ("00", "2"), ("00", "3"), ("01", "1")];
-        assert_eq!(told, expected.map(|(key, number)| (format!("{PREFIX}{key}"), number.to_owned())));
-        (1..MONOTONIC_KEYS_MAX).for_each(|_| drop(write(Told::Unknown)));
+        assert_eq!(answered, expected.map(|(key, number)| (format!("{PREFIX}{key}"), number.to_owned())));
+        (1..MONOTONIC_KEYS_MAX).for_each(|_| drop(write(Answered::Unknown)));
         assert!(askers[0].next(&mut rng).is_none() && askers[1].next(&mut rng).is_some());
     }
 }

@@ -1,32 +1,32 @@
 //! Writes with an id. Copies of one arrive at several nodes, and change nothing after the first that did.
 
-use super::client::{Ask, BACK_OFF, Client, Told};
+use super::client::{Answered, Ask, BACK_OFF, Client};
 use crate::cluster::Cluster;
 
 /// Copies that are sent at most while none is answered.
 const COPIES_MAX: usize = 4;
 
 /// Writes, and sends another copy some time later. The history has one write, which ends before that copy is sent.
-pub(super) async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> Told {
-    let told = client.operate(node, &ask).await;
-    if matches!(told, Told::Done(_)) {
+pub(super) async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> Answered {
+    let answered = client.operate(node, &ask).await;
+    if matches!(answered, Answered::Done(_)) {
         client.cluster.sleep(BACK_OFF.1).await;
         client.exchange((node + 1) % client.cluster.knobs().nodes, &ask).await;
     }
-    told
+    answered
 }
 
 /// Sends copies to one node after the other until one is answered. A refusal then says nothing of the copies before.
-pub(super) async fn exchange(client: &mut Client<impl Cluster>, node: usize, ask: &Ask) -> (Told, String) {
+pub(super) async fn exchange(client: &mut Client<impl Cluster>, node: usize, ask: &Ask) -> (Answered, String) {
     let nodes = client.cluster.knobs().nodes;
     let mut answer = client.exchange(node, ask).await;
     for copy in 1..COPIES_MAX {
-        if answer.0 != Told::Unknown {
+        if answer.0 != Answered::Unknown {
             break;
         }
         client.cluster.sleep(BACK_OFF.1).await;
         let next = client.exchange((node + copy) % nodes, ask).await;
-        if next.0 != Told::Refused {
+        if next.0 != Answered::Refused {
             answer = next;
         }
     }

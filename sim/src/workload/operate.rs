@@ -9,7 +9,7 @@ use matrixkv::{client::http::RequestError, http::kv};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
-    client::{Ask, Client, Told},
+    client::{Answered, Ask, Client},
     foreign, lifetime, once, redis,
 };
 use crate::{
@@ -18,45 +18,45 @@ use crate::{
 };
 
 impl<G: Cluster> Client<G> {
-    pub async fn operate(&mut self, node: usize, ask: &Ask) -> Told {
+    pub async fn operate(&mut self, node: usize, ask: &Ask) -> Answered {
         let node = self.cluster.foreign().map_or(node, |store| store.file.node_for(ask.f, node));
         self.write_down(EventType::Invoke, node, ask, ask.recorded());
         let asked_at = self.cluster.now();
         lifetime::begins(self, ask);
         let answer =
             if ask.id.is_some() { once::exchange(self, node, ask).await } else { self.exchange(node, ask).await };
-        let (told, why) = match answer {
-            (Told::Unknown, why) if ask.f == Function::Get => (Told::Refused, why),
+        let (answered, why) = match answer {
+            (Answered::Unknown, why) if ask.f == Function::Get => (Answered::Refused, why),
             answer => answer,
         };
-        self.count(&told);
+        self.count(&answered);
         // A cluster with older builds knows neither lifetimes nor ids.
         let is_known = ask.lifetime.is_none() && ask.id.is_none() || !self.cluster.knobs().old_builds;
         if is_known {
-            self.demand_done(asked_at, node, &told, || {
+            self.demand_done(asked_at, node, &answered, || {
                 format!("a {:?} of {}: {why}", ask.f, self.cluster.record().observer.key(&ask.key))
             });
         }
-        lifetime::judge(self, ask, &told, asked_at);
-        let event_type = match told {
-            Told::Done(_) => EventType::Ok,
-            Told::Refused | Told::Unmet => EventType::Fail,
-            Told::Unknown => EventType::Info,
+        lifetime::judge(self, ask, &answered, asked_at);
+        let event_type = match answered {
+            Answered::Done(_) => EventType::Ok,
+            Answered::Refused | Answered::Unmet => EventType::Fail,
+            Answered::Unknown => EventType::Info,
         };
-        let value = match &told {
-            Told::Done(found) if matches!(ask.f, Function::Get | Function::Add) => Value::Text(found.clone()),
+        let value = match &answered {
+            Answered::Done(found) if matches!(ask.f, Function::Get | Function::Add) => Value::Text(found.clone()),
             _ => ask.recorded(),
         };
         self.write_down(event_type, node, ask, value);
-        if told == Told::Unknown {
+        if answered == Answered::Unknown {
             self.process = self.new_process();
         }
-        told
+        answered
     }
 
     /// Sends a request over the connection to `node`, which is opened first if there is none. Gives the answer, and the
     /// reason if it was not done.
-    pub(super) async fn exchange(&mut self, node: usize, ask: &Ask) -> (Told, String) {
+    pub(super) async fn exchange(&mut self, node: usize, ask: &Ask) -> (Answered, String) {
         if let Some(store) = self.cluster.foreign() {
             return foreign::exchange(self, &store, node, ask).await;
         }
@@ -68,13 +68,13 @@ impl<G: Cluster> Client<G> {
         let (method, path, header, body) = ask.request();
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
         match self.send(node, method, &path, header, &body).await {
-            Some(Ok(answer)) => match ask.told(answer.status, &answer.body) {
-                told @ Told::Done(_) => (told, String::new()),
-                told => (told, format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
+            Some(Ok(answer)) => match ask.answered(answer.status, &answer.body) {
+                answered @ Answered::Done(_) => (answered, String::new()),
+                answered => (answered, format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
             },
-            Some(Err(error @ RequestError::NotSent(_))) => (Told::Refused, error.to_string()),
-            Some(Err(error)) => (Told::Unknown, error.to_string()),
-            None => (Told::Unknown, "no answer in time".into()),
+            Some(Err(error @ RequestError::NotSent(_))) => (Answered::Refused, error.to_string()),
+            Some(Err(error)) => (Answered::Unknown, error.to_string()),
+            None => (Answered::Unknown, "no answer in time".into()),
         }
     }
 }
@@ -123,26 +123,26 @@ impl Ask {
         }
     }
 
-    fn told(&self, status: u16, body: &[u8]) -> Told {
+    fn answered(&self, status: u16, body: &[u8]) -> Answered {
         match status {
             200 if self.f == Function::Get => read_answer(body),
-            200 => Told::Done(None),
-            412 => Told::Unmet,
-            400..500 | 503 => Told::Refused,
-            _ => Told::Unknown,
+            200 => Answered::Done(None),
+            412 => Answered::Unmet,
+            400..500 | 503 => Answered::Refused,
+            _ => Answered::Unknown,
         }
     }
 }
 
 /// The value in an answer to `GET /get`; `None` inside for a missing key.
-fn read_answer(body: &[u8]) -> Told {
+fn read_answer(body: &[u8]) -> Answered {
     #[derive(serde::Deserialize)]
     struct Answer {
         value: String,
         found: bool,
     }
     match serde_json::from_slice::<Answer>(body) {
-        Ok(answer) => Told::Done(answer.found.then_some(answer.value)),
-        Err(_) => Told::Unknown,
+        Ok(answer) => Answered::Done(answer.found.then_some(answer.value)),
+        Err(_) => Answered::Unknown,
     }
 }

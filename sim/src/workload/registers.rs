@@ -10,7 +10,7 @@ use std::{collections::VecDeque, time::Duration};
 use matrixkv::types::Rng;
 
 use super::{
-    client::{Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, Told},
+    client::{Answered, Ask, BACK_OFF, Client, FIRST_PAUSE_MAX},
     export, foreign, lifetime, once, scan, swap,
 };
 use crate::{
@@ -147,7 +147,7 @@ impl<G: Cluster> Client<G> {
                 return;
             }
             let number = self.cluster.record().asks(self.number, step, self.cluster.now());
-            let told = match step.act {
+            let answered = match step.act {
                 Act::Scan(count) => scan::read_some(&mut self, step.node, step.key, count).await,
                 Act::Export => export::export_some(&mut self, step.node, step.key).await,
                 Act::Get => self.operate(step.node, &self.ask(Function::Get, &step, None)).await,
@@ -180,7 +180,7 @@ impl<G: Cluster> Client<G> {
                 }
             };
             self.cluster.record().answered(number, self.cluster.now());
-            last_was_done = matches!(told, Told::Done(_) | Told::Unmet);
+            last_was_done = matches!(answered, Answered::Done(_) | Answered::Unmet);
         }
     }
 
@@ -196,7 +196,7 @@ impl<G: Cluster> Client<G> {
 
     /// Asks until it is done, or it is `until`.
     async fn insist(&mut self, node: usize, ask: &Ask, until: Duration) -> Result<(), String> {
-        while !matches!(self.operate(node, ask).await, Told::Done(_)) {
+        while !matches!(self.operate(node, ask).await, Answered::Done(_)) {
             if self.cluster.now() >= until {
                 let key = self.cluster.record().observer.key(&ask.key);
                 return Err(format!("node{node} does not answer for {key}"));

@@ -10,7 +10,7 @@ use std::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::client::{BACK_OFF, Client, Told};
+use super::client::{Answered, BACK_OFF, Client};
 use crate::{
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
@@ -57,7 +57,7 @@ async fn read(client: &mut Client<impl Cluster>, workload: Workload, node: usize
 
 /// Reads `count` of the registers from the `first` on, while others write them and shards split and move: one page,
 /// each of its keys a get from the question to the answer.
-pub(super) async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: usize, count: usize) -> Told {
+pub(super) async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: usize, count: usize) -> Answered {
     let knobs = client.cluster.knobs();
     let asked: BTreeSet<_> = (first..knobs.keys).take(count).map(|key| knobs.key(key)).collect();
     let start = knobs.key(first);
@@ -83,26 +83,31 @@ impl Reading {
 
     /// `found` has the rows, and the first key that was not read if there is one; or the reason why there are none.
     /// `what` names the read.
-    pub fn end(self, client: &Client<impl Cluster>, what: &str, found: Result<(Rows, Option<String>), String>) -> Told {
+    pub fn end(
+        self,
+        client: &Client<impl Cluster>,
+        what: &str,
+        found: Result<(Rows, Option<String>), String>,
+    ) -> Answered {
         let Reading { node, asked, asked_at } = self;
-        let (told, why) = match found {
+        let (answered, why) = match found {
             Ok((rows, next)) => {
                 let is_read = |key: &str| next.as_deref().is_none_or(|next| key < next);
                 let event_type = |key: &str| if is_read(key) { EventType::Ok } else { EventType::Fail };
                 write_down(client, node, event_type, &asked, &rows);
-                (Told::Done(None), String::new())
+                (Answered::Done(None), String::new())
             }
             Err(why) => {
                 write_down(client, node, |_| EventType::Fail, &asked, &Rows::new());
-                (Told::Refused, why)
+                (Answered::Refused, why)
             }
         };
-        client.count(&told);
-        client.demand_done(asked_at, node, &told, || {
+        client.count(&answered);
+        client.demand_done(asked_at, node, &answered, || {
             let first = asked.first().map(|key| client.cluster.record().observer.key(key));
             format!("{what} from {}: {why}", first.unwrap_or_default())
         });
-        told
+        answered
     }
 }
 

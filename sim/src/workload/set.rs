@@ -8,7 +8,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Ask, Told},
+    client::{Answered, Ask},
 };
 use crate::{
     history::Function,
@@ -55,7 +55,7 @@ impl Asker for Adder {
     }
 
     /// A refused element is not tried again: it must not be there at the end.
-    fn told(&mut self, _ask: &Ask, _told: &Told) {}
+    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use matrixkv::http::kv::path;
 
 use super::{
-    client::{Ask, Client, Found, Told},
+    client::{Answered, Ask, Client, Found},
     foreign,
 };
 use crate::{
@@ -12,12 +12,12 @@ use crate::{
 };
 
 /// Whether the key is missing. An older build answers 404 to the path.
-fn says_missing(body: &[u8]) -> bool {
+fn reports_missing(body: &[u8]) -> bool {
     serde_json::from_slice::<serde_json::Value>(body).is_ok_and(|answer| answer["found"] == false)
 }
 
 /// Reads `key`, and writes `new` if the key has the same version then.
-pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, new: String) -> Told {
+pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, new: String) -> Answered {
     if client.cluster.foreign().is_some() {
         return foreign::swap(client, node, key, new).await;
     }
@@ -29,7 +29,9 @@ pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: St
             let value = String::from_utf8(answer.body.to_vec()).expect("clients write only text");
             Ok(Found { value: Some(value), tag: answer.tag })
         }
-        Some(Ok(answer)) if answer.status == 404 && says_missing(&answer.body) => Ok(Found { value: None, tag: None }),
+        Some(Ok(answer)) if answer.status == 404 && reports_missing(&answer.body) => {
+            Ok(Found { value: None, tag: None })
+        }
         Some(Ok(answer)) => Err(format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
         Some(Err(error)) => Err(error.to_string()),
         None => Err("no answer in time".into()),
@@ -44,11 +46,11 @@ pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: St
             client.write_down(EventType::Fail, node, &ask, Value::Text(None));
             // A cluster with older builds refuses it all the time.
             if !client.cluster.knobs().old_builds {
-                client.demand_done(asked_at, node, &Told::Refused, || {
+                client.demand_done(asked_at, node, &Answered::Refused, || {
                     format!("a versioned read of {}: {why}", client.cluster.record().observer.key(&ask.key))
                 });
             }
-            Told::Refused
+            Answered::Refused
         }
     }
 }

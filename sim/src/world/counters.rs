@@ -19,12 +19,12 @@ fn words_of(what: Stale) -> &'static str {
 impl World {
     /// Adds to the record how many stores were held for down so far. Asked before the run itself takes one away for
     /// good.
-    pub fn tell_stores_down(&self) {
+    pub fn report_stores_down(&self) {
         self.0.record.count("stores held for down", self.0.record.observer.tally().stores_down);
     }
 
     /// Adds what disks and network counted to the record.
-    pub fn tell_counters(&self) {
+    pub fn report_counters(&self) {
         let tally = self.0.record.observer.tally();
         self.0.record.count("elections", tally.elections);
         self.0.record.count("leaders that gave up", tally.given_up);

@@ -9,8 +9,8 @@
 //! - a fault on a node that is away has no effect.
 
 mod counters;
-mod lives;
 mod places;
+mod processes;
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -40,11 +40,11 @@ use crate::{
 /// Client `n` is the node `FIRST_CLIENT + n` of the network and of the trace.
 pub const FIRST_CLIENT: usize = 100;
 
-/// Where a node is in its life.
+/// Where a node is in its incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// It was never started.
-    Unborn,
+    NotStarted,
     /// It runs.
     Up,
     /// It stands still.
@@ -68,14 +68,14 @@ struct Node {
     /// When it was paused the last time.
     paused_at: Duration,
     /// Counts its starts, so that a late report of an earlier run is told apart.
-    life: u64,
+    incarnation: u64,
     stop: Raise,
     lost_folder: bool,
     /// Its folder is an old copy.
     is_old_copy: bool,
     /// Something of its files changed at rest: it may be lost for good.
     spoiled: bool,
-    /// Its last life ended by itself because its disk stood still.
+    /// Its last incarnation ended by itself because its disk stood still.
     gave_up: bool,
     starts: u64,
     /// Whether it has opened a replica since its start: others may send it anything that the cluster knows.
@@ -189,7 +189,7 @@ impl World {
         self.nodes()[node].disk.clone()
     }
 
-    /// Where `node` is in its life.
+    /// Where `node` is in its incarnation.
     pub fn state(&self, node: usize) -> State {
         self.nodes()[node].state
     }
@@ -211,12 +211,12 @@ impl World {
         !self.lost_a_folder() || !self.0.knobs.forgives_silence() && self.0.knobs.replicas <= self.0.knobs.nodes
     }
 
-    /// The clock of the life that `node` has now.
+    /// The clock of the incarnation that `node` has now.
     pub fn clock(&self, node: usize) -> Option<Clock> {
         self.0.net.clock(node).filter(|_| self.state(node) == State::Up)
     }
 
-    /// How `node`'s clock runs from now on, in millionths too fast, in this life.
+    /// How `node`'s clock runs from now on, in millionths too fast, in this incarnation.
     pub fn set_drift(&self, clock: &Clock, millionths: i32) {
         clock.set_drift(crate::env::now().expect("faults happen inside of the run"), millionths);
     }
@@ -244,9 +244,9 @@ impl World {
         self.env(FIRST_CLIENT + self.0.knobs.clients + READERS)
     }
 
-    /// The number of the life that `node` has, or had last.
-    pub fn life(&self, node: usize) -> u64 {
-        self.nodes()[node].life
+    /// The number of the incarnation that `node` has, or had last.
+    pub fn incarnation(&self, node: usize) -> u64 {
+        self.nodes()[node].incarnation
     }
 
     /// The Env of a node or client, made on its own machine.
@@ -300,8 +300,8 @@ impl Node {
             disk: new_disk(knobs, node, trace),
             port: HTTP_PORT,
             may_found: true,
-            state: State::Unborn,
-            life: 0,
+            state: State::NotStarted,
+            incarnation: 0,
             stop: Raise::new(),
             lost_folder: false,
             is_old_copy: false,
@@ -322,19 +322,19 @@ impl Node {
         }
     }
 
-    /// Gets ready for a new life.
+    /// Gets ready for a new incarnation.
     fn revive(&mut self) {
         self.is_store = false;
         self.starts += 1;
         self.disk.revive();
         self.gave_up = false;
         self.state = State::Up;
-        self.life += 1;
+        self.incarnation += 1;
         self.stop = Raise::new();
     }
 
-    fn life(&self) -> (u64, Signal) {
-        (self.life, self.stop.signal())
+    fn incarnation(&self) -> (u64, Signal) {
+        (self.incarnation, self.stop.signal())
     }
 }
 

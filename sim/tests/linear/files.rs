@@ -120,8 +120,8 @@ fn transactions_are_told_from_registers() {
     }
     for arguments in [&["check", "good", "--html", "page.html"][..], &["convert", "good", "good.jsonl"]] {
         let output = sim(&folder, arguments, "");
-        let told = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(2) && told.contains("transactions"), "{told}");
+        let reported = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() == Some(2) && reported.contains("transactions"), "{reported}");
     }
 }
 

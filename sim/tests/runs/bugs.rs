@@ -18,11 +18,11 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::AcknowledgeBeforeCommit => crashes::leader_killed_with_proposals_in_flight,
         Bug::ReadWithoutQuorum | Bug::ReadWithoutLeader => crashes::leader_cut_off_with_clients_on_its_side,
         Bug::ForgetVote => crashes::power_lost_right_after_a_vote,
-        Bug::ProposeDoubled => crashes::a_storm_of_doubled_and_late_envelopes,
+        Bug::ProposeDuplicate => crashes::a_storm_of_doubled_and_late_envelopes,
         Bug::FoundTwice => crashes::the_first_prophet_node_returns_empty,
         Bug::ApplyTwice | Bug::AppliedAhead => machines::crashes_between_data_and_applied_index,
         Bug::TrustCopies => machines::a_node_returns_with_an_old_copy,
-        Bug::LookForRoomOnce => machines::disks_are_full,
+        Bug::CheckSpaceOnce => machines::disks_are_full,
         Bug::CountRefused => machines::ten_times_the_clients_on_slow_disks,
         Bug::RetryUnknown => links::writes_that_time_out_commit_late,
         Bug::AskTooSoon => links::reads_on_a_leader_that_has_committed_nothing,
@@ -45,7 +45,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::UseVersionEarly => upgrades::nodes_get_a_newer_build_one_after_the_other,
         Bug::SnapshotIndex | Bug::KeepOldRows => snapshots::the_receiver_of_a_snapshot_crashes_at_every_step,
         // A story forces each of these, see `tests/stories/main.rs`.
-        Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyHeirs => return None,
+        Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision => return None,
         Bug::OwnTime | Bug::ExpireNewer => return None,
         // `engine_crash.rs` finds these, with many more deaths than a run has.

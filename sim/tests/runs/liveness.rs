@@ -24,7 +24,7 @@ const STRETCH: Duration = Duration::from_secs(30);
 const MINORITY: [usize; 2] = [2, 4];
 
 /// 51, V: two of five nodes are deaf, mute or slow for an hour, each in turn and never well in between, and all the
-/// while every key is read and written, by clients that ask the ill nodes as well. It is patient, and what it demands
+/// while every key is read and written, by clients that ask the faulty nodes as well. It is patient, and what it demands
 /// holds by more than one rule; the scenarios below, and that of the deaf node (11), ask for these sooner.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
@@ -35,8 +35,8 @@ fn two_of_five_are_ill_for_an_hour() {
     let heal_at = FROM + HOUR;
     let mut plan = Plan { heal_at, end_at: heal_at + secs(20), ..Plan::empty(HOUR) };
     for (ills, n) in turns.iter().zip(0..) {
-        for (ill, node) in ills.iter().zip(MINORITY) {
-            plan = plan.fail_for_good(&knobs, node, *ill, FROM + turn * n, turn);
+        for (faulty, node) in ills.iter().zip(MINORITY) {
+            plan = plan.fail_for_good(&knobs, node, *faulty, FROM + turn * n, turn);
         }
     }
     for n in 0..HOUR.as_secs() / STRETCH.as_secs() {

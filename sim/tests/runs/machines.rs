@@ -103,7 +103,7 @@ pub fn disks_err_as_all_is_healed() {
 
 /// 26, L, V: the disks of nodes are nearly full, two at a time, and then all at once: writes are refused before one
 /// fails, and done again when there is room; reads go on all the while, and so do removals. Seen to fail with the
-/// planted bug `look-for-room-once`, and when a store refuses removals as early as writes.
+/// planted bug `look-for-occupied-once`, and when a store refuses removals as early as writes.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn disks_are_full() {
@@ -211,7 +211,7 @@ pub fn a_bit_flips_at_rest() {
     assert!(noticed(Part::ProphetJournal, 12..15) > 0, "no member of Prophet's reads its journal when it starts");
 }
 
-/// 31, D, E, R: a node returns with an old copy of its folder, made while it ran or one life ago, and is started twice.
+/// 31, D, E, R: a node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice.
 /// The planted bug lets it take part.
 #[test]
 pub fn a_node_returns_with_an_old_copy() {

@@ -91,7 +91,7 @@ fn all_workloads_at_once() {
     must_hold_beside(204, &[&[(Workload::Set, 15)], &endless[..]].concat());
 }
 
-/// The same seed with and without: what the registers' clients ask comes from dice of their own.
+/// The same seed with and without: what the registers' clients ask comes from a generator of their own.
 #[test]
 fn a_run_without_other_workloads_has_none_of_their_counters() {
     let knobs = beside(205, &[]);
@@ -156,7 +156,7 @@ fn lifetimes_end_through_all_faults() {
 /// luck, and other luck whenever the code changes.
 #[test]
 #[ignore = "which seed it takes is luck: run by `just soak`"]
-fn each_checker_bites() {
+fn each_checker_finds_a_planted_bug() {
     use matrixkv::planted::Bug;
     use matrixkv_sim::run::{Options, run};
 

@@ -81,8 +81,8 @@ fn a_sound_store_passes() {
 #[test]
 fn a_stale_read_is_found() {
     let Some(output) = run_store("stale") else { return };
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.code() == Some(1) && said.contains("\nnot linearizable [L] at "), "{output:?}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.code() == Some(1) && printed.contains("\nnot linearizable [L] at "), "{output:?}");
 }
 
 #[test]
@@ -129,8 +129,8 @@ fn no_process_survives_a_run_that_is_killed() {
     let target = folder.join("target.toml");
     fs::write(&target, client(REFUSES)).unwrap();
     let mut run = chaos(&target, &folder).stdout(Stdio::piped()).spawn().unwrap();
-    let mut said = BufReader::new(run.stdout.take().unwrap()).lines();
-    assert!(said.any(|line| line.unwrap().ends_with(" answers")), "the run ends before its node answers");
+    let mut printed = BufReader::new(run.stdout.take().unwrap()).lines();
+    assert!(printed.any(|line| line.unwrap().ends_with(" answers")), "the run ends before its node answers");
     let pid = pid(&folder.join("run/node0/pid"));
     kill_process(Pid::from_raw(pid).unwrap(), Signal::STOP).unwrap();
     run.kill().unwrap();

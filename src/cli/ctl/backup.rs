@@ -7,7 +7,7 @@ use std::{fs::File, path::Path, time::Duration};
 
 use super::{End, file, parts, reason};
 use crate::{
-    cli::out::say,
+    cli::out::print_line,
     client::http::{Answer, Connection, ask_one},
     env::Env,
     http::export::{self, BYTES_MAX, Next, Page},
@@ -83,7 +83,12 @@ impl<'a, E: Env> Backup<'a, E> {
         }
         bar.finish_and_clear();
         let (took, bytes) = (self.env.now().since(self.began), indicatif::BinaryBytes(self.bytes));
-        say!("{} keys of {} shards are in {} ({bytes} in {took:.1?})", self.rows, self.files, self.folder.display());
+        print_line!(
+            "{} keys of {} shards are in {} ({bytes} in {took:.1?})",
+            self.rows,
+            self.files,
+            self.folder.display()
+        );
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use super::{End, ask};
 use crate::{
-    cli::out::say,
+    cli::out::print_line,
     client::http::{Answer, Connection, ask_one, reason},
     env::Env,
     types::{Instant, Rng},
@@ -100,10 +100,10 @@ async fn watch<E: Env>(
 ) -> Vec<(Instant, usize)> {
     let mut splits = Vec::new();
     while env.now() < end {
-        let now = shards(env, nodes).await.unwrap_or(known);
-        if now > known {
-            splits.push((env.now(), now - known));
-            known = now;
+        let current = shards(env, nodes).await.unwrap_or(known);
+        if current > known {
+            splits.push((env.now(), current - known));
+            known = current;
         }
         env.sleep(LOOK_PAUSE).await;
     }
@@ -201,7 +201,7 @@ fn report(found: &Found, load: Load, splits: &[(Instant, usize)], before: usize,
     };
     let split = splits.iter().map(|(_, count)| count).sum::<usize>();
     let rate = (writes.len() + reads.len()) as f64 / took.as_secs_f64().max(0.001);
-    say!(
+    print_line!(
         "{} clients, {} keys, values of {} bytes: {rate:.0} requests a second for {took:.0?}; tried again {}; {before} shards, \
          then {}",
         load.clients,
@@ -211,11 +211,11 @@ fn report(found: &Found, load: Load, splits: &[(Instant, usize)], before: usize,
         before + split,
     );
     if !reads.is_empty() {
-        say!("all reads          {}", quantiles(reads.to_vec()));
+        print_line!("all reads          {}", quantiles(reads.to_vec()));
     }
-    say!("all writes         {}", quantiles(writes.to_vec()));
-    say!("around {split:>4} splits  {}", quantiles(near));
-    say!("otherwise          {}", quantiles(far));
+    print_line!("all writes         {}", quantiles(writes.to_vec()));
+    print_line!("around {split:>4} splits  {}", quantiles(near));
+    print_line!("otherwise          {}", quantiles(far));
     End::Done
 }
 

@@ -13,7 +13,7 @@ use indicatif::ProgressBar;
 
 use super::{End, file, reason};
 use crate::{
-    cli::out::say,
+    cli::out::print_line,
     client::http::{Answer, Connection, RequestError, ask_one},
     env::Env,
     http::kv,
@@ -178,7 +178,7 @@ pub(super) fn has_refused(sums: &Mutex<Sums>) -> bool {
 pub(super) fn report(sums: &Mutex<Sums>, total: usize, took: Duration) -> End {
     let sums = sums.lock().expect("no holder panics");
     let rate = sums.done as f64 / took.as_secs_f64().max(0.001);
-    say!(
+    print_line!(
         "{} of {total} keys are in after {took:.1?} ({rate:.0} a second); refused for good {}, tried again {}, repeated \
          after an unknown outcome {}",
         sums.done,

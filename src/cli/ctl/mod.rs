@@ -108,34 +108,36 @@ async fn own_node<E: Env>(env: &E) -> String {
 async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
     let get = async |path: &str| ask(env, nodes, "GET", path, &[]).await;
     match command {
-        CtlCommand::Status => tell(get("/status").await, show::status),
+        CtlCommand::Status => print_answer(get("/status").await, show::status),
         CtlCommand::Set { key, value } => {
             let body = serde_json::json!({ "key": key, "value": value }).to_string();
-            tell(ask(env, nodes, "POST", "/set", body.as_bytes()).await, |_| format!("{key} is written").into())
+            print_answer(ask(env, nodes, "POST", "/set", body.as_bytes()).await, |_| format!("{key} is written").into())
         }
         CtlCommand::Delete { key } => {
             let body = serde_json::json!({ "key": key }).to_string();
-            tell(ask(env, nodes, "POST", "/delete", body.as_bytes()).await, |_| format!("{key} is deleted").into())
+            print_answer(ask(env, nodes, "POST", "/delete", body.as_bytes()).await, |_| {
+                format!("{key} is deleted").into()
+            })
         }
-        CtlCommand::Get { key } => tell(get(&get_path(&key)).await, show::value),
+        CtlCommand::Get { key } => print_answer(get(&get_path(&key)).await, show::value),
         CtlCommand::Shards { local } => {
             let (path, names) = (if local { "/shards?local=true" } else { "/shards" }, names(env, nodes).await);
-            tell(get(path).await, |body| show::shards(body, &names))
+            print_answer(get(path).await, |body| show::shards(body, &names))
         }
         CtlCommand::Where { key } => {
             let names = names(env, nodes).await;
-            tell(get("/shards").await, |body| show::place(body, &key, &names))
+            print_answer(get("/shards").await, |body| show::place(body, &key, &names))
         }
         CtlCommand::Shard { id, explain } => {
             let names = names(env, nodes).await;
-            match tell(get("/shards").await, |body| show::shard(body, id, &names)) {
-                End::Done if explain => tell(get(&format!("/explain?shard={id}")).await, show::explanation),
+            match print_answer(get("/shards").await, |body| show::shard(body, id, &names)) {
+                End::Done if explain => print_answer(get(&format!("/explain?shard={id}")).await, show::explanation),
                 end => end,
             }
         }
         CtlCommand::Scan { start, end, limit } => {
             let [start, end] = [&start, &end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
-            tell(get(&format!("/scan?start={start}&end={end}&limit={limit}")).await, show::rows)
+            print_answer(get(&format!("/scan?start={start}&end={end}&limit={limit}")).await, show::rows)
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
@@ -172,20 +174,20 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             let demand = settled::Demand { replicas: replicas as usize, stores, even, calm, patience };
             settled::settled(env, nodes, demand).await
         }
-        CtlCommand::Config { command: ConfigCommand::Show } => tell(get("/config").await, show::settings),
+        CtlCommand::Config { command: ConfigCommand::Show } => print_answer(get("/config").await, show::settings),
         CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
             wait.asker(env, nodes).set_setting(&key, &value).await
         }
-        CtlCommand::Operators => tell(get("/operators").await, show::operators),
+        CtlCommand::Operators => print_answer(get("/operators").await, show::operators),
         CtlCommand::User { command } => user::run(env, nodes, command).await,
-        CtlCommand::Stores => tell(get("/stores").await, show::stores),
+        CtlCommand::Stores => print_answer(get("/stores").await, show::stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
             wait.asker(env, nodes).remove_member(&member).await
         }
-        CtlCommand::Prophet { change: None } => tell(get("/prophet").await, show::prophet),
+        CtlCommand::Prophet { change: None } => print_answer(get("/prophet").await, show::prophet),
         CtlCommand::Health { ready } => {
-            let (path, said) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
-            tell(get(path).await, |_| format!("the node is {said}").into())
+            let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
+            print_answer(get(path).await, |_| format!("the node is {output}").into())
         }
         CtlCommand::Load { file, in_flight, give_up } => {
             load::load(env, nodes, &file, Tries::new(in_flight, give_up)).await
@@ -213,7 +215,7 @@ async fn names<E: Env>(env: &E, nodes: &[String]) -> Names {
 }
 
 /// Prints the answer of a request, or the reason why there is none.
-fn tell(answer: Result<Answer, RequestError>, show: impl FnOnce(&[u8]) -> Shown) -> End {
+fn print_answer(answer: Result<Answer, RequestError>, show: impl FnOnce(&[u8]) -> Shown) -> End {
     match answer {
         Ok(Answer { status: 200, body, .. }) => {
             let Shown { lines, end, part } = show(&body);

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use super::{
     End, ask,
     goal::{Asker, Goal, Store, shards},
-    reason, tell,
+    print_answer, reason,
 };
-use crate::{cli::out::say, client::http::Answer, env::Env, types::Instant};
+use crate::{cli::out::print_line, client::http::Answer, env::Env, types::Instant};
 
 /// The interval at which the cluster is looked at.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
@@ -132,7 +132,7 @@ impl<E: Env> Asker<'_, E> {
         loop {
             match ask(self.env, self.nodes, "POST", "/config", body.as_bytes()).await {
                 Ok(Answer { status: 503, .. }) if self.env.now() < deadline => self.env.sleep(PAUSE).await,
-                answer => return tell(answer, |_| format!("{key} is {value}").into()),
+                answer => return print_answer(answer, |_| format!("{key} is {value}").into()),
             }
         }
     }
@@ -158,7 +158,7 @@ impl<E: Env> Asker<'_, E> {
         let body = json!({ "key": key }).to_string();
         let asked = ask(self.env, self.nodes, "POST", "/split", body.as_bytes()).await;
         if !matches!(asked, Ok(Answer { status: 200, .. })) {
-            return tell(asked, |_| Vec::new().into());
+            return print_answer(asked, |_| Vec::new().into());
         }
         self.wait_for(Goal::Begins { key: key.to_owned() }).await
     }
@@ -169,7 +169,7 @@ impl<E: Env> Asker<'_, E> {
         loop {
             let why = match self.reached(goal).await {
                 Ok(None) => {
-                    say!("{goal}");
+                    print_line!("{goal}");
                     return Looked::End(End::Done);
                 }
                 Ok(Some(why)) => {
@@ -190,7 +190,7 @@ impl<E: Env> Asker<'_, E> {
                         }
                         None | Some(NONE) => why,
                         Some("done") => {
-                            say!("done; Prophet has gone on since: {why}");
+                            print_line!("done; Prophet has gone on since: {why}");
                             return Looked::End(End::Done);
                         }
                         Some(OVERTAKEN) => return Looked::Overtaken,
@@ -204,7 +204,7 @@ impl<E: Env> Asker<'_, E> {
             };
             if self.env.now() >= deadline || failures > FAILURES_MAX {
                 eprintln!("matrixkv: not so after {:?}: {why}", self.patience);
-                self.say_why(goal).await;
+                self.print_reason(goal).await;
                 return Looked::End(End::NotDone);
             }
             self.env.sleep(PAUSE).await;
@@ -244,15 +244,15 @@ impl<E: Env> Asker<'_, E> {
     }
 
     /// Prints why the goal is not reached. For a store that must be emptied, its first remaining shard explains all.
-    async fn say_why(&self, goal: &Goal) {
+    async fn print_reason(&self, goal: &Goal) {
         let shard = match goal {
             Goal::Empty { store } => self.shards_on(store).await.ok().and_then(|shards| shards.first().copied()),
             Goal::Served => self.leaderless().await.ok().flatten(),
             _ => goal.shard(),
         };
         let Some(shard) = shard else { return };
-        if let Ok(said) = self.get(&format!("/explain?shard={shard}")).await {
-            said["explanation"].as_array().into_iter().flatten().filter_map(Value::as_str).for_each(|line| {
+        if let Ok(output) = self.get(&format!("/explain?shard={shard}")).await {
+            output["explanation"].as_array().into_iter().flatten().filter_map(Value::as_str).for_each(|line| {
                 eprintln!("  {line}");
             });
         }

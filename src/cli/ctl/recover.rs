@@ -11,13 +11,13 @@ use super::{
     operate::{PAUSE, refused},
     reason,
 };
-use crate::{cli::out::say, client::http::Answer, env::Env};
+use crate::{cli::out::print_line, client::http::Answer, env::Env};
 
 /// The shards, by what they have without the lost stores.
 #[derive(Debug, Default, PartialEq)]
 struct Toll {
     /// A majority: nothing is lost.
-    whole: usize,
+    replicated: usize,
     /// Some replica.
     outvoted: usize,
     /// The keys of those without a replica.
@@ -32,7 +32,7 @@ impl Toll {
             let is_left = |replica: &&Value| replica["store-id"].as_u64().is_some_and(|store| !lost.contains(&store));
             let voters = || replicas().filter(|replica| replica["learner"] != true);
             if 2 * voters().filter(is_left).count() > voters().count() {
-                toll.whole += 1;
+                toll.replicated += 1;
             } else if replicas().any(|replica| is_left(&replica)) {
                 toll.outvoted += 1;
             } else {
@@ -42,11 +42,14 @@ impl Toll {
         toll
     }
 
-    fn say(&self) {
-        say!("{} shards keep a majority and lose nothing", self.whole);
-        say!("{} shards go on with the data of one replica, which may lack their last writes", self.outvoted);
-        say!("{} shards have no replica left, and begin empty unless another shard has their rows", self.gone.len());
-        self.gone.iter().for_each(|range| say!("  all keys {range}"));
+    fn print_line(&self) {
+        print_line!("{} shards keep a majority and lose nothing", self.replicated);
+        print_line!("{} shards go on with the data of one replica, which may lack their last writes", self.outvoted);
+        print_line!(
+            "{} shards have no replica left, and begin empty unless another shard has their rows",
+            self.gone.len()
+        );
+        self.gone.iter().for_each(|range| print_line!("  all keys {range}"));
     }
 }
 
@@ -62,7 +65,7 @@ impl<E: Env> Asker<'_, E> {
         for name in wanted {
             let mut named = stores.iter().filter(|store| store["name"] == **name).peekable();
             if named.peek().is_some() && named.all(is_gone) {
-                say!("{name} is given up already");
+                print_line!("{name} is given up already");
                 names.push(name.clone());
                 continue;
             }
@@ -74,22 +77,22 @@ impl<E: Env> Asker<'_, E> {
                 Err(end) => return end,
             }
         }
-        lost.iter().for_each(|store| say!("to be given up: {store}"));
+        lost.iter().for_each(|store| print_line!("to be given up: {store}"));
         let gone = stores.iter().filter(|store| is_gone(store)).filter_map(|store| store["store-id"].as_u64());
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
         let silent = |store: &&Value| {
             store["silent"] == true && !store["store-id"].as_u64().is_some_and(|id| gone.contains(&id))
         };
         for store in stores.iter().filter(silent) {
-            say!("{} does not answer either: start it first, or give it up as well", store["name"]);
+            print_line!("{} does not answer either: start it first, or give it up as well", store["name"]);
         }
         match self.get("/shards").await {
-            Ok(known) => Toll::new(&known, &gone).say(),
+            Ok(known) => Toll::new(&known, &gone).print_line(),
             Err(why) => return refused(&why),
         }
         match self.get("/prophet").await {
             Ok(known) if keeps_majority(&known, &names) => {}
-            Ok(_) => say!("Prophet goes on with one member, which may lack its last decisions"),
+            Ok(_) => print_line!("Prophet goes on with one member, which may lack its last decisions"),
             Err(why) => return refused(&why),
         }
         if !is_sure {
@@ -109,7 +112,7 @@ impl<E: Env> Asker<'_, E> {
         let mut commands = vec![("/prophet", json!({ "lost": names }))];
         commands.extend(lost.iter().map(|store| ("/operators", json!({ "command": "give-up", "store": store.id }))));
         let deadline = self.env.now() + self.patience;
-        let (mut next, mut told) = (0, String::new());
+        let (mut next, mut reported) = (0, String::new());
         while let Some((path, body)) = commands.get(next) {
             let why = match ask(self.env, self.nodes, "POST", path, body.to_string().as_bytes()).await {
                 Ok(Answer { status: 200, .. }) => {
@@ -123,15 +126,15 @@ impl<E: Env> Asker<'_, E> {
             if self.env.now() >= deadline {
                 return Err(why);
             }
-            if why != told {
+            if why != reported {
                 eprintln!("matrixkv: {why}; trying again");
-                told = why;
+                reported = why;
             }
             self.env.sleep(PAUSE).await;
             // Prophet's leader may have lost its majority since. Repeating a command changes nothing.
             next = 0;
         }
-        lost.iter().for_each(|store| say!("{store} is given up"));
+        lost.iter().for_each(|store| print_line!("{store} is given up"));
         Ok(())
     }
 }
@@ -161,6 +164,6 @@ mod tests {
             shard("d", &voters(&[1, 2])),
         ];
         let toll = Toll::new(&json!({ "shards": shards }), &BTreeSet::from([1, 2]));
-        assert_eq!(toll, Toll { whole: 1, outvoted: 2, gone: vec!["from \"d\" to \"z\"".into()] });
+        assert_eq!(toll, Toll { replicated: 1, outvoted: 2, gone: vec!["from \"d\" to \"z\"".into()] });
     }
 }

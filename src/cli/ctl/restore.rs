@@ -13,7 +13,7 @@ use crate::{client::http::Answer, env::Env};
 /// Writes the backup in `folder` through all nodes.
 pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], folder: &Path, overwrite: bool, tries: Tries) -> End {
     let restored = async {
-        let parts = whole(folder)?;
+        let parts = complete_parts(folder)?;
         if !overwrite {
             demand_empty(env, nodes).await?;
         }
@@ -35,7 +35,7 @@ pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], folder: &Path, ov
 }
 
 /// The files of a complete backup.
-fn whole(folder: &Path) -> Result<Vec<Part>, String> {
+fn complete_parts(folder: &Path) -> Result<Vec<Part>, String> {
     let parts = parts::read_all(folder)?;
     match parts.last() {
         Some(last) if last.end.is_empty() => Ok(parts),

@@ -8,7 +8,7 @@ use std::{
 use serde::Deserialize;
 
 use super::{End, ask};
-use crate::{cli::out::say, client::http::Answer, env::Env, types::Instant};
+use crate::{cli::out::print_line, client::http::Answer, env::Env, types::Instant};
 
 /// The interval at which the cluster is looked at.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -88,7 +88,7 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
                 match begun == before {
                     true if now.since(from) >= demand.calm => {
                         let took = from.since(began);
-                        say!(
+                        print_line!(
                             "{shards} shards on {stores} stores, whole and even after {took:.1?} and {begun} operators; \
                              then nothing moved for {:.0?}",
                             now.since(from)
@@ -118,12 +118,12 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let shards = shards.shards.unwrap_or_default();
     let up: BTreeSet<u64> =
         stores.stores.iter().filter(|store| store.state == "up").map(|store| store.store_id).collect();
-    let whole = judge_shards(&shards, &up, demand.replicas);
+    let replicated = judge_shards(&shards, &up, demand.replicas);
     let running = operators.running.len();
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
     let others = demand.stores.filter(|wanted| *wanted != up.len() as u64);
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
-    let wrong = others.or(whole).or(busy).or_else(|| judge_shares(&shards, &up, demand.even));
+    let wrong = others.or(replicated).or(busy).or_else(|| judge_shares(&shards, &up, demand.even));
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })
 }
 

@@ -73,8 +73,8 @@ pub(super) fn status(body: &[u8]) -> Shown {
         let since = since.map_or_else(String::new, |since| format!(" (for {})", humantime::format_duration(since)));
         lines.push(format!("\n{}: {}{since}", text(&problem["severity"]).to_uppercase(), text(&problem["what"])));
         for (label, part) in [("under way", "under-way"), ("to do", "remedy")] {
-            let said = text(&problem[part]);
-            lines.extend((!said.is_empty()).then(|| format!("  {label}: {said}")));
+            let output = text(&problem[part]);
+            lines.extend((!output.is_empty()).then(|| format!("  {label}: {output}")));
         }
     }
     Shown { lines, end: if is_healthy { End::Done } else { End::Unhealthy }, part: None }

@@ -5,7 +5,7 @@ use clap::{Subcommand, ValueEnum};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 
-use super::{End, ask, show, tell};
+use super::{End, ask, print_answer, show};
 use crate::{cli::out, env::Env, front::hash_digits};
 
 /// Bytes of a token.
@@ -51,10 +51,12 @@ pub enum RoleArg {
 
 pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand) -> End {
     match command {
-        UserCommand::List => tell(ask(env, nodes, "GET", "/users", &[]).await, show::users),
+        UserCommand::List => print_answer(ask(env, nodes, "GET", "/users", &[]).await, show::users),
         UserCommand::Remove { name } => {
             let body = json!({ "command": "remove", "name": name }).to_string();
-            tell(ask(env, nodes, "POST", "/users", body.as_bytes()).await, |_| format!("{name} is removed").into())
+            print_answer(ask(env, nodes, "POST", "/users", body.as_bytes()).await, |_| {
+                format!("{name} is removed").into()
+            })
         }
         UserCommand::Add { name, read, write, role } => {
             let Some(token) = new_token() else {
@@ -72,8 +74,9 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
                 out::print(json!({ "name": name, "token": token }));
                 return End::Done;
             }
-            let end =
-                tell(answer, |_| vec![format!("The token of {name}, which is shown this once:"), token.clone()].into());
+            let end = print_answer(answer, |_| {
+                vec![format!("The token of {name}, which is shown this once:"), token.clone()].into()
+            });
             if end == End::Unknown {
                 eprintln!("matrixkv: if `ctl user list` shows {name}, its token is {token}");
             }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::{End, file, get_path};
 use crate::{
-    cli::out::say,
+    cli::out::print_line,
     client::http::{Answer, ask_one, host_of, reason},
     env::Env,
     http::kv,
@@ -41,7 +41,11 @@ pub(super) async fn verify<E: Env>(env: &E, nodes: &[String], path: &Path, in_fl
         let differences = through(env, node, pairs.clone().into_iter().collect(), in_flight, give_up).await;
         let took = env.now().since(began);
         let node = host_of(node);
-        say!("{node}: {} of {} keys are as in the file ({took:.1?})", pairs.len() - differences.len(), pairs.len());
+        print_line!(
+            "{node}: {} of {} keys are as in the file ({took:.1?})",
+            pairs.len() - differences.len(),
+            pairs.len()
+        );
         differences.iter().take(SHOWN).for_each(|what| eprintln!("  {what}"));
         all_equal &= differences.is_empty();
     }

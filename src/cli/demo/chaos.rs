@@ -89,16 +89,16 @@ pub(super) async fn run(nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>)
 /// Kills a node, starts it again, waits until every shard has all its replicas, and goes on with another one.
 async fn harm(mut rng: Rng, nodes: &mut [Node], folder: &Path, tally: &Mutex<Tally>) -> Result<(), String> {
     let began = Instant::now();
-    let say = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(tally));
+    let print_line = |what: String| println!("{:>5} s  {what:<30} {}", began.elapsed().as_secs(), lock(tally));
     loop {
         tokio::time::sleep(CALM).await;
         let victim = rng.below(u64::from(NODES)) as usize;
         nodes[victim].child.kill().await.map_err(|error| format!("node{victim} cannot be killed: {error}"))?;
-        say(format!("node{victim} is killed"));
+        print_line(format!("node{victim} is killed"));
         tokio::time::sleep(Duration::from_secs(rng.between(AWAY.0, AWAY.1))).await;
         nodes[victim] = Node::start(folder, victim as u16)?;
         wait_until_served(nodes, folder).await?;
-        say(format!("node{victim} is back, all is whole"));
+        print_line(format!("node{victim} is back, all shards are fully replicated"));
     }
 }
 

@@ -15,7 +15,7 @@ use super::serve::next_signal;
 use crate::env::real::RealEnv;
 
 mod chaos;
-mod whole;
+mod converged;
 
 /// Nodes; the last one is a store only.
 const NODES: u16 = 4;
@@ -95,12 +95,12 @@ struct Node {
 
 impl Node {
     fn start(folder: &Path, number: u16) -> Result<Node, String> {
-        let told = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
-        fs::create_dir_all(folder).map_err(|error| told(folder, error))?;
+        let describe = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
+        fs::create_dir_all(folder).map_err(|error| describe(folder, error))?;
         let config = folder.join(format!("node{number}.toml"));
-        fs::write(&config, config_text(folder, number)).map_err(|error| told(&config, error))?;
+        fs::write(&config, config_text(folder, number)).map_err(|error| describe(&config, error))?;
         let log = folder.join(format!("node{number}.log"));
-        let log = fs::File::options().create(true).append(true).open(&log).map_err(|error| told(&log, error))?;
+        let log = fs::File::options().create(true).append(true).open(&log).map_err(|error| describe(&log, error))?;
         let program = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
         let address = format!("127.0.0.1:{}", HTTP_PORT + number);
         let arguments =
@@ -181,17 +181,17 @@ async fn wait_until_served(nodes: &mut [Node], folder: &Path) -> Result<(), Stri
         for node in nodes.iter_mut() {
             if let Some(status) = node.has_ended() {
                 let log = folder.join(format!("node{}.log", node.number));
-                let said = fs::read_to_string(&log).unwrap_or_default();
-                let last = said.lines().last().unwrap_or("nothing").to_owned();
+                let output = fs::read_to_string(&log).unwrap_or_default();
+                let last = output.lines().last().unwrap_or("nothing").to_owned();
                 return Err(format!("node{} ended with {status}; its log {} ends: {last}", node.number, log.display()));
             }
             if waiting.is_none() {
-                waiting = whole::serves(&env, &node.address()).await.err();
+                waiting = converged::serves(&env, &node.address()).await.err();
             }
         }
         if waiting.is_none() {
             let members = usize::from(NODES - 1);
-            waiting = whole::survives_a_loss(&env, &nodes[0].address(), REPLICAS, members).await.err();
+            waiting = converged::survives_a_loss(&env, &nodes[0].address(), REPLICAS, members).await.err();
         }
         let Some(why) = waiting else { return Ok(()) };
         if began.elapsed() > START_MAX {

@@ -134,7 +134,7 @@ pub fn judge(
     if !channels.contains(channel) {
         return Err(Refusal::Channel(*channel));
     }
-    not_our_double(ours, identity)?;
+    not_our_copy(ours, identity)?;
     if identity.cluster.is_none() {
         return incarnations.check(identity.node, identity.incarnation);
     }
@@ -150,7 +150,7 @@ pub(super) fn same_cluster(ours: &Identity, theirs: &Identity) -> Result<(), Ref
 }
 
 /// A node may connect to itself, in the same incarnation. Of two incarnations of one folder the lower one is a copy.
-fn not_our_double(ours: &Identity, theirs: &Identity) -> Result<(), Refusal> {
+fn not_our_copy(ours: &Identity, theirs: &Identity) -> Result<(), Refusal> {
     let Identity { node, incarnation, .. } = *theirs;
     match ours.node == node {
         true if incarnation < ours.incarnation => {

@@ -44,11 +44,11 @@ fn speech(values: &[Vec<u8>]) -> Vec<u8> {
 
 /// The events of an undamaged [`speech`].
 fn events(values: &[Vec<u8>]) -> Vec<Event> {
-    let said = values
+    let sent = values
         .iter()
         .zip(1..)
         .map(|(value, seq)| Event::Envelope(Sender { identity: THEIRS, seq, durable: 0 }, body(seq - 1, value)));
-    [Event::Hello(THEIRS, Channel::Client)].into_iter().chain(said).collect()
+    [Event::Hello(THEIRS, Channel::Client)].into_iter().chain(sent).collect()
 }
 
 fn link() -> Link {
@@ -101,10 +101,10 @@ proptest! {
         let mut bytes = speech(&values);
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
-        let whole = events(&values);
+        let complete = events(&values);
         let mut link = link();
         let (heard, verdict) = hear(&mut link, [bytes.as_slice()]);
-        prop_assert!(heard.len() < whole.len() && whole.starts_with(&heard));
+        prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
         // Only a length that grew leaves the link without a verdict: it waits for bytes whose checksum will not hold.
         prop_assert!(verdict.is_some() || !link.input.is_empty());
     }
@@ -113,9 +113,9 @@ proptest! {
     fn what_is_cut_short_is_not_decoded(values in values(), at in any::<prop::sample::Index>()) {
         let bytes = speech(&values);
         let cut = at.index(bytes.len());
-        let whole = events(&values);
+        let complete = events(&values);
         let (heard, verdict) = hear(&mut link(), [&bytes[..cut]]);
-        prop_assert!(heard.len() < whole.len() && whole.starts_with(&heard));
+        prop_assert!(heard.len() < complete.len() && complete.starts_with(&heard));
         prop_assert_eq!(verdict, None);
     }
 
@@ -217,17 +217,17 @@ fn an_envelope_of_a_life_that_is_over_is_refused() {
 #[test]
 fn a_second_hello_may_only_add() {
     let young = Identity { cluster: ClusterId::NONE, store: StoreId::NONE, ..THEIRS };
-    let say = |hellos: &[Identity]| {
+    let send = |hellos: &[Identity]| {
         let mut bytes = Vec::new();
         hellos.iter().for_each(|identity| put_hello(&mut bytes, &Hello::new(*identity, Channel::Client)));
         bytes
     };
-    assert_eq!(hear(&mut link(), [say(&[young, THEIRS]).as_slice()]).1, None);
-    assert_eq!(refusal(&say(&[THEIRS, young])), Refusal::Changed);
-    assert_eq!(refusal(&say(&[young, Identity { incarnation: Incarnation(8), ..young }])), Refusal::Changed);
-    assert_eq!(refusal(&say(&[young, identity(3, 9, 7)])), Refusal::Changed);
+    assert_eq!(hear(&mut link(), [send(&[young, THEIRS]).as_slice()]).1, None);
+    assert_eq!(refusal(&send(&[THEIRS, young])), Refusal::Changed);
+    assert_eq!(refusal(&send(&[young, Identity { incarnation: Incarnation(8), ..young }])), Refusal::Changed);
+    assert_eq!(refusal(&send(&[young, identity(3, 9, 7)])), Refusal::Changed);
     let foreign = Identity { cluster: ClusterId(5), ..THEIRS };
-    assert_eq!(refusal(&say(&[young, foreign])), Refusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) });
+    assert_eq!(refusal(&send(&[young, foreign])), Refusal::Cluster { ours: OURS.cluster, theirs: ClusterId(5) });
 }
 
 #[test]

@@ -315,8 +315,8 @@ mod tests {
             "number: 5, must be above 5"
         );
         let cuts = (0..LINKS_MAX).map(|port| (format!("b:{port}"), cut)).collect();
-        let told = links.apply(&Command { number: 6, cuts, reset: Vec::new() }).unwrap_err();
-        assert_eq!(told, "cuts: 1001 links, must be at most 1000");
+        let reported = links.apply(&Command { number: 6, cuts, reset: Vec::new() }).unwrap_err();
+        assert_eq!(reported, "cuts: 1001 links, must be at most 1000");
         assert_eq!(links.all().link("a:1").state().cut, cut, "it is still cut");
     }
 }

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn dice_differ_and_time_grows() {
+    async fn generators_differ_and_time_grows() {
         let env = RealEnv::new();
         assert_ne!(env.rng().id(), env.rng().id());
         let before = env.now();

@@ -44,7 +44,7 @@ async fn serve<E: Env>(slot: Slot<E>, listen: Arc<Listen>, stream: E::Stream, fr
     let shared = &slot.shared;
     let end = match Connection::accepted(shared, stream, &listen.channels).await {
         Ok(connection) => {
-            shared.tell_contact(connection.peer()).await;
+            shared.report_contact(connection.peer()).await;
             connection.run(shared, &Via::Accepted(slot.number), &slot.outbox).await
         }
         Err(end) => end,
@@ -52,7 +52,7 @@ async fn serve<E: Env>(slot: Slot<E>, listen: Arc<Listen>, stream: E::Stream, fr
     match end {
         End::Verdict(peer, verdict) => {
             let address = format!("{}, from {from}", listen.address);
-            shared.tell_refused(peer, &address, &listen.channels, &verdict).await;
+            shared.report_refused(peer, &address, &listen.channels, &verdict).await;
         }
         End::Broken(why) => tracing::debug!(address = listen.address, from, why, "an accepted connection ended"),
     }

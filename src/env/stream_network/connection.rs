@@ -56,7 +56,7 @@ pub(super) struct Connection<E: Env> {
 struct Writer<E: Env> {
     stream: WriteHalf<E::Stream>,
     /// The last hello that this side sent.
-    said: Hello,
+    hello: Hello,
     frames: Vec<u8>,
     /// A write has begun and not ended, so the other side could not read another frame.
     inside_frame: bool,
@@ -69,7 +69,7 @@ impl<E: Env> Connection<E> {
         let mut writer = Writer::new(stream, Hello::new(shared.identity.get(), channel));
         let mut link = Link::new(&[channel], shared.limits.frame_bytes_max);
         let hear = async {
-            writer.say_hello().await?;
+            writer.send_hello().await?;
             hear_hello(shared, &mut reader, &mut link).await
         };
         let heard = within(&shared.env, HELLO_MAX, hear).await.unwrap_or_else(|| Err(too_slow()));
@@ -84,8 +84,8 @@ impl<E: Env> Connection<E> {
         let mut link = Link::new(channels, shared.limits.frame_bytes_max);
         let hear = async {
             let (peer, channel) = hear_hello(shared, &mut reader, &mut link).await?;
-            writer.said = Hello::new(shared.identity.get(), channel);
-            writer.say_hello().await?;
+            writer.hello = Hello::new(shared.identity.get(), channel);
+            writer.send_hello().await?;
             Ok(peer)
         };
         let heard = within(&shared.env, HELLO_MAX, hear).await.unwrap_or_else(|| Err(too_slow()));
@@ -102,7 +102,7 @@ impl<E: Env> Connection<E> {
         match heard {
             Ok(peer) => Ok(Self { reader, writer, link, peer }),
             Err(end) => {
-                writer.say_farewell(shared, &mut reader, &end).await;
+                writer.send_refusal(shared, &mut reader, &end).await;
                 Err(end)
             }
         }
@@ -117,7 +117,7 @@ impl<E: Env> Connection<E> {
     pub(super) async fn run(self, shared: &Arc<Shared<E>>, via: &Via, outbox: &Outbox) -> End {
         let Self { mut reader, mut writer, mut link, peer } = self;
         let end = {
-            let mut reading = pin!(read(shared, &mut reader, &mut link, via, writer.said.channel));
+            let mut reading = pin!(read(shared, &mut reader, &mut link, via, writer.hello.channel));
             tokio::select! {
                 biased;
                 // The writer comes first: it pauses when the socket is full, while a busy reader could use all of the
@@ -128,7 +128,7 @@ impl<E: Env> Connection<E> {
                 end = &mut reading => end,
             }
         };
-        writer.say_farewell(shared, &mut reader, &end).await;
+        writer.send_refusal(shared, &mut reader, &end).await;
         end
     }
 }
@@ -157,19 +157,19 @@ async fn read<E: Env>(
     channel: Channel,
 ) -> End {
     loop {
-        let told = match shared.next(link) {
+        let result = match shared.next(link) {
             Ok(Some(Event::Envelope(sender, body))) => {
-                shared.tell(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
+                shared.report(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
                 Ok(())
             }
             Ok(Some(Event::Hello(peer, _))) => {
-                shared.tell_contact(peer).await;
+                shared.report_contact(peer).await;
                 Ok(())
             }
             Ok(None) => fill(reader, link).await,
             Err(end) => Err(end),
         };
-        if let Err(end) = told {
+        if let Err(end) = result {
             return end;
         }
     }
@@ -193,12 +193,12 @@ impl<E: Env> Shared<E> {
 }
 
 impl<E: Env> Writer<E> {
-    fn new(stream: WriteHalf<E::Stream>, said: Hello) -> Self {
-        Self { stream, said, frames: Vec::new(), inside_frame: false }
+    fn new(stream: WriteHalf<E::Stream>, hello: Hello) -> Self {
+        Self { stream, hello, frames: Vec::new(), inside_frame: false }
     }
 
-    async fn say_hello(&mut self) -> io::Result<()> {
-        link::put_hello(&mut self.frames, &self.said);
+    async fn send_hello(&mut self) -> io::Result<()> {
+        link::put_hello(&mut self.frames, &self.hello);
         self.write().await
     }
 
@@ -217,9 +217,9 @@ impl<E: Env> Writer<E> {
     /// Encodes `bodies`, after another hello if this node has learnt its cluster or store.
     fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>) {
         let (ours, durable) = (shared.identity.get(), shared.identity.durable());
-        if ours != self.said.identity {
-            self.said.identity = ours;
-            link::put_hello(&mut self.frames, &self.said);
+        if ours != self.hello.identity {
+            self.hello.identity = ours;
+            link::put_hello(&mut self.frames, &self.hello);
         }
         for body in bodies {
             link::put_envelope(&mut self.frames, &shared.stamp.envelope(&ours, durable, peer.incarnation, body));
@@ -238,7 +238,7 @@ impl<E: Env> Writer<E> {
     }
 
     /// Sends the reason if this side refuses, and lets the other side read it before the connection closes.
-    async fn say_farewell(mut self, shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, end: &End) {
+    async fn send_refusal(mut self, shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, end: &End) {
         let End::Verdict(_, Verdict::Refuse(refusal)) = end else { return };
         if self.inside_frame {
             return;

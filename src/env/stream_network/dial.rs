@@ -48,7 +48,7 @@ impl<E: Env> Peer<E> {
                     self.fail(end).await;
                     if is_gone {
                         let (channel, address) = (self.channel, self.address.clone());
-                        self.shared.tell(NetworkEvent::PeerGone { channel, address }).await;
+                        self.shared.report(NetworkEvent::PeerGone { channel, address }).await;
                     }
                     if was_a_look { 0 } else { failures + 1 }
                 }
@@ -89,21 +89,21 @@ impl<E: Env> Peer<E> {
     async fn serve(&self, connection: Connection<E>) {
         let (channel, address) = (self.channel, self.address.clone());
         let peer = connection.peer();
-        self.shared.tell(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
-        self.shared.tell_contact(peer).await;
+        self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
+        self.shared.report_contact(peer).await;
         let via = Via::Dialled { channel, address: address.clone() };
         let end = connection.run(&self.shared, &via, &self.outbox).await;
         self.fail(end).await;
-        self.shared.tell(NetworkEvent::PeerLost { channel, address }).await;
+        self.shared.report(NetworkEvent::PeerLost { channel, address }).await;
     }
 
     /// Reports the unsent envelopes, and a refusal if there was one.
     async fn fail(&self, end: End) {
         for event in self.outbox.close().into_iter().filter_map(|body| dropped(self.channel, &self.address, body)) {
-            self.shared.tell(event).await;
+            self.shared.report(event).await;
         }
         match end {
-            End::Verdict(peer, verdict) => self.shared.tell_refused(peer, &self.address, &[], &verdict).await,
+            End::Verdict(peer, verdict) => self.shared.report_refused(peer, &self.address, &[], &verdict).await,
             End::Broken(why) => {
                 tracing::debug!(channel = ?self.channel, address = self.address, why, "not connected");
             }

@@ -162,7 +162,7 @@ impl<E: Env> Shared<E> {
     }
 
     /// Reports an event. Waits until the node takes it.
-    async fn tell(&self, event: NetworkEvent) {
+    async fn report(&self, event: NetworkEvent) {
         let _ = self.events.send(event).await;
     }
 
@@ -176,20 +176,20 @@ impl<E: Env> Shared<E> {
     }
 
     /// Reports another node's cluster, while this one has none.
-    async fn tell_contact(&self, peer: Identity) {
+    async fn report_contact(&self, peer: Identity) {
         if !peer.cluster.is_none() && self.identity.get().cluster.is_none() {
-            self.tell(NetworkEvent::Contact { peer }).await;
+            self.report(NetworkEvent::Contact { peer }).await;
         }
     }
 
     /// Reports a refusal by either side.
-    async fn tell_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &Verdict) {
+    async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &Verdict) {
         let why = match verdict {
             Verdict::Refuse(refusal) => refusal.to_string(),
             Verdict::Refused(why) => format!("the other side refused: {why}"),
         };
         let (address, channels) = (address.to_owned(), channels.to_vec());
-        self.tell(NetworkEvent::Refused { peer, address, channels, why }).await;
+        self.report(NetworkEvent::Refused { peer, address, channels, why }).await;
     }
 }
 
@@ -203,7 +203,7 @@ fn dropped(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> 
 
 async fn forward<E: Env>(shared: Arc<Shared<E>>, mut dropped: mpsc::Receiver<NetworkEvent>) {
     while let Some(event) = dropped.recv().await {
-        shared.tell(event).await;
+        shared.report(event).await;
     }
 }
 

@@ -46,7 +46,7 @@ impl Outbox {
             return Some(body);
         }
         let mut waiting = self.lock();
-        if waiting.closed || !waiting.has_room(bytes, &self.limits) {
+        if waiting.closed || !waiting.has_capacity(bytes, &self.limits) {
             return Some(body);
         }
         waiting.bytes += bytes;
@@ -115,7 +115,7 @@ impl Outbox {
 }
 
 impl Waiting {
-    fn has_room(&self, bytes: u64, limits: &NetworkLimits) -> bool {
+    fn has_capacity(&self, bytes: u64, limits: &NetworkLimits) -> bool {
         self.bodies.is_empty()
             || (self.bodies.len() < limits.queue_messages_max && self.bytes + bytes <= limits.queue_bytes_max)
     }

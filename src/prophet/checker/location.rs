@@ -34,11 +34,11 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
 fn better(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);
-    let now = cluster.isolation(peer.store, others());
-    if !cluster.may_be_further(now, others()) {
+    let current = cluster.isolation(peer.store, others());
+    if !cluster.may_be_further(current, others()) {
         return None;
     }
     let store = cluster.place(shard, Some(peer.replica)).ok()?;
-    let gain = cluster.isolation(store, others()).checked_sub(now)?;
+    let gain = cluster.isolation(store, others()).checked_sub(current)?;
     (gain > 0).then_some((store, gain))
 }

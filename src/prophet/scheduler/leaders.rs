@@ -93,7 +93,7 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let Some(leader) = heartbeat.route.leader else { return "nobody leads it".into() };
     let Some(many) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
-    let told = others.map(|peer| match counts.get(&peer.store) {
+    let reasons = others.map(|peer| match counts.get(&peer.store) {
         None => format!("{} is not in use", peer.store),
         Some(_) if !cluster.takes_writes(peer.store) => format!("the disk of {} is full", peer.store),
         Some(few) if many - few <= gap => {
@@ -106,7 +106,7 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
             format!("{} leads {few} shards, and is next to lead this one unless another comes first", peer.store)
         }
     });
-    told.collect::<Vec<_>>().join("; ")
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 /// Leaderships of the stores in use. A leadership on its way counts for its next store.

@@ -80,11 +80,11 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     if uneven.is_empty() {
         return format!("{giver} carries {heavy:.1}, {taker} carries {light:.1}, and they may differ by {gap:.1}");
     }
-    let told = uneven.iter().map(|((giver, heavy), (taker, light))| {
+    let reasons = uneven.iter().map(|((giver, heavy), (taker, light))| {
         let why = obstacle(cluster, heartbeat, *giver, *taker, heavy - light);
         why.unwrap_or_else(|| format!("it is next to go from {giver} to {taker} unless another comes first"))
     });
-    told.collect::<Vec<_>>().join("; ")
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 /// The reason why a calm shard's replica may not move from `giver` to `taker`; `None` if it may.

@@ -46,12 +46,12 @@ impl Content {
     }
 
     /// Bytes that it takes on the disk.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn occupied(&self) -> u64 {
         (self.held.len() * BLOCK_BYTES) as u64
     }
 
     /// Bytes more that it would take on the disk, were these written.
-    pub(super) fn room_for(&self, offset: usize, bytes: usize) -> u64 {
+    pub(super) fn space_for(&self, offset: usize, bytes: usize) -> u64 {
         let holes = blocks(offset, offset + bytes).filter(|block| !self.held.contains(block)).count();
         (holes * BLOCK_BYTES) as u64
     }

@@ -20,17 +20,17 @@ pub struct SimFile {
 impl SimFile {
     fn operate(&self, operation: Operation, work: impl FnOnce(&mut super::content::Content)) -> io::Result<()> {
         let mut machine = self.disk.admitted()?;
-        self.make_room(&mut machine, operation)?;
+        self.demand_space(&mut machine, operation)?;
         machine.operate(operation, &self.path, |_| {
             work(&mut self.file.lock().expect("no holder panics"));
             Ok(())
         })
     }
 
-    fn make_room(&self, machine: &mut Machine, operation: Operation) -> io::Result<()> {
+    fn demand_space(&self, machine: &mut Machine, operation: Operation) -> io::Result<()> {
         let Operation::Write { offset, bytes } = operation else { return Ok(()) };
-        let more = self.file.lock().expect("no holder panics").room_for(offset as usize, bytes as usize);
-        machine.make_room(more)
+        let more = self.file.lock().expect("no holder panics").space_for(offset as usize, bytes as usize);
+        machine.demand_space(more)
     }
 }
 
@@ -42,7 +42,7 @@ impl File for SimFile {
 
     fn occupied(&self) -> io::Result<u64> {
         drop(self.disk.admitted()?);
-        Ok(self.file.lock().expect("no holder panics").room())
+        Ok(self.file.lock().expect("no holder panics").occupied())
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {

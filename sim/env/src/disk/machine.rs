@@ -75,7 +75,7 @@ pub(super) struct Machine {
     pub(super) reads: Option<Vec<(PathBuf, u64, u64)>>,
     /// Is told when power is lost inside an operation.
     pub(super) alarm: Option<Alarm>,
-    /// Each fault has dice of its own.
+    /// Each fault has random numbers of its own.
     latency_rng: Rng,
     power_rng: Rng,
     pub(super) flip_rng: Rng,
@@ -138,7 +138,7 @@ impl Machine {
             if !matches!(operation, Operation::Sync | Operation::SyncDir) {
                 work(&mut self.names)?;
             }
-            self.tell(operation, path, "loses power");
+            self.report(operation, path, "loses power");
             self.crashed = true;
             self.power_loss();
             self.alarm.take().into_iter().for_each(|alarm| alarm());
@@ -163,7 +163,7 @@ impl Machine {
     fn fail(&mut self, operation: Operation, path: &Path) -> io::Error {
         self.counters.errors += 1;
         self.failed = true;
-        self.tell(operation, path, "fails");
+        self.report(operation, path, "fails");
         io::Error::other("the disk says: input/output error")
     }
 
@@ -190,7 +190,7 @@ impl Machine {
         }
     }
 
-    fn tell(&self, operation: Operation, path: &Path, what: &str) {
+    fn report(&self, operation: Operation, path: &Path, what: &str) {
         let text = format!("{operation:?} of {} {what}", path.display());
         self.trace.record(self.now(), self.node, "disk", text);
     }
@@ -210,11 +210,11 @@ impl Machine {
     }
 
     pub(super) fn used(&self) -> u64 {
-        self.names.files().map(|(_, file)| file.lock().expect("no holder panics").room()).sum()
+        self.names.files().map(|(_, file)| file.lock().expect("no holder panics").occupied()).sum()
     }
 
     /// Fails if a file cannot take this much more.
-    pub(super) fn make_room(&mut self, bytes: u64) -> io::Result<()> {
+    pub(super) fn demand_space(&mut self, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.capacity < CAPACITY && self.used() + bytes > self.capacity {
             self.counters.full += 1;
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the disk"));

@@ -37,7 +37,7 @@ use self::{
     machine::{CAPACITY, Countdown, Machine, Operation},
     names::Names,
 };
-use super::{Trace, dice, time};
+use super::{Trace, rng_for, time};
 
 /// A stall counts as the reason for what happens within this time after it.
 const MOMENT: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ struct SimLock {
 impl SimDisk {
     /// An empty disk of `node`'s machine.
     pub fn new(seed: u64, node: usize, trace: Trace) -> Self {
-        let machine = Machine::new(node, trace, dice(seed, "disk", &[node as u64]));
+        let machine = Machine::new(node, trace, rng_for(seed, "disk", &[node as u64]));
         Self { machine: Arc::new(Mutex::new(machine)), generation: 1 }
     }
 
@@ -233,8 +233,8 @@ impl SimDisk {
         machine.trace.note(machine.now(), machine.node, "disk has {} bytes left", [left]);
     }
 
-    /// There is room again.
-    pub fn make_room(&self) {
+    /// There is free space again.
+    pub fn free_space(&self) {
         self.set_capacity(CAPACITY);
     }
 

@@ -16,7 +16,7 @@ use super::{
     policy::{Direction, Fate, Links},
     stream::SimStream,
 };
-use crate::{Clock, Trace, dice, recording::Flight};
+use crate::{Clock, Trace, recording::Flight, rng_for};
 
 /// How long the operating system bears silence: unacknowledged bytes, or unanswered probes (as the real world's
 /// sockets are set up, see `matrixkv::env::real`).
@@ -68,8 +68,8 @@ pub(super) enum Event {
 pub(super) struct Host {
     /// It has no power.
     pub(super) off: bool,
-    /// How many dice it was given, over all its lives.
-    dice: u64,
+    /// How many random numbers it was given, over all its lives.
+    random: u64,
     pub(super) clock: Option<Clock>,
 }
 
@@ -111,7 +111,7 @@ fn flight(at: u64, (from, to): Direction, packet: &Packet, fate: &Fate) -> Fligh
             (Some(at + after.as_nanos() as u64), word)
         }
     };
-    Flight { at, from, to, arrives, fate, said: packet.said() }
+    Flight { at, from, to, arrives, fate, payload: packet.payload() }
 }
 
 impl Fabric {
@@ -128,7 +128,7 @@ impl Fabric {
             queue: BTreeMap::new(),
             next_look: u64::MAX,
             waker: None,
-            rng: dice(seed, "network", &[]),
+            rng: rng_for(seed, "network", &[]),
             last_id: 0,
         }
     }
@@ -217,19 +217,19 @@ impl Fabric {
 
     /// A process starts on `node`: there is power, and its clock starts anywhere.
     pub(super) fn start_host(&mut self, now: u64, node: usize) -> Clock {
-        let clock = Clock::new(&mut self.dice(node), now);
+        let clock = Clock::new(&mut self.rng_for(node), now);
         let host = self.host(node);
         host.off = false;
         host.clock = Some(clock.clone());
         clock
     }
 
-    /// Dice for a process on `node`. No two lives have the same, or a folder that was lost would get its old token.
-    pub(super) fn dice(&mut self, node: usize) -> Rng {
+    /// Random numbers for a process on `node`. No two lives have the same, or a folder that was lost would get its old token.
+    pub(super) fn rng_for(&mut self, node: usize) -> Rng {
         let host = self.host(node);
-        host.dice += 1;
-        let number = host.dice;
-        dice(self.seed, "node", &[node as u64, number])
+        host.random += 1;
+        let number = host.random;
+        rng_for(self.seed, "node", &[node as u64, number])
     }
 
     /// When somebody notices that nothing comes any more.
@@ -245,7 +245,7 @@ impl Fabric {
     }
 
     /// Sessions and streams that still wait for the life that `node` had give up: no machine answers their probes, or
-    /// the node's next life does.
+    /// the node's next incarnation does.
     fn host_is_silent(&mut self, now: u64, node: usize) {
         self.give_up_dead(now, node);
         self.lose_dead_sessions(now, node);

@@ -36,11 +36,11 @@ pub use policy::Policy;
 pub use stream::{SimListener, SimStream};
 
 use self::fabric::{Event, Fabric};
-use super::{Clock, Trace, recording::Life};
+use super::{Clock, Trace, recording::NodeState};
 
 /// How a node dies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Death {
+pub enum KillKind {
     /// Its process is killed; its machine lives and says so.
     Process,
     /// Its machine loses power, and says nothing.
@@ -115,8 +115,8 @@ impl Net {
     }
 
     /// `node` is dead from now on, until a [`super::SimEnv`] is made for it. To be called before its tasks are dropped.
-    pub fn kill_node(&self, node: usize, death: Death) {
-        self.with(|fabric, now| fabric.kill_node(now, node, death));
+    pub fn kill_node(&self, node: usize, kill_kind: KillKind) {
+        self.with(|fabric, now| fabric.kill_node(now, node, kill_kind));
     }
 
     /// The clock of `node`'s present life; `None` if it was never started.
@@ -137,8 +137,8 @@ impl Net {
         self.with(|fabric, now| fabric.start_host(now, node))
     }
 
-    pub(super) fn dice(&self, node: usize) -> Rng {
-        self.with(|fabric, _| fabric.dice(node))
+    pub(super) fn rng_for(&self, node: usize) -> Rng {
+        self.with(|fabric, _| fabric.rng_for(node))
     }
 
     /// Resolves after `duration`, to the nanosecond, without a timer of its own.
@@ -168,16 +168,16 @@ impl Fabric {
         }
     }
 
-    fn kill_node(&mut self, now: u64, node: usize, death: Death) {
-        self.trace.record(now, node, "dies by", format!("{death:?}"));
-        self.trace.recording(|recording| recording.lives.push((now, node, Life::Down)));
+    fn kill_node(&mut self, now: u64, node: usize, kill_kind: KillKind) {
+        self.trace.record(now, node, "dies by", format!("{kill_kind:?}"));
+        self.trace.recording(|recording| recording.states.push((now, node, NodeState::Down)));
         self.sockets.retain(|(at, _), _| *at != node);
-        match death {
-            Death::Process => {
+        match kill_kind {
+            KillKind::Process => {
                 self.close_all(now, node);
                 self.close_endpoints(now, node);
             }
-            Death::Power => {
+            KillKind::Power => {
                 // A second time, if its disk has told already.
                 self.host(node).off = true;
                 self.let_die(node);

@@ -254,7 +254,7 @@ impl Fabric {
         ends.into_iter().for_each(|(connection, end)| self.break_end(now, connection, end, io::ErrorKind::TimedOut));
     }
 
-    /// The streams to a machine that lost power break, but for those of its next life.
+    /// The streams to a machine that lost power break, but for those of its next incarnation.
     pub(super) fn give_up_dead(&mut self, now: u64, node: usize) {
         let ends: Vec<_> = self.ends(|_, to| to == node).collect();
         for (connection, end) in ends {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::Rng;
 
-use crate::dice;
+use crate::rng_for;
 
 /// How good a link is, in one direction.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -65,8 +65,8 @@ const REPEATS_MAX: u32 = 6;
 /// From one node to another.
 pub(super) type Direction = (usize, usize);
 
-/// Each fault of a direction has dice of its own, and throws them for each message, so that none disturbs another.
-struct Dice {
+/// Each fault of a direction has a generator of its own, and draws from it for each message, so that none disturbs another.
+struct Rngs {
     latency: Rng,
     loss: Rng,
     duplicate: Rng,
@@ -80,13 +80,13 @@ pub(super) struct Links {
     policies: BTreeMap<Direction, Policy>,
     /// Since when a direction is cut.
     cuts: BTreeMap<Direction, u64>,
-    dice: BTreeMap<Direction, Dice>,
+    rngs: BTreeMap<Direction, Rngs>,
 }
 
 impl Links {
     pub(super) fn new(seed: u64) -> Self {
-        let (policies, cuts, dice) = Default::default();
-        Links { seed, policy: Policy::GOOD, policies, cuts, dice }
+        let (policies, cuts, rngs) = Default::default();
+        Links { seed, policy: Policy::GOOD, policies, cuts, rngs }
     }
 
     pub(super) fn set_default_policy(&mut self, policy: Policy) {
@@ -135,28 +135,28 @@ impl Links {
         }
     }
 
-    fn dice(&mut self, (from, to): Direction) -> &mut Dice {
+    fn rngs(&mut self, (from, to): Direction) -> &mut Rngs {
         let seed = self.seed;
-        self.dice.entry((from, to)).or_insert_with(|| {
-            let dice = |fault| dice(seed, fault, &[from as u64, to as u64]);
-            Dice { latency: dice("latency"), loss: dice("loss"), duplicate: dice("duplicate"), late: dice("late") }
+        self.rngs.entry((from, to)).or_insert_with(|| {
+            let rng = |fault| rng_for(seed, fault, &[from as u64, to as u64]);
+            Rngs { latency: rng("latency"), loss: rng("loss"), duplicate: rng("duplicate"), late: rng("late") }
         })
     }
 
     /// The fate of a datagram that is sent now.
     pub(super) fn fate(&mut self, direction: Direction) -> Fate {
         let (policy, cut) = (self.policy(direction), self.is_cut(direction));
-        let dice = self.dice(direction);
-        let lost = dice.loss.chance(policy.loss);
-        let (late, late_by) = (dice.late.chance(policy.late), dice.late.duration(Duration::ZERO, policy.late_by));
-        let mut after = dice.latency.duration(policy.latency.0, policy.latency.1);
+        let rngs = self.rngs(direction);
+        let lost = rngs.loss.chance(policy.loss);
+        let (late, late_by) = (rngs.late.chance(policy.late), rngs.late.duration(Duration::ZERO, policy.late_by));
+        let mut after = rngs.latency.duration(policy.latency.0, policy.latency.1);
         if late {
             after += late_by;
         }
-        let doubled = dice.duplicate.chance(policy.duplicate);
-        let again = doubled.then(|| {
-            let lag = if dice.duplicate.chance(LAGS) { LAG_MAX } else { policy.latency.1 * 4 };
-            after + dice.duplicate.duration(policy.latency.0, lag.max(policy.latency.0))
+        let duplicated = rngs.duplicate.chance(policy.duplicate);
+        let again = duplicated.then(|| {
+            let lag = if rngs.duplicate.chance(LAGS) { LAG_MAX } else { policy.latency.1 * 4 };
+            after + rngs.duplicate.duration(policy.latency.0, lag.max(policy.latency.0))
         });
         match (cut, lost) {
             (true, _) => Fate::Cut,
@@ -181,7 +181,7 @@ impl Links {
     /// longer between its attempts.
     pub(super) fn repeat_after_cut(&mut self, direction: Direction, cut: Duration) -> Duration {
         let longest = (REPEAT_AFTER * (1 << REPEATS_MAX)).min(REPEAT_AFTER.max(cut));
-        self.dice(direction).loss.duration(Duration::ZERO, longest)
+        self.rngs(direction).loss.duration(Duration::ZERO, longest)
     }
 }
 

@@ -32,7 +32,7 @@ struct World {
 }
 
 /// A node whose events the test takes.
-struct Life {
+struct TestNode {
     network: EitherNetwork,
     events: mpsc::Receiver<NetworkEvent>,
 }
@@ -63,11 +63,11 @@ impl World {
         Handle::current().get_node(self.machines[node]).unwrap()
     }
 
-    async fn start(&self, node: usize, incarnation: u64) -> Life {
+    async fn start(&self, node: usize, incarnation: u64) -> TestNode {
         self.start_as(node, Identity { incarnation: Incarnation(incarnation), ..identity(node) }).await
     }
 
-    async fn start_as(&self, node: usize, identity: Identity) -> Life {
+    async fn start_as(&self, node: usize, identity: Identity) -> TestNode {
         let world = self.clone();
         let start = self.machine(node).spawn(async move {
             let env = world.env(node);
@@ -83,11 +83,11 @@ impl World {
             env.network(NetworkSetup { identity, listen, limits }).await.unwrap()
         });
         let (network, events) = start.await.unwrap();
-        Life { network, events }
+        TestNode { network, events }
     }
 
-    fn kill(&self, node: usize, death: Death) {
-        self.net.kill_node(node, death);
+    fn kill(&self, node: usize, kill_kind: KillKind) {
+        self.net.kill_node(node, kill_kind);
         Handle::current().kill(self.machines[node]);
     }
 }
@@ -105,7 +105,7 @@ fn ask(call: u64) -> Body {
     Body::Request { call: CallId(call), request: Request::Routes }
 }
 
-impl Life {
+impl TestNode {
     fn ask(&self, node: usize, call: u64) {
         self.network.send(Channel::Client, &format!("node{node}:81"), ask(call));
     }
@@ -149,9 +149,9 @@ impl Life {
 }
 
 /// Runs a story in both kinds of network.
-fn story<F: Future<Output = ()>>(nodes: usize, tell: impl Fn(World) -> F + Send + Copy + 'static) {
+fn story<F: Future<Output = ()>>(nodes: usize, report: impl Fn(World) -> F + Send + Copy + 'static) {
     for kind in KINDS {
-        run_seed(SEED, move || async move { tell(World::new(kind, nodes)).await });
+        run_seed(SEED, move || async move { report(World::new(kind, nodes)).await });
     }
 }
 
@@ -175,7 +175,7 @@ fn a_killed_process_is_noticed_at_once_and_its_next_life_is_another() {
         b.expect(&["asked 1"]).await;
         a.expect(&["up incarnation-1", "answer 1"]).await;
         let killed = Instant::now();
-        world.kill(1, Death::Process);
+        world.kill(1, KillKind::Process);
         a.expect(&["lost"]).await;
         assert!(killed.elapsed() < Duration::from_millis(5), "{:?}", killed.elapsed());
         madsim::time::sleep(Duration::from_millis(30)).await;
@@ -198,7 +198,7 @@ fn a_power_cut_is_noticed_after_a_while_or_by_the_next_life() {
         b.expect(&["asked 1"]).await;
         a.expect(&["up incarnation-1", "answer 1"]).await;
         let killed = Instant::now();
-        world.kill(1, Death::Power);
+        world.kill(1, KillKind::Power);
         a.ask(1, 2);
         a.expect(&["lost"]).await;
         assert!((6..8).contains(&killed.elapsed().as_secs()), "{:?}", killed.elapsed());
@@ -209,7 +209,7 @@ fn a_power_cut_is_noticed_after_a_while_or_by_the_next_life() {
         a.ask(1, 3);
         b.expect(&["asked 3"]).await;
         a.expect(&["up incarnation-2", "answer 3"]).await;
-        world.kill(1, Death::Power);
+        world.kill(1, KillKind::Power);
         Handle::current().restart(world.machines[1]);
         let _b = world.start(1, 3).await;
         let killed = Instant::now();

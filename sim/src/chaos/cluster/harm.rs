@@ -13,7 +13,7 @@ use crate::{
     chaos::{places::RAFT, wires},
     check::Invariant,
     cluster::Cluster,
-    env::Life,
+    env::NodeState,
     fault::Breakable,
     knobs::Links,
     show,
@@ -31,7 +31,7 @@ impl Breakable for ProcessCluster {
     fn ask_to_stop(&self, node: usize) -> bool {
         let mut nodes = lock(&self.0.nodes);
         let process = &mut nodes[node];
-        if process.life != Life::Up || process.is_stopping {
+        if process.state != NodeState::Up || process.is_stopping {
             return false;
         }
         process.is_stopping = true;
@@ -72,22 +72,22 @@ impl Breakable for ProcessCluster {
     fn pause(&self, node: usize) -> Option<u64> {
         let mut nodes = lock(&self.0.nodes);
         let process = &mut nodes[node];
-        if process.life != Life::Up || process.is_stopping {
+        if process.state != NodeState::Up || process.is_stopping {
             return None;
         }
-        process.life = Life::Paused;
+        process.state = NodeState::Paused;
         process.signal(Signal::STOP);
-        self.lives(node, Life::Paused);
+        self.record_state(node, NodeState::Paused);
         Some(0)
     }
 
-    fn resume(&self, node: usize, _life: u64) {
+    fn resume(&self, node: usize, _incarnation: u64) {
         let mut nodes = lock(&self.0.nodes);
         let process = &mut nodes[node];
         process.signal(Signal::CONT);
-        if process.life == Life::Paused {
-            process.life = Life::Up;
-            self.lives(node, Life::Up);
+        if process.state == NodeState::Paused {
+            process.state = NodeState::Up;
+            self.record_state(node, NodeState::Up);
         }
     }
 
@@ -108,12 +108,12 @@ impl Breakable for ProcessCluster {
             self.0.proxies.reset(a, b);
             return true;
         }
-        let mut struck = false;
+        let mut injected = false;
         for (node, other) in [(a, b), (b, a)] {
             let command = lock(&self.0.wires).command(&self.0.places, self.0.knobs.nodes, node, Some(other));
-            struck |= wires::tell(&self.0.env, &self.0.places, node, &command).await;
+            injected |= wires::send_command(&self.0.env, &self.0.places, node, &command).await;
         }
-        struck
+        injected
     }
 
     fn can_have(&self, links: &Links) -> bool {

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     check::Invariant,
     cluster::{Cluster, Question, exchange},
-    env::{Life, Recording},
+    env::{NodeState, Recording},
     fault::Breakable,
     foreign::ForeignStore,
     knobs::{Knobs, redis_address},
@@ -84,7 +84,7 @@ impl ProcessCluster {
             });
             // Nodes of another store know nothing of cuts.
             if self.foreign().is_none() {
-                self.0.env.spawn("tell", self.clone().keep_told(node));
+                self.0.env.spawn("tell", self.clone().keep_commands_sent(node));
             }
         }
         let cluster = self.clone();
@@ -107,25 +107,25 @@ impl ProcessCluster {
         match command.and_then(|command| nodes[node].start(command, &places.log(node))) {
             Ok(()) => {
                 self.0.record.observer.event(self.since(), format!("node{node} starts"));
-                self.lives(node, Life::Up);
+                self.record_state(node, NodeState::Up);
             }
             Err(why) => self.0.record.violation(Invariant::Stopped, self.since(), why),
         }
     }
 
     /// Tells `node` what is cut, whenever it does not know the newest state.
-    async fn keep_told(self, node: usize) {
+    async fn keep_commands_sent(self, node: usize) {
         loop {
             let stale = {
                 let (nodes, mut wires) = (lock(&self.0.nodes), lock(&self.0.wires));
-                let stale = nodes[node].life == Life::Up && nodes[node].told < wires.number;
+                let stale = nodes[node].state == NodeState::Up && nodes[node].sent < wires.number;
                 stale.then(|| (wires.number, wires.command(&self.0.places, self.0.knobs.nodes, node, None)))
             };
             if let Some((state, command)) = stale
-                && wires::tell(&self.0.env, &self.0.places, node, &command).await
+                && wires::send_command(&self.0.env, &self.0.places, node, &command).await
             {
                 let mut nodes = lock(&self.0.nodes);
-                nodes[node].told = nodes[node].told.max(state);
+                nodes[node].sent = nodes[node].sent.max(state);
             }
             self.0.env.sleep(GLANCE).await;
         }
@@ -138,9 +138,9 @@ impl ProcessCluster {
                 let mut nodes = lock(&self.0.nodes);
                 let Some(status) = nodes[node].has_ended() else { continue };
                 let was_asked = nodes[node].is_stopping;
-                nodes[node].life = Life::Down;
+                nodes[node].state = NodeState::Down;
                 drop(nodes);
-                self.lives(node, Life::Down);
+                self.record_state(node, NodeState::Down);
                 if !was_asked {
                     ended(self, node, &status.to_string());
                 }
@@ -187,8 +187,8 @@ impl ProcessCluster {
         }
     }
 
-    fn lives(&self, node: usize, life: Life) {
-        lock(&self.0.recording).lives.push((self.since().as_nanos() as u64, node, life));
+    fn record_state(&self, node: usize, state: NodeState) {
+        lock(&self.0.recording).states.push((self.since().as_nanos() as u64, node, state));
     }
 
     /// The material for a page.
@@ -258,7 +258,7 @@ impl Cluster for ProcessCluster {
 
     fn nodes_up(&self) -> Vec<usize> {
         let nodes = lock(&self.0.nodes);
-        (0..nodes.len()).filter(|node| nodes[*node].life == Life::Up && !nodes[*node].is_stopping).collect()
+        (0..nodes.len()).filter(|node| nodes[*node].state == NodeState::Up && !nodes[*node].is_stopping).collect()
     }
 
     fn http_address(&self, node: usize) -> String {

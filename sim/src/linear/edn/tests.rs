@@ -128,10 +128,10 @@ fn independent_keys_are_taken_apart() {
 
 #[test]
 fn what_is_no_history_is_told_with_its_place() {
-    let told = |text: &str| History::parse(text).unwrap_err().to_string();
-    assert!(told("{:type :invoke").contains("not EDN"));
-    let late = told("{:type :invoke, :process 1, :f :read}\n{:type :soon, :process 1, :f :read}");
+    let reported = |text: &str| History::parse(text).unwrap_err().to_string();
+    assert!(reported("{:type :invoke").contains("not EDN"));
+    let late = reported("{:type :invoke, :process 1, :f :read}\n{:type :soon, :process 1, :f :read}");
     assert!(late.starts_with("line 2: ") && late.contains("soon"), "{late}");
-    assert!(told("{:type :invoke, :process 1, :f :dance}").contains("dance"));
-    assert!(told("[7]").contains("not an event"));
+    assert!(reported("{:type :invoke, :process 1, :f :dance}").contains("dance"));
+    assert!(reported("[7]").contains("not an event"));
 }

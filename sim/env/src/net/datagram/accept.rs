@@ -13,7 +13,7 @@ use super::{
         address::name,
         fabric::{Fabric, Socket},
     },
-    session::{Destination, Endpoint, Guest, Packet, Said},
+    session::{Destination, Endpoint, Guest, Packet, Payload},
 };
 
 impl Fabric {
@@ -27,29 +27,29 @@ impl Fabric {
             return self.reset(now, node, &packet);
         };
         let (endpoint, channels) = (*endpoint, channels.clone());
-        match &packet.said {
-            Said::Hello(hello) => self.greeted(now, endpoint, &channels, *hello, &packet),
-            Said::Envelope(hello, bytes) => self.told(now, endpoint, &channels, *hello, bytes, &packet),
-            Said::Farewell => self.guest_leaves(endpoint, packet.session),
-            Said::Welcome(..) | Said::Refusal(_) | Said::Reset => unreachable!("said to callers only"),
+        match &packet.payload {
+            Payload::Hello(hello) => self.greeted(now, endpoint, &channels, *hello, &packet),
+            Payload::Envelope(hello, bytes) => self.receive(now, endpoint, &channels, *hello, bytes, &packet),
+            Payload::Farewell => self.guest_leaves(endpoint, packet.session),
+            Payload::Welcome(..) | Payload::Refusal(_) | Payload::Reset => unreachable!("said to callers only"),
         }
     }
 
     /// This node does not know the session.
     fn reset(&mut self, now: u64, node: usize, packet: &Packet) {
-        if !matches!(packet.said, Said::Farewell) {
+        if !matches!(packet.payload, Payload::Farewell) {
             self.counters.stray += 1;
-            self.say_back(now, node, packet.from, packet.session, Said::Reset);
+            self.send_back(now, node, packet.from, packet.session, Payload::Reset);
         }
     }
 
-    fn say_back(&mut self, now: u64, node: usize, to: usize, session: (u64, u64), said: Said) {
-        let packet = Packet { from: node, to: Destination::Caller(to), session, said };
+    fn send_back(&mut self, now: u64, node: usize, to: usize, session: (u64, u64), payload: Payload) {
+        let packet = Packet { from: node, to: Destination::Caller(to), session, payload };
         self.dispatch(now, (node, to), packet);
     }
 
-    pub(super) fn speak_back(&mut self, now: u64, node: usize, guest: &Guest, said: Said) {
-        self.say_back(now, node, guest.node, guest.session, said);
+    pub(super) fn speak_back(&mut self, now: u64, node: usize, guest: &Guest, payload: Payload) {
+        self.send_back(now, node, guest.node, guest.session, payload);
     }
 
     fn greeted(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, packet: &Packet) {
@@ -67,10 +67,10 @@ impl Fabric {
             let guest =
                 Guest { node: packet.from, session: packet.session, channel: hello.channel, identity: hello.identity };
             self.endpoints.get_mut(&endpoint).expect("it is bound").admit(number, guest);
-            self.tell_contact(endpoint, hello.identity);
+            self.report_contact(endpoint, hello.identity);
         }
-        let welcome = Said::Welcome(Hello::new(ours, hello.channel), endpoint);
-        self.say_back(now, node, packet.from, packet.session, welcome);
+        let welcome = Payload::Welcome(Hello::new(ours, hello.channel), endpoint);
+        self.send_back(now, node, packet.from, packet.session, welcome);
     }
 
     fn refuse_guest(
@@ -84,12 +84,12 @@ impl Fabric {
         self.guest_leaves(endpoint, packet.session);
         let node = self.endpoints[&endpoint].node;
         let address = format!("{}, from {}", name(node), name(packet.from));
-        self.tell_refused(endpoint, Some(hello.identity), address, channels, refusal.to_string());
-        self.say_back(now, node, packet.from, packet.session, Said::Refusal(refusal.to_string()));
+        self.report_refused(endpoint, Some(hello.identity), address, channels, refusal.to_string());
+        self.send_back(now, node, packet.from, packet.session, Payload::Refusal(refusal.to_string()));
     }
 
     /// A guest says something.
-    fn told(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, bytes: &[u8], packet: &Packet) {
+    fn receive(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, bytes: &[u8], packet: &Packet) {
         let own = self.endpoints.get_mut(&endpoint).expect("it is bound");
         let node = own.node;
         let Some(number) = own.guest_of.get(&packet.session).copied() else {
@@ -107,10 +107,10 @@ impl Fabric {
         let (news, channel) = (guest.identity.cluster.is_none(), guest.channel);
         guest.identity = hello.identity;
         if news {
-            self.tell_contact(endpoint, hello.identity);
+            self.report_contact(endpoint, hello.identity);
         }
         let via = Via::Accepted(number);
-        self.tell(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
+        self.report(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
     }
 
     /// An answer to a guest; lost without notice if it has left.
@@ -118,8 +118,8 @@ impl Fabric {
         let Some(own) = self.endpoints.get(&endpoint) else { return };
         let Some(guest) = own.guests.get(&number).cloned() else { return };
         if own.fits(body_bytes(&body)) {
-            let (node, said) = (own.node, own.envelope(guest.channel, guest.identity.incarnation, body));
-            self.speak_back(now, node, &guest, said);
+            let (node, payload) = (own.node, own.envelope(guest.channel, guest.identity.incarnation, body));
+            self.speak_back(now, node, &guest, payload);
         }
     }
 

@@ -17,7 +17,7 @@ use super::{
         fabric::{Event, Fabric},
         policy::Direction,
     },
-    session::{Destination, Endpoint, Packet, Said, Session, State, Waiting},
+    session::{Destination, Endpoint, Packet, Payload, Session, State, Waiting},
 };
 
 /// How long a call may go unanswered.
@@ -68,15 +68,15 @@ impl Fabric {
         let own = &self.endpoints[&endpoint];
         let session = &own.sessions[&(channel, address.to_owned())];
         let State::Up { peer, .. } = &session.state else { return };
-        let (said, number, node) = (own.envelope(channel, peer.incarnation, body), session.number, own.node);
-        self.speak(now, endpoint, node, number, address, said);
+        let (payload, number, node) = (own.envelope(channel, peer.incarnation, body), session.number, own.node);
+        self.speak(now, endpoint, node, number, address, payload);
     }
 
     /// Sends to where a session leads.
-    fn speak(&mut self, now: u64, endpoint: u64, node: usize, session: u64, address: &str, said: Said) {
+    fn speak(&mut self, now: u64, endpoint: u64, node: usize, session: u64, address: &str, payload: Payload) {
         let Ok((to, port)) = resolve(node, address) else { return };
         let to_door = Destination::Address(to, port);
-        self.dispatch(now, (node, to), Packet { from: node, to: to_door, session: (endpoint, session), said });
+        self.dispatch(now, (node, to), Packet { from: node, to: to_door, session: (endpoint, session), payload });
     }
 
     /// Opens a session.
@@ -102,12 +102,12 @@ impl Fabric {
         let (over, pause) = (now >= *until, PAUSE_MIN * (1 << (*hellos).min(10)));
         *hellos += 1;
         if over || resolve(node, &key.1).is_err() {
-            self.speak(now, endpoint, node, number, &key.1, Said::Farewell);
+            self.speak(now, endpoint, node, number, &key.1, Payload::Farewell);
             return self.fail(now, endpoint, number);
         }
         let again = now + own.rng.jitter(pause.min(PAUSE_MAX)).as_nanos() as u64;
         self.at(again, Event::Call { endpoint, session: number });
-        self.speak(now, endpoint, node, number, &key.1, Said::Hello(Hello::new(identity, key.0)));
+        self.speak(now, endpoint, node, number, &key.1, Payload::Hello(Hello::new(identity, key.0)));
     }
 
     /// The session of this number, if it is not over.
@@ -126,16 +126,16 @@ impl Fabric {
             // It comes too late: this session has given up.
             return;
         }
-        match packet.said {
-            Said::Welcome(hello, host) => self.welcomed(now, endpoint, number, hello, (host, packet.from)),
-            Said::Envelope(hello, bytes) => self.answered(now, endpoint, number, hello, &bytes),
-            Said::Refusal(why) => {
+        match packet.payload {
+            Payload::Welcome(hello, host) => self.welcomed(now, endpoint, number, hello, (host, packet.from)),
+            Payload::Envelope(hello, bytes) => self.answered(now, endpoint, number, hello, &bytes),
+            Payload::Refusal(why) => {
                 let peer = self.peer(endpoint, number);
-                self.tell_refused(endpoint, peer, address, &[], format!("the other side refused: {why}"));
+                self.report_refused(endpoint, peer, address, &[], format!("the other side refused: {why}"));
                 self.fail(now, endpoint, number);
             }
-            Said::Reset => self.fail(now, endpoint, number),
-            Said::Hello(_) | Said::Farewell => unreachable!("said by callers only, over {channel:?}"),
+            Payload::Reset => self.fail(now, endpoint, number),
+            Payload::Hello(_) | Payload::Farewell => unreachable!("said by callers only, over {channel:?}"),
         }
     }
 
@@ -161,8 +161,8 @@ impl Fabric {
         let session = own.sessions.get_mut(&key).expect("it was called");
         session.failures = 0;
         let before = std::mem::replace(&mut session.state, State::Up { peer, host, node });
-        self.tell(endpoint, NetworkEvent::PeerUp { channel, address: address.clone(), peer });
-        self.tell_contact(endpoint, peer);
+        self.report(endpoint, NetworkEvent::PeerUp { channel, address: address.clone(), peer });
+        self.report_contact(endpoint, peer);
         let State::Calling { waiting, .. } = before else { return };
         waiting.into_iter().for_each(|(_, body)| self.send_up(now, endpoint, channel, &address, body));
     }
@@ -180,11 +180,11 @@ impl Fabric {
         match checked {
             Ok(sender) => {
                 if news {
-                    self.tell_contact(endpoint, hello.identity);
+                    self.report_contact(endpoint, hello.identity);
                 }
                 let (channel, address) = key;
                 let via = Via::Dialled { channel, address };
-                self.tell(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
+                self.report(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
             }
             Err(refusal) => self.refuse_answer(now, endpoint, number, hello, refusal),
         }
@@ -193,8 +193,8 @@ impl Fabric {
     fn refuse_answer(&mut self, now: u64, endpoint: u64, number: u64, hello: Hello, refusal: Refusal) {
         let Some((own, (_, address))) = self.called(endpoint, number) else { return };
         let node = own.node;
-        self.tell_refused(endpoint, Some(hello.identity), address.clone(), &[], refusal.to_string());
-        self.speak(now, endpoint, node, number, &address, Said::Farewell);
+        self.report_refused(endpoint, Some(hello.identity), address.clone(), &[], refusal.to_string());
+        self.speak(now, endpoint, node, number, &address, Payload::Farewell);
         self.fail(now, endpoint, number);
     }
 
@@ -212,7 +212,7 @@ impl Fabric {
             waiting.into_iter().for_each(|(_, body)| self.give_back(endpoint, channel, &address, body));
         }
         if up {
-            self.tell(endpoint, NetworkEvent::PeerLost { channel, address });
+            self.report(endpoint, NetworkEvent::PeerLost { channel, address });
         }
         self.at(calm, Event::Calm { endpoint, session: number });
     }
@@ -233,14 +233,14 @@ impl Fabric {
     /// Tells the node that `body` was never sent, where somebody may wait for an answer.
     fn give_back(&mut self, endpoint: u64, channel: Channel, address: &str, body: Body) {
         if matches!(body, Body::Request { .. }) {
-            self.tell(endpoint, NetworkEvent::Dropped { channel, address: address.to_owned(), body });
+            self.report(endpoint, NetworkEvent::Dropped { channel, address: address.to_owned(), body });
         }
     }
 
     /// Tells the other side that a caller is gone.
     pub(super) fn end_session(&mut self, now: u64, endpoint: u64, node: usize, session: &Session, address: &str) {
         if !matches!(session.state, State::Idle | State::Sulking) {
-            self.speak(now, endpoint, node, session.number, address, Said::Farewell);
+            self.speak(now, endpoint, node, session.number, address, Payload::Farewell);
         }
     }
 

@@ -28,7 +28,7 @@ use matrixkv::{
 };
 use tokio::sync::mpsc;
 
-use self::session::{Destination, Endpoint, Packet, Said};
+use self::session::{Destination, Endpoint, Packet, Payload};
 use super::{
     Net,
     fabric::{Fabric, Socket},
@@ -94,9 +94,9 @@ impl Fabric {
             let socket = Socket::Datagrams { endpoint, channels: listen.channels.clone() };
             self.bind(node, &listen.address, socket).inspect_err(|_| self.unbind_datagrams(endpoint))?;
         }
-        // Peers that had an earlier life as their guest hear of its end only here.
+        // Peers that had an earlier incarnation as their guest hear of its end only here.
         self.forget_guests(|_, guest| guest == node);
-        let rng = self.dice(node);
+        let rng = self.rng_for(node);
         self.endpoints.insert(endpoint, Endpoint::new(node, setup, events, rng));
         Ok(endpoint)
     }
@@ -113,7 +113,7 @@ impl Fabric {
             self.end_session(now, number, endpoint.node, session, &key.1);
         }
         for guest in endpoint.guests.values() {
-            self.speak_back(now, endpoint.node, guest, Said::Reset);
+            self.speak_back(now, endpoint.node, guest, Payload::Reset);
         }
     }
 
@@ -140,7 +140,7 @@ impl Fabric {
     }
 
     /// Hands an event up. Of what does not fit, messages are lost as on any full socket.
-    fn tell(&mut self, endpoint: u64, event: NetworkEvent) {
+    fn report(&mut self, endpoint: u64, event: NetworkEvent) {
         let Some(found) = self.endpoints.get(&endpoint) else { return };
         let message = matches!(event, NetworkEvent::Message { .. });
         let full = message && found.events.capacity() <= found.limits.events_max;
@@ -152,14 +152,14 @@ impl Fabric {
     }
 
     /// Tells a node of a cluster, while it has none.
-    fn tell_contact(&mut self, endpoint: u64, peer: Identity) {
+    fn report_contact(&mut self, endpoint: u64, peer: Identity) {
         let lonely = self.endpoints.get(&endpoint).is_some_and(|found| found.identity.get().cluster.is_none());
         if lonely && !peer.cluster.is_none() {
-            self.tell(endpoint, NetworkEvent::Contact { peer });
+            self.report(endpoint, NetworkEvent::Contact { peer });
         }
     }
 
-    fn tell_refused(
+    fn report_refused(
         &mut self,
         endpoint: u64,
         peer: Option<Identity>,
@@ -168,6 +168,6 @@ impl Fabric {
         why: String,
     ) {
         self.counters.refused += 1;
-        self.tell(endpoint, NetworkEvent::Refused { peer, address, channels: channels.to_vec(), why });
+        self.report(endpoint, NetworkEvent::Refused { peer, address, channels: channels.to_vec(), why });
     }
 }

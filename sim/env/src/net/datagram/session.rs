@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::recording;
 
-/// The network of one life of a node.
+/// The network of one incarnation of a node.
 pub(in crate::net) struct Endpoint {
     pub node: usize,
     pub identity: SharedIdentity,
@@ -40,7 +40,7 @@ pub(in crate::net) struct Packet {
     pub to: Destination,
     /// The session that it belongs to, and the endpoint that opened it.
     pub session: (u64, u64),
-    pub said: Said,
+    pub payload: Payload,
 }
 
 #[derive(Clone, Copy)]
@@ -52,7 +52,7 @@ pub(in crate::net) enum Destination {
 }
 
 #[derive(Clone)]
-pub(in crate::net) enum Said {
+pub(in crate::net) enum Payload {
     Hello(Hello),
     /// The hello of who took the call, and its endpoint.
     Welcome(Hello, u64),
@@ -67,33 +67,33 @@ pub(in crate::net) enum Said {
 
 impl Packet {
     pub fn bytes(&self) -> u64 {
-        match &self.said {
-            Said::Envelope(_, bytes) => bytes.len() as u64,
+        match &self.payload {
+            Payload::Envelope(_, bytes) => bytes.len() as u64,
             _ => 0,
         }
     }
 
     /// The packet's content for a recording.
-    pub fn said(&self) -> recording::Said {
-        match &self.said {
-            Said::Envelope(_, bytes) => recording::Said::Envelope(bytes.clone()),
-            Said::Hello(_) => recording::Said::Handshake("hello"),
-            Said::Welcome(..) => recording::Said::Handshake("welcome"),
-            Said::Refusal(_) => recording::Said::Handshake("refusal"),
-            Said::Reset => recording::Said::Handshake("reset"),
-            Said::Farewell => recording::Said::Handshake("farewell"),
+    pub fn payload(&self) -> recording::Payload {
+        match &self.payload {
+            Payload::Envelope(_, bytes) => recording::Payload::Envelope(bytes.clone()),
+            Payload::Hello(_) => recording::Payload::Handshake("hello"),
+            Payload::Welcome(..) => recording::Payload::Handshake("welcome"),
+            Payload::Refusal(_) => recording::Payload::Handshake("refusal"),
+            Payload::Reset => recording::Payload::Handshake("reset"),
+            Payload::Farewell => recording::Payload::Handshake("farewell"),
         }
     }
 
     /// A number that tells two packets apart in the trace.
     pub fn digest(&self) -> u64 {
-        match &self.said {
-            Said::Envelope(_, bytes) => xxh3_64(bytes),
-            said => match said {
-                Said::Hello(_) => 1,
-                Said::Welcome(..) => 2,
-                Said::Refusal(_) => 3,
-                Said::Reset => 4,
+        match &self.payload {
+            Payload::Envelope(_, bytes) => xxh3_64(bytes),
+            payload => match payload {
+                Payload::Hello(_) => 1,
+                Payload::Welcome(..) => 2,
+                Payload::Refusal(_) => 3,
+                Payload::Reset => 4,
                 _ => 5,
             },
         }
@@ -153,10 +153,10 @@ impl Endpoint {
     }
 
     /// `body` for the life `to` of a peer, as it goes out.
-    pub fn envelope(&self, channel: Channel, to: Incarnation, body: Body) -> Said {
+    pub fn envelope(&self, channel: Channel, to: Incarnation, body: Body) -> Payload {
         let ours = self.identity.get();
         let envelope: Envelope = self.stamp.envelope(&ours, self.identity.durable(), to, body);
-        Said::Envelope(Hello::new(ours, channel), wire::encode(&envelope).into())
+        Payload::Envelope(Hello::new(ours, channel), wire::encode(&envelope).into())
     }
 
     /// Whether `body` fits into a frame of the real network.

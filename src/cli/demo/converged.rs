@@ -40,9 +40,9 @@ pub(super) async fn survives_a_loss(
 }
 
 async fn ask(env: &RealEnv, address: &str, path: &str) -> Result<Value, String> {
-    let told = |error: RequestError| format!("{address}: {error}");
-    let mut connection = Connection::open(env, address).await.map_err(told)?;
-    let answer = connection.request("GET", path, &[]).await.map_err(told)?;
+    let describe = |error: RequestError| format!("{address}: {error}");
+    let mut connection = Connection::open(env, address).await.map_err(describe)?;
+    let answer = connection.request("GET", path, &[]).await.map_err(describe)?;
     match answer.status {
         200 => serde_json::from_slice(&answer.body).map_err(|error| format!("{address}{path}: {error}")),
         _ => Err(format!("{address}: {}", String::from_utf8_lossy(&answer.body))),

@@ -1,4 +1,4 @@
-//! How nodes are born, die, stand still and come back, and what becomes of their folders.
+//! How nodes start, are killed, pause and restart, and what becomes of their folders.
 
 use std::{ops::Range, time::Duration};
 
@@ -11,12 +11,12 @@ use matrixkv::{
 use super::{State, World, address, new_disk};
 use crate::{
     check::Invariant,
-    env::{Death, Image, Life, run_node},
+    env::{Image, KillKind, NodeState, run_node},
     knobs::Knobs,
 };
 
 /// How long the destructors of a dead process may take.
-const DYING: Duration = Duration::from_millis(1);
+const KILL_WAIT: Duration = Duration::from_millis(1);
 
 impl World {
     /// Whether `node`'s files were changed at rest.
@@ -36,7 +36,7 @@ impl World {
 
     /// Starts `node` for the first time.
     pub fn start(&self, node: usize) {
-        if self.state(node) != State::Unborn {
+        if self.state(node) != State::NotStarted {
             return;
         }
         self.nodes()[node].revive();
@@ -48,32 +48,32 @@ impl World {
 
     /// One life of `node`, from its start to its end.
     async fn live(self, node: usize) {
-        self.0.record.observer.born(node);
+        self.0.record.observer.started(node);
         self.0.record.observer.event(self.now(), format!("node{node} starts"));
-        self.recording(node, Life::Up);
-        let (life, stop) = self.nodes()[node].life();
+        self.recording(node, NodeState::Up);
+        let (incarnation, stop) = self.nodes()[node].incarnation();
         let (config, http_address, build) =
             (self.config(node), self.http_address(node), self.nodes()[node].build(self.knobs()));
         let options = NodeOptions { config, http_address, build };
         let outcome = run_node(self.env(node), options, stop).await;
-        self.end_life(node, life, outcome);
+        self.end_incarnation(node, incarnation, outcome);
         // Its remaining tasks end too, from outside.
         let world = self.clone();
         self.0.watcher.spawn(async move {
-            world.bury(node, life);
+            world.reap(node, incarnation);
             // A stall that is over already is no reason to stay away.
             if world.gave_up(node) && world.disk(node).stall().is_none_or(|left| left.is_zero()) {
-                time::sleep(DYING).await;
+                time::sleep(KILL_WAIT).await;
                 world.restart(node);
             }
         });
     }
 
     /// Drops what a life that ended by itself left behind.
-    fn bury(&self, node: usize, life: u64) {
+    fn reap(&self, node: usize, incarnation: u64) {
         let nodes = self.nodes();
         let slot = &nodes[node];
-        let Some(machine) = slot.machine.filter(|_| slot.life == life) else { return };
+        let Some(machine) = slot.machine.filter(|_| slot.incarnation == incarnation) else { return };
         if matches!(slot.state, State::Down | State::Gone) {
             drop(nodes);
             Handle::current().kill(machine);
@@ -81,19 +81,19 @@ impl World {
     }
 
     /// A life ended by itself: with a good reason, or it is a violation.
-    fn end_life(&self, node: usize, life: u64, outcome: Result<(), NodeError>) {
+    fn end_incarnation(&self, node: usize, incarnation: u64, outcome: Result<(), NodeError>) {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
-        if slot.life != life || slot.state == State::Down {
+        if slot.incarnation != incarnation || slot.state == State::Down {
             return;
         }
         // The process is over: its disk handles and its sockets go with it, before it can be started again.
         slot.disk.fence();
-        self.0.net.kill_node(node, Death::Process);
+        self.0.net.kill_node(node, KillKind::Process);
         let asked = slot.state == State::Stopping;
         let (disk_failed, stall) = (slot.disk.crashed() || slot.disk.failed(), slot.disk.stall());
         slot.state = State::Down;
-        let told = match outcome {
+        let reported = match outcome {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
             // A bit that flipped in the last records of a journal looks like writes that never ended; others heard of
@@ -126,21 +126,21 @@ impl World {
             Err(error) => format!("stopped: {error}"),
         };
         drop(nodes);
-        self.0.record.violation(Invariant::Stopped, self.now(), format!("node{node} {told}"));
+        self.0.record.violation(Invariant::Stopped, self.now(), format!("node{node} {reported}"));
     }
 
     /// Ends the life of `node` at once. False if it has none.
-    pub async fn kill(&self, node: usize, death: Death) -> bool {
-        if !self.end(node, death) {
+    pub async fn kill(&self, node: usize, kill_kind: KillKind) -> bool {
+        if !self.end(node, kill_kind) {
             return false;
         }
         // Now the tasks are dropped; what their destructors write meets the fence.
-        time::sleep(DYING).await;
+        time::sleep(KILL_WAIT).await;
         true
     }
 
     /// As [`Self::kill`], without waiting for what the dead process drops.
-    pub fn end(&self, node: usize, death: Death) -> bool {
+    pub fn end(&self, node: usize, kill_kind: KillKind) -> bool {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
         let Some(machine) = slot.machine else { return false };
@@ -149,9 +149,9 @@ impl World {
             slot.state = state;
             return false;
         }
-        slot.life += 1;
+        slot.incarnation += 1;
         slot.disk.fence();
-        self.0.net.kill_node(node, death);
+        self.0.net.kill_node(node, kill_kind);
         drop(nodes);
         let handle = Handle::current();
         if state == State::Paused {
@@ -164,8 +164,8 @@ impl World {
 
     /// Ends all nodes, so that nothing of them is left when the runtime goes.
     pub async fn abandon(&self) {
-        (0..self.knobs().nodes).for_each(|node| _ = self.end(node, Death::Process));
-        time::sleep(DYING).await;
+        (0..self.knobs().nodes).for_each(|node| _ = self.end(node, KillKind::Process));
+        time::sleep(KILL_WAIT).await;
     }
 
     /// The disk of a node that is away loses what was not synced.
@@ -192,9 +192,9 @@ impl World {
         self.nodes()[node].gave_up
     }
 
-    fn recording(&self, node: usize, life: Life) {
+    fn recording(&self, node: usize, state: NodeState) {
         let now = self.now().as_nanos() as u64;
-        self.0.trace.recording(|recording| recording.lives.push((now, node, life)));
+        self.0.trace.recording(|recording| recording.states.push((now, node, state)));
     }
 
     /// Asks `node` to stop in an orderly way. False if it does not run.
@@ -209,7 +209,7 @@ impl World {
         true
     }
 
-    /// Stops the clock of a process. The number of its life, to resume that one and no other.
+    /// Stops the clock of a process. The number of its incarnation, to resume that one and no other.
     pub fn pause(&self, node: usize) -> Option<u64> {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
@@ -218,19 +218,19 @@ impl World {
         }
         slot.state = State::Paused;
         slot.paused_at = self.now();
-        self.recording(node, Life::Paused);
+        self.recording(node, NodeState::Paused);
         Handle::current().pause(slot.machine?);
-        Some(slot.life)
+        Some(slot.incarnation)
     }
 
     /// Lets a paused process go on.
-    pub fn resume(&self, node: usize, life: u64) {
+    pub fn resume(&self, node: usize, incarnation: u64) {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
-        if slot.state == State::Paused && slot.life == life {
+        if slot.state == State::Paused && slot.incarnation == incarnation {
             slot.state = State::Up;
             slot.disk.resume(slot.paused_at);
-            self.recording(node, Life::Up);
+            self.recording(node, NodeState::Up);
             Handle::current().resume(slot.machine.expect("it was paused"));
         }
     }
@@ -257,7 +257,7 @@ impl World {
 
     /// `node` was found to have an old copy, and is taken away for good.
     pub fn take_away(&self, node: usize) {
-        self.end(node, Death::Power);
+        self.end(node, KillKind::Power);
         self.nodes()[node].state = State::Gone;
         self.0.record.observer.lost_folder(node);
     }
@@ -282,7 +282,7 @@ impl World {
         for disk in disks {
             disk.disarm();
             disk.set_latency(low, high);
-            disk.make_room();
+            disk.free_space();
         }
     }
 
@@ -295,8 +295,8 @@ impl World {
             }
         }
         for node in self.nodes_in(State::Paused) {
-            let life = self.nodes()[node].life;
-            self.resume(node, life);
+            let incarnation = self.nodes()[node].incarnation;
+            self.resume(node, incarnation);
         }
         for node in self.nodes_in(State::Up) {
             self.clock(node).inspect(|clock| self.set_drift(clock, 0));
