@@ -28,8 +28,6 @@ local function value_of(n)
     return base64(piece:rep(3)):rep(math.floor(times / 3)) .. base64(piece:rep(times % 3))
 end
 
--- wrk starts a thread as soon as its requests are prepared, and begins to measure after the last one. What the first threads
--- do before that counts as well, so this must be quick.
 local requests, expected = {}, {}
 local function prepare()
     for n = 0, keys - 1 do
@@ -60,14 +58,30 @@ function setup(thread)
     threads[#threads + 1] = thread
 end
 
-local next_key
+-- wrk starts each thread as soon as its requests are prepared, and its clock after the last one. Requests from before would count
+-- as well, so all threads wait for a file that the last one creates.
+local ffi, start_file = require("ffi"), os.getenv("BENCH_START_FILE")
+ffi.cdef("int usleep(unsigned);")
+local function wait_for_all_threads()
+    for _ = 1, 60000 do
+        if io.open(start_file) then return end
+        ffi.C.usleep(1000)
+    end
+end
+
+local next_key, calls
 function init()
     prepare()
     math.randomseed(number)
     next_key = number - 1
+    -- wrk asks the first thread for a request that it does not send, before it prepares the others.
+    calls = number == 1 and -1 or 0
+    if number == tonumber(os.getenv("BENCH_THREADS")) then io.open(start_file, "w"):close() end
 end
 
 function request()
+    calls = calls + 1
+    if calls == 1 then wait_for_all_threads() end
     if is_load then
         next_key = (next_key + #addresses) % keys
         return requests[next_key]
@@ -75,12 +89,19 @@ function request()
     return requests[math.random(0, keys - 1)]
 end
 
+-- The text from `start` to the next quote. A pattern would take more CPU, which the client shares with the stores.
+local function field(body, start)
+    local _, before = body:find(start, 1, true)
+    local after = before and body:find('"', before + 1, true)
+    return after and body:sub(before + 1, after - 1)
+end
+
 function response(status, headers, body)
     if status ~= 200 then
         wrong = wrong + 1
     elseif op == "get" then
-        local key, value = body:match('"key":"([^"]*)".-"value":"([^"]*)"')
-        if not key or expected[key] ~= value then wrong = wrong + 1 end
+        local key, value = field(body, '"key":"'), field(body, '"value":"')
+        if not key or not value or expected[key] ~= value then wrong = wrong + 1 end
     end
 end
 

@@ -78,7 +78,9 @@ ask_etcd() { ask_by_wrk etcd "$@"; }
 ask_by_wrk() {
     # The threads of wrk share the connections evenly, and each thread has a node of its own.
     local threads=$(($3 < 3 ? $3 : 3))
-    BENCH_STORE=$1 BENCH_OP=$2 BENCH_KEYS=20000 BENCH_NODES=$(at 0 0),$(at 1 0),$(at 2 0) \
+    rm -f "$work/start"
+    BENCH_THREADS=$threads BENCH_START_FILE=$work/start \
+        BENCH_STORE=$1 BENCH_OP=$2 BENCH_KEYS=20000 BENCH_NODES=$(at 0 0),$(at 1 0),$(at 2 0) \
         wrk -t"$threads" -c$(($3 / threads * threads)) -d"$4" --timeout 10 -s .ci/bench.lua "http://$(at 0 0)" \
         | sed -n 's/^RESULT //p'
 }
