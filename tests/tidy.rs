@@ -17,7 +17,13 @@ const COLUMNS: usize = 120;
 const RIDDLES: [&str; 8] = ["Whoever", "Whatever", "What ", "Who ", "Nobody", "Somebody", "Everybody", "One that"];
 
 /// The field has other words for these, see docs/glossary.md.
-const BANNED: [&str; 10] = ["tomb", "tombs", "bury", "entomb", "heir", "heirs", "untimely", "dice", "births", "wish"];
+const BANNED: [&str; 9] = ["tomb", "tombs", "bury", "entomb", "heir", "heirs", "untimely", "dice", "births"];
+
+/// These are plain English in a sentence, but no part of a name.
+const BANNED_NAMES: [&str; 14] = [
+    "wish", "tell", "told", "say", "said", "life", "death", "dying", "born", "unborn", "strike", "struck", "room",
+    "ground",
+];
 
 /// The modules of the product and of the simulator. Each imports only modules before it.
 const LAYERS: [(&str, &[&str]); 2] = [
@@ -122,8 +128,25 @@ fn comments_name_what_they_speak_of() {
 
 #[test]
 fn the_words_are_those_of_the_field() {
-    let wrong = wrong_lines(&["src"], |line| words(line).any(|word| BANNED.contains(&word.to_lowercase().as_str())));
+    let has = |text: &str, banned: &[&str]| words(text).flat_map(parts).any(|part| banned.contains(&part.as_str()));
+    let wrong = wrong_lines(&["src", "sim/src", "sim/env/src"], |line| {
+        // The name of a test is a sentence.
+        let is_prose = comment(line).is_some() || line.contains('"') || line.ends_with("() {");
+        has(line, &BANNED) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
+    });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The words of a name in snake_case or CamelCase, in lower case.
+fn parts(name: &str) -> Vec<String> {
+    let mut snake = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && snake.ends_with(char::is_lowercase) {
+            snake.push('_');
+        }
+        snake.push(letter);
+    }
+    snake.split('_').map(str::to_lowercase).collect()
 }
 
 /// The code of a file, without its comments and its tests.
@@ -179,19 +202,41 @@ fn modules_import_only_those_below_them() {
     }
 }
 
-/// Two files that import each other want a third one below them.
-#[test]
-fn no_two_files_of_a_module_import_each_other() {
-    let mut imports = BTreeSet::new();
-    for path in files("src", "rs").into_iter().filter(|path| !path.ends_with("tests.rs")) {
+/// The files of its own folder that each file imports, also through a re-export of the folder's `mod.rs`.
+fn sibling_imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
+    let mut imports = BTreeMap::new();
+    for path in files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs")) {
         let module = if path.ends_with("mod.rs") { path.parent().unwrap().into() } else { path.with_extension("") };
-        for other in imported(&code(&path), "super::") {
-            imports.insert((module.clone(), module.with_file_name(other)));
+        let parent = fs::read_to_string(module.with_file_name("mod.rs")).unwrap_or_default();
+        let exports: Vec<_> = parent.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()).collect();
+        let home = |name: &str| {
+            let export = exports.iter().find(|export| !name.is_empty() && words(export).any(|word| word == name));
+            module.with_file_name(export.and_then(|export| words(export).next()).unwrap_or(name))
+        };
+        let others = imported(&code(&path), "super::").into_iter().map(home).collect();
+        imports.insert(module, others);
+    }
+    imports
+}
+
+/// Files that import each other want another one below them. The simulator may have pairs.
+#[test]
+fn files_import_each_other_in_no_circle() {
+    for (root, files_max) in [("src", 1), ("sim/src", 2), ("sim/env/src", 2)] {
+        let mut reached = sibling_imports(root);
+        for via in reached.keys().cloned().collect::<Vec<_>>() {
+            let further = reached[&via].clone();
+            reached
+                .values_mut()
+                .filter(|others| others.contains(&via))
+                .for_each(|others| others.extend(further.clone()));
+        }
+        for (file, others) in &reached {
+            let leads_back = |other: &&PathBuf| reached.get(*other).is_some_and(|back| back.contains(file));
+            let circle: Vec<_> = others.iter().filter(leads_back).collect();
+            assert!(circle.len() <= files_max, "these import each other: {circle:#?}");
         }
     }
-    let circles = imports.iter().filter(|(one, other)| one < other && imports.contains(&(other.clone(), one.clone())));
-    let circles: Vec<_> = circles.collect();
-    assert!(circles.is_empty(), "these import each other: {circles:#?}");
 }
 
 /// A test that `cargo test` skips names the command that runs it: `.ci/run` picks some by name, `just soak` runs all.
@@ -247,8 +292,8 @@ fn each_public_item_is_used() {
     let mut dead = Vec::new();
     for line in product.iter().flat_map(|text| text.lines()) {
         let Some((_, item)) = line.split_once("pub ").filter(|(before, _)| before.trim().is_empty()) else { continue };
-        let mut item = item.split_whitespace().filter(|word| !matches!(*word, "const" | "async" | "unsafe"));
-        let is_item = matches!(item.next(), Some("fn" | "struct" | "enum" | "trait" | "type" | "static"));
+        let mut item = item.find("fn ").map_or(item, |at| &item[at..]).split_whitespace();
+        let is_item = matches!(item.next(), Some("fn" | "struct" | "enum" | "trait" | "type" | "static" | "const"));
         let name = item.next().and_then(|name| words(name).next()).filter(|_| is_item);
         dead.extend(name.filter(|name| counts[name] == 1));
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// An invariant.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, strum::VariantArray)]
 pub enum Invariant {
     /// L: each key is a linearizable register.
     Linearizable,
@@ -41,24 +41,7 @@ pub enum Invariant {
 
 impl Invariant {
     /// All of them.
-    pub const ALL: &[Invariant] = &[
-        Invariant::Linearizable,
-        Invariant::Durable,
-        Invariant::Set,
-        Invariant::Order,
-        Invariant::Comeback,
-        Invariant::Election,
-        Invariant::LogMatching,
-        Invariant::Applied,
-        Invariant::Repeatable,
-        Invariant::Ranges,
-        Invariant::Converged,
-        Invariant::Panic,
-        Invariant::Quarantined,
-        Invariant::Stopped,
-        Invariant::Versions,
-        Invariant::Access,
-    ];
+    pub const ALL: &[Invariant] = <Self as strum::VariantArray>::VARIANTS;
 
     /// The violation in words.
     pub fn words(self) -> &'static str {

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - a fault is counted when it has happened, not when it was planned;
-//! - after [`heal`] no fault acts any more: its task is gone, and what it left half done is undone.
+//! - after [`Nemesis::heal`] no fault acts any more: its task is gone, and what it left half done is undone.
 
 use std::time::Duration;
 
@@ -23,21 +23,63 @@ use crate::{
 /// The pause before a change of a setting is repeated that was refused for now.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// The faults of a plan, under way.
-pub struct Nemesis {
+/// The faults of a plan while they act on one kind of cluster.
+pub trait Nemesis {
+    /// That kind.
+    type Cluster: Cluster;
+
+    /// Begins to inject faults, each with its place in the plan and so much later than planned.
+    fn start<'a>(cluster: &Self::Cluster, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Self;
+
+    /// Ends all these faults for good: every node runs and reaches every other.
+    fn heal(self, cluster: &Self::Cluster) -> impl Future<Output = ()>;
+
+    /// Begins to change settings of the cluster. Real processes keep theirs.
+    fn change_settings(_: &Self::Cluster, _: &[Change]) {}
+}
+
+/// The faults in a simulated world.
+pub struct Tasks {
     tasks: Vec<JoinHandle<()>>,
     drained: Drained,
 }
 
-/// Begins to inject faults, each with its place in the plan and so much later than planned.
-pub fn unleash<'a>(world: &World, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Nemesis {
-    let (network, drained) = (Network::default(), Drained::default());
-    let tasks = faults.map(|(number, timed)| {
-        let (cluster, network, drained) = (world.clone(), network.clone(), drained.clone());
-        let timed = timed.later(later);
-        spawn(inject(Site { cluster, network, drained, number, name: timed.fault.name() }, timed))
-    });
-    Nemesis { tasks: tasks.collect(), drained }
+impl Nemesis for Tasks {
+    type Cluster = World;
+
+    fn start<'a>(world: &World, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Tasks {
+        let (network, drained) = (Network::default(), Drained::default());
+        let tasks = faults.map(|(number, timed)| {
+            let (cluster, network, drained) = (world.clone(), network.clone(), drained.clone());
+            let timed = timed.later(later);
+            spawn(inject(Site { cluster, network, drained, number, name: timed.fault.name() }, timed))
+        });
+        Tasks { tasks: tasks.collect(), drained }
+    }
+
+    async fn heal(self, world: &World) {
+        self.tasks.iter().for_each(|task| task.abort());
+        // A crash that is armed and comes after this line would leave a node that nobody ends.
+        world.heal_disks();
+        for node in world.crashed() {
+            world.end(node, KillKind::Power);
+        }
+        // A restart that was cut short leaves a node that stops and that nobody would start again; so does an error of
+        // a disk that its node has not heard of yet.
+        for node in world.nodes_in(State::Stopping).into_iter().chain(world.erred()) {
+            world.end(node, KillKind::Process);
+        }
+        // A node that was killed just now, or by a fault that was cut short, still has destructors to run.
+        sleep(Duration::from_millis(2)).await;
+        heal_links(world);
+        world.heal_nodes();
+        self.drained.end(world).into_iter().for_each(|task| drop(spawn(task)));
+        world.record().observer.healed(world.now());
+    }
+
+    fn change_settings(world: &World, changes: &[Change]) {
+        spawn(change_settings(world.clone(), changes.to_vec()));
+    }
 }
 
 async fn inject(site: Site<World>, Timed { at, fault }: Timed) {
@@ -47,29 +89,8 @@ async fn inject(site: Site<World>, Timed { at, fault }: Timed) {
     }
 }
 
-/// Ends all these faults for good.
-pub async fn heal(world: &World, nemesis: Nemesis) {
-    nemesis.tasks.iter().for_each(|task| task.abort());
-    // A crash that is armed and comes after this line would leave a node that nobody ends.
-    world.heal_disks();
-    for node in world.crashed() {
-        world.end(node, KillKind::Power);
-    }
-    // A restart that was cut short leaves a node that stops and that nobody would start again; so does an error of a
-    // disk that its node has not heard of yet.
-    for node in world.nodes_in(State::Stopping).into_iter().chain(world.erred()) {
-        world.end(node, KillKind::Process);
-    }
-    // A node that was killed just now, or by a fault that was cut short, still has destructors to run.
-    sleep(Duration::from_millis(2)).await;
-    heal_links(world);
-    world.heal_nodes();
-    nemesis.drained.end(world).into_iter().for_each(|task| drop(spawn(task)));
-    world.record().observer.healed(world.now());
-}
-
 /// Changes settings of the cluster one after the other, each until it is done.
-pub async fn change_settings(world: impl Cluster, changes: Vec<Change>) {
+async fn change_settings(world: impl Cluster, changes: Vec<Change>) {
     for Change { at, key, value } in changes {
         world.sleep(at.saturating_sub(world.now())).await;
         let body = serde_json::json!({ "key": key, "value": value }).to_string();

@@ -58,7 +58,7 @@ impl Steering {
         Options::of_plan(knobs, plan)
     }
 
-    /// The run of `report` is over. One that fails is no parent: the same failure would come again and again.
+    /// The run of `report` is over. A run that fails is no parent: the same failure would come again and again.
     pub fn learn(&mut self, report: &Report) {
         if report.verdict() != Verdict::Passed {
             return;
@@ -80,7 +80,7 @@ impl Steering {
         (0..CANDIDATES).filter_map(any).max_by(|a, b| self.value(a).total_cmp(&self.value(b)))
     }
 
-    /// What few runs reached counts for more.
+    /// A feature that few runs reached counts for more.
     fn value(&self, parent: &Parent) -> f64 {
         parent.reached.iter().map(|feature| 1.0 / self.reached[feature] as f64).sum()
     }
@@ -91,7 +91,7 @@ impl Steering {
 pub enum Source {
     /// Each seed draws its faults by this profile.
     Profile(Profile),
-    /// What earlier runs reached has a say.
+    /// The coverage of earlier runs chooses the faults.
     Steered(Steering),
 }
 

@@ -12,7 +12,10 @@ use indicatif::BinaryBytes;
 
 use crate::{
     engine::{Engine, View},
-    env::{Disk, Env, real::RealEnv},
+    env::{
+        Disk, Env,
+        real::{ReadOnlyDisk, RealEnv},
+    },
     http::rows::{FIRST_LINE, escape},
     store::{self, Inspection, Rescued},
 };
@@ -65,7 +68,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
 
 /// Checks the folder, or prints its rows.
 fn look(dir: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
-    let (disk, path) = (RealEnv::new().disk().read_only(), dir.join("store.redb"));
+    let (disk, path) = (ReadOnlyDisk::new(RealEnv::new().disk().clone()), dir.join("store.redb"));
     // Nothing is created in a folder that is no node's.
     if !path.is_file() {
         return Err(format!("{} holds no node's data: there is no store.redb in it", dir.display()));

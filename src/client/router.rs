@@ -170,7 +170,9 @@ impl<E: Env> Router<E> {
 
     /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
     pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
-        if !self.knows(op.since()) && !planted(Bug::UseVersionEarly) {
+        let is_known = self.knows(op.since());
+        let is_known = is_known || planted(Bug::UseVersionEarly);
+        if !is_known {
             let has = lock(&self.address_book).version.0;
             let why = format!("this request needs {}, and the cluster has {has}", op.since());
             return Err(Failure::NotNow(format!("{why}; it rises when all nodes run a newer build")));
@@ -203,8 +205,8 @@ impl<E: Env> Router<E> {
                 Next::Again(reason) if tries.count % 4 != 3 => tries.why = reason,
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) => {
                     tries.why = reason;
-                    let pause =
-                        lock(&self.rng).jitter(PAUSE_MIN * (1 << PAUSE_DOUBLINGS.min(pauses))) + planted::leak();
+                    let pause = lock(&self.rng).jitter(PAUSE_MIN * (1 << PAUSE_DOUBLINGS.min(pauses)));
+                    let pause = pause + planted::leak();
                     pauses += 1;
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }

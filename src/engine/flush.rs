@@ -62,7 +62,8 @@ impl Engine {
         let mut transaction = self.0.database.begin_write().map_err(EngineError::disk)?;
         flush.write(&transaction, self.0.flush_bytes)?;
         let is_done = flush.layers.is_empty();
-        if is_done || planted(Bug::MarkTooSoon) {
+        let raises_mark = is_done || planted(Bug::MarkTooSoon);
+        if raises_mark {
             put_mark(&transaction, flush.mark)?;
         }
         transaction.set_quick_repair(true);

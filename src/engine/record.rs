@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn every_table_keeps_its_name() {
-        for table in Table::ALL {
+        for &table in Table::ALL {
             let rows = Changes::from([(vec![1], Some(Bytes::from_static(b"v"))), (vec![2, 3], None)]);
             let changes = AllChanges::from([(table, rows)]);
             let (bytes, sum) = encode(7, 9, &changes);

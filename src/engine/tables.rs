@@ -7,7 +7,7 @@ use crate::types::ShardId;
 
 /// A table. `Log` and `Hard` belong to the raft log, the others to the data. The journal stores a table's position in
 /// this list, so new ones come last.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, strum::VariantArray)]
 pub enum Table {
     /// Raft entries, by [`log_key`].
     Log,
@@ -31,17 +31,7 @@ pub enum Table {
 
 impl Table {
     /// All tables.
-    pub const ALL: [Table; 9] = [
-        Table::Log,
-        Table::Hard,
-        Table::Group,
-        Table::Tombstone,
-        Table::Garbage,
-        Table::Stage,
-        Table::Install,
-        Table::Data,
-        Table::Meta,
-    ];
+    pub const ALL: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
     pub(super) fn definition(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
         TableDefinition::new(match self {

@@ -11,7 +11,9 @@ use crate::{
 };
 
 /// The use of a connection. Each channel has connections of its own, so that snapshots never delay heartbeats.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize, strum::VariantArray,
+)]
 pub enum Channel {
     /// Raft messages between stores (`addr-raft`).
     Raft,
@@ -27,7 +29,7 @@ pub enum Channel {
 
 impl Channel {
     /// All channels.
-    pub const ALL: [Channel; 5] = [Channel::Raft, Channel::Bulk, Channel::Client, Channel::Prophet, Channel::Member];
+    pub const ALL: &[Channel] = <Self as strum::VariantArray>::VARIANTS;
 }
 
 /// The identity of a node, as in the hello of each connection.

@@ -136,22 +136,3 @@ pub enum Reply {
     /// Nothing changed, because the proposer knew an older membership or range. The current descriptor.
     StaleEpoch(Shard),
 }
-
-/// The effect of a command on the store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// A membership change or a snapshot gave the replica another descriptor.
-    DescriptorChanged {
-        /// The new descriptor.
-        shard: Shard,
-        /// The replica that left, if one did.
-        removed: Option<Peer>,
-    },
-    /// The right half became a shard of its own.
-    Split {
-        /// The old shard.
-        left: Shard,
-        /// The new shard's machine, from which its replicas start.
-        right: super::KvMachine,
-    },
-}

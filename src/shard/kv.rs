@@ -1,16 +1,13 @@
-//! The key-value state machine of a shard. Writes, changes of its members and splits have files of their own.
+//! The state of a shard. Writes, changes of its members and splits have files of their own.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, Preparation, Reply, Sums, write::Write};
+use super::Sums;
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
-    raft::{Machine, MemberChange},
-    types::{Epoch, KeyRange, Peer, ReplicaId, Shard},
-    wire::{decode, encode},
+    types::{Peer, Shard, ShardId},
 };
 
 /// After a recovery from a lost majority, versions go on at the number of losses, shifted by this. That is above all
@@ -42,6 +39,36 @@ pub struct KvMachine {
     /// Events since the last call of `take_events`.
     #[serde(skip)]
     pub(super) events: Vec<Event>,
+}
+
+/// A split that was prepared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preparation {
+    /// The first key of the right half.
+    pub key: Bytes,
+    /// The new shard.
+    pub shard: ShardId,
+    /// Changes left of the key since the preparation.
+    pub changed: Sums,
+}
+
+/// The effect of a command on the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A membership change or a snapshot gave the replica another descriptor.
+    DescriptorChanged {
+        /// The new descriptor.
+        shard: Shard,
+        /// The replica that left, if one did.
+        removed: Option<Peer>,
+    },
+    /// The right half became a shard of its own.
+    Split {
+        /// The old shard.
+        left: Shard,
+        /// The new shard's machine, from which its replicas start.
+        right: KvMachine,
+    },
 }
 
 impl KvMachine {
@@ -92,77 +119,7 @@ impl KvMachine {
         let range = &self.shard.range;
         Ok(Sums::count(view.scan(Table::Data, &range.start, &range.end)?)? == self.sums)
     }
-}
 
-impl Machine for KvMachine {
-    type Command = Command;
-    type Reply = Reply;
-    type Event = Event;
-
-    fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
-        Ok(decode(row)?)
-    }
-
-    fn row(&self) -> Vec<u8> {
-        encode(self)
-    }
-
-    fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
-        match command {
-            Command::Expire { version, time, keys } => self.expire(version, time, keys, batch),
-            Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
-            Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
-            Command::PrepareSplit { version, key, shard } => Ok(self.prepare_split(version, key, shard)),
-            Command::Split { epoch, shard, replicas, left } => self.split(epoch, shard, &replicas, left),
-            write => Write::of(write).apply(self, batch),
-        }
-    }
-
-    fn membership(command: &Command) -> Option<MemberChange> {
-        match command {
-            Command::ChangePeer { peer, .. } => Some(MemberChange::Put(*peer)),
-            Command::RemovePeer { replica, .. } => Some(MemberChange::Remove(*replica)),
-            _ => None,
-        }
-    }
-
-    fn accepted(reply: &Reply) -> bool {
-        matches!(reply, Reply::Changed(_))
-    }
-
-    fn peer(&self, replica: ReplicaId) -> Option<Peer> {
-        self.shard.peer(replica).copied()
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.shard.epoch
-    }
-
-    fn range(&self) -> Option<&KeyRange> {
-        Some(&self.shard.range)
-    }
-
-    fn take_events(&mut self) -> Vec<Event> {
-        std::mem::take(&mut self.events)
-    }
-
-    /// The row alone. Keys and values travel in chunks.
-    fn snapshot(row: &[u8], _view: &View) -> Result<Vec<u8>, EngineError> {
-        Ok(row.to_vec())
-    }
-
-    fn install(snapshot: &[u8], _batch: &mut Batch) -> Result<KvMachine, EngineError> {
-        let mut machine: KvMachine = decode(snapshot)?;
-        machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
-        Ok(machine)
-    }
-
-    fn data_hash(&self) -> u64 {
-        xxh3_64(&encode(self))
-    }
-}
-
-impl KvMachine {
     /// Whether the proposer knew the present range, and the key is in it.
     pub(super) fn is_current(&self, version: u64, key: &[u8]) -> bool {
         let is_current = version == self.shard.epoch.version && self.shard.range.contains(key);

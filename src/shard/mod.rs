@@ -10,6 +10,7 @@
 
 mod command;
 mod kv;
+mod machine;
 mod members;
 mod read;
 mod row;
@@ -18,9 +19,8 @@ mod sums;
 mod write;
 mod writes;
 
-pub use command::{Command, Event, Reply};
-pub use kv::KvMachine;
+pub use command::{Command, Reply};
+pub use kv::{Event, KvMachine, Preparation};
 pub use read::{NotOwned, Page, read, scan};
 pub use row::{Content, Row};
-pub use split::Preparation;
 pub use sums::Sums;

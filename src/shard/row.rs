@@ -51,7 +51,8 @@ impl Row {
 
     /// The bytes of the row; `None` if it has nothing to keep.
     pub fn encode(&self) -> Option<Bytes> {
-        let is_needed = !self.writes.is_empty() && !planted(Bug::ForgetIdsOfDeleted);
+        let is_needed = !self.writes.is_empty();
+        let is_needed = is_needed && !planted(Bug::ForgetIdsOfDeleted);
         if self.content.is_none() && !is_needed {
             return None;
         }

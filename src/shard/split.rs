@@ -7,25 +7,13 @@
 //! Applying a split reads no row.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
-use super::{Event, KvMachine, Reply, Sums};
+use super::{Event, KvMachine, Preparation, Reply, Sums};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
 };
-
-/// A split that was prepared.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Preparation {
-    /// The first key of the right half.
-    pub key: Bytes,
-    /// The new shard.
-    pub shard: ShardId,
-    /// Changes left of the key since the preparation.
-    pub changed: Sums,
-}
 
 impl KvMachine {
     pub(super) fn prepare_split(&mut self, version: u64, key: Bytes, shard: ShardId) -> Reply {
@@ -56,8 +44,10 @@ impl KvMachine {
             let (part, all) = (left.bytes, self.sums.bytes);
             return Err(EngineError::Damaged(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
         }
+        let revision = self.revision;
+        let revision = if planted(Bug::LoseRevision) { 0 } else { revision };
         let right = KvMachine {
-            revision: if planted(Bug::LoseRevision) { 0 } else { self.revision },
+            revision,
             time: self.time,
             ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
         };

@@ -148,8 +148,10 @@ impl KvMachine {
             let mut row = before.clone();
             row.writes.forget(self.time);
             // The time counts whole milliseconds, so an equal one may be too early.
-            let is_over = |content: &mut Content| content.expiry.is_some_and(|expiry| expiry < self.time);
-            if row.content.take_if(|content| is_over(content) || planted(Bug::ExpireNewer)).is_some() {
+            let is_over =
+                row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
+            let is_over = is_over || planted(Bug::ExpireNewer);
+            if is_over && row.content.take().is_some() {
                 self.revision += 1;
             }
             left.extend(row.due().map(|due| (key.clone(), due)));

@@ -173,7 +173,7 @@ impl Store {
         let is_bad = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_bad) else {
             // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
-            self.keys.garbage.add(shard.id, ReplicaId::NONE, shard.range, batch);
+            self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
             return Ok(());
         };
         // A replica that waited here without data has nothing but its vote, which stays on disk.

@@ -84,9 +84,10 @@ impl Store {
             if !group.leads() {
                 self.to_destroy.insert(shard);
             }
-        } else if removed.role == PeerRole::Learner && planted(Bug::LingeringLearner) {
-            // It hears nothing of its removal.
         } else if group.leads() {
+            if planted(Bug::LingeringLearner) && removed.role == PeerRole::Learner {
+                return;
+            }
             let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };
             out.send_after_commit.push(Send::Removed { to: removed.store, removal });
@@ -119,7 +120,7 @@ impl Store {
             group.erase(batch);
             if let Some(machine) = group.machine() {
                 self.keys.release(shard);
-                self.keys.garbage.add(shard, replica, machine.shard().range.clone(), batch);
+                self.keys.discard(shard, replica, machine.shard().range.clone(), batch);
             }
             self.write_tombstone(shard, replica, batch, out);
         }

@@ -120,7 +120,8 @@ impl Store {
             }
             let mut export = self.exports.under_way.remove(&number).expect("listed just now");
             let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
-            let view = if planted(Bug::ExportFromNewest) { newest } else { &export.view };
+            let view = &export.view;
+            let view = if planted(Bug::ExportFromNewest) { newest } else { view };
             let reply = match contained(|| read_page(view, export.shard, &from, bytes_max, self.held_view(number))) {
                 Err(why) => DataReply::Refused(Refusal::Panicked(why)),
                 Ok(Err(EngineError::Damaged(why))) => {

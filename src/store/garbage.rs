@@ -102,9 +102,10 @@ impl Garbage {
             }
         }
         self.ranges.remove(&owner);
-        if !planted(Bug::OverlappedDestroy) {
-            batch.delete(Table::Garbage, key(owner));
+        if planted(Bug::OverlappedDestroy) {
+            return Ok(());
         }
+        batch.delete(Table::Garbage, key(owner));
         Ok(())
     }
 }

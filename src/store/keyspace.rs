@@ -8,7 +8,10 @@
 use std::collections::BTreeMap;
 
 use super::{garbage::Garbage, ranges::Ranges};
-use crate::types::{KeyRange, ShardId};
+use crate::{
+    engine::Batch,
+    types::{KeyRange, ReplicaId, ShardId},
+};
 
 pub(super) struct KeySpace {
     held: Ranges,
@@ -37,6 +40,13 @@ impl KeySpace {
     /// The replica of `shard` holds nothing any more. Gives what it held.
     pub fn release(&mut self, shard: ShardId) -> Option<KeyRange> {
         self.held.remove(shard)
+    }
+
+    /// The rows of `range`, which were those of this replica, become garbage in this batch.
+    pub fn discard(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
+        let holder = self.held.overlapping(&range).next();
+        assert!(holder.is_none(), "{shard} {range:?} would be swept, and {holder:?} holds some of these keys");
+        self.garbage.add(shard, replica, range, batch);
     }
 
     /// The keys of the replica of `shard`, if they are known.

@@ -178,7 +178,7 @@ impl Store {
         // A shard never grows, so the range that the replica held contains that of the installation.
         self.keys.end_reservation(shard);
         match self.keys.release(shard) {
-            Some(range) => self.keys.garbage.add(shard, replica, range, batch),
+            Some(range) => self.keys.discard(shard, replica, range, batch),
             None => self.keys.garbage.add_unknown(shard, replica, batch),
         }
         self.quarantine_changed();

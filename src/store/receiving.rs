@@ -177,10 +177,11 @@ impl Store {
     /// Gives up the incoming snapshot of `shard`, if there is one.
     pub(super) fn stop_receiving(&mut self, shard: ShardId) {
         if let Some(receiving) = self.receiving.by_shard.remove(&shard) {
-            if !planted(Bug::KeepReservation) {
-                self.keys.end_reservation(shard);
-            }
             self.receiving.discard(receiving.stage);
+            if planted(Bug::KeepReservation) {
+                return;
+            }
+            self.keys.end_reservation(shard);
         }
     }
 

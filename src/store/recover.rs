@@ -136,7 +136,7 @@ impl Store {
         }
         match &held.without(ranges)[..] {
             [] => {}
-            [rest] => self.keys.garbage.add(source, old.group.replica(), rest.clone(), batch),
+            [rest] => self.keys.discard(source, old.group.replica(), rest.clone(), batch),
             _ => self.keys.garbage.add_unknown(source, old.group.replica(), batch),
         }
         tracing::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");

@@ -39,6 +39,32 @@ fn ask(port: u16, request: &str) -> String {
     line.answer().body
 }
 
+/// Runs the commands that the README has after the demo's start, and demands the output that it shows. `cargo test`
+/// must not need curl, so the test sends curl's requests itself.
+fn follow_the_readme(node0: &str) {
+    let readme = include_str!("../../README.md");
+    let mut commands = readme.split("\n$ ").skip(1).map(|rest| rest.split_once('\n').unwrap_or((rest, "")));
+    let (start, nodes) = commands.next().unwrap();
+    assert_eq!(start, "cargo run --release -- demo");
+    let send = |method: &str, url: &str, body: &str| {
+        let (port, path) = url.strip_prefix("http://127.0.0.1:").and_then(|rest| rest.split_once('/')).unwrap();
+        let head = format!("{method} /{path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}", body.len());
+        ask(port.parse().unwrap(), &format!("{head}\r\n\r\n{body}"))
+    };
+    for (command, rest) in commands {
+        let output = match command.split(' ').map(|word| word.trim_matches('\'')).collect::<Vec<_>>()[..] {
+            ["curl", "-d", body, url] => send("POST", url, body),
+            ["curl", url] => send("GET", url, ""),
+            ["kill", "-9", pid] if nodes.contains(&format!(":8080  pid {pid}\n")) => {
+                signal("-KILL", node0.parse().unwrap());
+                String::new()
+            }
+            _ => panic!("this test does not know the README's command {command:?}"),
+        };
+        assert_eq!(output, rest.lines().next().unwrap_or_default(), "{command}");
+    }
+}
+
 #[test]
 fn the_demo_serves_survives_a_kill_and_stops() {
     let folder = Folder::new();
@@ -47,7 +73,7 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     assert!(output.contains("127.0.0.1:8080 is needed and cannot be had"), "{output}");
     if taken.is_err() {
         // Past the test's own output, which nobody sees where it passes.
-        let said = "SKIPPED: the demo's run; its ports are in use, by a demo or a cluster that is up";
+        let said = "skipped: the demo's run; its ports are in use, by a demo or a cluster that is up";
         writeln!(std::io::stderr(), "{said}").unwrap();
         return;
     }
@@ -61,12 +87,8 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     // One may be killed from now on, this very moment.
     let shards = ask(PORTS[0], "GET /shards HTTP/1.1\r\nhost: x\r\n\r\n");
     assert_eq!(shards.matches("\"learner\":false").count(), 3, "{shards}");
-    let set = "POST /set HTTP/1.1\r\nhost: x\r\ncontent-length: 25\r\n\r\n{\"key\":\"k1\",\"value\":\"v1\"}";
-    assert_eq!(ask(PORTS[0], set), "{\"key\":\"k1\",\"error\":\"\"}");
+    follow_the_readme(pids[0]);
     let read = |port| ask(port, "GET /get?key=k1 HTTP/1.1\r\nhost: x\r\n\r\n").contains("\"value\":\"v1\"");
-    assert!(PORTS.into_iter().all(read));
-
-    signal("-KILL", pids[0].parse().unwrap());
     let told = lines.find(|line| line.contains("is gone")).unwrap();
     assert!(told.contains("node0"), "{told}");
     within("the others read on", || PORTS[1..].iter().copied().all(read));

@@ -2,7 +2,7 @@
 //! and over disk, network and byte streams of our own.
 //!
 //! Invariants:
-//! - everything that is drawn here is drawn from the seed, from random numbers that nobody else throws: removing one fault leaves
+//! - everything that is drawn here is drawn from the seed, by a generator of its own: removing one fault leaves
 //!   the others as they were;
 //! - whatever happens goes through the [`Trace`].
 //!
@@ -82,8 +82,8 @@ pub struct SimEnvSetup {
     pub kind: NetworkKind,
 }
 
-/// The world of one life of a node. Made on its madsim node, at the start of that incarnation: the machine is powered from
-/// then on, and earlier lives can use neither disk nor network any more.
+/// The world of one incarnation of a node. Made on its madsim node, at the start of that incarnation: the machine is
+/// powered from then on, and earlier lives can use neither disk nor network any more.
 #[derive(Clone)]
 pub struct SimEnv(Arc<Inner>);
 

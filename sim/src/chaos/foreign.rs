@@ -10,7 +10,7 @@ use crate::{
     cluster::Cluster,
     foreign::ForeignStore,
     history::{Event, EventType, Function, Value},
-    run::{Report, Verdict, start_all},
+    run::{Report, Verdict, under_faults},
     show, workload,
 };
 
@@ -58,17 +58,9 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
     wait_until_ready(cluster, store).await?;
     println!("each node of {} answers", store.file.name);
     cluster.begin_plan();
-    let clients = start_all(cluster, workload::clients(cluster, plan));
-    let nemesis = nemesis::unleash(cluster, plan.faults.iter().enumerate(), Duration::ZERO);
-    cluster.sleep_until(plan.heal_at).await;
-    nemesis::heal(cluster, nemesis).await;
-    println!("all faults are healed after {}", show::time(plan.heal_at));
+    under_faults::<nemesis::Tasks, _>(cluster, plan, async {}).await?;
     if store.file.nodes > 1 && cluster.record().counters().get(CONNECTIONS) == 0 {
         println!("no node was ever cut off: none has reached another one through {{proxy}} or {{peers}}");
-    }
-    cluster.sleep_until(plan.end_at).await;
-    for client in clients {
-        client.await?;
     }
     // The reads may show a write that was lost. A node that does not answer them breaks no promise.
     let until = cluster.since() + LAST_READS_MAX;

@@ -36,13 +36,8 @@ use crate::{
     fault::Breakable,
     knobs::Knobs,
     plan::Plan,
-    run::{
-        End, Recorded, Report, demand_full_replication, demand_service, judge, read_all, start_all,
-        wait_for_faulty_minority,
-    },
-    show,
+    run::{End, Recorded, Report, demand_full_replication, judge, read_all, under_faults},
     target::Target,
-    workload,
 };
 
 /// The time that real machines may need beyond the simulator's bound for convergence: nodes and clients share two
@@ -90,33 +85,8 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
     }
     cluster.begin_plan();
     cluster.begin();
-    let clients = start_all(cluster, workload::clients(cluster, plan));
-    let mut nemesis = nemesis::unleash(cluster, plan.faults_of(false), Duration::ZERO);
-    let beside = start_all(cluster, workload::clients_beside(cluster, plan));
-    if let Some(liveness) = &plan.liveness {
-        cluster.sleep_until(liveness.from).await;
-        nemesis::heal(cluster, nemesis).await;
-        let (from, faulty) = (show::time(liveness.from), show::nodes(&liveness.faulty));
-        println!(
-            "all faults are healed after {from}; {faulty} will fail for good once all shards are fully replicated"
-        );
-        let faulty = wait_for_faulty_minority(cluster, plan, liveness).await;
-        nemesis = nemesis::unleash(cluster, plan.faults_of(true).filter(|_| faulty), cluster.since() - liveness.from);
-        if faulty {
-            demand_service(cluster, liveness).await;
-        }
-    }
-    cluster.sleep_until(plan.heal_at).await;
-    nemesis::heal(cluster, nemesis).await;
-    println!("all faults are healed after {}", show::time(plan.heal_at));
-    let converged = demand_full_replication(cluster, converge::bound(knobs, plan.longest_down()) + SLACK).await;
-    cluster.sleep_until(plan.end_at).await;
-    for client in clients {
-        client.await?;
-    }
-    for client in beside {
-        client.await?;
-    }
+    let convergence = demand_full_replication(cluster, converge::bound(knobs, plan.longest_down()) + SLACK);
+    let converged = under_faults::<nemesis::Tasks, _>(cluster, plan, convergence).await?;
     let reads_from = if converged { read_all(cluster, 0, "all nodes are up").await } else { None };
     if reads_from.is_some() {
         lose_a_leader(cluster).await;

@@ -1,5 +1,5 @@
-//! What a run reached: which facts followed each other in a shard, and which came during which faults. [`crate::steer`]
-//! compares runs by it.
+//! The coverage of a run: which facts followed each other in a shard, and which came during which faults.
+//! [`crate::steer`] compares runs by it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,7 @@ pub(super) struct Coverage {
 impl Coverage {
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
         let Some((shard, kind)) = kind(fact) else { return };
-        let last = self.last.entry(shard).or_default();
+        let last = self.last.entry(shard).or_insert([(0, node); IN_A_ROW]);
         last.rotate_left(1);
         last[IN_A_ROW - 1] = (kind, node);
         // Which of the facts are of the same node, and not which node it is.

@@ -267,8 +267,8 @@ impl Observer {
         !self.lock().violations.is_empty()
     }
 
-    /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it tells which replicas it
-    /// has.
+    /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it tells which
+    /// replicas it has.
     pub fn started(&self, node: usize) {
         let mut inner = self.lock();
         inner.logs.started(node);

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The way in which links get worse.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Worse {
     /// Messages are lost.
@@ -27,7 +27,7 @@ pub enum Worse {
 }
 
 impl Worse {
-    const ALL: [Worse; 4] = [Worse::Loss, Worse::Delay, Worse::Duplicate, Worse::Reorder];
+    const ALL: &[Worse] = <Self as strum::VariantArray>::VARIANTS;
 
     fn draw(self, base: Links, rng: &mut Rng) -> Links {
         let percent = |rng: &mut Rng, low, high| rng.between(low, high) as f64 / 100.0;
@@ -116,7 +116,7 @@ impl FaultType for BadLink {
     const NAMES: &'static [&'static str] = &["bad-link"];
 
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let links = pick(&Worse::ALL, rng).draw(knobs.links, rng);
+        let links = pick(Worse::ALL, rng).draw(knobs.links, rng);
         let (from, to) = draw_pair(knobs, rng);
         BadLink { from, to, links, lasts }
     }

@@ -107,7 +107,7 @@ impl FaultType for SplitAt {
 }
 
 /// The change that an administrator asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Operator {
     /// The leadership moves to a store.
@@ -119,7 +119,7 @@ pub enum Operator {
 }
 
 impl Operator {
-    const ALL: [Operator; 3] = [Operator::Leader, Operator::Add, Operator::Remove];
+    const ALL: &[Operator] = <Self as strum::VariantArray>::VARIANTS;
 }
 
 /// A leadership or a replica moves.

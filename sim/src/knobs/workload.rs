@@ -25,7 +25,7 @@ const ELEMENTS_OF_TINY_SHARDS: u64 = 6;
 const TINY: u64 = 256;
 
 /// A workload beside the registers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Workload {
     /// Elements are added, each once.
@@ -40,7 +40,7 @@ pub enum Workload {
 
 impl Workload {
     /// All of them.
-    pub const ALL: &[Workload] = &[Workload::Set, Workload::Monotonic, Workload::Churn, Workload::Counter];
+    pub const ALL: &[Workload] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Its name.
     pub fn name(self) -> &'static str {

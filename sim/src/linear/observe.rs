@@ -106,7 +106,7 @@ pub(super) fn relevant<'a>(operations: &[&'a Operation]) -> Vec<&'a Operation> {
     kept.retain(|operation| match operation.outcome {
         Outcome::Done => true,
         Outcome::Failed => false,
-        // What an add saw is what it left.
+        // An add sees the sum that it leaves.
         Outcome::Unknown if operation.f == Function::Add => true,
         Outcome::Unknown => made(operation).is_some_and(|made| seen(operation).map(Made::Value) != Some(made)),
     });

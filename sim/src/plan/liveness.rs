@@ -31,7 +31,7 @@ pub struct Liveness {
 }
 
 /// The way in which a node fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum Failing {
     /// It hears no other node, but is heard.
     Deaf,
@@ -105,7 +105,7 @@ impl Plan {
 
 impl Failing {
     /// All of them.
-    pub const ALL: [Failing; 5] = [Failing::Deaf, Failing::Mute, Failing::CutOff, Failing::Slow, Failing::Dead];
+    pub const ALL: &[Failing] = <Self as strum::VariantArray>::VARIANTS;
 
     const SLOW_DISK: Duration = Duration::from_millis(200);
 

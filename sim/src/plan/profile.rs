@@ -65,7 +65,7 @@ impl Profile {
         "target".parse().expect("our own profiles are sound")
     }
 
-    /// One that draws about the faults of `plan`, and now and then others.
+    /// A profile that draws about the faults of `plan`, and now and then others.
     pub fn like(plan: &Plan) -> Self {
         let mut profile = Self::all();
         profile.name = "steered".into();

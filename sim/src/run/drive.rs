@@ -1,20 +1,18 @@
-//! The course of a run, inside the runtime: start all nodes, inject the faults, heal, demand full replication, read
-//! every key through every node, remove a leader and read again through the others, stop.
+//! A simulated run: the [course](super::course) of every run, and the checks that need to look inside the nodes.
 
 use std::time::Duration;
 
 use madsim::{task::spawn, time::sleep};
 
-use super::liveness::{demand_service, wait_for_faulty_minority};
+use super::course::{demand_full_replication, read_all, under_faults};
 use crate::{
     check::{Invariant, converge, matching::Kept, sums},
-    cluster::{Cluster, probe, users},
+    cluster::users,
     env::KillKind,
-    nemesis,
+    nemesis::Tasks,
     plan::Plan,
     show,
     target::Target,
-    workload,
     world::{State, World},
 };
 
@@ -40,37 +38,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
         spawn(users::add(world.clone()));
         spawn(users::try_as_stranger(world.clone()));
     }
-    let clients = start_all(world, workload::clients(world, plan));
-    let mut nemesis = nemesis::unleash(world, plan.faults_of(false), Duration::ZERO);
-    spawn(nemesis::change_settings(world.clone(), plan.changes.clone()));
-    let beside = start_all(world, workload::clients_beside(world, plan));
-    if let Some(liveness) = &plan.liveness {
-        world.sleep_until(liveness.from).await;
-        nemesis::heal(world, nemesis).await;
-        let faulty = wait_for_faulty_minority(world, plan, liveness).await;
-        nemesis = nemesis::unleash(world, plan.faults_of(true).filter(|_| faulty), world.now() - liveness.from);
-        if faulty {
-            demand_service(world, liveness).await;
-        }
-    }
-    world.sleep_until(plan.heal_at).await;
-    nemesis::heal(world, nemesis).await;
-    let converged = demand_full_replication(world, converge::bound(world.knobs(), plan.longest_down())).await;
-    if converged {
-        // A connection that a fault broke without a word is noticed by the first request over it, whose outcome is then
-        // unknown.
-        world.break_connections();
-        // A node shows the last leader that it heard of. By then a shard that had lost it has another one.
-        world.sleep_until((world.now() + world.knobs().election_timeout() * ELECTIONS).min(plan.end_at)).await;
-        world.calm_down();
-    }
-    world.sleep_until(plan.end_at).await;
-    for client in clients {
-        client.await.expect("clients do not die");
-    }
-    for client in beside {
-        client.await.expect("clients do not die");
-    }
+    let converged = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
     if converged {
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
         demand_everything_everywhere(world).await;
@@ -90,6 +58,19 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     End { simulated: world.now(), reads_from }
 }
 
+/// Whether the healed cluster converges. From then on each request must be done.
+async fn recover(world: &World, plan: &Plan) -> bool {
+    if !demand_full_replication(world, converge::bound(world.knobs(), plan.longest_down())).await {
+        return false;
+    }
+    // A connection that a fault broke silently is noticed by the first request over it, whose outcome is then unknown.
+    world.break_connections();
+    // A node shows the last leader that it heard of. By then a shard that had lost it has another one.
+    world.sleep_until((world.now() + world.knobs().election_timeout() * ELECTIONS).min(plan.end_at)).await;
+    world.calm_down();
+    true
+}
+
 fn start_nodes(world: &World) {
     for (node, at) in world.knobs().starts.iter().copied().enumerate() {
         let world = world.clone();
@@ -97,47 +78,6 @@ fn start_nodes(world: &World) {
             world.sleep_until(at).await;
             world.start(node);
         });
-    }
-}
-
-/// Sets these clients to work.
-pub(crate) fn start_all<G: Cluster>(
-    cluster: &G,
-    clients: Vec<(usize, impl Future<Output = ()> + Send + 'static)>,
-) -> Vec<impl Future<Output = Result<(), String>> + Send + 'static> {
-    clients.into_iter().map(|(number, work)| cluster.spawn(number, work)).collect()
-}
-
-/// V, first part: every node says, within `bound`, that every shard has its voters and a leader.
-pub(crate) async fn demand_full_replication(world: &impl Cluster, bound: Duration) -> bool {
-    let healed = world.now();
-    match probe::wait_until_fully_replicated(world, healed + bound).await {
-        Ok(converged) => {
-            world.record().count("convergence in ms", (converged - healed).as_millis() as u64);
-            true
-        }
-        Err(why) => {
-            let message = format!("not fully replicated {} after all faults were healed: {why}", show::time(bound));
-            world.record().violation(Invariant::Converged, world.now(), message);
-            false
-        }
-    }
-}
-
-/// V, second part: every key answers from every node that is up. When the reads began, if all were answered.
-pub(crate) async fn read_all(world: &impl Cluster, reader: usize, when: &str) -> Option<Duration> {
-    let from = world.now();
-    // Each read may find its shard without a leader, once; they come one after the other.
-    let bound = world.knobs().election_timeout() * 10 + world.knobs().request_deadline * 2 + Duration::from_secs(10);
-    let number = world.knobs().clients + reader;
-    let reads = world.spawn(number, workload::read_all(world.clone(), number, from + bound));
-    match reads.await.unwrap_or_else(Err) {
-        Ok(()) => Some(from),
-        Err(why) => {
-            let message = format!("{when}, and {} later {why}", show::time(bound));
-            world.record().violation(Invariant::Converged, world.now(), message);
-            None
-        }
     }
 }
 

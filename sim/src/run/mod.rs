@@ -5,6 +5,7 @@
 //! - a run ends with a report whatever happens in it, a panic of a node included;
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
+mod course;
 mod drive;
 mod early;
 mod liveness;
@@ -21,8 +22,9 @@ use std::{
 use madsim::runtime::Runtime;
 use matrixkv::planted::{self, Bug};
 
-pub(crate) use drive::{End, demand_full_replication, read_all, start_all};
-pub(crate) use liveness::{FAULTY_MINORITIES, demand_service, wait_for_faulty_minority};
+pub(crate) use course::{demand_full_replication, read_all, under_faults};
+pub(crate) use drive::End;
+pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict};
 pub use results::{RunResult, json_lines, junit};
 

@@ -55,7 +55,7 @@ pub struct Report {
     pub recorded: Option<Recorded>,
     /// All numbers.
     pub counters: Counters,
-    /// What it reached, to be compared with other runs.
+    /// Its coverage, to be compared with other runs.
     pub reached: BTreeSet<Feature>,
     /// The hash of the trace; real processes have none.
     pub trace_hash: Option<u64>,

@@ -5,7 +5,7 @@ use matrixkv::client::http::Answer;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{client::Ask, foreign::Reply};
+use super::{client::Ask, foreign_reply::Reply};
 use crate::history::Function;
 
 /// The fields of the replies that are used.

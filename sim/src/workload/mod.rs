@@ -16,6 +16,7 @@ mod counter;
 mod etcd;
 mod export;
 mod foreign;
+mod foreign_reply;
 mod lifetime;
 mod monotonic;
 mod once;

@@ -4,7 +4,7 @@ use matrixkv::{client::http::RequestError, env::Env};
 
 use super::{
     client::{Answered, Ask, Client},
-    foreign,
+    foreign_reply::Reply as ForeignReply,
     resp::{Connection, Reply},
 };
 use crate::{
@@ -35,13 +35,13 @@ pub(super) async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, as
 }
 
 /// The same for a store that is not MatrixKV.
-pub(super) async fn ask_foreign<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> foreign::Reply {
+pub(super) async fn ask_foreign<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> ForeignReply {
     match request(client, node, ask).await {
-        Ok(Reply::Text(None)) if ask.f == Function::Cas => foreign::Reply::Unmet,
-        Ok(Reply::Text(Some(found))) => foreign::Reply::Done(Some(String::from_utf8_lossy(&found).into_owned())),
-        Ok(Reply::Text(None) | Reply::Done | Reply::Number(_)) => foreign::Reply::Done(None),
-        Ok(Reply::Error(why)) => foreign::Reply::Error(why),
-        Ok(Reply::Nonsense(line)) => foreign::Reply::Nonsense(format!("{line:?}, which is not the Redis protocol")),
+        Ok(Reply::Text(None)) if ask.f == Function::Cas => ForeignReply::Unmet,
+        Ok(Reply::Text(Some(found))) => ForeignReply::Done(Some(String::from_utf8_lossy(&found).into_owned())),
+        Ok(Reply::Text(None) | Reply::Done | Reply::Number(_)) => ForeignReply::Done(None),
+        Ok(Reply::Error(why)) => ForeignReply::Error(why),
+        Ok(Reply::Nonsense(line)) => ForeignReply::Nonsense(format!("{line:?}, which is not the Redis protocol")),
         Err(error) => error.into(),
     }
 }

@@ -24,8 +24,8 @@ const STRETCH: Duration = Duration::from_secs(30);
 const MINORITY: [usize; 2] = [2, 4];
 
 /// 51, V: two of five nodes are deaf, mute or slow for an hour, each in turn and never well in between, and all the
-/// while every key is read and written, by clients that ask the faulty nodes as well. It is patient, and what it demands
-/// holds by more than one rule; the scenarios below, and that of the deaf node (11), ask for these sooner.
+/// while every key is read and written, by clients that ask the faulty nodes as well. It is patient, and what it
+/// demands holds by more than one rule; the scenarios below, and that of the deaf node (11), ask for these sooner.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 fn two_of_five_are_ill_for_an_hour() {

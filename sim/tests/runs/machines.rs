@@ -211,8 +211,8 @@ pub fn a_bit_flips_at_rest() {
     assert!(noticed(Part::ProphetJournal, 12..15) > 0, "no member of Prophet's reads its journal when it starts");
 }
 
-/// 31, D, E, R: a node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice.
-/// The planted bug lets it take part.
+/// 31, D, E, R: a node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started
+/// twice. The planted bug lets it take part.
 #[test]
 pub fn a_node_returns_with_an_old_copy() {
     // In the last case the node dies once before it has written down where the others are, and starts without

@@ -10,7 +10,6 @@ use std::{
 
 use tokio::runtime::Handle;
 
-use super::ReadOnlyDisk;
 use crate::env::{Disk, File, Lock, Space};
 
 /// The disks of this machine.
@@ -22,11 +21,6 @@ pub struct RealDisk {
 impl RealDisk {
     pub(super) fn new(runtime: Handle) -> Self {
         Self { runtime }
-    }
-
-    /// The same disk for a reader that changes nothing.
-    pub fn read_only(&self) -> ReadOnlyDisk {
-        ReadOnlyDisk::new(self.clone())
     }
 }
 

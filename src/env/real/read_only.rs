@@ -48,7 +48,8 @@ impl Lock for ReadLock {}
 pub struct ReadOnlyFile(Content);
 
 impl ReadOnlyDisk {
-    pub(super) fn new(disk: RealDisk) -> ReadOnlyDisk {
+    /// `disk` for a reader that changes nothing.
+    pub fn new(disk: RealDisk) -> ReadOnlyDisk {
         ReadOnlyDisk { disk, files: Arc::default() }
     }
 
@@ -247,7 +248,7 @@ mod tests {
             let _inside = runtime.enter();
             let path = std::env::temp_dir().join(format!("matrixkv-read-only-{}", std::process::id()));
             fs::write(&path, &before).unwrap();
-            let file = RealEnv::new().disk().read_only().open(&path).unwrap();
+            let file = ReadOnlyDisk::new(RealEnv::new().disk().clone()).open(&path).unwrap();
             let mut copy = before.clone();
             for step in steps {
                 match step {

@@ -131,8 +131,9 @@ impl<M: Machine> Group<M> {
         self.row.applied_term = metadata.term;
         self.row.rolling = rolling;
         self.row.truncated = metadata.index;
-        if !planted(Bug::ForgetSnapshotTerm) {
-            self.row.truncated_term = metadata.term;
+        let term_before = std::mem::replace(&mut self.row.truncated_term, metadata.term);
+        if planted(Bug::ForgetSnapshotTerm) {
+            self.row.truncated_term = term_before;
         }
         self.row.set_conf_state(&conf);
         self.row.machine = machine.row().into();
@@ -153,8 +154,10 @@ impl<M: Machine> Group<M> {
 
 /// The snapshot that `row` and its machine's `data` make.
 fn snapshot(row: &GroupRow, data: Vec<u8>) -> Snapshot {
+    let index = row.applied;
+    let index = index - u64::from(planted(Bug::SnapshotIndex));
     let metadata = SnapshotMetadata {
-        index: row.applied - u64::from(planted(Bug::SnapshotIndex)),
+        index,
         term: row.applied_term,
         conf_state: protobuf::SingularPtrField::some(row.conf_state()),
         ..Default::default()

@@ -224,7 +224,8 @@ impl Fabric {
         clock
     }
 
-    /// Random numbers for a process on `node`. No two lives have the same, or a folder that was lost would get its old token.
+    /// Random numbers for a process on `node`. No two incarnations have the same, or a folder that was lost would get
+    /// its old token.
     pub(super) fn rng_for(&mut self, node: usize) -> Rng {
         let host = self.host(node);
         host.random += 1;

@@ -65,7 +65,8 @@ const REPEATS_MAX: u32 = 6;
 /// From one node to another.
 pub(super) type Direction = (usize, usize);
 
-/// Each fault of a direction has a generator of its own, and draws from it for each message, so that none disturbs another.
+/// Each fault of a direction has a generator of its own, and draws from it for each message, so that none disturbs
+/// another.
 struct Rngs {
     latency: Rng,
     loss: Rng,

@@ -1,0 +1,79 @@
+//! A shard as the state machine of a raft group: each command goes to the file that applies it.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Command, Event, KvMachine, Reply, write::Write};
+use crate::{
+    engine::{Batch, EngineError, View},
+    raft::{Machine, MemberChange},
+    types::{Epoch, KeyRange, Peer, ReplicaId},
+    wire::{decode, encode},
+};
+
+impl Machine for KvMachine {
+    type Command = Command;
+    type Reply = Reply;
+    type Event = Event;
+
+    fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
+        Ok(decode(row)?)
+    }
+
+    fn row(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
+        match command {
+            Command::Expire { version, time, keys } => self.expire(version, time, keys, batch),
+            Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
+            Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
+            Command::PrepareSplit { version, key, shard } => Ok(self.prepare_split(version, key, shard)),
+            Command::Split { epoch, shard, replicas, left } => self.split(epoch, shard, &replicas, left),
+            write => Write::of(write).apply(self, batch),
+        }
+    }
+
+    fn membership(command: &Command) -> Option<MemberChange> {
+        match command {
+            Command::ChangePeer { peer, .. } => Some(MemberChange::Put(*peer)),
+            Command::RemovePeer { replica, .. } => Some(MemberChange::Remove(*replica)),
+            _ => None,
+        }
+    }
+
+    fn accepted(reply: &Reply) -> bool {
+        matches!(reply, Reply::Changed(_))
+    }
+
+    fn peer(&self, replica: ReplicaId) -> Option<Peer> {
+        self.shard.peer(replica).copied()
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.shard.epoch
+    }
+
+    fn range(&self) -> Option<&KeyRange> {
+        Some(&self.shard.range)
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// The row alone. Keys and values travel in chunks.
+    fn snapshot(row: &[u8], _view: &View) -> Result<Vec<u8>, EngineError> {
+        Ok(row.to_vec())
+    }
+
+    fn install(snapshot: &[u8], _batch: &mut Batch) -> Result<KvMachine, EngineError> {
+        let mut machine: KvMachine = decode(snapshot)?;
+        machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
+        Ok(machine)
+    }
+
+    fn data_hash(&self) -> u64 {
+        xxh3_64(&encode(self))
+    }
+}
