@@ -213,7 +213,13 @@ fn sibling_imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
             let export = exports.iter().find(|export| !name.is_empty() && words(export).any(|word| word == name));
             module.with_file_name(export.and_then(|export| words(export).next()).unwrap_or(name))
         };
-        let others = imported(&code(&path), "super::").into_iter().map(home).collect();
+        let code = code(&path);
+        // `folder::file` does not import the folder's `mod.rs`.
+        let is_file = |name: &&str, rest: &str| {
+            module.with_file_name(name).join(format!("{}.rs", words(rest).next().unwrap())).exists()
+        };
+        let is_passed = |name: &&str| code.split(&format!("{name}::")).nth(1).is_some_and(|rest| is_file(name, rest));
+        let others = imported(&code, "super::").into_iter().filter(|name| !is_passed(name)).map(home).collect();
         imports.insert(module, others);
     }
     imports

@@ -3,9 +3,10 @@
 //! Invariants:
 //! - Two contents have the same number only if they are equal, or are [`UNSEEN`].
 //! - [`UNSEEN`] stands for all values that no operation can have seen. They may share a number because only the next
-//!   write can follow. With appends or adds nothing is unseen, since it may be part of a later value.
+//!   write can follow. With appends these are the values with which no seen one begins; with adds there are none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::rc::Rc;
 
 use super::list::Span;
@@ -63,6 +64,9 @@ impl Model {
         let sightings = Sightings::new(operations);
         let grows = grows(operations);
         let mut contents = Contents::new();
+        if grows && operations.iter().all(|operation| operation.addition().is_none()) {
+            contents.seen = Some(operations.iter().filter_map(|operation| seen(operation)?).map(Box::from).collect());
+        }
         let mut steps = Vec::with_capacity(operations.len());
         for operation in operations {
             assert!(operation.outcome != Outcome::Failed, "a failed operation did not happen");
@@ -100,6 +104,8 @@ pub(super) struct Contents {
     appended: BTreeMap<(Content, Content), Content>,
     /// `None` where the content is no number.
     added: BTreeMap<(Content, Content), Option<Content>>,
+    /// With appends and without adds: all values that were seen.
+    seen: Option<BTreeSet<Box<str>>>,
     /// Bytes of text held.
     pub(super) bytes: usize,
 }
@@ -108,7 +114,14 @@ impl Contents {
     fn new() -> Self {
         let none: Rc<str> = "".into();
         let texts = vec![none.clone(), none];
-        Self { numbers: BTreeMap::new(), texts, appended: BTreeMap::new(), added: BTreeMap::new(), bytes: 0 }
+        Self {
+            numbers: BTreeMap::new(),
+            texts,
+            appended: BTreeMap::new(),
+            added: BTreeMap::new(),
+            seen: None,
+            bytes: 0,
+        }
     }
 
     /// How many there are.
@@ -120,7 +133,7 @@ impl Contents {
     pub(super) fn extends(&self, whole: Content, part: Content) -> bool {
         match (whole, part) {
             (_, MISSING) => true,
-            (MISSING, _) => false,
+            (MISSING, _) | (_, UNSEEN) => false,
             _ => self.texts[whole as usize].starts_with(&*self.texts[part as usize]),
         }
     }
@@ -132,7 +145,7 @@ impl Contents {
         let found = seen(operation).map(|text| self.number(text));
         let left = match made(operation) {
             None => None,
-            Some(Made::Tail(tail)) => return Call::Append(self.number(Some(tail))),
+            Some(Made::Tail(tail)) => return Call::Append(self.intern(tail)),
             Some(Made::Sum) => unreachable!("an add is told apart before"),
             Some(Made::Value(_)) if !visible => Some(UNSEEN),
             Some(Made::Value(value)) => Some(self.number(value)),
@@ -149,6 +162,15 @@ impl Contents {
 
     fn number(&mut self, text: Text<'_>) -> Content {
         let Some(text) = text else { return MISSING };
+        let begins_one = |seen: &BTreeSet<Box<str>>| {
+            seen.range::<str, _>((Bound::Included(text), Bound::Unbounded))
+                .next()
+                .is_some_and(|next| next.starts_with(text))
+        };
+        if self.seen.as_ref().is_none_or(begins_one) { self.intern(text) } else { UNSEEN }
+    }
+
+    fn intern(&mut self, text: &str) -> Content {
         if let Some(known) = self.numbers.get(text) {
             return *known;
         }
@@ -173,7 +195,9 @@ impl Contents {
     }
 
     fn append(&mut self, content: Content, tail: Content) -> Content {
-        assert!(content != UNSEEN, "with appends every value may be seen");
+        if content == UNSEEN {
+            return UNSEEN;
+        }
         if let Some(known) = self.appended.get(&(content, tail)) {
             return *known;
         }

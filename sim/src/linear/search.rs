@@ -15,8 +15,8 @@
 //! - An operation without an answer is placed only where it changes the content and an operation that could come next
 //!   finds the new content. Otherwise the order does as well without it.
 //! - Content is not overwritten while an operation must still find it and no write is left to bring it back.
-//! - With appends, the content must be a beginning of what the next read found, unless something else than an append
-//!   may come between.
+//! - With appends, the value of each of the next reads must begin with the content, or with the value of a write that
+//!   may come before it.
 //!
 //! Limit: the set of placed operations is remembered as 128 bits, a fixed random number for each operation, combined by
 //! exclusive or. Two sets could share one, and then a history could be called a violation that is none; with ten
@@ -32,6 +32,9 @@ use super::list::{List, Span};
 use super::model::{Call, Content, MISSING, Model, Step, plus};
 use super::observe::{Made, made, relevant, seen};
 use crate::history::Operation;
+
+/// Events among which the search looks for a read that can no longer be explained.
+const EVENTS_AHEAD: usize = 256;
 
 /// The result of a search, and the number of placements that it took.
 pub(super) struct Answer {
@@ -312,16 +315,19 @@ impl Search {
         !self.model.grows && self.demands.iter().enumerate().any(|(content, demand)| missed(content, demand))
     }
 
-    /// Whether appending can no longer lead to what the next read found.
+    /// Whether appending can no longer lead to what one of the next reads found.
     fn is_misled(&self) -> bool {
         if !self.model.grows {
             return false;
         }
-        for (step, is_return) in self.list.events() {
+        let mut beginnings = vec![self.content];
+        for (step, is_return) in self.list.events().take(EVENTS_AHEAD) {
+            let is_reachable = |found| beginnings.iter().any(|part| self.model.contents.extends(found, *part));
             match self.model.steps[step].call {
-                Call::Read(found) if is_return => return !self.model.contents.extends(found, self.content),
-                Call::Write(_) | Call::Cas(..) | Call::Add(..) => return false,
-                Call::Read(_) | Call::Append(_) => {}
+                Call::Read(found) if is_return && !is_reachable(found) => return true,
+                Call::Write(left) | Call::Cas(_, left) if !is_return => beginnings.push(left),
+                Call::Add(..) => return false,
+                _ => {}
             }
         }
         false
