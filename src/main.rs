@@ -9,6 +9,10 @@ use matrixkv::cli::{
     serve,
 };
 
+/// glibc's allocator took a seventh of a node's CPU under load.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if matches!(cli.command, Some(Command::Inspect(_) | Command::Config { .. } | Command::Completions { .. })) {

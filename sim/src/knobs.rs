@@ -163,6 +163,10 @@ pub struct Knobs {
     pub inflight_max: u64,
     /// `[raft.raft-log] compact-threshold`.
     pub compact_threshold: u64,
+    /// Whether entries go as soon as every replica has them, as by default. Otherwise the checks have longer logs to
+    /// compare.
+    #[serde(default)]
+    pub compacts_replicated: bool,
     /// `[raft.raft-log] compact-bytes`.
     #[serde(default = "usual_log_bytes")]
     pub compact_bytes: u64,
@@ -332,6 +336,7 @@ impl Knobs {
             inflight_max: pick(&mut raft, &[2, 16, 256]),
             compact_threshold: pick(&mut raft, &[4, 16, 64, 256]),
             // Where values are long, or batches large.
+            compacts_replicated: seeded_rng(seed, "replicated").chance(0.6),
             compact_bytes: pick(&mut seeded_rng(seed, "log-bytes"), &[usual_log_bytes(), usual_log_bytes(), 16 << 10]),
             chunk_bytes: pick(&mut chunks, &[64, 256, 4096, 4 << 20]),
             chunks_max: pick(&mut chunks, &[1, 2, 8]),
@@ -523,7 +528,8 @@ impl Knobs {
              dir-data = {data:?}\nlabels = {labels}\n\
              {redis}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
              quiet-after-ticks = {quiet}\nbatch-bytes-max = {batch}\nmax-inflight-msgs = {inflight}\n\
-             [raft.raft-log]\ncompact-threshold = {compact}\ncompact-bytes = \"{log_bytes}B\"\n\
+             [raft.raft-log]\ncompact-threshold = {compact}\nkeep-replicated = {replicated}\n\
+             compact-bytes = \"{log_bytes}B\"\n\
              [snapshot]\nsnap-chunk-size = \"{chunk}B\"\nmax-concurrency-snap-chunks = {chunks}\n\
              [replication]\nmax-peer-down-time = {peer_down}\nshard-state-check-duration = {check}\n\
              shard-heartbeat-duration = {shard_heartbeat}\nstore-heartbeat-duration = {store_heartbeat}\n\
@@ -549,6 +555,7 @@ impl Knobs {
             batch = self.batch_bytes_max,
             inflight = self.inflight_max,
             compact = self.compact_threshold,
+            replicated = if self.compacts_replicated { 1 } else { 1 << 20 },
             log_bytes = self.compact_bytes,
             chunk = self.chunk_bytes,
             chunks = self.chunks_max,

@@ -7,27 +7,21 @@ use std::fs::read_to_string;
 /// `limits.memory-max` can allow more. Other processes need memory too.
 const MOST: u64 = 4 << 30;
 
-/// A node with less than this spares memory, which costs it up to half of its speed with values of 1 MB.
+/// A node with less than this spares memory, at the price of more page faults.
 const SMALL: u64 = 1 << 30;
 
-/// Has glibc return blocks of 256 KB and more to the system as soon as they are free, if the node is small. Otherwise
-/// glibc keeps them, and values of 1 MB leave gaps among them: a node took twice the memory.
+/// mimalloc's `mi_option_purge_delay`, in milliseconds. Its crate has no name for it.
+const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+
+/// Has the allocator return free memory to the system at once, if the node is small. Otherwise it keeps the memory for
+/// a second, in which many large values come and go.
+#[allow(unsafe_code, reason = "no library offers this as a safe call")]
 pub fn spare(memory_max: u64) {
     if memory_max < SMALL {
-        return_large_blocks();
+        // SAFETY: it takes two numbers and no pointer. Another thread may use the old setting for a moment.
+        unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, 0) };
     }
 }
-
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[allow(unsafe_code, reason = "no library offers this as a safe call")]
-fn return_large_blocks() {
-    // SAFETY: `mallopt` takes two numbers and no pointer. Another thread may use the old setting for a moment.
-    let is_set = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 256 << 10) };
-    debug_assert_eq!(is_set, 1);
-}
-
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-fn return_large_blocks() {}
 
 /// Bytes for `limits.memory-max`; `None` if the system does not say how much memory there is.
 pub fn found() -> Option<u64> {

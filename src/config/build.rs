@@ -57,6 +57,7 @@ fn raft(settings: &Settings) -> RaftConfig {
         // A batch is one proposal, so it may not be longer.
         batch_bytes_max: settings.number("raft.batch-bytes-max").min(max_entry_bytes),
         raft_log: RaftLogConfig {
+            keep_replicated: settings.number("raft.raft-log.keep-replicated"),
             compact_threshold: settings.number("raft.raft-log.compact-threshold"),
             compact_bytes: settings.number("raft.raft-log.compact-bytes"),
         },

@@ -132,6 +132,8 @@ pub const KEYS: &[KeyInfo] = &[
         "limit of one batched proposal, so that a large batch does not starve heartbeats; never over max-entry-bytes"),
     key("raft.raft-log.compact-threshold", "256", Count(1, MANY),
         "entries kept before the log is compacted; four times as many for a follower that lags"),
+    key("raft.raft-log.keep-replicated", "1", Count(1, MANY),
+        "applied entries kept of those that every replica has; entries that are removed this early never reach the data file"),
     key("raft.raft-log.compact-bytes", r#""16MB""#, Size(1, TB),
         "bytes of entries over which fewer are kept; four times as many for a follower that lags"),
 

@@ -65,6 +65,8 @@ pub struct RaftConfig {
 #[allow(missing_docs, reason = "each field is a key, and KEYS says what it means")]
 pub struct RaftLogConfig {
     pub compact_threshold: u64,
+    /// Applied entries that are kept of those that every replica has.
+    pub keep_replicated: u64,
     /// Bytes of entries over which the log is compacted.
     pub compact_bytes: u64,
 }

@@ -7,6 +7,7 @@ use redb::{Database, ReadOnlyTable, ReadableDatabase as _};
 
 use super::{
     EngineError, Table,
+    key::Key,
     layers::{self, Layer, Merged, end_of},
     record::{AllChanges, Changes},
 };
@@ -47,7 +48,7 @@ impl View {
 
     /// The value at `key`.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if let Some(change) = layers::find(&self.0.layers, table, key) {
+        if let Some(change) = layers::find(&self.0.layers, table, &Key::new(key)) {
             return Ok(change.clone());
         }
         let found = self.rows(table).get(key).map_err(EngineError::disk)?;
@@ -121,7 +122,7 @@ impl Batch {
 
     /// The value at `key`, changes included.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match self.changes.get(&table).and_then(|changes| changes.get(key)) {
+        match self.changes.get(&table).and_then(|changes| changes.get(&Key::new(key))) {
             Some(change) => Ok(change.clone()),
             None => self.view.get(table, key),
         }
@@ -131,14 +132,14 @@ impl Batch {
     pub fn put(&mut self, table: Table, key: Vec<u8>, value: Bytes) {
         self.bytes += (key.len() + value.len()) as u64;
         self.must_sync = true;
-        self.changes.entry(table).or_default().insert(key, Some(value));
+        self.changes.entry(table).or_default().insert(Key::new(&key), Some(value));
     }
 
     /// Removes a row, if it exists.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
         self.bytes += key.len() as u64;
         self.must_sync = true;
-        self.changes.entry(table).or_default().insert(key, None);
+        self.changes.entry(table).or_default().insert(Key::new(&key), None);
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending, changes included.
@@ -154,11 +155,11 @@ impl Batch {
         Ok(std::iter::from_fn(move || {
             loop {
                 let is_ours = match (ours.peek(), theirs.peek()) {
-                    (Some((own, _)), Some(Ok((key, _)))) if *own == key => {
+                    (Some((own, _)), Some(Ok((key, _)))) if own[..] == key[..] => {
                         theirs.next();
                         true
                     }
-                    (Some((own, _)), Some(Ok((key, _)))) => *own < key,
+                    (Some((own, _)), Some(Ok((key, _)))) => own[..] < key[..],
                     (Some(_), None) => true,
                     _ => false,
                 };
@@ -166,7 +167,7 @@ impl Batch {
                     return theirs.next();
                 }
                 if let Some((key, Some(value))) = ours.next() {
-                    return Some(Ok((key.clone(), value.clone())));
+                    return Some(Ok((key.to_vec(), value.clone())));
                 }
             }
         }))
@@ -176,9 +177,11 @@ impl Batch {
     pub fn absorb(&mut self, other: Batch) {
         self.bytes += other.bytes;
         self.must_sync |= other.must_sync;
-        for (table, changes) in other.changes {
-            self.changes.entry(table).or_default().extend(changes);
-        }
+        layers::add(&mut self.changes, other.changes);
+    }
+
+    pub(super) fn changes(&self) -> &AllChanges {
+        &self.changes
     }
 
     pub(super) fn into_changes(self) -> AllChanges {

@@ -105,7 +105,7 @@ fn write_layer(
         let mut open = transaction.open_table(table.definition()).map_err(EngineError::disk)?;
         for (key, value) in rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)) {
             if *bytes == 0 {
-                return Ok(Some((*table, key.clone())));
+                return Ok(Some((*table, key.to_vec())));
             }
             *bytes = bytes.saturating_sub(ROW_BYTES + key.len() + value.as_ref().map_or(0, |value| value.len()));
             let is_skipped = value.is_none() && planted(Bug::FlushNoRemovals);

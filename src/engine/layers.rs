@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{
     EngineError, Table,
+    key::Key,
     record::{AllChanges, Changes},
 };
 
@@ -16,18 +17,21 @@ pub(super) type Layer = AllChanges;
 /// Adds later changes.
 pub(super) fn add(layer: &mut Layer, changes: AllChanges) {
     for (table, changes) in changes {
-        // `append` would build the whole tree anew.
-        layer.entry(table).or_default().extend(changes);
+        match layer.get_mut(&table) {
+            // `append` would build the whole tree anew.
+            Some(rows) => rows.extend(changes),
+            None => drop(layer.insert(table, changes)),
+        }
     }
 }
 
-/// The number of rows that a layer changes.
+/// The number of rows that a layer changes, as a measure of the pages that its flush writes.
 pub(super) fn rows(layer: &Layer) -> usize {
     layer.values().map(Changes::len).sum()
 }
 
 /// The last change of a row in `layers`, the oldest of which comes first.
-pub(super) fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &[u8]) -> Option<&'a Option<Bytes>> {
+pub(super) fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &Key) -> Option<&'a Option<Bytes>> {
     layers.iter().rev().find_map(|layer| layer.get(&table)?.get(key))
 }
 
@@ -46,7 +50,7 @@ impl Iterator for Cursor {
         let rows: &Changes = self.layer.get(&self.table)?;
         let from = self.from.as_ref().map(|key| &key[..]);
         let (key, value) = rows.range::<[u8], _>((from, end_of(&self.end))).next()?;
-        let (key, value) = (key.clone(), value.clone());
+        let (key, value) = (key.to_vec(), value.clone());
         self.from = Bound::Excluded(key.clone());
         Some((key, value))
     }

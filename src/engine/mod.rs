@@ -21,6 +21,7 @@ mod compact;
 mod files;
 mod flush;
 mod journal;
+mod key;
 mod layers;
 mod memory;
 mod record;
@@ -66,6 +67,9 @@ const SEGMENT_ROWS: usize = 2048;
 
 /// A flush writes a segment in about so many parts.
 const FLUSH_PARTS: usize = 8;
+
+/// Bytes of a batch that is written in a fraction of a millisecond.
+const BRIEF_BYTES_MAX: u64 = 256 << 10;
 
 const FORMAT_KEY: &[u8] = b"format";
 
@@ -269,6 +273,20 @@ impl Engine {
         Ok(())
     }
 
+    /// Whether a commit of `batch` would only append a short record to the journal, without a sync.
+    pub fn is_brief(&self, batch: &Batch) -> bool {
+        let fits =
+            |journal: &Journal| self.fits(journal, record::length(batch.changes()), layers::rows(batch.changes()));
+        !batch.must_sync()
+            && batch.bytes() <= BRIEF_BYTES_MAX
+            && self.0.journal.try_lock().is_ok_and(|journal| journal.as_ref().is_some_and(fits))
+    }
+
+    /// Whether the segment in use takes so much more.
+    fn fits(&self, journal: &Journal, bytes: usize, rows: usize) -> bool {
+        journal.has_space(bytes) && self.memory().rows() + rows <= self.0.segment_rows
+    }
+
     /// Lets the next flush write all rows that wait in memory, though their segment is not full. It blocks like
     /// [`Self::commit`], and after an error all commits fail.
     pub fn end_segment(&self) -> Result<(), EngineError> {
@@ -288,7 +306,7 @@ impl Engine {
         // The view of the batch is dropped here, so that the newest layer can change in place.
         let changes = batch.into_changes();
         let (bytes, rows) = (record::length(&changes), layers::rows(&changes));
-        if !journal.has_space(bytes) || self.memory().rows() + rows > self.0.segment_rows {
+        if !self.fits(journal, bytes, rows) {
             let is_other_free = !self.must_flush();
             let may_switch = is_other_free || planted(Bug::ReuseSegment);
             if !may_switch || bytes > journal.limit() || rows > self.0.segment_rows {

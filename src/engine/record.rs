@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Table;
+use super::{Table, key::Key};
 use crate::planted::{Bug, planted};
 
 /// Bytes of a record before its changes.
@@ -22,7 +22,7 @@ const ROW_BYTES: usize = 4 + 4;
 const REMOVED: u32 = u32::MAX;
 
 /// Changed rows of a table; `None` removes a row.
-pub(super) type Changes = BTreeMap<Vec<u8>, Option<Bytes>>;
+pub(super) type Changes = BTreeMap<Key, Option<Bytes>>;
 
 /// All changes of a batch.
 pub(super) type AllChanges = BTreeMap<Table, Changes>;
@@ -41,7 +41,7 @@ pub(super) fn sum(seed: u64, bytes: &[u8]) -> u64 {
 
 /// Bytes of a record with these changes.
 pub(super) fn length(changes: &AllChanges) -> usize {
-    let row = |(key, value): (&Vec<u8>, &Option<Bytes>)| ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+    let row = |(key, value): (&Key, &Option<Bytes>)| ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
     let tables = changes.values().map(|rows| TABLE_BYTES + rows.iter().map(row).sum::<usize>());
     PREFIX_BYTES + tables.sum::<usize>()
 }
@@ -94,7 +94,7 @@ impl Record<'_> {
             let rows = changes.entry(table).or_default();
             for _ in 0..bytes.try_get_u32_le().ok()? {
                 let (key, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
-                let key = take(&mut bytes, key)?.to_vec();
+                let key = Key::new(take(&mut bytes, key)?);
                 let is_removed = value == REMOVED;
                 let is_removed = is_removed || planted(Bug::ReplayEmptyAsRemoved) && value == 0;
                 let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take(&mut bytes, value)?)) };
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn every_table_keeps_its_name() {
         for &table in Table::ALL {
-            let rows = Changes::from([(vec![1], Some(Bytes::from_static(b"v"))), (vec![2, 3], None)]);
+            let rows = Changes::from([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = AllChanges::from([(table, rows)]);
             let (bytes, sum) = encode(7, 9, &changes);
             let records = found(&bytes, 7);

@@ -52,6 +52,15 @@ pub trait Disk: Clone + Send + Sync + 'static {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static;
+
+    /// As [`Self::offload`], for work without a sync. A real node runs it on the caller's thread, since waking another
+    /// one takes longer.
+    fn run_briefly<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send {
+        self.offload(work)
+    }
 }
 
 /// A file, read and written at offsets.

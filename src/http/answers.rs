@@ -17,6 +17,9 @@ use crate::{
     wire::{Health, Value, Versioned},
 };
 
+/// Bytes that are enough for most answers without a value.
+const SHORT_BYTES: usize = 128;
+
 #[derive(Serialize)]
 struct Written<'a> {
     key: &'a str,
@@ -298,9 +301,14 @@ pub(super) fn tag_of(version: u64) -> String {
 }
 
 fn read(key: &str, value: Option<&Value>) -> Response {
-    let text = value.map(|value| String::from_utf8_lossy(value)).unwrap_or_default();
-    let value_base64 = value.and_then(|value| exact(value));
-    json(StatusCode::OK, &Read { key, value: &text, error: "", found: value.is_some(), value_base64 })
+    let bytes = value.map_or(&[][..], |value| value);
+    // `from_utf8` is many times faster than `from_utf8_lossy`.
+    let (text, value_base64) = match str::from_utf8(bytes) {
+        Ok(text) => (text.into(), None),
+        Err(_) => (String::from_utf8_lossy(bytes), exact(bytes)),
+    };
+    let answer = Read { key, value: &text, error: "", found: value.is_some(), value_base64 };
+    json_of_about(SHORT_BYTES + text.len(), StatusCode::OK, &answer)
 }
 
 fn failed(key: &str, status: StatusCode, error: &str, is_read: bool) -> Response {
@@ -323,7 +331,12 @@ pub(super) fn get_error(error: &ApiError) -> Response {
 
 /// An answer as JSON.
 pub(super) fn json<T: Serialize>(status: StatusCode, answer: &T) -> Response {
-    let body = serde_json::to_vec(answer).expect("our answers are JSON");
+    json_of_about(SHORT_BYTES, status, answer)
+}
+
+fn json_of_about<T: Serialize>(bytes: usize, status: StatusCode, answer: &T) -> Response {
+    let mut body = Vec::with_capacity(bytes);
+    serde_json::to_writer(&mut body, answer).expect("our answers are JSON");
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));

@@ -3,6 +3,7 @@
 use axum::{
     Router as App,
     body::Body,
+    extract::Request,
     http::{Method, StatusCode, Uri, header},
     response::{IntoResponse, Response},
     routing::any,
@@ -10,22 +11,64 @@ use axum::{
 
 use super::{
     answers::{self, answer_data, get_error, json, plain_error},
-    authorized::Authorized,
+    authorized::{Authorized, authorize, unauthorized},
     bodies::{hold, read_body},
     console, export, kv, operate,
     parse::{self, ApiError},
-    routing::{neither_get_nor_post, only, unknown_path},
+    routing::{neither_get_nor_post, only, unknown_path, wrong_method},
+    serve::Handler,
     settings, users,
 };
-use crate::{env::Env, front::Front, types::ClusterVersion, wire::Op};
+use crate::{config::Limits, env::Env, front::Front, types::ClusterVersion, wire::Op};
 
-/// The API over `front`.
-pub fn api<E: Env>(front: Front<E>) -> App {
+/// The API of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Api<E: Env> {
+    front: Front<E>,
+    other_paths: App,
+}
+
+impl<E: Env> Api<E> {
+    /// The API over `front`.
+    pub fn new(front: Front<E>) -> Api<E> {
+        Api { other_paths: other_paths(front.clone()), front }
+    }
+}
+
+impl<E: Env> Handler for Api<E> {
+    /// Requests for one key do not pass axum's router, whose layers each allocate and copy.
+    async fn answer(&self, request: Request) -> Response {
+        let kind = match (request.uri().path(), request.method()) {
+            ("/set", &Method::POST) => OnKey::Set,
+            ("/get", &Method::GET) => OnKey::Get,
+            ("/delete", &Method::POST) => OnKey::Delete,
+            ("/set" | "/delete", _) => return wrong_method(&request, &Method::POST),
+            ("/get", _) => return wrong_method(&request, &Method::GET),
+            (path, _) if path.strip_prefix(kv::PATH).is_some_and(|key| !key.is_empty()) => OnKey::Bytes,
+            _ => return self.other_paths.answer(request).await,
+        };
+        let (head, body) = request.into_parts();
+        match (authorize(&head, &self.front), kind) {
+            (Err(failure), _) => unauthorized(&failure),
+            (Ok(front), OnKey::Set) => write(&front, body, parse::set).await,
+            (Ok(front), OnKey::Get) => get(&front, &head.uri).await,
+            (Ok(front), OnKey::Delete) => write(&front, body, parse::delete).await,
+            (Ok(front), OnKey::Bytes) => Box::pin(kv::kv(front, head, body)).await,
+        }
+    }
+}
+
+/// A request for one key.
+enum OnKey {
+    Set,
+    Get,
+    Delete,
+    /// `/kv/KEY`, with any method.
+    Bytes,
+}
+
+fn other_paths<E: Env>(front: Front<E>) -> App {
     App::new()
-        .route("/set", only(Method::POST, any(set::<E>)))
-        .route("/get", only(Method::GET, any(get::<E>)))
-        .route("/delete", only(Method::POST, any(delete::<E>)))
-        .route(&format!("{}{{*key}}", kv::PATH), any(kv::kv::<E>))
         .route("/scan", only(Method::GET, any(operate::scan::<E>)))
         .route("/export", only(Method::GET, any(export::export::<E>)))
         .route("/split", only(Method::POST, any(operate::split::<E>)))
@@ -46,22 +89,16 @@ pub fn api<E: Env>(front: Front<E>) -> App {
         .with_state(front)
 }
 
-async fn set<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    match read_body(&front, body).await {
-        Err(error) => plain_error(&error),
-        Ok(body) => write(&front, parse::set(&body, &front.limits)).await,
-    }
-}
-
-async fn delete<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    match read_body(&front, body).await {
-        Err(error) => plain_error(&error),
-        Ok(body) => write(&front, parse::delete(&body, &front.limits)).await,
-    }
-}
-
-async fn write<E: Env>(front: &Front<E>, asked: Result<(String, Op), ApiError>) -> Response {
-    match asked {
+async fn write<E: Env>(
+    front: &Front<E>,
+    body: Body,
+    parse: impl Fn(&[u8], &Limits) -> Result<(String, Op), ApiError>,
+) -> Response {
+    let body = match read_body(front, body).await {
+        Ok(body) => body,
+        Err(error) => return plain_error(&error),
+    };
+    match parse(&body, &front.limits) {
         Err(error) => plain_error(&error),
         Ok((key, op)) => match front.admit(op.name()) {
             Err(full) => plain_error(&ApiError::overloaded(&key, &full)),
@@ -70,9 +107,9 @@ async fn write<E: Env>(front: &Front<E>, asked: Result<(String, Op), ApiError>) 
     }
 }
 
-async fn get<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+async fn get<E: Env>(front: &Front<E>, uri: &Uri) -> Response {
     let has_versions = front.router.knows(ClusterVersion::CONDITIONS);
-    match parse::get(&uri, has_versions, &front.limits) {
+    match parse::get(uri, has_versions, &front.limits) {
         Err(error) => get_error(&error),
         Ok((key, op)) => match front.admit(op.name()) {
             Err(full) => get_error(&ApiError::overloaded(&key, &full)),

@@ -22,24 +22,29 @@ impl<E: Env> FromRequestParts<Front<E>> for Authorized<E> {
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
-        if request.method != Method::GET && is_of_another_site(&request.headers) {
-            return Err(refused(&Failure::Denied("a page of another site may change nothing here".into())));
-        }
-        let Some(role) = role(&request.method, request.uri.path()) else { return Ok(Authorized(front.clone())) };
-        if request.method == Method::POST && request.headers.contains_key(IDEMPOTENCY_KEY) {
-            let why = format!("{IDEMPOTENCY_KEY}: only PUT and DELETE {KEY_PATH}KEY take it");
-            return Err(refused(&Failure::Invalid(why)));
-        }
-        let front = front.for_token(token(&request.headers).as_ref());
-        match front.caller.demand(role) {
-            Ok(()) => Ok(Authorized(front)),
-            Err(failure @ Failure::Unauthenticated(_)) => {
-                // A browser asks for name and token then.
-                Err(([(header::WWW_AUTHENTICATE, "Basic realm=\"matrixkv\"")], refused(&failure)).into_response())
-            }
-            Err(failure) => Err(refused(&failure)),
-        }
+        authorize(request, front).map(Authorized).map_err(|failure| unauthorized(&failure))
     }
+}
+
+/// The node for the sender of `request`, if the sender has the role that it needs.
+pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, Failure> {
+    if request.method != Method::GET && is_of_another_site(&request.headers) {
+        return Err(Failure::Denied("a page of another site may change nothing here".into()));
+    }
+    let Some(role) = role(&request.method, request.uri.path()) else { return Ok(front.clone()) };
+    if request.method == Method::POST && request.headers.contains_key(IDEMPOTENCY_KEY) {
+        return Err(Failure::Invalid(format!("{IDEMPOTENCY_KEY}: only PUT and DELETE {KEY_PATH}KEY take it")));
+    }
+    let front = front.for_token(token(&request.headers).as_ref());
+    front.caller.demand(role)?;
+    Ok(front)
+}
+
+/// The answer to a request that [`authorize`] has refused.
+pub(super) fn unauthorized(failure: &Failure) -> Response {
+    // With this header a browser asks for name and token.
+    let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"matrixkv\"")];
+    (matches!(failure, Failure::Unauthenticated(_)).then_some(challenge), refused(failure)).into_response()
 }
 
 /// Whether a browser sends this for a page that another server has given it. It would add certificate and token of its

@@ -2,7 +2,7 @@
 
 use axum::{
     body::Body,
-    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header},
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header, request::Parts},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -10,7 +10,6 @@ use percent_encoding::percent_decode_str;
 
 use super::{
     answers::{answer_data, get_error, plain_error, tag_of},
-    authorized::Authorized,
     bodies::{hold, read_body},
     parse::{self, ApiError, IDEMPOTENCY_KEY, check_key_bytes, value_too_long},
 };
@@ -33,13 +32,7 @@ const ID_BYTES_MAX: usize = 255;
 /// The methods that a key takes.
 const METHODS: &str = "GET, HEAD, PUT, DELETE";
 
-pub(super) async fn kv<E: Env>(
-    Authorized(front): Authorized<E>,
-    method: Method,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Body,
-) -> Response {
+pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
     let (key, lifetime) = match key_of(&uri).and_then(|key| Ok((key, lifetime_of(&uri, &method)?))) {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),

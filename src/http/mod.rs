@@ -22,7 +22,7 @@ mod settings;
 mod timer;
 mod users;
 
-pub use api::api;
+pub use api::Api;
 pub use discovery::discovery;
 pub use parse::ApiError;
 pub use serve::serve;

@@ -38,9 +38,9 @@ impl ApiError {
 
 /// `POST /set`.
 pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
-    let fields = fields(body, &["key", "value"])?;
-    let key = key_field(&fields, limits)?;
-    let value = string(&fields, "value", &key)?;
+    let mut fields = fields(body, &["key", "value"])?;
+    let key = key_field(&mut fields, limits)?;
+    let value = string(&mut fields, "value", &key)?;
     if value.len() > limits.value_bytes_max {
         return Err(value_too_long(&key, value.len(), limits));
     }
@@ -50,16 +50,16 @@ pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError
 
 /// `POST /delete`.
 pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
-    let fields = fields(body, &["key"])?;
-    let key = key_field(&fields, limits)?;
+    let mut fields = fields(body, &["key"])?;
+    let key = key_field(&mut fields, limits)?;
     let op = Op::Delete { key: Bytes::from(key.clone()) };
     Ok((key, op))
 }
 
 /// `POST /split`.
 pub(super) fn split(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
-    let fields = fields(body, &["key"])?;
-    let key = key_field(&fields, limits)?;
+    let mut fields = fields(body, &["key"])?;
+    let key = key_field(&mut fields, limits)?;
     let op = Op::Split { key: Bytes::from(key.clone()) };
     Ok((key, op))
 }
@@ -152,27 +152,27 @@ fn decode(text: &str) -> Result<String, ApiError> {
 /// The body as a JSON object with the fields `known` and no others, so that a misspelt one is not ignored.
 fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
     let text = std::str::from_utf8(body).map_err(|_| ApiError::bad("", "the body is not UTF-8"))?;
-    let expected = format!("expected a JSON object with {}", known.join(" and "));
+    let expected = || format!("expected a JSON object with {}", known.join(" and "));
     let value = serde_json::from_str(text).map_err(|error| {
         let empty = if text.trim().is_empty() { "the body is empty".to_owned() } else { error.to_string() };
-        ApiError::bad("", format!("{empty}; {expected}"))
+        ApiError::bad("", format!("{empty}; {}", expected()))
     })?;
-    let Value::Object(fields) = value else { return Err(ApiError::bad("", expected)) };
+    let Value::Object(fields) = value else { return Err(ApiError::bad("", expected())) };
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(other) => Err(ApiError::bad("", format!("unknown field {other:?}; {expected}"))),
+        Some(other) => Err(ApiError::bad("", format!("unknown field {other:?}; {}", expected()))),
         None => Ok(fields),
     }
 }
 
-fn string(fields: &Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
-    match fields.get(name) {
-        Some(Value::String(text)) => Ok(text.clone()),
+fn string(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
+    match fields.remove(name) {
+        Some(Value::String(text)) => Ok(text),
         Some(_) => Err(ApiError::bad(key, format!("{name}: must be a JSON string"))),
         None => Err(ApiError::bad(key, format!("the field {name} is missing"))),
     }
 }
 
-fn key_field(fields: &Map<String, Value>, limits: &Limits) -> Result<String, ApiError> {
+fn key_field(fields: &mut Map<String, Value>, limits: &Limits) -> Result<String, ApiError> {
     let key = string(fields, "key", "")?;
     check_key(&key, limits)?;
     Ok(key)

@@ -18,11 +18,16 @@ pub(super) fn only<S: Clone + Send + Sync + 'static>(method: Method, handler: Me
             if request.method() == method {
                 return next.run(request).await;
             }
-            let why = format!("{} {}: this path takes {method}", request.method(), request.uri().path());
-            let answer = plain_error(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));
-            ([("allow", method.as_str())], answer).into_response()
+            wrong_method(&request, &method)
         }
     }))
+}
+
+/// The answer to a request for a path that takes `method` only.
+pub(super) fn wrong_method(request: &Request, method: &Method) -> Response {
+    let why = format!("{} {}: this path takes {method}", request.method(), request.uri().path());
+    let answer = plain_error(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));
+    ([("allow", method.as_str())], answer).into_response()
 }
 
 pub(super) fn neither_get_nor_post(method: &Method, path: &str) -> Response {

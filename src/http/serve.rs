@@ -1,10 +1,14 @@
 //! Serves HTTP/1.1 over the Env's streams.
 
-use std::pin::pin;
+use std::{convert::Infallible, pin::pin};
 
-use axum::Router;
-use futures_util::future::{Either, select};
-use hyper::server::conn::http1;
+use axum::{Router, body::Body, extract::Request, response::Response};
+use futures_util::future::{Either, FutureExt, select};
+use hyper::{
+    body::Incoming,
+    server::conn::http1,
+    service::{Service, service_fn},
+};
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 
 use super::timer::EnvTimer;
@@ -17,13 +21,27 @@ use crate::{
 /// hyper takes no smaller buffer.
 const BUFFER_MIN: usize = 8192;
 
+/// Answers the requests of a port.
+pub trait Handler: Clone + Send + Sync + 'static {
+    /// The answer to `request`.
+    fn answer(&self, request: Request) -> impl Future<Output = Response> + Send;
+}
+
+impl Handler for Router {
+    async fn answer(&self, request: Request) -> Response {
+        let Ok(answer) = TowerToHyperService::new(self.clone()).call(request).await;
+        answer
+    }
+}
+
 /// Serves `app` until `stop` is raised, then answers the requests in flight.
-pub async fn serve<E: Env>(env: E, listener: E::Listener, app: Router, limits: Limits, stop: Signal) {
+pub async fn serve<E: Env>(env: E, listener: E::Listener, app: impl Handler, limits: Limits, stop: Signal) {
     let connection = |stream| connection(env.clone(), stream, app.clone(), limits.clone(), stop.clone());
     accept(env.clone(), listener, limits.clone(), stop.clone(), connection).await;
 }
 
-async fn connection<E: Env>(env: E, stream: E::Stream, app: Router, limits: Limits, stop: Signal) {
+async fn connection<E: Env>(env: E, stream: E::Stream, app: impl Handler, limits: Limits, stop: Signal) {
+    let service = service_fn(|request: Request<Incoming>| app.answer(request.map(Body::new)).map(Ok::<_, Infallible>));
     let connection = http1::Builder::new()
         .timer(EnvTimer(env))
         .header_read_timeout(limits.header_timeout)
@@ -31,7 +49,7 @@ async fn connection<E: Env>(env: E, stream: E::Stream, app: Router, limits: Limi
         .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
         // The header `date` would need a wall clock.
         .auto_date_header(false)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+        .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     let ended = match select(connection.as_mut(), pin!(stop.raised())).await {
         Either::Left((ended, _)) => ended,

@@ -1,6 +1,7 @@
 //! The driver of a state machine: it takes inputs, commits batches and sends messages. Store and Prophet each have one.
 
 use std::{
+    ops::Range,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -28,6 +29,9 @@ const BYTES_PER_TURN: usize = 4 << 20;
 /// that was paused, does not make all peers look silent.
 const LEAP_TICKS_MAX: u32 = 10;
 
+/// Turns on a slow disk. Timers are too coarse for shorter ones, and a longer one was a stall.
+const SLOW_TURN: Range<Duration> = Duration::from_millis(2)..Duration::from_millis(50);
+
 /// A state machine: Store or Prophet.
 pub(super) trait Driven: Send + 'static {
     type Input: Send + 'static;
@@ -46,6 +50,10 @@ pub(super) trait Driven: Send + 'static {
     fn deduct_wait(_: &mut Self::Input, _clock: Instant) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
+    /// Whether the last turn has left entries that a majority has not acknowledged yet.
+    fn awaits_followers(&self) -> bool {
+        false
+    }
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
     fn advance(&mut self) -> Vec<Self::Send>;
 }
@@ -110,34 +118,11 @@ pub(super) async fn drive<E: Env, M: Driven>(
     let mut next_tick = env.now() + tick_interval;
     let mut steady = Steady::new(env.now(), tick_interval * LEAP_TICKS_MAX);
     let mut view = None;
+    let mut acknowledged_by = Instant::default();
     while !machine.is_over() {
-        if !machine.has_work() {
-            match within(&env, next_tick.since(env.now()), inbox.recv()).await {
-                Some(Some(mut input)) => {
-                    let clock = env.now();
-                    M::deduct_wait(&mut input, clock);
-                    machine.step(steady.at(clock), input);
-                }
-                Some(None) => return Ok(machine),
-                None => {}
-            }
-        }
-        let mut bytes = 0;
-        for _ in 0..INPUTS_PER_TURN {
-            if bytes >= BYTES_PER_TURN {
-                break;
-            }
-            match inbox.try_recv() {
-                Ok((mut input, length)) => {
-                    bytes += length;
-                    // Each input has a time of its own: the lifetime of a key must not begin before its request came.
-                    let clock = env.now();
-                    M::deduct_wait(&mut input, clock);
-                    machine.step(steady.at(clock), input);
-                }
-                Err(mpsc::error::TryRecvError::Disconnected) => return Ok(machine),
-                Err(mpsc::error::TryRecvError::Empty) => break,
-            }
+        let until = Until { next_tick, acknowledged: acknowledged_by };
+        if !take_inputs(&env, &mut machine, &mut inbox, &mut steady, until).await {
+            return Ok(machine);
         }
         let clock = env.now();
         let now = steady.at(clock);
@@ -154,11 +139,60 @@ pub(super) async fn drive<E: Env, M: Driven>(
             if let Some(input) = turn(&env, &engine, &mut view, &mut machine, &pace, &mut deliver).await? {
                 machine.step(now, input);
             }
+            acknowledged_by = env.now() + patience_for_followers(env.now().since(clock));
             // Long work comes in slices, and other tasks of this thread run between them.
             tokio::task::yield_now().await;
         }
     }
     Ok(machine)
+}
+
+/// How long the driver waits for inputs.
+#[derive(Clone, Copy)]
+struct Until {
+    /// If the machine has no work.
+    next_tick: Instant,
+    /// If it has, and followers are about to acknowledge its entries.
+    acknowledged: Instant,
+}
+
+/// Followers sync beside their leader, so their acknowledgements come just after its commit has ended. If the next
+/// commit had begun by then, clients would wait for that one too. On a slow disk a short wait is cheaper.
+fn patience_for_followers(last_turn: Duration) -> Duration {
+    if SLOW_TURN.contains(&last_turn) { last_turn / 3 } else { Duration::ZERO }
+}
+
+/// Gives the machine the inputs of one turn. False if the inbox is closed.
+async fn take_inputs<E: Env, M: Driven>(
+    env: &E,
+    machine: &mut M,
+    inbox: &mut Inbox<M::Input>,
+    steady: &mut Steady,
+    until: Until,
+) -> bool {
+    let (mut count, mut bytes) = (0, 0);
+    while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
+        let next = match inbox.try_recv() {
+            Ok(next) => Some(next),
+            Err(mpsc::error::TryRecvError::Disconnected) => None,
+            Err(mpsc::error::TryRecvError::Empty) => {
+                let end = match machine.has_work() {
+                    false if count == 0 => until.next_tick,
+                    true if env.now() < until.acknowledged && machine.awaits_followers() => until.acknowledged,
+                    _ => break,
+                };
+                let Some(next) = within(env, end.since(env.now()), inbox.recv()).await else { break };
+                next
+            }
+        };
+        let Some((mut input, length)) = next else { return false };
+        (count, bytes) = (count + 1, bytes + length);
+        // Each input has a time of its own: the lifetime of a key must not begin before its request came.
+        let clock = env.now();
+        M::deduct_wait(&mut input, clock);
+        machine.step(steady.at(clock), input);
+    }
+    true
 }
 
 /// One turn. Gives the disk's free space after a commit, as an input for the machine. `view` is the engine's state if
@@ -185,7 +219,9 @@ async fn turn<E: Env, M: Driven>(
         let (committer, disk, folder, reserve) =
             (engine.clone(), env.disk().clone(), pace.folder.clone(), pace.disk_reserve);
         let began = env.now();
-        let committed = env.disk().offload(move || commit(&committer, batch, &disk, &folder, reserve)).await;
+        let is_brief = engine.is_brief(&batch);
+        let work = move || commit(&committer, batch, &disk, &folder, reserve);
+        let committed = if is_brief { env.disk().run_briefly(work).await } else { env.disk().offload(work).await };
         pace.metrics.commit(env.now().since(began));
         space = committed.inspect_err(|error| failed(env, error))?;
         pace.flush.begin(env, engine);

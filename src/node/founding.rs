@@ -93,7 +93,7 @@ impl<E: Env> ProphetTask<E> {
     async fn next_caller(&self, inbox: &mut Inbox<Input>, wait: Duration) -> Result<Option<String>, NodeError> {
         let until = self.parts.env.now() + wait;
         while let Some(input) = within(&self.parts.env, until.since(self.parts.env.now()), inbox.recv()).await {
-            let Some(input) = input else { return Err(NodeError::Start("the node is stopping".into())) };
+            let Some((input, _)) = input else { return Err(NodeError::Start("the node is stopping".into())) };
             if let Some(member) = self.caller(input) {
                 return Ok(Some(member));
             }

@@ -55,9 +55,9 @@ impl<I> Sender<I> {
 }
 
 impl<I> Inbox<I> {
-    /// The next input; `None` once the sender is gone.
-    pub async fn recv(&mut self) -> Option<I> {
-        self.0.recv().await.map(|(input, _)| input)
+    /// The next input with its bytes; `None` once the sender is gone.
+    pub async fn recv(&mut self) -> Option<(I, usize)> {
+        self.0.recv().await.map(|(input, permit)| (input, permit.num_permits()))
     }
 
     /// The next input with its bytes, if there is one now.

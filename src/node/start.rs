@@ -137,7 +137,7 @@ impl<E: Env> Node<E> {
                     redis::serve(front.clone(), listener).await;
                 }
             };
-            join(http::serve(env, api_listener, http::api(front.clone()), limits, stop), redis).await;
+            join(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis).await;
             // The task that stops the node may have given up.
             let _ = done.send(()).await;
         });

@@ -42,6 +42,10 @@ impl Driven for Store {
         Store::has_work(self)
     }
 
+    fn awaits_followers(&self) -> bool {
+        Store::awaits_followers(self)
+    }
+
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
         let ready = Store::ready(self, batch)?;
         Ok(Turn {

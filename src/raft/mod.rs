@@ -141,6 +141,8 @@ pub struct GroupConfig {
     pub max_entry_bytes: u64,
     /// Entries that are kept behind the applied index.
     pub compact_threshold: u64,
+    /// Applied entries that are kept of those that every replica has.
+    pub keep_replicated: u64,
     /// Bytes of entries over which fewer are kept.
     pub compact_bytes: u64,
     /// Proposals that may wait in a group.
@@ -166,6 +168,7 @@ impl GroupConfig {
             max_inflight_msgs: config.raft.max_inflight_msgs,
             batch_bytes_max: config.raft.batch_bytes_max,
             max_entry_bytes: config.raft.max_entry_bytes,
+            keep_replicated: config.raft.raft_log.keep_replicated,
             compact_threshold: config.raft.raft_log.compact_threshold,
             compact_bytes: config.raft.raft_log.compact_bytes,
             proposals_max: config.limits.proposals_pending_max,

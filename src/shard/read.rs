@@ -1,5 +1,7 @@
 //! Reads. View and descriptor are of the same commit, so that a read never returns a key that the shard did not own.
 
+use std::cell::OnceCell;
+
 use bytes::Bytes;
 
 use super::{Content, KvMachine, Row};
@@ -26,34 +28,51 @@ pub struct Page {
     pub end: Bytes,
 }
 
-fn machine(view: &View, shard: ShardId) -> Result<Option<KvMachine>, EngineError> {
-    let row = GroupRow::read(view, shard)?.filter(GroupRow::is_initialised);
-    row.map(|row| Ok(decode(&row.machine)?)).transpose()
+/// A shard in a view. Its descriptor is read once, for all reads of a turn.
+pub struct ShardView<'a> {
+    /// The view.
+    pub view: &'a View,
+    shard: ShardId,
+    machine: OnceCell<Result<Option<KvMachine>, EngineError>>,
 }
 
-/// The content of `key` in `view`.
-pub fn read(view: &View, shard: ShardId, key: &[u8]) -> Result<Result<Option<Content>, NotOwned>, EngineError> {
-    let owned = machine(view, shard)?.is_some_and(|machine| machine.shard().range.contains(key));
+impl ShardView<'_> {
+    /// `shard` in `view`.
+    pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
+        ShardView { view, shard, machine: OnceCell::new() }
+    }
+
+    /// `None` if the view has no replica with data.
+    fn range(&self) -> Result<Option<&KeyRange>, EngineError> {
+        let machine = self.machine.get_or_init(|| {
+            let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);
+            row.map(|row| Ok(decode(&row.machine)?)).transpose()
+        });
+        Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|machine| &machine.shard().range))
+    }
+}
+
+/// The content of `key`.
+pub fn read(shard: &ShardView, key: &[u8]) -> Result<Result<Option<Content>, NotOwned>, EngineError> {
+    let owned = shard.range()?.is_some_and(|range| range.contains(key));
     let owned = owned || planted(Bug::DropRangeCheck) || planted(Bug::ReadAcrossSplit);
     if !owned {
         return Ok(Err(NotOwned));
     }
-    let row = view.get(Table::Data, key)?;
+    let row = shard.view.get(Table::Data, key)?;
     Ok(Ok(row.map(|row| Row::decode(&row)).transpose()?.and_then(|row| row.content)))
 }
 
 /// The rows from `range.start` on: at most `rows_max` of them and about `bytes_max` bytes, none beyond `range.end` or
 /// the shard's own end. The page says where the next one begins, which may be in the next shard.
 pub fn scan(
-    view: &View,
-    shard: ShardId,
+    shard: &ShardView,
     range: &KeyRange,
     rows_max: usize,
     bytes_max: usize,
 ) -> Result<Result<Page, NotOwned>, EngineError> {
     assert!(!planted(Bug::PanicOverScan), "a scan panics on purpose");
-    let Some(machine) = machine(view, shard)? else { return Ok(Err(NotOwned)) };
-    let own = &machine.shard().range;
+    let Some(own) = shard.range()? else { return Ok(Err(NotOwned)) };
     if !own.contains(&range.start) {
         return Ok(Err(NotOwned));
     }
@@ -61,7 +80,7 @@ pub fn scan(
     let end = if ends_here { &range.end } else { &own.end };
     let shard_end = Bytes::from(own.end.clone());
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    for row in view.scan(Table::Data, &range.start, end)? {
+    for row in shard.view.scan(Table::Data, &range.start, end)? {
         let (key, row) = row?;
         let content = Row::decode(&row)?.content;
         // Rows of missing keys count, so that a page ends among many of them.

@@ -19,7 +19,6 @@
 //! - free space does not show the rows that wait in memory for the next flush: up to two segments of the journal, and a
 //!   page or two for each row. The reserve must be larger than that.
 
-use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Store;
@@ -27,7 +26,7 @@ use crate::{
     engine::{EngineError, Table, View},
     raft::GroupRow,
     shard::KvMachine,
-    wire::{Op, RaftMessage, Refusal, decode},
+    wire::{Op, Refusal, decode},
 };
 
 /// Free space in bytes. All is zero until the disk was measured.
@@ -77,10 +76,8 @@ pub fn bytes_held(view: &View) -> Result<u64, EngineError> {
 
 /// Whether a message adds commands to the log. The empty entry of a new term is not counted: without it nobody could
 /// read from full disks.
-pub(super) fn brings_commands(message: &RaftMessage) -> bool {
-    Message::parse_from_bytes(&message.message).is_ok_and(|inner| {
-        inner.get_msg_type() == MessageType::MsgAppend && inner.entries.iter().any(|entry| !entry.data.is_empty())
-    })
+pub(super) fn brings_commands(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgAppend && message.entries.iter().any(|entry| !entry.data.is_empty())
 }
 
 impl Store {

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
-    shard::NotOwned,
+    shard::{NotOwned, ShardView},
     types::ShardId,
     wire::{DataReply, Exported, HeldView, Refusal},
 };
@@ -122,7 +122,9 @@ impl Store {
             let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
             let view = &export.view;
             let view = if planted(Bug::ExportFromNewest) { newest } else { view };
-            let reply = match contained(|| read_page(view, export.shard, &from, bytes_max, self.held_view(number))) {
+            let reply = match contained(|| {
+                read_page(&ShardView::new(view, export.shard), &from, bytes_max, self.held_view(number))
+            }) {
                 Err(why) => DataReply::Refused(Refusal::Panicked(why)),
                 Ok(Err(EngineError::Damaged(why))) => {
                     self.quarantine(export.shard, why);

@@ -1,8 +1,9 @@
 //! Input of a store. A raft message is for one replica id. An order of Prophet is for one `conf_ver`.
 
-use raft::eraftpb::MessageType;
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
 
-use super::{Store, disk_space, early, peer_stores::Why, quarantine::contained_each};
+use super::{Store, disk_space, peer_stores::Why, quarantine::contained_each};
 use crate::{
     planted::{Bug, planted},
     raft::Group,
@@ -14,16 +15,17 @@ use crate::{
 impl Store {
     pub(super) fn step_raft(&mut self, message: RaftMessage) {
         let shard = message.shard;
+        let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
         // raft's snapshot message travels as the head of each chunk, and the group gets it when all rows are in place.
-        let is_snapshot = early::kind(&message) == Some(MessageType::MsgSnapshot);
+        let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
         if !self.admit_message(&message) || self.replicas.is_installing(shard) || is_snapshot {
             return;
         }
         // The leader sends it again.
-        if self.has_no_space_for_entries() && disk_space::brings_commands(&message) {
+        if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
             return;
         }
-        self.with_group(shard, |group| group.step(message));
+        self.with_group(shard, |group| group.step_decoded(&message, inner));
         self.touch(shard);
     }
 

@@ -84,6 +84,8 @@ pub struct Store {
     dirty: BTreeSet<ShardId>,
     /// Shards whose group has output in the batch under way.
     turned: Vec<ShardId>,
+    /// The same of the turn before.
+    last_turned: Vec<ShardId>,
     waiting: WaitingRequests,
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
@@ -136,6 +138,7 @@ impl Store {
             early_messages: early::EarlyMessages::default(),
             dirty: BTreeSet::new(),
             turned: Vec::new(),
+            last_turned: Vec::new(),
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
             version: ClusterVersion::FIRST,

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use crate::{
-    engine::{EngineError, View},
-    shard::{self, Content, NotOwned, Page},
-    types::{KeyRange, ShardId},
+    engine::EngineError,
+    shard::{self, Content, NotOwned, Page, ShardView},
+    types::KeyRange,
     wire::{DataReply, Exported, Fetched, HeldView, Op, Updated, Versioned},
 };
 
@@ -15,8 +15,7 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 /// Reads the rows of `op`, if the shard owns them in this view. An export that goes on names `held`. `time` is that of
 /// the shard.
 pub(super) fn read(
-    view: &View,
-    shard: ShardId,
+    shard: &ShardView,
     op: &Op,
     held: HeldView,
     time: u64,
@@ -24,23 +23,23 @@ pub(super) fn read(
     match op {
         Op::Scan { range, rows_max, bytes_max } => {
             let bytes_max = (*bytes_max as usize).min(SCAN_BYTES_MAX);
-            let page = shard::scan(view, shard, range, *rows_max as usize, bytes_max)?;
+            let page = shard::scan(shard, range, *rows_max as usize, bytes_max)?;
             Ok(page.map(|page| DataReply::Rows { rows: page.rows, next: page.next }))
         }
-        Op::Export { from, bytes_max, .. } => read_page(view, shard, from, *bytes_max, held),
+        Op::Export { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held),
         Op::Read { key } => {
             let versioned = |Content { version, value, .. }| Versioned { version, value };
-            Ok(shard::read(view, shard, key)?.map(|found| DataReply::Versioned(found.map(versioned))))
+            Ok(shard::read(shard, key)?.map(|found| DataReply::Versioned(found.map(versioned))))
         }
         Op::Fetch { key } => {
             let fetched = |Content { version, expiry, value }| {
                 let millis_left = expiry.map(|expiry| expiry.saturating_sub(time).max(1));
                 Fetched { version, millis_left, value }
             };
-            Ok(shard::read(view, shard, key)?.map(|found| DataReply::Fetched(found.map(fetched))))
+            Ok(shard::read(shard, key)?.map(|found| DataReply::Fetched(found.map(fetched))))
         }
         _ => {
-            let read = shard::read(view, shard, op.key())?;
+            let read = shard::read(shard, op.key())?;
             Ok(read.map(|found| DataReply::Value(found.map(|found| found.value))))
         }
     }
@@ -48,14 +47,13 @@ pub(super) fn read(
 
 /// A page of the shard's rows in `view`. If there are more, it names `held`.
 pub(super) fn read_page(
-    view: &View,
-    shard: ShardId,
+    shard: &ShardView,
     from: &Bytes,
     bytes_max: u32,
     held: HeldView,
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
     let (range, bytes_max) = (KeyRange { start: from.to_vec(), end: Vec::new() }, bytes_max as usize);
-    let page = shard::scan(view, shard, &range, usize::MAX, bytes_max.min(SCAN_BYTES_MAX))?;
+    let page = shard::scan(shard, &range, usize::MAX, bytes_max.min(SCAN_BYTES_MAX))?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
         DataReply::Exported(Exported { rows, end, next })

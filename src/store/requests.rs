@@ -11,10 +11,10 @@ use super::{
     waiting::Waiting,
 };
 use crate::{
-    engine::{EngineError, View},
+    engine::EngineError,
     planted::{Bug, planted},
     raft::{Outcome, Refused},
-    shard::{Command, NotOwned, Reply},
+    shard::{Command, NotOwned, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
     wire::{DataReply, DataRequest, Lifetime, Op, Refusal},
 };
@@ -48,18 +48,21 @@ impl Store {
         if let Some(bad) = self.replicas.quarantined(shard) {
             return Err(Refusal::Unavailable(format!("the replica of {shard} is quarantined: {}", bad.why)));
         }
-        let Some((group, here)) = self.replicas.group(shard).and_then(|group| Some((group, route(group)?))) else {
+        let Some((group, here)) = self.replicas.group(shard).and_then(|group| Some((group, group.machine()?.shard())))
+        else {
             let routes = self.routes_between(None, op.key());
             return Err(if routes.is_empty() { Refusal::NoSuchShard(shard) } else { Refusal::StaleEpoch(routes) });
         };
-        if is_stale(&here.shard, epoch.version, &op) {
+        if is_stale(here, epoch.version, &op) {
+            let routes = self.routes_between(Some(here), op.key());
             self.note_stale(shard, Stale::Route);
-            return Err(Refusal::StaleEpoch(self.routes_between(Some(&here.shard), op.key())));
+            return Err(Refusal::StaleEpoch(routes));
         }
-        let is_removed = here.shard.peer(group.replica()).is_none();
+        let is_removed = here.peer(group.replica()).is_none();
         let is_removed = is_removed && !planted(Bug::ReadAfterRemoval);
         if is_removed {
-            return Err(Refusal::NotLeader(Box::new(ShardRoute { leader: None, ..here })));
+            let (_, term) = group.leadership();
+            return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
         }
         let bytes = self.waiting.bytes();
         if !op.is_read() && bytes > 0 && bytes + op.bytes() > self.config.requests_bytes_max {
@@ -72,7 +75,7 @@ impl Store {
         if let Op::Split { key } = op {
             return self.split_at(ticket, shard, key);
         }
-        self.propose_or_read(ticket, shard, epoch.version, op).map_err(|refused| refusal(refused, here))
+        self.propose_or_read(ticket, shard, epoch.version, op).map_err(|refused| self.refusal_of(shard, refused))
     }
 
     /// The routes for a request with a stale route: the shard that it named, the shard of its key, and all between
@@ -200,8 +203,8 @@ impl Store {
         Some(Send::Reply { ticket, reply })
     }
 
-    /// Answers a read from `view`.
-    pub(super) fn answer_read(&mut self, token: u64, view: &View) -> Result<Option<Send>, EngineError> {
+    /// Answers a read from `rows`.
+    pub(super) fn answer_read(&mut self, token: u64, rows: &ShardView) -> Result<Option<Send>, EngineError> {
         let time = match self.waiting.get(token) {
             Some(Waiting { shard, op: Op::Fetch { .. }, .. }) if self.has_lifetimes(*shard) => self.shard_time(*shard),
             _ => 0,
@@ -216,10 +219,10 @@ impl Store {
         }
         // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
         // would panic over it as well.
-        let read = contained(|| read(view, shard, op, self.next_held_view(), time))
+        let read = contained(|| read(rows, op, self.next_held_view(), time))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
-        let read = read.map(|reply| self.hold_view(reply, shard, view));
+        let read = read.map(|reply| self.hold_view(reply, shard, rows.view));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|NotOwned| {
             let named = self.replicas.group(shard).and_then(|group| group.machine()).map(|machine| machine.shard());

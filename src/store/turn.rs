@@ -4,7 +4,7 @@ use super::{Input, Send, Store, StoreReady, contained::contained_rows, lifecycle
 use crate::{
     engine::{Batch, EngineError},
     raft::{GroupReady, Outgoing},
-    shard::{Event, Reply},
+    shard::{Event, Reply, ShardView},
     types::{Fact, Instant, ShardId},
 };
 
@@ -57,6 +57,11 @@ impl Store {
             || !self.next_ready.send_before_commit.is_empty()
             || !self.next_ready.send_after_commit.is_empty()
             || !self.next_ready.facts.is_empty()
+    }
+
+    /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
+    pub fn awaits_followers(&self) -> bool {
+        self.last_turned.iter().filter_map(|shard| self.replicas.group(*shard)).any(|group| group.awaits_followers())
     }
 
     /// Fills `batch`, and gives the messages. The batch must be committed and [`Self::advance`] called before the next
@@ -125,8 +130,9 @@ impl Store {
         out.send_before_commit.extend(messages.into_iter().map(send));
         out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         let mut damage = None;
+        let rows = ShardView::new(batch.view(), shard);
         for token in ready.reads {
-            match self.answer_read(token, batch.view()) {
+            match self.answer_read(token, &rows) {
                 Ok(answer) => out.send_before_commit.extend(answer),
                 Err(EngineError::Damaged(why)) => damage = Some(why),
                 Err(error) => return Err(error),
@@ -181,6 +187,7 @@ impl Store {
             }
         }
         self.assert_invariants(&turned);
+        self.last_turned = turned;
         sends
     }
 }

@@ -1,6 +1,6 @@
 //! One version byte, then postcard. Used for envelopes on the wire, for commands in the log and for rows on disk.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 /// The version of everything that is encoded here. Raised by every change of a wire or disk type.
 pub const VERSION: u8 = 11;
@@ -18,11 +18,25 @@ pub enum CodecError {
 
 /// Encodes `value`. It cannot fail: our types hold neither foreign maps nor unbounded recursion.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, vec![VERSION]).expect("our own types encode")
+    // Counting first is cheaper than growing, and `Bytes` takes a vector without spare capacity as it is.
+    let mut bytes = Vec::with_capacity(1 + encoded_bytes(value));
+    encode_into(value, &mut bytes);
+    bytes
+}
+
+/// As [`encode`], at the end of `out`.
+pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
+    out.push(VERSION);
+    postcard::to_io(value, out).expect("our own types encode");
+}
+
+/// Bytes of the encoding of `value`, without the version.
+pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
+    postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).expect("our own types encode")
 }
 
 /// Decodes what [`encode`] wrote; trailing bytes are refused.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
     let (&version, rest) = bytes.split_first().ok_or_else(|| CodecError::Malformed("no bytes".into()))?;
     if version != VERSION {
         return Err(CodecError::Version(version));

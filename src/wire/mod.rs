@@ -17,7 +17,7 @@ mod sound;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use codec::{CodecError, VERSION, decode, encode};
+pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use data::{
     Change, DataReply, DataRequest, Edit, Exported, Fetched, HeldView, Judged, Lifetime, Op, Refusal, Update, Updated,
     Value, Versioned, When, WriteId,

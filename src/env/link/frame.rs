@@ -7,7 +7,7 @@
 use bytes::{Buf, BytesMut};
 
 use super::hello::{Hello, MAGIC, PROTOCOL, Refusal};
-use crate::wire::{Body, Envelope, decode, encode};
+use crate::wire::{Body, Envelope, decode, encode, encode_into, encoded_bytes};
 
 const HEADER_BYTES: usize = 8;
 
@@ -45,7 +45,7 @@ pub fn put_hello(out: &mut Vec<u8>, hello: &Hello) {
 
 /// Appends an envelope. The sender keeps to the limit of a frame, see [`body_bytes`].
 pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
-    put(out, ENVELOPE, &encode(envelope));
+    put_with(out, ENVELOPE, |out| encode_into(envelope, out));
 }
 
 /// Appends a refusal.
@@ -55,17 +55,21 @@ pub fn put_refusal(out: &mut Vec<u8>, why: &str) {
 
 /// Bytes of a body's encoding, counted without encoding it.
 pub fn body_bytes(body: &Body) -> u64 {
-    let counter = postcard::ser_flavors::Size::default();
-    postcard::serialize_with_flavor::<_, _, usize>(body, counter).expect("our own types encode") as u64
+    encoded_bytes(body) as u64
 }
 
 pub(super) fn put(out: &mut Vec<u8>, kind: u8, content: &[u8]) {
-    let length = u32::try_from(content.len() + 1).expect("a frame is within the limits").to_le_bytes();
-    out.reserve(HEADER_BYTES + 1 + content.len());
-    out.extend(length);
-    out.extend(checksum(length, &[&[kind], content]).to_le_bytes());
+    put_with(out, kind, |out| out.extend_from_slice(content));
+}
+
+fn put_with(out: &mut Vec<u8>, kind: u8, append_content: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend([0; HEADER_BYTES]);
     out.push(kind);
-    out.extend_from_slice(content);
+    append_content(out);
+    let (header, payload) = out[start..].split_at_mut(HEADER_BYTES);
+    let length = u32::try_from(payload.len()).expect("a frame is within the limits").to_le_bytes();
+    header.copy_from_slice([length, checksum(length, payload).to_le_bytes()].as_flattened());
 }
 
 /// Takes the other side's first frame. Anything that is no frame of ours is refused as a stranger's.
@@ -90,7 +94,7 @@ pub fn take(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>, Refus
     let Some(payload) = rest.get(..bytes as usize) else {
         return Ok(None);
     };
-    if checksum(length, &[payload]) != announced {
+    if checksum(length, payload) != announced {
         return Err(Refusal::Damaged);
     }
     let frame = read(payload)?;
@@ -98,10 +102,10 @@ pub fn take(input: &mut BytesMut, bytes_max: u64) -> Result<Option<Frame>, Refus
     Ok(Some(frame))
 }
 
-fn checksum(length: [u8; 4], parts: &[&[u8]]) -> u32 {
+fn checksum(length: [u8; 4], payload: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&length);
-    parts.iter().for_each(|part| hasher.update(part));
+    hasher.update(payload);
     hasher.finalize()
 }
 

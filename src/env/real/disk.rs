@@ -12,6 +12,10 @@ use tokio::runtime::Handle;
 
 use crate::env::{Disk, File, Lock, Space};
 
+/// Bytes of one system call. Linux caches a file in units as large as its first write, up to 2 MB, and each later sync
+/// walks through all blocks of every unit that changed.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+
 /// The disks of this machine.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
@@ -100,6 +104,12 @@ impl Disk for RealDisk {
         }
     }
 
+    async fn run_briefly<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        // Messages that are queued leave first.
+        tokio::task::yield_now().await;
+        work()
+    }
+
     fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -130,7 +140,10 @@ impl File for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, offset).map_err(|error| named("write", &self.path, error))
+        let mut pieces = bytes.chunks(WRITE_BYTES_MAX).zip((offset..).step_by(WRITE_BYTES_MAX));
+        pieces
+            .try_for_each(|(piece, at)| self.file.write_all_at(piece, at))
+            .map_err(|error| named("write", &self.path, error))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -30,14 +30,25 @@ impl<M: Machine> Group<M> {
         }
         let keep = self.config.compact_threshold.max(1);
         let is_long = log.bytes() > self.config.compact_bytes;
-        if to < log.truncated() + if is_long { 1 } else { keep } {
-            return;
-        }
+        let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
+        // A turn that applies entries writes the group's row anyway, so it removes even a single entry that no replica
+        // needs.
+        let needless = self.replicated().min(applied).min(self.row.applied.saturating_sub(self.config.keep_replicated));
+        let is_free = self.row.applied > applied_in_view && needless > log.truncated();
+        let Some(to) = is_due.then_some(to).max(is_free.then_some(needless)) else { return };
         self.raft.mut_store().truncate(to, batch);
         self.row.truncated = to;
         self.row.truncated_term = raft::Storage::term(self.raft.store(), to).expect("the truncation point has a term");
         self.row.write(self.shard, batch);
         self.raft.store().write_hard(batch);
+    }
+
+    /// The last index that every replica has on disk. A follower knows it from its leader's last append.
+    pub(super) fn replicated(&self) -> u64 {
+        if !self.leads() {
+            return self.heard_replicated;
+        }
+        self.raft.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0)
     }
 
     /// The last index that may be removed if `windows` times the usual number of entries stay behind `applied`.

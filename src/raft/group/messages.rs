@@ -5,7 +5,13 @@ use super::*;
 impl<M: Machine> Group<M> {
     /// A message from another replica. Messages that raft-rs mishandles are dropped.
     pub fn step(&mut self, message: RaftMessage) {
-        let Ok(inner) = Message::parse_from_bytes(&message.message) else { return };
+        if let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) {
+            self.step_decoded(&message, inner);
+        }
+    }
+
+    /// As [`Self::step`], for a caller that has decoded raft-rs's part of the message already.
+    pub fn step_decoded(&mut self, message: &RaftMessage, inner: Message) {
         if inner.to != self.row.replica.0 || inner.from != message.from.replica.0 || self.is_harmful(&inner) {
             return;
         }
@@ -19,6 +25,9 @@ impl<M: Machine> Group<M> {
             _ => self.wake(),
         }
         self.measure_round(&inner);
+        if kind == MessageType::MsgAppend {
+            self.heard_replicated = inner.reject_hint;
+        }
         let log = &self.raft.raft.raft_log;
         match kind {
             MessageType::MsgTimeoutNow if log.committed > log.applied => {
@@ -86,7 +95,11 @@ impl<M: Machine> Group<M> {
     }
 
     pub(super) fn collect_messages(&mut self, messages: Vec<Message>, to: &mut Vec<Outgoing>) {
-        for message in messages {
+        for mut message in messages {
+            if message.get_msg_type() == MessageType::MsgAppend {
+                // raft-rs does not use this field of an append, and neither do older builds.
+                message.reject_hint = self.replicated();
+            }
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.snapshots.unfilled.push(message);
                 continue;

@@ -158,6 +158,8 @@ pub struct Group<M: Machine> {
     /// The tick at which the leader's process was found to be gone, or handed over to this replica, until there is
     /// another leader.
     leader_gone_at: Option<u64>,
+    /// On a follower: the last index that every replica has, by its leader.
+    heard_replicated: u64,
     snapshots: Snapshots,
     quorum: QuorumCheck,
     quiescence: Quiescence,
@@ -271,6 +273,7 @@ impl<M: Machine> Group<M> {
             successor: None,
             read_bytes_max: u64::MAX,
             leader_gone_at: None,
+            heard_replicated: 0,
             snapshots: Snapshots::default(),
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),

@@ -60,6 +60,12 @@ impl<M: Machine> Group<M> {
         self.outstanding.is_none() && self.has_input()
     }
 
+    /// Whether this replica leads, and has entries that are not committed.
+    pub fn awaits_followers(&self) -> bool {
+        let log = &self.raft.raft.raft_log;
+        self.leads() && log.committed < log.last_index()
+    }
+
     fn has_input(&self) -> bool {
         self.raft.has_ready()
             || !self.committed.is_empty()
@@ -205,13 +211,13 @@ impl<M: Machine> Group<M> {
     ) -> Result<(), EngineError> {
         let machine = self.machine.as_mut().expect("only a machine applies");
         let is_change = entry.get_entry_type() != EntryType::EntryNormal;
-        let commands: Vec<Bytes> = match if is_change { &entry.context } else { &entry.data } {
+        let commands: Vec<&[u8]> = match if is_change { &entry.context } else { &entry.data } {
             empty if empty.is_empty() => Vec::new(),
             bytes => decode(bytes)?,
         };
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
         for command in commands {
-            let reply = machine.apply(decode(&command)?, batch)?;
+            let reply = machine.apply(decode(command)?, batch)?;
             if is_change && M::accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.row.set_conf_state(&conf);
@@ -300,6 +306,6 @@ fn change_membership(raft: &mut RawNode<Log>, entry: &Entry) -> Result<ConfState
 
 /// The hash over all entries up to this one.
 fn roll(before: u64, entry: &Entry) -> u64 {
-    let stamp = [before, entry.index, entry.term].map(u64::to_be_bytes).concat();
-    xxh3_64_with_seed(&entry.data, xxh3_64_with_seed(&entry.context, xxhash_rust::xxh3::xxh3_64(&stamp)))
+    let stamp = [before, entry.index, entry.term].map(u64::to_be_bytes);
+    xxh3_64_with_seed(&entry.data, xxh3_64_with_seed(&entry.context, xxhash_rust::xxh3::xxh3_64(stamp.as_flattened())))
 }
