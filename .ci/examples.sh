@@ -18,6 +18,11 @@ run() {
     echo "the program in $language works"
 }
 
+# The commands for curl, with the version that the counter has here.
+curl -sf -X PUT "$(http 1)/kv/counter" -d 4 >/dev/null
+tag=$(curl -si "$(http 1)/kv/counter" | sed -n 's/^etag: \(".*"\).*/\1/p')
+grep '^curl ' docs/api.md | sed "s/^curl/curl -sf/; s/localhost:8080/$(http 1)/; s/\"17\"/$tag/" | bash -e >/dev/null || fail "a command for curl"
+[ "$(curl -s "$(http 2)/kv/counter" "$(http 2)/kv/order")" = 5paid ] || fail "what the commands for curl wrote"
 run python greeting.py python3
 run javascript greeting.mjs node
 run java Greeting.java java

@@ -626,11 +626,11 @@ fn draw_links(rng: &mut Rng) -> Links {
     }
 }
 
-/// Nothing for about every second seed. For the others the counter and one more workload, and now and then all.
+/// The counter wherever the nodes know it. About every second seed has one more workload, and now and then all.
 fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Workload> {
     let mut rng = seeded_rng(seed, "workloads");
     let mut workloads = match rng.below(16) {
-        0..8 => return BTreeSet::new(),
+        0..8 => BTreeSet::new(),
         15 => Workload::ALL.iter().copied().collect(),
         _ => BTreeSet::from([pick(&mut rng, &[Workload::Set, Workload::Monotonic, Workload::Churn])]),
     };

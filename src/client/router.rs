@@ -268,12 +268,8 @@ impl<E: Env> Router<E> {
     }
 
     async fn try_peer(&self, op: &Op, route: &ShardRoute, peer: Peer, address: &str, left: Duration) -> Next {
-        let timeout = match op {
-            _ if op.is_read() => left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN),
-            // A copy waits in the same log, so it is no faster.
-            _ if op.may_repeat() => left.min(READ_TIMEOUT_MAX.max(left / 2)),
-            _ => left,
-        };
+        // The copy of a write would wait in the same log, so its first try gets all the time.
+        let timeout = if op.is_read() { left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN) } else { left };
         let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
         let answer = self.rpc.call(Channel::Client, address, Request::Data(request), timeout).await;
         match answer {
@@ -303,7 +299,7 @@ impl<E: Env> Router<E> {
             DataReply::Updated(updated) => Next::Done(Answer::Updated(updated)),
             DataReply::Unknown(why) => unsure(op, why),
             DataReply::Refused(Refusal::Invalid(why)) => Next::Failed(Failure::Invalid(why)),
-            DataReply::Refused(refusal @ Refusal::Panicked(_)) => {
+            DataReply::Refused(refusal @ (Refusal::Panicked(_) | Refusal::KeyIsBusy(_))) => {
                 Next::Failed(Failure::NotNow(format!("{}: {refusal}", peer.store)))
             }
             DataReply::Refused(refusal) => self.learn_refusal(op, shard, peer, &refusal),

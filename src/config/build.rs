@@ -138,6 +138,8 @@ fn limits(settings: &Settings) -> Limits {
         header_bytes_max: settings.count("limits.header-bytes-max"),
         header_timeout: settings.duration("limits.header-timeout"),
         connections_max: settings.count("limits.connections-max"),
+        requests_per_client_max: settings.count("limits.requests-per-client-max"),
+        failed_logins_per_client_max: settings.count("limits.failed-logins-per-client-max"),
         connections_per_client_max: settings.count("limits.connections-per-client-max"),
         requests_in_flight_max: settings.count("limits.requests-in-flight-max"),
         inbox_messages_max: settings.count("limits.inbox-messages-max"),

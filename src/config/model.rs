@@ -129,6 +129,10 @@ pub struct Limits {
     pub header_timeout: Duration,
     pub connections_max: usize,
     pub connections_per_client_max: usize,
+    /// Requests in flight from one address.
+    pub requests_per_client_max: usize,
+    /// Wrong tokens a second from one address that are answered at once.
+    pub failed_logins_per_client_max: usize,
     pub requests_in_flight_max: usize,
     pub inbox_messages_max: usize,
     pub peer_queue_bytes_max: u64,

@@ -65,14 +65,14 @@ fn lock(open: &Mutex<Open>) -> MutexGuard<'_, Open> {
     open.lock().expect("no holder panics")
 }
 
-/// Runs `serve` for each connection until `stop` is raised, then lets it answer the requests in flight, within
-/// [`GRACE`]. A connection over the limits is closed at once.
+/// Runs `serve` for each connection, with its client's address, until `stop` is raised, then lets it answer the
+/// requests in flight, within [`GRACE`]. A connection over the limits is closed at once.
 pub async fn accept<E: Env, F: Future<Output = ()> + Send + 'static>(
     env: E,
     mut listener: E::Listener,
     limits: Limits,
     stop: Signal,
-    serve: impl Fn(E::Stream) -> F,
+    serve: impl Fn(E::Stream, &str) -> F,
 ) {
     let open = Arc::<Mutex<Open>>::default();
     loop {
@@ -85,7 +85,7 @@ pub async fn accept<E: Env, F: Future<Output = ()> + Send + 'static>(
             continue;
         };
         let Some(counted) = Counted::new(&open, from, &limits) else { continue };
-        let connection = serve(stream);
+        let connection = serve(stream, &counted.1);
         env.spawn("connection", async move {
             connection.await;
             drop(counted);

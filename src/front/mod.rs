@@ -5,6 +5,7 @@
 
 mod accept;
 mod access;
+mod clients;
 mod memory;
 mod requests;
 

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Access, BodyMemory, Caller, Token};
+use super::{
+    Access, BodyMemory, Caller, Token,
+    clients::{Client, Clients, LOGIN_PERIOD},
+};
 use crate::{
     client::{Answer, Failure, Router},
     config::Limits,
@@ -28,6 +31,7 @@ pub struct Front<E: Env> {
     /// The sender of these requests.
     pub caller: Caller,
     token: Option<Token>,
+    client: Arc<Client>,
 }
 
 impl<E: Env> Deref for Front<E> {
@@ -54,21 +58,30 @@ pub struct Parts<E: Env> {
     pub stop: Signal,
     metrics: Arc<Metrics>,
     in_flight: AtomicUsize,
+    clients: Clients,
 }
 
-/// A request in flight, until it is dropped.
-pub struct InFlight<'a>(&'a AtomicUsize);
+/// A request in flight, until it is dropped: in the count of the node, and in that of its client.
+pub struct InFlight<'a>([&'a AtomicUsize; 2]);
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        for count in self.0 {
+            count.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
 /// Too many requests are in flight.
 #[derive(Debug, thiserror::Error)]
-#[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
-pub struct Overloaded(usize);
+pub enum Overloaded {
+    /// On this node.
+    #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
+    Node(usize),
+    /// From the caller's address.
+    #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
+    Client(usize),
+}
 
 /// Measures a request until it is dropped: that may happen early, because the client has gone.
 struct Timed<'a, E: Env> {
@@ -97,15 +110,52 @@ impl<E: Env> Front<E> {
         let (memory, limits, in_flight) = (BodyMemory::new(limits), limits.clone(), AtomicUsize::new(0));
         let caller = access.caller(None);
         Front {
-            parts: Arc::new(Parts { env, router, limits, memory, access, stop, metrics, in_flight }),
+            parts: Arc::new(Parts {
+                env,
+                router,
+                limits,
+                memory,
+                access,
+                stop,
+                metrics,
+                in_flight,
+                clients: Clients::default(),
+            }),
+            client: Arc::default(),
             caller,
             token: None,
         }
     }
 
+    /// Takes the requests of a connection from `address`.
+    pub fn for_client(&self, address: &str) -> Front<E> {
+        // Twice as many as the two ports have connections.
+        Front { client: self.clients.at(address, 4 * self.limits.connections_max), ..self.clone() }
+    }
+
+    /// Counts a wrong token, and waits if the client's address has sent too many. Valid tokens never wait, so one
+    /// client cannot lock out the others behind the same proxy.
+    pub async fn fail_login(&self) {
+        let (count, most) = (self.client.fail_login(self.env.now()), self.limits.failed_logins_per_client_max);
+        if count == most + 1 {
+            tracing::warn!(
+                from = self.client.address,
+                "too many wrong tokens: their answers wait (limits.failed-logins-per-client-max)"
+            );
+        }
+        if count > most {
+            self.env.sleep(LOGIN_PERIOD).await;
+        }
+    }
+
     /// Takes the requests of the user with this token.
     pub fn for_token(&self, token: Option<&Token>) -> Front<E> {
-        Front { parts: self.parts.clone(), caller: self.access.caller(token), token: token.cloned() }
+        Front {
+            parts: self.parts.clone(),
+            caller: self.access.caller(token),
+            token: token.cloned(),
+            client: self.client.clone(),
+        }
     }
 
     /// As the same caller, who may have been removed meanwhile.
@@ -165,22 +215,22 @@ impl<E: Env> Front<E> {
     }
 
     /// Counts a request as in flight, unless too many are.
-    pub fn try_admit(&self) -> Option<InFlight<'_>> {
-        let in_flight = InFlight(&self.in_flight);
-        if self.in_flight.fetch_add(1, Ordering::Relaxed) < self.limits.requests_in_flight_max {
-            return Some(in_flight);
-        }
+    pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
+        let in_flight = InFlight([&self.in_flight, &self.client.in_flight]);
+        let Limits { requests_in_flight_max, requests_per_client_max, .. } = self.limits;
+        let overloaded = match in_flight.0.map(|count| count.fetch_add(1, Ordering::Relaxed)) {
+            [all, _] if all >= requests_in_flight_max => Overloaded::Node(requests_in_flight_max),
+            [_, own] if own >= requests_per_client_max => Overloaded::Client(requests_per_client_max),
+            _ => return Ok(in_flight),
+        };
         if planted(Bug::CountRefused) {
             std::mem::forget(in_flight);
         }
-        None
+        Err(overloaded)
     }
 
     /// As [`Self::try_admit`]. A request that is not admitted is refused.
     pub fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Overloaded> {
-        self.try_admit().ok_or_else(|| {
-            self.metrics.request(kind, "refused", Duration::ZERO);
-            Overloaded(self.limits.requests_in_flight_max)
-        })
+        self.try_admit().inspect_err(|_| self.metrics.request(kind, "refused", Duration::ZERO))
     }
 }

@@ -33,11 +33,9 @@ impl<E: Env> Api<E> {
     pub fn new(front: Front<E>) -> Api<E> {
         Api { other_paths: other_paths(front.clone()), front }
     }
-}
 
-impl<E: Env> Handler for Api<E> {
     /// Requests for one key do not pass axum's router, whose layers each allocate and copy.
-    async fn answer(&self, request: Request) -> Response {
+    async fn route(&self, request: Request) -> Response {
         let kind = match (request.uri().path(), request.method()) {
             ("/set", &Method::POST) => OnKey::Set,
             ("/get", &Method::GET) => OnKey::Get,
@@ -55,6 +53,21 @@ impl<E: Env> Handler for Api<E> {
             (Ok(front), OnKey::Delete) => write(&front, body, parse::delete).await,
             (Ok(front), OnKey::Bytes) => Box::pin(kv::kv(front, head, body)).await,
         }
+    }
+}
+
+impl<E: Env> Handler for Api<E> {
+    fn for_client(&self, address: &str) -> Self {
+        Api { front: self.front.for_client(address), other_paths: self.other_paths.clone() }
+    }
+
+    async fn answer(&self, request: Request) -> Response {
+        let has_token = request.headers().contains_key(header::AUTHORIZATION);
+        let answer = self.route(request).await;
+        if has_token && answer.status() == StatusCode::UNAUTHORIZED {
+            self.front.fail_login().await;
+        }
+        answer
     }
 }
 

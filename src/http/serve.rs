@@ -23,6 +23,11 @@ const BUFFER_MIN: usize = 8192;
 
 /// Answers the requests of a port.
 pub trait Handler: Clone + Send + Sync + 'static {
+    /// The handler for a connection from this address.
+    fn for_client(&self, _address: &str) -> Self {
+        self.clone()
+    }
+
     /// The answer to `request`.
     fn answer(&self, request: Request) -> impl Future<Output = Response> + Send;
 }
@@ -36,7 +41,8 @@ impl Handler for Router {
 
 /// Serves `app` until `stop` is raised, then answers the requests in flight.
 pub async fn serve<E: Env>(env: E, listener: E::Listener, app: impl Handler, limits: Limits, stop: Signal) {
-    let connection = |stream| connection(env.clone(), stream, app.clone(), limits.clone(), stop.clone());
+    let connection =
+        |stream, from: &str| connection(env.clone(), stream, app.for_client(from), limits.clone(), stop.clone());
     accept(env.clone(), listener, limits.clone(), stop.clone(), connection).await;
 }
 

@@ -43,8 +43,8 @@ pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener) {
     let (env, stop) = (front.env.clone(), front.stop.clone());
     let limits = front.limits.clone();
     let cursors = Mutex::new(Cursors::new(&mut env.rng()));
-    let shared = Arc::new(Shared { front, cursors, clients: AtomicU64::new(0), open: AtomicUsize::new(0) });
-    accept(env, listener, limits, stop, |stream| run(shared.clone(), stream)).await;
+    let shared = Arc::new(Shared { cursors, clients: AtomicU64::new(0), open: AtomicUsize::new(0) });
+    accept(env, listener, limits, stop, |stream, from| run(shared.clone(), front.for_client(from), stream)).await;
 }
 
 /// The reason why a connection ends early.
@@ -58,9 +58,8 @@ enum Ended {
     Stream(#[from] io::Error),
 }
 
-async fn run<E: Env>(shared: Arc<Shared<E>>, mut stream: E::Stream) {
-    let front = shared.front.clone();
-    let mut session = Session::new(shared);
+async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, mut stream: E::Stream) {
+    let mut session = Session::new(shared, front.clone());
     if let Err(why) = serve_requests(&front, &mut session, &mut stream).await {
         if !matches!(why, Ended::Stream(_)) {
             let mut out = BytesMut::new();

@@ -100,8 +100,8 @@ impl<E: Env> Batch<E> {
     async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Failure> {
         while self.front.env.now() < self.until {
             match self.front.try_admit() {
-                Some(in_flight) => return Ok(in_flight),
-                None => self.front.env.sleep(PAUSE).await,
+                Ok(in_flight) => return Ok(in_flight),
+                Err(_) => self.front.env.sleep(PAUSE).await,
             }
         }
         self.front.admit(kind).map_err(|full| Failure::NotNow(full.to_string()))

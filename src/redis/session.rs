@@ -34,8 +34,7 @@ const NO_PASSWORD: &str = "ERR AUTH <password> called without any password confi
                            Are you sure your configuration is correct?";
 
 /// The state that all connections share.
-pub(super) struct Shared<E: Env> {
-    pub front: Front<E>,
+pub(super) struct Shared {
     pub cursors: Mutex<Cursors>,
     pub clients: AtomicU64,
     pub open: AtomicUsize,
@@ -51,7 +50,8 @@ struct Queue {
 
 /// The state of a connection.
 pub(super) struct Session<E: Env> {
-    shared: Arc<Shared<E>>,
+    shared: Arc<Shared>,
+    front: Front<E>,
     id: u64,
     name: Bytes,
     protocol: u8,
@@ -70,15 +70,25 @@ impl<E: Env> Drop for Session<E> {
 }
 
 impl<E: Env> Session<E> {
-    pub fn new(shared: Arc<Shared<E>>) -> Self {
+    pub fn new(shared: Arc<Shared>, front: Front<E>) -> Self {
         let id = shared.clients.fetch_add(1, Ordering::Relaxed) + 1;
         shared.open.fetch_add(1, Ordering::Relaxed);
-        Session { shared, id, name: Bytes::new(), protocol: 2, queue: None, token: None, watched: None, is_over: false }
+        Session {
+            shared,
+            front,
+            id,
+            name: Bytes::new(),
+            protocol: 2,
+            queue: None,
+            token: None,
+            watched: None,
+            is_over: false,
+        }
     }
 
     /// The node, for the user of this connection.
     pub fn front(&self) -> Front<E> {
-        self.shared.front.for_token(self.token.as_ref())
+        self.front.for_token(self.token.as_ref())
     }
 
     /// Whether the connection ends after this answer.
@@ -129,13 +139,16 @@ impl<E: Env> Session<E> {
         if matches!(&name[..], "AUTH" | "HELLO" | "RESET") {
             batch.front = self.front();
         }
+        if matches!(&reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
+            self.front.fail_login().await;
+        }
         reply
     }
 
     fn enqueue(&mut self, command: OnKeys) -> Reply {
         let queue = self.queue.as_mut().expect("all others run together");
         queue.bytes += command.0.iter().map(|(key, command)| key.len() + command.bytes()).sum::<usize>();
-        let is_long = queue.commands.len() >= QUEUE_MAX || queue.bytes > self.shared.front.limits.body_bytes_max;
+        let is_long = queue.commands.len() >= QUEUE_MAX || queue.bytes > self.front.limits.body_bytes_max;
         if is_long {
             queue.commands.clear();
             return self.refuse("ERR the transaction is too long".into());
@@ -213,7 +226,7 @@ impl<E: Env> Session<E> {
     fn login(&mut self, user: Option<&Bytes>, secret: &Bytes) -> Result<Reply, Reply> {
         let name = user.map(|user| String::from_utf8_lossy(user).into_owned());
         let token = Token::new(secret, name);
-        let caller = self.shared.front.access.caller(Some(&token));
+        let caller = self.front.access.caller(Some(&token));
         if !matches!(caller, Caller::Stranger(_)) {
             // The first user may be added while this connection is open.
             self.token = Some(token);

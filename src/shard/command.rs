@@ -135,4 +135,6 @@ pub enum Reply {
     Changed(Shard),
     /// Nothing changed, because the proposer knew an older membership or range. The current descriptor.
     StaleEpoch(Shard),
+    /// Nothing changed, because the key remembers as many writes as it can.
+    KeyIsBusy(String),
 }

@@ -75,7 +75,7 @@ impl Write {
         match id.map_or(Ok(None), |id| writes.find(id)) {
             Ok(None) => {}
             Ok(Some(judged)) => return Ok(wants.reply(judged, None, 0, None)),
-            Err(why) => return Ok(Reply::Invalid(why)),
+            Err(why) => return Ok(Reply::KeyIsBusy(why)),
         }
         let is_done = update.when.holds(old.as_ref().map(|old| old.version));
         let changed = if is_done { machine.change(&old, update, value_bytes_max) } else { Ok((old.clone(), 0)) };
@@ -155,8 +155,8 @@ impl KvMachine {
                 self.revision += 1;
             }
             left.extend(row.due().map(|due| (key.clone(), due)));
-            // A value stays as it is: the next write forgets the same writes.
-            if row.content.is_none() && row != before {
+            // A row that kept its old writes would stay due, and each new leader would propose it again.
+            if row != before {
                 self.replace(key, Some(bytes), row.encode(), batch);
             }
         }

@@ -193,6 +193,7 @@ impl Store {
                 due.into_iter().for_each(|due| self.learn_due(shard, Bytes::copy_from_slice(op.key()), due));
                 DataReply::Updated(updated)
             }
+            Outcome::Applied(Reply::KeyIsBusy(why)) => DataReply::Refused(Refusal::KeyIsBusy(why)),
             Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::Invalid(why)),
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
                 DataReply::Refused(Refusal::StaleEpoch(self.routes_between(Some(&current), op.key())))

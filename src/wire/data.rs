@@ -394,6 +394,8 @@ pub enum Refusal {
     Invalid(String),
     /// The read panicked, as it would on every other store.
     Panicked(String),
+    /// The key takes no more writes with an id until it has forgotten some.
+    KeyIsBusy(String),
 }
 
 impl Refusal {
@@ -416,6 +418,7 @@ impl std::fmt::Display for Refusal {
             Refusal::Overloaded(why) => write!(f, "overloaded: {why}"),
             Refusal::Unavailable(why) => write!(f, "not available: {why}"),
             Refusal::Invalid(why) => write!(f, "{why}"),
+            Refusal::KeyIsBusy(why) => f.write_str(why),
             Refusal::Panicked(why) => write!(f, "the read panicked; this is a bug, please report it: {why}"),
         }
     }

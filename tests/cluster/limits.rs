@@ -158,3 +158,30 @@ fn a_node_without_a_cluster_lives_and_serves_nobody() {
     assert!(answer.status == 503 && answer.body.contains("which users there are"), "{answer:?}");
     node.stop();
 }
+
+#[test]
+fn requests_of_one_client_over_its_limit_are_refused() {
+    let folder = Folder::new();
+    let node = single(&folder, "[limits]\nrequests-per-client-max = 1\n");
+    within("one of several requests at once is refused", || {
+        let answers = std::thread::scope(|scope| {
+            [(); 8].map(|()| scope.spawn(|| node.set("k", "v"))).map(|set| set.join().unwrap())
+        });
+        answers.iter().any(|answer| answer.status == 503 && answer.body.contains("limits.requests-per-client-max"))
+    });
+    assert!(node.writes("k", "v"), "refused requests count no longer");
+}
+
+#[test]
+fn a_key_with_too_many_remembered_writes_refuses_one_more_for_now() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let mut line = Line::open(&node.plan.address());
+    let mut delete = |id: usize| {
+        line.send(format!("DELETE /kv/k HTTP/1.1\r\nhost: x\r\nidempotency-key: {id}\r\n\r\n").as_bytes());
+        line.answer().status
+    };
+    within("the node takes such writes", || delete(0) == 200);
+    assert!((1..256).all(|id| delete(id) == 200));
+    assert_eq!([delete(256), delete(0)], [503, 200]);
+}

@@ -100,6 +100,11 @@ fn has_openssl() -> bool {
 /// Whether the port takes a connection of openssl's client with that certificate. In TLS 1.3 the client would have gone
 /// before it hears that it is refused.
 fn is_taken(address: &str, dir: &Path, name: Option<&str>) -> bool {
+    !handshake(address, dir, name).contains("alert")
+}
+
+/// The output of openssl's client.
+fn handshake(address: &str, dir: &Path, name: Option<&str>) -> String {
     let mut client = Command::new("openssl");
     client
         .args(["s_client", "-tls1_2", "-connect", address, "-verify_return_error", "-CAfile"])
@@ -110,7 +115,7 @@ fn is_taken(address: &str, dir: &Path, name: Option<&str>) -> bool {
     let output = client.stdin(Stdio::null()).output().unwrap();
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(said.contains("Verify return code: 0 (ok)") || said.contains("alert"), "{said}");
-    !said.contains("alert")
+    said
 }
 
 /// Such a certificate passes for one of a server with many programs.
@@ -172,22 +177,28 @@ fn the_end_of_a_long_answer_of_the_redis_port_arrives() {
 #[test]
 fn a_certificate_is_replaced_while_clients_write() {
     let folder = Folder::new();
-    let (mut member, store, dir) = cluster(&folder);
+    if !has_openssl() {
+        return skipped("openssl is not on this machine");
+    }
+    let (member, store, dir) = cluster(&folder);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| {
             let mut writes = 0;
-            while !is_over.load(Ordering::Relaxed) {
-                let (is_done, said) = ctl(&store, &dir, "alice", &["set", "k", "v"]);
+            while !is_over.load(Ordering::Relaxed) && writes < 10_000 {
+                let (is_done, said) = ctl([&member, &store][writes % 2], &dir, "alice", &["set", "k", "v"]);
                 assert!(is_done, "after {writes} writes: {said}");
                 writes += 1;
             }
             writes
         });
-        let before = fs::read(dir.join(format!("{}.crt", member.plan.host))).unwrap();
-        cert(&dir, &["node", &member.plan.host.clone()]);
-        assert_ne!(fs::read(dir.join(format!("{}.crt", member.plan.host))).unwrap(), before);
-        member.wait_until_it_says("new connections use the new certificate");
+        let read = || fs::read_to_string(dir.join(format!("{}.crt", member.plan.host))).unwrap();
+        let before = read();
+        cert(&dir, &["node", &member.plan.host]);
+        assert_ne!(read(), before);
+        within("the node shows its new certificate", || {
+            handshake(&member.plan.address(), &dir, Some("alice")).contains(&read())
+        });
         is_over.store(true, Ordering::Relaxed);
         assert!(writing.join().unwrap() > 0);
     });
@@ -252,4 +263,17 @@ fn a_file_that_is_no_certificate_is_named() {
     assert!(said.contains(&format!("{host}.crt: there is no certificate in it")), "{said}");
     let half = Plan::member(&folder.0, &next_host(), "", "[security]\nca-path = \"ca.crt\"\n").start_in_vain();
     assert!(half.contains("security.cert-path") && half.contains("because security.ca-path has one"), "{half}");
+}
+
+#[test]
+fn a_node_does_not_trust_the_certificate_of_another_host() {
+    let folder = Folder::new();
+    let (first, second, dir) = (next_host(), next_host(), folder.0.join("certs"));
+    for arguments in [&["ca"][..], &["node", "elsewhere"], &["node", &second]] {
+        cert(&dir, arguments);
+    }
+    let _impostor = Plan::member(&folder.0, &first, "", &section(&dir, "elsewhere", "")).start();
+    let mut store = Plan::store(&folder.0, &second, &[&first]);
+    store.config = format!("{}\n{}", store.config, section(&dir, &second, ""));
+    store.start().wait_until_it_says("not valid for name");
 }

@@ -1,6 +1,11 @@
 //! Users, their tokens, and the keys that each may use.
 
-use std::{fs, io::Read as _, path::Path};
+use std::{
+    fs,
+    io::Read as _,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use crate::{
     redis,
@@ -76,6 +81,14 @@ fn a_user_reaches_its_own_keys_alone() {
     assert!(line.ask("MGET app/1 other").starts_with("-NOPERM"));
     assert!(line.ask("INCR app/1").starts_with("-NOPERM"));
     assert_eq!(line.ask("DBSIZE"), ":3\r\n", "keys that it may not read are not there for it");
+    for command in ["SCAN 0 COUNT 100", "KEYS *"] {
+        let keys = line.ask(command);
+        assert!(keys.contains("app/1") && !keys.contains("other"), "{command}: {keys}");
+    }
+    line.ask("FLUSHDB");
+    let (_, rows) = by(&admin, &node, &["scan"]);
+    assert!(rows.contains("other") && rows.contains("app/1"), "{rows}");
+    assert_eq!(status(&node, "/export", &format!("authorization: Bearer {alice}\r\n")).0, 403);
     assert!(line.ask("WATCH other").starts_with("-NOPERM"));
     assert_eq!([line.ask("MULTI"), line.ask("SET other x")], ["+OK\r\n", "+QUEUED\r\n"]);
     assert!(line.ask("EXEC").starts_with("-NOPERM"));
@@ -169,4 +182,26 @@ fn remember_nothing(folder: &Path, token: &str) {
         let bytes = fs::read(file.unwrap().path()).unwrap_or_default();
         assert!(!bytes.windows(token.len()).any(|part| part == token.as_bytes()));
     }
+}
+
+#[test]
+fn wrong_tokens_at_a_high_rate_are_slowed_and_lock_no_user_out() {
+    let folder = Folder::new();
+    let mut node = redis::start(&folder);
+    let admin = add(None, &node, &["root", "--role", "admin"]);
+    let http = || assert_eq!(status(&node, "/get?key=k", "authorization: Bearer wrong\r\n").0, 401);
+    let resp = || assert!(redis::connect(&node).ask("AUTH wrong").starts_with("-WRONGPASS"));
+    for guess in [&http as &(dyn Fn() + Sync), &resp] {
+        let until = Instant::now() + Duration::from_secs(2);
+        let flood = || (0..10_000).take_while(|_| Instant::now() < until).inspect(|_| guess()).count();
+        let guesses: usize = std::thread::scope(|scope| {
+            let floods = [(); 8].map(|()| scope.spawn(flood));
+            assert!(by(&admin, &node, &["set", "k", "v"]).0);
+            floods.into_iter().map(|flood| flood.join().unwrap()).sum()
+        });
+        // Three periods at most, each with ten quick answers and a slow one for each thread.
+        assert!(guesses <= 3 * (10 + 8), "{guesses} tokens were tried");
+    }
+    node.wait_until_it_says("too many wrong tokens");
+    assert!(node.log().matches("too many wrong tokens").count() <= 8, "{}", node.log());
 }

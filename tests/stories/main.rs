@@ -105,6 +105,9 @@ stories! {
     values_grow_and_numbers_are_added
     a_key_goes_when_its_time_is_over
     copies_of_a_write_change_nothing
+    entries_go_when_every_replica_has_them
+    a_write_is_forgotten_once
+    a_write_is_remembered_over_a_move_and_a_split
     a_new_leader_goes_on_with_the_time_of_the_shard
     keys_of_an_abandoned_snapshot_are_free
     a_split_has_one_heir

@@ -214,6 +214,7 @@ fn explain(nodes: &[Node]) {
          redis-cli -p {redis} get k1                                  # with a client of Redis\n  \
          kill -9 {pid}                                             # kill node0 ...\n  \
          curl 'http://{last}/get?key=k1'                              # ... and read on\n\nstart it again:\n\n  {again}\n\n\
+         The demo is insecure: it has no TLS and no users, and listens on loopback only.\n\
          Ctrl-C stops the cluster.",
         first = first.address(),
         second = second.address(),

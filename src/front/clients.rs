@@ -1,0 +1,71 @@
+//! The load of each client address, over all its connections and both protocols.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, atomic::AtomicUsize},
+    time::Duration,
+};
+
+use crate::types::Instant;
+
+/// Failed logins are counted for this long, and the answer to one too many waits as long.
+pub(super) const LOGIN_PERIOD: Duration = Duration::from_secs(1);
+
+/// The clients at one address.
+#[derive(Default)]
+pub(super) struct Client {
+    pub address: String,
+    pub in_flight: AtomicUsize,
+    /// The end of the present period, and the failed logins in it.
+    failed_logins: Mutex<(Instant, usize)>,
+}
+
+impl Client {
+    /// Counts a failed login. Gives the number of those in this period.
+    pub fn fail_login(&self, now: Instant) -> usize {
+        let (until, count) = &mut *self.failed_logins.lock().expect("no holder panics");
+        if now >= *until {
+            (*until, *count) = (now + LOGIN_PERIOD, 0);
+        }
+        *count += 1;
+        *count
+    }
+}
+
+/// Clients by address. A client stays after its last connection, so that a new one does not reset its count.
+#[derive(Default)]
+pub(super) struct Clients(Mutex<BTreeMap<String, Arc<Client>>>);
+
+impl Clients {
+    /// The client at `address`. When there are `most` clients, those without a connection are forgotten.
+    pub fn at(&self, address: &str, most: usize) -> Arc<Client> {
+        let mut clients = self.0.lock().expect("no holder panics");
+        if clients.len() >= most {
+            clients.retain(|_, client| Arc::strong_count(client) > 1);
+        }
+        let new = || Arc::new(Client { address: address.to_owned(), ..Client::default() });
+        clients.entry(address.to_owned()).or_insert_with(new).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_logins_are_counted_by_address_and_period() {
+        let (clients, now) = (Clients::default(), Instant::default());
+        let counts = ["a", "a", "b", "a"].map(|address| clients.at(address, 10).fail_login(now));
+        assert_eq!(counts, [1, 2, 1, 3]);
+        assert_eq!(clients.at("a", 10).fail_login(now + LOGIN_PERIOD), 1);
+    }
+
+    #[test]
+    fn only_clients_without_a_connection_are_forgotten() {
+        let clients = Clients::default();
+        let connected = clients.at("a", 10);
+        (0..100).for_each(|number| drop(clients.at(&number.to_string(), 10)));
+        assert!(clients.0.lock().unwrap().len() <= 10);
+        assert!(Arc::ptr_eq(&connected, &clients.at("a", 10)));
+    }
+}
