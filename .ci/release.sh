@@ -33,7 +33,7 @@ pack
 cargo build --release --locked --package matrixkv-sim --bin matrixkv-sim
 static=target/release/matrixkv-sim
 begin matrixkv-sim
-cp -r docs/testing-your-store.md cfg/targets cfg/profiles "$dist/$name/"
+cp -r docs/testing-your-store.md docs/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
 pack
 cd "$dist"
 sha256sum -- *.tar.gz *.debug >SHA256SUMS

@@ -39,6 +39,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
         &[
             "env",
             "prophet",
+            "junit",
             "history",
             "linear",
             "transactions",

@@ -8,6 +8,7 @@ pub mod fault;
 pub mod foreign;
 pub mod history;
 pub mod invariant;
+pub mod junit;
 pub mod knobs;
 pub mod linear;
 pub mod mutants;

@@ -1,7 +1,7 @@
 //! The mutation test: each bug of [`matrixkv::planted`] is planted alone, and seeds are run until an invariant fails. A
 //! bug that no seed finds shows a gap in the checks.
 
-use std::{fmt, ops::Range, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::Range, sync::Mutex, time::Duration};
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use matrixkv::planted::Bug;
@@ -12,7 +12,11 @@ use crate::{
     run::{Options, Report, Until, run},
     shrink::{self, Case, Progress, Shrunk, shrink},
     steer::Source,
+    sweep::for_each,
 };
+
+/// Seeds that run before a source learns from them. It is fixed, so that the number of jobs changes no result.
+const ROUND: u64 = 6;
 
 /// The invariants that a bug breaks: what finds it must be one of them, since a crash by accident proves little.
 pub fn expected(bug: Bug) -> &'static [Invariant] {
@@ -137,10 +141,12 @@ impl Hunt {
             let report = run(options.clone());
             if expected(bug).contains(&Invariant::Repeatable) { demand_the_same(report, options) } else { report }
         };
-        std::thread::scope(|scope| {
-            let running: Vec<_> = seeds.map(|seed| scope.spawn(move || run_one(seed))).collect();
-            running.into_iter().map(|thread| thread.join().expect("a run catches its panics")).collect()
-        })
+        let reports = Mutex::new(BTreeMap::new());
+        for_each(&seeds, self.jobs.max(1), |seed| {
+            let report = run_one(seed);
+            reports.lock().expect("no worker panics").insert(seed, report);
+        });
+        reports.into_inner().expect("no worker panics").into_values().collect()
     }
 }
 
@@ -168,9 +174,8 @@ pub fn hunt(bug: Bug, setup: &Hunt) -> Mutant {
 
 impl Mutant {
     fn hunt_in(&mut self, source: &mut Source, setup: &Hunt) -> Option<Report> {
-        let jobs = setup.jobs.max(1);
-        for first in setup.seeds.clone().step_by(jobs) {
-            for report in setup.runs(self.bug, source, first..(first + jobs as u64).min(setup.seeds.end)) {
+        for first in setup.seeds.clone().step_by(ROUND as usize) {
+            for report in setup.runs(self.bug, source, first..(first + ROUND).min(setup.seeds.end)) {
                 self.tried += 1;
                 source.learn(&report);
                 match report.violations.first() {

@@ -3,7 +3,12 @@
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use matrixkv::env::{Disk, Env};
 
 use super::{Options, cluster::ProcessCluster, keeper::Keeper, nemesis, proxies, proxies::CONNECTIONS, report};
 use crate::{
@@ -20,6 +25,9 @@ const DONE_MIN: usize = 50;
 /// How long the reads after the last fault may take.
 const LAST_READS_MAX: Duration = Duration::from_secs(15);
 
+/// A run ends before its store takes these last bytes of the disk.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
 /// Between two looks at a store.
 const GLANCE: Duration = Duration::from_millis(50);
 
@@ -29,15 +37,28 @@ pub async fn course(cluster: &ProcessCluster, options: &Options, store: &Foreign
     let harmed = tokio::select! {
         biased;
         why = nonsense(cluster, store) => Err(why),
+        why = full_disk(cluster, &options.folder) => Err(why),
         harmed = harm(cluster, options, store) => harmed,
     };
     cluster.kill_all().await;
     keeper.finish().await;
-    harmed?;
+    let takes_writes = harmed?;
     let report = report(cluster, options, None);
     // Reads that never find a value show a wrong target file rather than a wrong store.
     let least = if report.verdict() == Verdict::Failed { 1 } else { DONE_MIN };
-    demand(least, &report.recorded.as_ref().expect("such a run is recorded").history, store)?;
+    demand(least, &report.recorded.as_ref().expect("such a run is recorded").history, store).map_err(
+        |why| match report.violations.first() {
+            Some(violation) => format!("{why}\nif the target file is right: {violation}"),
+            None => why,
+        },
+    )?;
+    if !takes_writes && report.verdict() != Verdict::Failed {
+        let last = store.excuse().unwrap_or_default();
+        return Err(format!(
+            "{} takes no writes although all faults are healed; the last failure: {last}",
+            store.file.name
+        ));
+    }
     Ok(report)
 }
 
@@ -51,7 +72,18 @@ async fn nonsense(cluster: &ProcessCluster, store: &ForeignStore) -> String {
     }
 }
 
-async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<(), String> {
+/// Waits until the disk of `folder` is nearly full.
+async fn full_disk(cluster: &ProcessCluster, folder: &Path) -> String {
+    let available = || cluster.client_env(0).disk().space(folder).map_or(u64::MAX, |space| space.available);
+    let least = FREE_BYTES_MIN.min(available() / 2);
+    while available() >= least {
+        cluster.sleep(GLANCE).await;
+    }
+    format!("the disk of {} has filled up while the store ran: {} bytes are free", folder.display(), available())
+}
+
+/// Runs the plan. Whether the store takes writes afterwards.
+async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
     let plan = &options.plan;
     proxies::begin(cluster, store.file.has_peer_port()).await?;
     cluster.begin();
@@ -67,7 +99,9 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
     if let Err(why) = workload::read_all(cluster.clone(), options.knobs.clients, until).await {
         println!("{} after the last request {why}", show::time(LAST_READS_MAX));
     }
-    store.nonsense().map_or(Ok(()), Err)
+    let until = cluster.since() + store.file.ready_within;
+    let written = workload::serve_all(cluster.clone(), options.knobs.prober(), vec![0], until).await;
+    store.nonsense().map_or(Ok(written.is_ok()), Err)
 }
 
 async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Result<(), String> {

@@ -140,5 +140,6 @@ fn report(cluster: &ProcessCluster, options: &Options, reads_from: Option<Durati
 /// A node that ends by itself.
 fn ended(cluster: &ProcessCluster, node: usize, how: &str) {
     let message = format!("node{node} ended by itself, {how}; its log ends: {}", cluster.last_words(node));
+    println!("{message}");
     cluster.record_of().violation(Invariant::Stopped, cluster.since(), message);
 }

@@ -10,6 +10,8 @@ use crate::{
 /// The result of checking a whole history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
+    /// Its kind, where the linearizability checker found it.
+    pub kind: Option<&'static str>,
     /// In words.
     pub message: String,
     /// The operations that show it, in the order of their questions.
@@ -23,7 +25,7 @@ impl Finding {
         let mut operations = operations.map(Operation::clone).to_vec();
         operations.sort_by_key(|one| one.invoke_index);
         let all = operations.iter().map(described).collect::<Vec<_>>().join("; ");
-        Finding { message: format!("key {}: {wrong}: {all}", show::text(&operations[0].key)), operations }
+        Finding { kind: None, message: format!("key {}: {wrong}: {all}", show::text(&operations[0].key)), operations }
     }
 }
 

@@ -25,10 +25,10 @@ pub fn check(history: &[Event]) -> Judgement {
     let text = verdict.to_string();
     match &verdict {
         Verdict::Linearizable { .. } => Judgement::Linearizable,
-        Verdict::Violation { key, shortest, .. } => {
+        Verdict::Violation { key, kind, shortest, .. } => {
             // The violation has the name of its invariant already.
             let message = text.strip_prefix("not linearizable: ").unwrap_or(&text).trim_end();
-            Judgement::Violated(Finding { message: cut(message, key), operations: shortest.clone() })
+            Judgement::Violated(Finding { kind: Some(kind), message: cut(message, key), operations: shortest.clone() })
         }
         Verdict::Undecided { key, .. } => Judgement::Undecided(cut(&text, key)),
     }

@@ -32,6 +32,7 @@ mod words;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    ops::Range,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -66,12 +67,16 @@ pub struct Violation {
     pub message: String,
     /// The operations of clients that show it, where they do.
     pub operations: Vec<Operation>,
+    /// Its kind, where the linearizability checker found it.
+    pub kind: Option<&'static str>,
+    /// The faults that were under way during these operations.
+    pub faults: Vec<String>,
 }
 
 impl Violation {
     /// Something that was seen at `at`.
     pub fn new(invariant: Invariant, at: Duration, message: String) -> Self {
-        Violation { invariant, at, message, operations: Vec::new() }
+        Violation { invariant, at, message, operations: Vec::new(), kind: None, faults: Vec::new() }
     }
 }
 
@@ -198,8 +203,8 @@ impl Observer {
     }
 
     /// All faults so far, with their moments.
-    pub fn faults(&self) -> Vec<(Duration, String)> {
-        self.lock().events.faults.iter().map(|fault| (fault.at, fault.text.clone())).collect()
+    pub fn faults(&self) -> Vec<(Range<Duration>, String)> {
+        self.lock().events.faults.iter().map(|fault| (fault.at..fault.until, fault.text.clone())).collect()
     }
 
     /// No fault acts any more.
@@ -229,10 +234,13 @@ impl Observer {
 
     /// The history shows something that must not be.
     pub fn finding(&self, invariant: Invariant, end: Duration, finding: Finding) {
-        let Finding { message, operations } = finding;
+        let Finding { kind, message, operations } = finding;
         // It was there to be seen when the last answer came.
         let seen = operations.iter().filter_map(|one| one.return_time).max().map_or(end, Duration::from_nanos);
-        self.lock().violation(Violation { invariant, at: seen, message, operations });
+        let began = operations.first().map_or(seen, |first| Duration::from_nanos(first.invoke_time));
+        let faults = self.faults().into_iter().filter(|(span, _)| span.start <= seen && began <= span.end);
+        let faults = faults.map(|(_, text)| text).collect();
+        self.lock().violation(Violation { invariant, at: seen, message, operations, kind, faults });
     }
 
     /// Resolves at the next violation.

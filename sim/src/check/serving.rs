@@ -41,7 +41,7 @@ pub fn check<'a>(
             if !tries.iter().any(|asked| asked.is_done_within(demand)) {
                 let last = tries.into_iter().rev().take(TRIES_MAX).rev();
                 let operations = last.map(|asked| Operation::clone(asked)).collect();
-                missing.push(Finding { message: not_served(&key, reads, demand), operations });
+                missing.push(Finding { kind: None, message: not_served(&key, reads, demand), operations });
             }
         }
     }

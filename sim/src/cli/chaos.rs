@@ -33,10 +33,10 @@ pub struct Chaos {
     /// A plan, as `plan --seed` prints it. Faults that cannot be done to processes are left out, and counted
     #[arg(long)]
     plan: Option<PathBuf>,
-    /// Another store instead of MatrixKV: etcd, etcd-serializable, redis, redis-replicas, or a file like those in
+    /// The store: matrixkv, etcd, etcd-serializable, redis, redis-replicas, or a file like those in
     /// cfg/targets/
     #[arg(long, conflicts_with_all = ["plan", "bug", "server", "old_server"])]
-    target: Option<TargetFile>,
+    target: Option<String>,
     /// Seconds of faults and requests; the last checks come on top
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(SECONDS_MIN..=SECONDS_MAX))]
     seconds: u64,
@@ -75,14 +75,14 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     let folder = arguments.dir.clone().unwrap_or(own);
     // Commands of a target file run in another folder.
     let folder = std::path::absolute(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    let options = match &arguments.target {
-        Some(target) => arguments.foreign(target, folder),
+    let options = match arguments.other_store() {
+        Some(target) => arguments.foreign(&target.parse()?, folder),
         None => arguments.own(folder)?,
     };
     println!("seed {}", options.knobs.seed);
     let mut report = chaos::run(&options)?;
     report.plan_file.clone_from(&arguments.plan);
-    report.foreign_command = arguments.target.as_ref().map(|_| arguments.command(options.knobs.seed));
+    report.foreign_command = arguments.other_store().map(|_| arguments.command(options.knobs.seed));
     report.keep_plan(Path::new(""));
     println!("{report}");
     arguments.write(&options, &report)?;
@@ -99,6 +99,11 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
 }
 
 impl Chaos {
+    /// The target, unless it is MatrixKV.
+    fn other_store(&self) -> Option<&str> {
+        self.target.as_deref().filter(|target| *target != "matrixkv")
+    }
+
     /// A run of MatrixKV.
     fn own(&self, folder: PathBuf) -> Result<Options, String> {
         let (mut knobs, plan, planned) = self.what()?;
@@ -127,7 +132,7 @@ impl Chaos {
     }
 
     fn profile(&self) -> Profile {
-        let usual = if self.target.is_some() { Profile::target } else { Profile::chaos };
+        let usual = if self.other_store().is_some() { Profile::target } else { Profile::chaos };
         self.profile.clone().unwrap_or_else(usual)
     }
 
@@ -164,11 +169,12 @@ impl Chaos {
         let which = match &self.plan {
             Some(path) => format!("--plan {}", path.display()),
             None => {
-                let target = self.target.as_ref().map_or(String::new(), |target| format!("--target {} ", target.name));
+                let target = self.target.as_ref().map_or(String::new(), |target| format!("--target {target} "));
                 format!("{target}--seed {seed} --seconds {} --profile {}", self.seconds, self.profile().name())
             }
         };
-        format!("cargo run --release -p matrixkv-sim -- chaos {which}")
+        // Users of the archive have no cargo.
+        format!("{} chaos {which}", std::env::args().next().unwrap_or_default())
     }
 }
 

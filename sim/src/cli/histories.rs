@@ -10,6 +10,7 @@ use std::{
 use clap::Args;
 use matrixkv_sim::{
     history::HistoryError,
+    junit,
     linear::{Budget, History, Verdict, check_operations, read_text, verdict_json, write_file},
     replay, transactions,
 };
@@ -32,6 +33,9 @@ pub struct Check {
     /// Print a JSON object for each file, one a line
     #[arg(long)]
     json: bool,
+    /// Write the verdicts here as JUnit's XML, which build servers show
+    #[arg(long, value_name = "FILE")]
+    junit: Option<PathBuf>,
     /// Draw the history as one page, what is wrong with it first
     #[arg(long, value_name = "PAGE")]
     html: Option<PathBuf>,
@@ -51,75 +55,94 @@ pub struct Convert {
     to: PathBuf,
 }
 
-type Checked = Result<(History, Verdict), HistoryError>;
+/// The result for one file.
+struct Checked {
+    status: u8,
+    text: String,
+    json: serde_json::Value,
+    card: Option<String>,
+    page: Option<String>,
+}
+
+impl Checked {
+    fn unreadable(name: &str, error: HistoryError) -> Checked {
+        Checked {
+            status: BAD_INPUT,
+            text: format!("{name}: {error}"),
+            json: verdict_json(name, &Err(error)),
+            card: None,
+            page: None,
+        }
+    }
+}
 
 pub fn check(options: &Check) -> ExitCode {
     if (options.html.is_some() || options.svg.is_some()) && options.files.len() > 1 {
         eprintln!("--html and --svg draw one history, and {} are given", options.files.len());
         return BAD_INPUT.into();
     }
-    let statuses: Vec<u8> = options.files.iter().map(|file| check_file(file, options)).collect();
+    let (mut statuses, cases): (Vec<_>, Vec<_>) = options.files.iter().map(|file| check_file(file, options)).unzip();
+    if !write(&options.junit, Some(junit::xml(&cases))) {
+        statuses.push(BAD_INPUT);
+    }
     let worst = [VIOLATION, BAD_INPUT, UNDECIDED].into_iter().find(|status| statuses.contains(status));
     worst.map_or(ExitCode::SUCCESS, ExitCode::from)
 }
 
-fn check_file(file: &Path, options: &Check) -> u8 {
-    let name = name(file);
-    match read_text(file) {
-        Ok(text) if transactions::is_history(&text) => check_transactions(&name, &text, options),
-        text => check_registers(&name, text.and_then(|text| History::parse(&text)), options),
+fn check_file(file: &Path, options: &Check) -> (u8, junit::Case) {
+    let (name, began) = (name(file), Instant::now());
+    let checked = read_text(file).and_then(|text| match transactions::is_history(&text) {
+        true => check_transactions(&name, &text),
+        false => check_registers(&name, &text, options),
+    });
+    let Checked { status, text, json, card, page } = checked.unwrap_or_else(|error| Checked::unreadable(&name, error));
+    match status {
+        _ if options.json => println!("{json}"),
+        BAD_INPUT => eprintln!("{text}"),
+        _ => println!("{text}"),
     }
+    let is_written = write(&options.svg, card) && write(&options.html, page);
+    let case = junit::Case { name, seconds: began.elapsed().as_secs_f64(), failure: (status != 0).then_some(text) };
+    (if is_written { status } else { BAD_INPUT }, case)
 }
 
-fn check_transactions(name: &str, text: &str, options: &Check) -> u8 {
-    if options.html.is_some() || options.svg.is_some() {
-        eprintln!("{name}: neither --html nor --svg can draw transactions");
-        return BAD_INPUT;
-    }
-    let checked = transactions::History::parse(text).map(|history| transactions::check(&history));
-    match &checked {
-        _ if options.json => println!("{}", transactions::verdict_json(name, &checked)),
-        Ok(verdict) => println!("{name} (list-append transactions): {verdict}"),
-        Err(error) => eprintln!("{name}: {error}"),
-    }
-    match checked {
-        Ok(transactions::Verdict::StrictlySerializable { .. }) => 0,
-        Ok(transactions::Verdict::Violation(_)) => VIOLATION,
-        Err(_) => BAD_INPUT,
-    }
+/// Writes a file, if it was asked for and has a content. False after an error, which is printed.
+fn write(path: &Option<PathBuf>, content: Option<String>) -> bool {
+    let Some((path, content)) = path.as_ref().zip(content) else { return true };
+    std::fs::write(path, content).inspect_err(|error| eprintln!("{}: {error}", path.display())).is_ok()
 }
 
-fn check_registers(name: &str, history: Result<History, HistoryError>, options: &Check) -> u8 {
-    let checked: Checked = history.map(|history| {
-        let until = options.time_limit.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        let verdict = check_operations(&history.operations, Budget { until, ..Budget::default() });
-        (history, verdict)
-    });
-    if options.json {
-        println!("{}", verdict_json(name, &checked));
-    }
-    match &checked {
-        Err(error) if !options.json => eprintln!("{name}: {error}"),
-        Ok((history, verdict)) if !options.json => println!("{name} ({}): {verdict}", history.format),
-        _ => {}
-    }
-    let Ok((history, verdict)) = checked else { return BAD_INPUT };
-    let card = options.svg.as_ref().and_then(|path| Some((path, replay::card(&verdict)?)));
-    let page = options.html.as_ref().map(|path| {
-        let command = format!("cargo run --release -p matrixkv-sim -- check {name}");
-        (path, replay::page_of_history(name, history.events, &verdict, command))
-    });
-    for (path, drawn) in card.into_iter().chain(page) {
-        if let Err(error) = std::fs::write(path, drawn) {
-            eprintln!("{}: {error}", path.display());
-            return BAD_INPUT;
-        }
-    }
-    match verdict {
+fn check_transactions(name: &str, text: &str) -> Result<Checked, HistoryError> {
+    let verdict = transactions::check(&transactions::History::parse(text)?);
+    let (status, card) = match &verdict {
+        transactions::Verdict::StrictlySerializable { .. } => (0, None),
+        transactions::Verdict::Violation(violation) => (VIOLATION, Some(replay::card_of_transactions(violation))),
+    };
+    let body = card.clone().unwrap_or_else(|| verdict.to_string());
+    let page = Some(format!("<!DOCTYPE html>\n<meta charset=\"utf-8\"><title>Transactions</title>\n{body}"));
+    let text = format!("{name} (list-append transactions): {verdict}");
+    Ok(Checked { status, text, json: transactions::verdict_json(name, &Ok(verdict)), card, page })
+}
+
+fn check_registers(name: &str, text: &str, options: &Check) -> Result<Checked, HistoryError> {
+    let mut history = History::parse(text)?;
+    let until = options.time_limit.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let verdict = check_operations(&history.operations, Budget { until, ..Budget::default() });
+    let status = match verdict {
         Verdict::Linearizable { .. } => 0,
         Verdict::Violation { .. } => VIOLATION,
         Verdict::Undecided { .. } => UNDECIDED,
-    }
+    };
+    let page = options.html.is_some().then(|| {
+        replay::page_of_history(
+            name,
+            std::mem::take(&mut history.events),
+            &verdict,
+            format!("matrixkv-sim check {name}"),
+        )
+    });
+    let (text, card) = (format!("{name} ({}): {verdict}", history.format), replay::card(&verdict));
+    Ok(Checked { status, text, json: verdict_json(name, &Ok((history, verdict))), card, page })
 }
 
 fn name(file: &Path) -> String {

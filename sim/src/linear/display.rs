@@ -23,8 +23,8 @@ impl fmt::Display for Verdict {
                 write!(f, "linearizable: {operations} operations on {keys} keys")
             }
             Self::Undecided { key, why } => write!(f, "undecided: key {key:?} ran out of {why}"),
-            Self::Violation { key, operations, shortest, is_minimal } => {
-                let why = explain(shortest);
+            Self::Violation { key, kind, operations, shortest, is_minimal } => {
+                let why = Explanation { name: kind, ..explain(shortest) };
                 writeln!(f, "not linearizable: key {key:?}\n\n  {}\n", why.sentence)?;
                 writeln!(f, "{}", time_line(shortest, &why))?;
                 if shortest.iter().any(|operation| operation.return_index.is_none()) {

@@ -8,10 +8,13 @@ use super::{
 };
 use crate::history::{Function, Operation, Outcome};
 
+pub(super) const STALE_READ: &str = "stale read";
+pub(super) const FROM_NOWHERE: &str = "value from nowhere";
+
 /// A violation in words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// In two or three: `stale read`.
+    /// In two or three, as far as the piece alone shows it: `stale read`.
     pub name: &'static str,
     /// In one sentence.
     pub sentence: String,
@@ -40,12 +43,22 @@ fn reason(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&
     if grows(&piece.iter().collect::<Vec<_>>()) {
         return lost_append(piece, reader, found).or_else(|| lost_add(piece, reader, found));
     }
-    let is_source = |one: &&Operation| made(one) == Some(Made::Value(found)) && !ptr::eq(*one, reader);
-    let sources = piece.iter().filter(is_source).filter(|one| Some(one.invoke_index) < reader.return_index);
-    let sources: Vec<&Operation> = sources.collect();
-    if found.is_some() && sources.is_empty() {
-        return Some(("value from nowhere", " before any write of it".into()));
+    if found.is_some() && sources(piece, reader, found).is_empty() {
+        return Some((FROM_NOWHERE, " before any write of it".into()));
     }
+    let newer = newer(piece, reader, found)?;
+    Some((STALE_READ, format!(",{} after {}", gap(newer, reader), replacement(newer, found))))
+}
+
+/// The writes from which `reader` may have what it `found`.
+fn sources<'a>(piece: &'a [Operation], reader: &Operation, found: Text<'_>) -> Vec<&'a Operation> {
+    let is_source = |one: &&Operation| made(one) == Some(Made::Value(found)) && !ptr::eq(*one, reader);
+    piece.iter().filter(is_source).filter(|one| Some(one.invoke_index) < reader.return_index).collect()
+}
+
+/// The last operation before `reader` which shows that what it `found` had been replaced.
+pub(super) fn newer<'a>(piece: &'a [Operation], reader: &Operation, found: Text<'_>) -> Option<&'a Operation> {
+    let sources = sources(piece, reader, found);
     // A cas that found the same came after the only write of it, even where the two overlap.
     let came_after = |one: &Operation| match &sources[..] {
         [_] if found.is_some() && seen(one) == Some(found) => true,
@@ -53,8 +66,7 @@ fn reason(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&
     };
     let newer = piece.iter().filter(|one| one.return_index.is_some_and(|end| end < reader.invoke_index));
     let newer = newer.filter(|one| shown(one).is_some_and(|text| text != found) && came_after(one));
-    let newer = newer.max_by_key(|one| one.return_index)?;
-    Some(("stale read", format!(",{} after {}", gap(newer, reader), replacement(newer, found))))
+    newer.max_by_key(|one| one.return_index)
 }
 
 /// Where nothing but appends changed the key, each that had ended is part of what is read.
@@ -100,7 +112,7 @@ fn gap(before: &Operation, after: &Operation) -> String {
 }
 
 /// The content of the key right after `operation`, where that is known.
-fn shown(operation: &Operation) -> Option<Text<'_>> {
+pub(super) fn shown(operation: &Operation) -> Option<Text<'_>> {
     match made(operation) {
         Some(Made::Value(text)) => Some(text),
         Some(Made::Tail(_) | Made::Sum) => None,

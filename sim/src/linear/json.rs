@@ -20,14 +20,16 @@ pub fn verdict_json(file: &str, checked: &Result<(History, Verdict), HistoryErro
         Verdict::Undecided { key, why } => {
             json!({ "file": file, "format": format, "verdict": "undecided", "key": key, "why": why.to_string() })
         }
-        Verdict::Violation { key, operations, shortest, is_minimal } => json!({
-            "file": file, "format": format, "verdict": "violation", "key": key, "why": explain(shortest).sentence,
-            "operations": operations, "piece": shortest.iter().map(operation).collect::<Vec<_>>(), "is-minimal": is_minimal,
+        Verdict::Violation { key, kind, operations, shortest, is_minimal } => json!({
+            "file": file, "format": format, "verdict": "violation", "key": key, "kind": kind,
+            "why": explain(shortest).sentence, "operations": operations,
+            "piece": shortest.iter().map(operation_json).collect::<Vec<_>>(), "is-minimal": is_minimal,
         }),
     }
 }
 
-fn operation(one: &Operation) -> Value {
+/// An operation as an object.
+pub fn operation_json(one: &Operation) -> Value {
     json!({
         "process": one.process, "node": one.node, "f": one.f, "value": one.value, "outcome": one.outcome.name(),
         "invoke-time": one.invoke_time, "return-time": one.return_time,

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use crate::history::{Event, Operation, operations};
 
 mod budget;
+mod classify;
 mod display;
 mod edn;
 mod explain;
@@ -41,7 +42,7 @@ pub(crate) use edn::is_edn;
 pub use explain::{Explanation, explain};
 pub(crate) use file::without_comments;
 pub use file::{Format, History, read_text, write_events, write_file};
-pub use json::verdict_json;
+pub use json::{operation_json, verdict_json};
 pub use record::Record;
 pub(crate) use text::duration;
 
@@ -59,6 +60,8 @@ pub enum Verdict {
     Violation {
         /// The first such key.
         key: String,
+        /// In a few words: `stale read`, `lost write`.
+        kind: &'static str,
         /// Operations on that key.
         operations: usize,
         /// A piece of its history that has no order either, and no operation to spare.
@@ -100,7 +103,8 @@ pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
             Err(_) => minimise::minimise_near(of_key, answer.reached, budget),
         };
         if let Some((shortest, is_minimal)) = piece {
-            return Verdict::Violation { key: key.to_string(), operations: of_key.len(), shortest, is_minimal };
+            let kind = classify::classify(&shortest, of_key);
+            return Verdict::Violation { key: key.to_string(), kind, operations: of_key.len(), shortest, is_minimal };
         }
         // Another key may still be a violation, which says more.
         undecided = undecided.or(answer.found.err().map(|why| Verdict::Undecided { key: key.to_string(), why }));

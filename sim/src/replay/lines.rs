@@ -184,10 +184,10 @@ fn kind(fact: &Fact) -> (&'static str, u64) {
 }
 
 /// All faults that happened.
-pub fn faults(faults: &[(Duration, String)], words: &mut Words) -> Vec<Happening> {
-    let shown = faults.iter().map(|(at, text)| {
+pub fn faults(faults: &[(std::ops::Range<Duration>, String)], words: &mut Words) -> Vec<Happening> {
+    let shown = faults.iter().map(|(span, text)| {
         let node = text.split(|c: char| !c.is_alphanumeric()).find_map(|word| word.strip_prefix("node")?.parse().ok());
-        Happening(at.as_micros() as u64, node, words.of("fault"), 0, words.of(text.as_str()))
+        Happening(span.start.as_micros() as u64, node, words.of("fault"), 0, words.of(text.as_str()))
     });
     shown.collect()
 }

@@ -7,8 +7,10 @@
 
 mod bands;
 mod card;
+mod cycle;
 mod frames;
 mod lines;
+mod sheet;
 mod svg;
 mod words;
 
@@ -18,8 +20,11 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flate2::{Compression, write::GzEncoder};
 use serde::Serialize;
 
-pub use self::card::{card, card_of_run};
 use self::words::Words;
+pub use self::{
+    card::{card, card_of_run},
+    cycle::card_of_transactions,
+};
 use crate::{
     check::Invariant,
     history::{Event, Operation, operations},
@@ -54,6 +59,8 @@ struct Run<'a> {
     events: Vec<lines::Happening>,
     asks: Vec<lines::Ask>,
     states: Vec<bands::Away>,
+    /// From, until, and the fault in words.
+    faults: Vec<(u128, u128, String)>,
     cuts: Vec<bands::Cut>,
     leaders: Vec<bands::Led>,
 }
@@ -162,7 +169,12 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
         },
         command,
         violations: report.violations.iter().map(wrong).collect(),
-        card: card(&order),
+        card: card_of_run(report),
+        faults: recorded
+            .faults
+            .iter()
+            .map(|(span, text)| (span.start.as_micros(), span.end.as_micros(), text.clone()))
+            .collect(),
         nodes: knobs.nodes,
         clients: asks.iter().map(|ask| ask.0 + 1).max().unwrap_or_default(),
         end,

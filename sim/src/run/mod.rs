@@ -77,7 +77,7 @@ pub struct Recorded {
     /// Messages, facts, cuts and node states.
     pub recording: Recording,
     /// Which faults happened, and when.
-    pub faults: Vec<(Duration, String)>,
+    pub faults: Vec<(std::ops::Range<Duration>, String)>,
     /// The clients' requests and answers.
     pub history: Vec<Event>,
 }

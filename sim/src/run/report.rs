@@ -148,7 +148,8 @@ impl Report {
 
     /// The command that does this run again, once its plan is a file if it needs one.
     pub fn again(&self) -> String {
-        self.command(self.plan_file.as_ref().unwrap_or(&self.plan_name().into()))
+        let own = || self.command(self.plan_file.as_ref().unwrap_or(&self.plan_name().into()));
+        self.foreign_command.clone().unwrap_or_else(own)
     }
 
     /// How to see it again: the last lines, so that a plan that has no file yet can be copied from here to the end.

@@ -1,10 +1,11 @@
 //! Results of runs for other programs: JSON, one object a line, and the XML of JUnit, which build servers show.
 
-use std::{fmt::Write, time::Duration};
+use std::time::Duration;
 
 use serde::Serialize;
 
 use super::{Report, Verdict};
+use crate::{junit, linear::operation_json};
 
 /// The result of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -28,13 +29,18 @@ pub struct RunResult {
 }
 
 /// A violation.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 struct Violated {
     /// The letter of the invariant.
     invariant: String,
     /// Seconds from the beginning of the run.
     at: f64,
     why: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    /// The operations that show it, and the faults during them.
+    piece: Vec<serde_json::Value>,
+    faults: Vec<String>,
 }
 
 fn seconds(duration: Duration) -> f64 {
@@ -53,6 +59,9 @@ impl From<&Report> for RunResult {
             invariant: violation.invariant.letter().to_string(),
             at: seconds(violation.at),
             why: violation.message.clone(),
+            kind: violation.kind,
+            piece: violation.operations.iter().map(operation_json).collect(),
+            faults: violation.faults.clone(),
         });
         RunResult {
             seed: report.knobs.seed,
@@ -75,46 +84,17 @@ pub fn json_lines(results: &[RunResult]) -> String {
 
 /// These results as JUnit's XML: each run is a test case.
 pub fn junit(results: &[RunResult]) -> String {
-    let failures = results.iter().filter(|result| result.verdict != "passed").count();
-    let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n");
-    let count = results.len();
-    writeln!(xml, "<testsuite name=\"matrixkv-sim\" tests=\"{count}\" failures=\"{failures}\">").expect("a text grows");
-    results.iter().for_each(|result| result.write_case(&mut xml));
-    xml + "</testsuite>\n</testsuites>\n"
+    junit::xml(&results.iter().map(RunResult::case).collect::<Vec<_>>())
 }
 
 impl RunResult {
-    fn write_case(&self, xml: &mut String) {
-        let RunResult { seed, seconds, .. } = self;
-        write!(xml, "<testcase classname=\"matrixkv-sim\" name=\"seed {seed}\" time=\"{seconds}\">")
-            .expect("a text grows");
-        if self.verdict != "passed" {
-            let violated =
-                self.violations.iter().map(|Violated { invariant, at, why }| format!("[{invariant}] {at} s: {why}"));
-            let lines: Vec<_> = violated.chain(self.undecided.clone()).collect();
-            let first = escape(lines.first().map_or("", |line| line));
-            let text = escape(&format!("{}\nagain: {}", lines.join("\n"), self.again));
-            write!(xml, "\n<failure message=\"{first}\">{text}</failure>\n").expect("a text grows");
-        }
-        xml.push_str("</testcase>\n");
+    fn case(&self) -> junit::Case {
+        let violated =
+            self.violations.iter().map(|Violated { invariant, at, why, .. }| format!("[{invariant}] {at} s: {why}"));
+        let lines: Vec<_> = violated.chain(self.undecided.clone()).collect();
+        let failure = (self.verdict != "passed").then(|| format!("{}\nagain: {}", lines.join("\n"), self.again));
+        junit::Case { name: format!("seed {}", self.seed), seconds: self.seconds, failure }
     }
-}
-
-/// `text` for XML, which has no control characters.
-fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '&' => escaped.push_str("&amp;"),
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '"' => escaped.push_str("&quot;"),
-            '\n' | '\t' => escaped.push(character),
-            other if other.is_control() => escaped.push('\u{fffd}'),
-            other => escaped.push(other),
-        }
-    }
-    escaped
 }
 
 #[cfg(test)]
@@ -122,7 +102,7 @@ mod tests {
     use super::*;
 
     fn result(seed: u64, verdict: &'static str, why: &str) -> RunResult {
-        let violated = Violated { invariant: "L".into(), at: 1.5, why: why.into() };
+        let violated = Violated { invariant: "L".into(), at: 1.5, why: why.into(), ..Violated::default() };
         let violations = if why.is_empty() { Vec::new() } else { vec![violated] };
         let (operations, operations_done, again) = (10, 9, format!("run --seed {seed}"));
         RunResult {

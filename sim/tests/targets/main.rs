@@ -6,11 +6,13 @@
 #[path = "../../../tests/support/skipped.rs"]
 mod skipped;
 
+mod cards;
+
 use std::{
     fs,
     io::{BufRead, BufReader},
     path::{Path, PathBuf},
-    process::{Command, Output, Stdio},
+    process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -44,17 +46,25 @@ fn chaos(target: &Path, folder: &Path) -> Command {
     command
 }
 
-/// A run on the store in `store.py`; `None` if this machine has no Python.
-fn run_store(bug: &str) -> Option<Output> {
+const TUTORIAL: &str = include_str!("../../../docs/testing-your-store.md");
+
+/// Runs the tutorial's command that begins so, in a folder like the unpacked archive, and demands this exit status.
+/// Gives the folder; `None` if this machine has no Python.
+fn follow_tutorial(start: &str, status: i32) -> Option<PathBuf> {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
         skipped::skipped("there is no python3");
         return None;
     }
-    let folder = folder(&format!("store{bug}"));
-    let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/targets/store.toml");
-    let output = chaos(&target, &folder).env("STORE_BUG", bug).output().unwrap();
-    fs::remove_dir_all(folder).unwrap();
-    Some(output)
+    let folder = folder(&start.replace(|letter: char| !letter.is_alphanumeric(), ""));
+    assert!(TUTORIAL.contains(include_str!("store.toml")), "the tutorial shows another target file");
+    fs::write(folder.join("store.toml"), include_str!("store.toml")).unwrap();
+    fs::write(folder.join("store.py"), include_str!("store.py")).unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_matrixkv-sim"), folder.join("matrixkv-sim")).unwrap();
+    let command = TUTORIAL.lines().filter_map(|line| line.strip_prefix("$ ")).find(|line| line.starts_with(start));
+    let output =
+        Command::new("sh").args(["-c", command.unwrap()]).current_dir(&folder).env("TMPDIR", &folder).output().unwrap();
+    assert_eq!(output.status.code(), Some(status), "{output:?}");
+    Some(folder)
 }
 
 /// The error of a run on the store with this target file, which gets no verdict.
@@ -74,15 +84,27 @@ fn client(script: &str) -> String {
 
 #[test]
 fn a_sound_store_passes() {
-    let Some(output) = run_store("") else { return };
-    assert!(output.status.success(), "{output:?}");
+    let Some(folder) = follow_tutorial("./matrixkv-sim chaos --target store.toml", 0) else { return };
+    fs::remove_dir_all(folder).unwrap();
 }
 
 #[test]
-fn a_stale_read_is_found() {
-    let Some(output) = run_store("stale") else { return };
-    let printed = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.code() == Some(1) && printed.contains("\nnot linearizable [L] at "), "{output:?}");
+fn a_stale_read_is_found_and_drawn() {
+    let Some(folder) = follow_tutorial("STORE_BUG=stale", 1) else { return };
+    let card = fs::read_to_string(folder.join("card.svg")).unwrap();
+    assert!(card.contains("class=\"wrong\"") && card.contains(" under way"), "{card}");
+    fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn a_lost_update_is_found_and_reported_to_programs() {
+    let Some(folder) = follow_tutorial("STORE_BUG=racy", 1) else { return };
+    let result: serde_json::Value = serde_json::from_slice(&fs::read(folder.join("result.json")).unwrap()).unwrap();
+    let violation = &result["violations"][0];
+    assert!(violation["kind"].is_string() && violation["piece"].to_string().contains("\"cas\""), "{result}");
+    assert!(result["again"].as_str().unwrap().starts_with("./matrixkv-sim chaos --target store.toml "), "{result}");
+    assert!(fs::read_to_string(folder.join("result.xml")).unwrap().contains("failures=\"1\""));
+    fs::remove_dir_all(folder).unwrap();
 }
 
 #[test]
@@ -106,7 +128,7 @@ fn an_answer_that_cannot_be_understood_is_no_verdict() {
 
 #[test]
 fn a_store_that_refuses_all_writes_is_not_called_linearizable() {
-    let why = error("refuses", &client(REFUSES));
+    let why = error("refuses", &format!("ready-within = '5s'\n{}", client(REFUSES)));
     assert!(why.contains("only 0 writes were done"), "{why}");
 }
 

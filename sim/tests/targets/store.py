@@ -1,7 +1,7 @@
-"""A key-value store of one process: `store.py PORT FOLDER [stale]`.
+"""A key-value store of one process: `store.py PORT FOLDER [stale | racy]`.
 
 It adds each write to a file before it answers, and reads that file when it starts. With `stale`, reads see a copy of the
-data that is up to half a second old.
+data that is up to half a second old. With `racy`, a compare-and-set lets go of the lock between comparing and setting.
 """
 import http.server
 import json
@@ -10,7 +10,7 @@ import threading
 import time
 
 port, folder, bugs = int(sys.argv[1]), sys.argv[2], sys.argv[3:]
-lock, rows, copy = threading.Lock(), {}, {}
+lock, rows, copy = threading.RLock(), {}, {}
 log = open(folder + "/log", "a+")
 
 
@@ -40,6 +40,16 @@ class Store(http.server.BaseHTTPRequestHandler):
 
     def do_PUT(self):
         self.write(self.rfile.read(int(self.headers["content-length"])).decode())
+
+    def do_POST(self):
+        old, value = self.rfile.read(int(self.headers["content-length"])).decode().split(",")
+        with lock:
+            if rows.get(self.path) != old:
+                return self.answer(412, "")
+            if "racy" not in bugs:
+                return self.write(value)
+        time.sleep(0.2)
+        self.write(value)
 
     def do_DELETE(self):
         self.write(None)

@@ -1,0 +1,36 @@
+//! Transactions that have no serial order, as a picture: an arrow leads from each to the one that must come after it.
+
+use super::sheet::{BAR_HEIGHT, IN_BAR, MARGIN, Sheet};
+use crate::transactions::Violation;
+
+/// The left end of all bars. The arrow that closes the cycle runs before it.
+const LEFT: f64 = MARGIN + 36.0;
+/// The place of the other arrows.
+const ARROWS: f64 = LEFT + 20.0;
+
+/// The picture of `violation`.
+pub fn card_of_transactions(violation: &Violation) -> String {
+    let labels: Vec<_> =
+        violation.transactions.iter().zip(1..).map(|(one, number)| format!("T{number} {one}")).collect();
+    let width = labels.iter().map(|label| label.chars().count()).max().unwrap_or_default() as f64 * IN_BAR + 22.0;
+    let mut sheet = Sheet::new(LEFT + width, violation.anomaly, "not strictly serializable", &violation.why);
+    sheet.bottom += 12.0;
+    let first = sheet.bottom + BAR_HEIGHT / 2.0;
+    for (place, label) in labels.iter().enumerate() {
+        sheet.bar("done", LEFT, sheet.bottom, width, BAR_HEIGHT);
+        sheet.text("in", LEFT + 11.0, sheet.bottom + 20.0, label);
+        let from = sheet.bottom + BAR_HEIGHT;
+        sheet.bottom = from + 8.0;
+        let Some(reason) = violation.order.get(place) else { continue };
+        sheet.note(ARROWS + 16.0, reason);
+        sheet.bottom += 18.0;
+        let to = sheet.bottom;
+        let end = if place + 1 < labels.len() {
+            "m-5 -8l5 8l5 -8".into()
+        } else {
+            format!("H{MARGIN}V{first}H{LEFT}m-8 -5l8 5l-8 5")
+        };
+        sheet.write(format_args!(r#"<path class="arrow" d="M{ARROWS} {from}V{to}{end}"/>"#));
+    }
+    sheet.finish()
+}
