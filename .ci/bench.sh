@@ -5,7 +5,8 @@
 #   ROUNDS=N          how often each store has its turn (default 2)
 #   LASTS=N           seconds of each measurement (default 8)
 #   CONNECTIONS=...   numbers of connections (default "1 64 256")
-#   STORES=...        some of "matrixkv etcd etcd-grpc redis" (default: all but redis); the first is compared with each other.
+#   OPS=...           some of "set get"
+#   STORES=...        some of "matrixkv etcd etcd-grpc redis zookeeper" (default: the first three); the first is compared with each other.
 #                     `matrixkv=PATH` is a binary of its own, `matrixkv-split` has a thousand shards. `etcd-grpc` has one key,
 #                     `redis` one process without replicas
 #   SYNC_MS=N         each sync takes N ms longer, as on a slow disk. etcd makes its own system calls and does not notice, so
@@ -13,7 +14,7 @@
 #   WRITE=NAME        puts the tables into docs/benchmarks.md at the mark NAME; for `bench` also a plot into docs/bench.svg
 set -euo pipefail
 cd "$(dirname "$0")/.."
-packages="wrk etcd-server nghttp2-client redis-server"
+packages="wrk etcd-server nghttp2-client redis-server zookeeper default-jdk-headless"
 binary=${MATRIXKV:-target/release/matrixkv}
 work=$(mktemp -d)
 pids=()
@@ -68,7 +69,7 @@ for _ in $(seq "${ROUNDS:-2}"); do
         [ "$kind" = "$store" ] || program=${store#*=}
         "start_$kind" "$program"
         BENCH_LOAD=1 run "${kind%-grpc}" set 48 $((20 + ${SYNC_MS:-0})) >/dev/null
-        for op in set get; do
+        for op in ${OPS:-set get}; do
             for connections in ${CONNECTIONS:-1 64 256}; do
                 read -r rate p50 p99 p999 wrong cpu < <(run "$kind" $op "$connections" "${LASTS:-8}")
                 row "${store/#redis/redis (1 node)}" $op "$connections" "$rate" "$p50" "$p99" "$p999" "$wrong" "$cpu"

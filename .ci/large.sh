@@ -10,8 +10,6 @@ cd "$(dirname "$0")/.."
 keys=${KEYS:-2000000} lasts=${LASTS:-180}
 node_limits=$'[limits]\nmemory-max = "512MB"'
 
-rss() { awk '/^VmRSS:/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
-memory() { for n in 0 1 2 3; do rss $n; done | sort -n | tail -n 1; }
 disk() { du -sm "$work"/node? | awk '{ sum += $1 } END { print sum }'; }
 # The longest sync of 4 KB in ms, until it is stopped.
 sync_alone() {

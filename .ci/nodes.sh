@@ -83,6 +83,9 @@ kill_hard() {
     wait "${pids[$1]}" 2>/dev/null || true
     unset "pids[$1]"
 }
+# MB of a node, and of the largest one.
+rss() { awk '/^VmRSS:/ { print int($2 / 1024) }' "/proc/${pids[$1]}/status"; }
+memory() { for n in 0 1 2 3; do rss $n; done | sort -n | tail -n 1; }
 ctl() { "$binary" ctl --node "$@"; }
 is_ready() { ctl "$(http "$1")" health --ready; }
 # Every shard has three voters, as a node that leads Prophet knows it.

@@ -31,6 +31,31 @@ for what in arrow dot bar; do
     echo "clicked: $(attribute selected)"
 done
 
+# Size, time of a redraw, links, and a phone. These need the real clock, so the browser is driven.
+echo "the page has $(wc -c <"$page") bytes"
+[ "$(wc -c <"$page")" -lt 6000000 ]
+work=$folder
+say() { :; }
+fail() { echo "FAILED: $*"; exit 1; }
+cleanup() { kill "$load"; rm -rf "$folder"; }
+. .ci/within.sh
+. .ci/webdriver.sh
+start_driver
+open_browser "file://$page"
+value() { driver POST "$session/execute/sync" "$(jq -n --arg code "return $1" '{script: $code, args: []}')"; }
+holds() { [ "$(value "$1")" = true ]; }
+drawn='JSON.parse(document.documentElement.dataset.drawn)'
+within 20 "the overview has faults and plots" holds "$drawn.faults > 0 && $drawn.columns > 50"
+for zoom in 1 2 4 8 16 32 64 128; do
+    ms=$(for _ in $(seq 9); do value "onresize(), $drawn.ms"; done | sort -n | sed -n 5p)
+    echo "a redraw at zoom $zoom takes $ms ms, the median of 9; a frame has 16"
+    click '#in'
+done
+within 5 "the address names the moment" holds "location.hash.startsWith('#from=' + document.getElementById('from').value + '&span=0.')"
+driver POST "$session/goog/cdp/execute" \
+    '{"cmd": "Emulation.setDeviceMetricsOverride", "params": {"width": 390, "height": 844, "deviceScaleFactor": 2, "mobile": true}}' >/dev/null
+within 5 "the page fits a phone" holds "document.documentElement.scrollWidth <= 390 && canvas.parentElement.clientWidth >= 370"
+
 "$sim" replay --seed 7 --seconds 120 --html "$page"
 dom "$page"
 demand 'data-counts'

@@ -29,9 +29,10 @@ begin matrixkv
 "$static" config default | sed 's|^dir-data = .*|dir-data = "/var/lib/matrixkv"|' >"$dist/$name/matrixkv.toml"
 cp cfg/matrixkv.service "$dist/$name/"
 pack
-# It takes the place of functions of libc, which a static program does not allow.
-cargo build --release --locked --package matrixkv-sim --bin matrixkv-sim
-static=target/release/matrixkv-sim
+cc -O2 -fPIE -c -o "target/$host/static-libc.o" .ci/static-libc.c
+RUSTFLAGS=$static_flags cargo rustc --release --locked --package matrixkv-sim --bin matrixkv-sim --target "$host" -- \
+    -C "link-args=-Wl,--wrap=dlsym $PWD/target/$host/static-libc.o -lc"
+static=target/$host/release/matrixkv-sim
 begin matrixkv-sim
 cp -r docs/testing-your-store.md docs/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
 pack
@@ -45,7 +46,11 @@ sha256sum --check --quiet SHA256SUMS
 for archive in *.tar.gz; do tar -xzf "$archive" -C "$unpacked"; done
 cd "$unpacked"
 matrixkv-"$version-$host"/matrixkv config check matrixkv-"$version-$host"/matrixkv.toml
-matrixkv-sim-"$version-$host"/matrixkv-sim run --seed 1 --seconds 10 | head -n 1
-for program in matrixkv matrixkv-sim; do [ "$("$program-$version-$host/$program" --version)" = "$program $version" ]; done
-! readelf --wide --program-headers "matrixkv-$version-$host/matrixkv" | grep INTERP || { echo "the server needs libraries of this machine"; exit 1; }
+matrixkv-sim-"$version-$host"/matrixkv-sim twice --seeds 1..3 --seconds 10
+(cd "matrixkv-sim-$version-$host" && ./matrixkv-sim chaos --target store.toml --seconds 10 | grep '^seed .*operations')
+for program in matrixkv matrixkv-sim; do
+    path=$program-$version-$host/$program
+    [ "$("$path" --version)" = "$program $version" ]
+    ! readelf --wide --program-headers "$path" | grep INTERP || { echo "$program needs libraries of this machine"; exit 1; }
+done
 du -h "$dist"/* | sed "s|$dist/||"

@@ -4,7 +4,8 @@ host=$(rustc -vV | sed -n 's/^host: //p')
 static=target/$host/release/matrixkv
 # The workspace's own flags are replaced, so the simulator's cfg is said again. The target is named, so that the flags do not
 # hold for build scripts and macros, which cannot be static.
-[ -n "${SKIP_BUILD:-}" ] || RUSTFLAGS="--cfg madsim -C target-feature=+crt-static" \
+static_flags="--cfg madsim -C target-feature=+crt-static"
+[ -n "${SKIP_BUILD:-}" ] || RUSTFLAGS=$static_flags \
     cargo build --release --locked --package matrixkv --bin matrixkv --target "$host"
 # stripped FILE: a copy without what only a debugger wants, which goes into $static.debug.
 stripped() {

@@ -12,6 +12,7 @@ tools() {
         etcd) echo wrk curl etcd ;;
         etcd-grpc) echo wrk curl etcd h2load ;;
         redis) echo redis-server redis-benchmark redis-cli ;;
+        zookeeper) echo java /usr/share/zookeeper/bin/zkServer.sh ;;
         *) fail "there is no store \"$1\"" ;;
     esac
 }
@@ -127,3 +128,20 @@ ask_redis() {
     rate=$("${run[@]}" -n "$count" | awk -F '"' 'END { print int($4) }')
     "${run[@]}" -n $((rate * $3)) | awk -F '"' -v count=$((count + rate * $3)) 'END { print count, int($4), $10, $14, "-", "-" }'
 }
+
+zookeeper_jar=/usr/share/java/zookeeper.jar
+start_zookeeper() {
+    local n peer
+    for n in 0 1 2; do
+        mkdir "$work/node$n" && echo $((n + 1)) >"$work/node$n/myid"
+        {
+            printf '%s\n' "dataDir=$work/node$n" tickTime=2000 initLimit=10 syncLimit=5 maxClientCnxns=0 admin.enableServer=false
+            for peer in 0 1 2; do echo "server.$((peer + 1))=$(at $peer 1):$((base + 10 * peer + 2));$(at $peer 0)"; done
+        } >"$work/node$n.cfg"
+        java -cp $zookeeper_jar org.apache.zookeeper.server.quorum.QuorumPeerMain "$work/node$n.cfg" >"$work/node$n.log" 2>&1 </dev/null &
+        pids[n]=$!
+    done
+    for n in 0 1 2; do within 60 "ZooKeeper serves" zookeeper_serves $n; done
+}
+zookeeper_serves() (exec 3<>"/dev/tcp/127.0.0.1/$((base + 10 * $1))" && echo srvr >&3 && grep Mode: <&3)
+ask_zookeeper() { java -cp $zookeeper_jar .ci/ZooKeeperBench.java "$@" "$(at 0 0)" "$(at 1 0)" "$(at 2 0)" 2>"$work/client.log"; }

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Measures what docs/benchmarks.md says of slow disks, of a thousand shards and of Prophet alone, and writes it there. Needs the
-# release binaries and `wrk`, and takes 12 minutes.
+# Measures what docs/benchmarks.md says of slow disks, of failover, of a thousand shards and of Prophet alone, and writes it there. Needs the
+# release binaries and `wrk`, and takes 20 minutes.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-SYNC_MS=10 WRITE=slow-disks bash .ci/bench.sh
+for ms in 2 10; do SYNC_MS=$ms OPS=set WRITE=slow-disks-$ms bash .ci/bench.sh; done
+{ echo '```text' && bash .ci/failover.sh && echo '```'; } | tee -a /dev/stderr | bash .ci/insert.sh failover
 STORES="matrixkv matrixkv-split" CONNECTIONS="64 256" WRITE=thousand-shards bash .ci/bench.sh
 # Shards without traffic send a heartbeat every 16 s.
 {

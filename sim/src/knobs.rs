@@ -681,9 +681,9 @@ mod tests {
     }
 
     #[test]
-    fn half_of_the_seeds_ask_for_registers_alone_and_few_for_everything() {
+    fn half_of_the_seeds_have_the_counter_alone_and_few_have_everything() {
         let seeds = |count: usize| (0..1000).filter(|seed| draw_workloads(*seed, true).len() == count).count();
-        assert!((400..600).contains(&seeds(0)) && (30..100).contains(&seeds(Workload::ALL.len())));
+        assert!((400..600).contains(&seeds(1)) && (30..100).contains(&seeds(Workload::ALL.len())));
     }
 
     #[test]

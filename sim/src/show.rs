@@ -99,17 +99,17 @@ fn first_id(text: &str) -> Option<Id> {
 
 /// `text` with its ids as people read them, and behind each store the name of its node.
 pub fn named(text: &str, homes: &Homes) -> String {
-    let (mut reported, mut rest) = (String::with_capacity(text.len()), text);
+    let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
     while let Some(Id { kind, number, start, end }) = first_id(rest) {
-        reported += &rest[..start];
-        reported += &match (kind, homes.get(&StoreId(number))) {
+        shown += &rest[..start];
+        shown += &match (kind, homes.get(&StoreId(number))) {
             ("shard", _) if ShardId(number) == ShardId::METADATA => "Prophet's group".into(),
             ("store", Some(node)) => format!("store {number} (node{node})"),
             _ => format!("{kind} {number}"),
         };
         rest = &rest[end..];
     }
-    reported + rest
+    shown + rest
 }
 
 /// The shards that `text` names.
@@ -142,8 +142,8 @@ mod tests {
 
     #[test]
     fn times_are_short_and_in_seconds() {
-        let reported = [0, 50_000, 2_500_000, 40_000_000, 1_115_734_221, 12_000_000_000, 1_800_000_000_000].map(nanos);
-        assert_eq!(reported, ["0 s", "0.05 ms", "2.5 ms", "40 ms", "1.116 s", "12 s", "1800 s"]);
+        let shown = [0, 50_000, 2_500_000, 40_000_000, 1_115_734_221, 12_000_000_000, 1_800_000_000_000].map(nanos);
+        assert_eq!(shown, ["0 s", "0.05 ms", "2.5 ms", "40 ms", "1.116 s", "12 s", "1800 s"]);
     }
 
     #[test]
@@ -160,11 +160,11 @@ mod tests {
     #[test]
     fn a_store_has_the_name_of_its_node() {
         let homes = BTreeMap::from([(StoreId(3), 2)]);
-        let reported =
+        let shown =
             named("shard-2051: replica-7 moves from store-3 to store-30, says shard-0; a re-store- of 5", &homes);
         let good =
             "shard 2051: replica 7 moves from store 3 (node2) to store 30, says Prophet's group; a re-store- of 5";
-        assert_eq!(reported, good);
+        assert_eq!(shown, good);
     }
 
     #[test]

@@ -13,14 +13,15 @@ const SMALL: u64 = 1 << 30;
 /// mimalloc's `mi_option_purge_delay`, in milliseconds. Its crate has no name for it.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
-/// Has the allocator return free memory to the system at once, if the node is small. Otherwise it keeps the memory for
-/// a second, in which many large values come and go.
+/// Milliseconds for which a larger node keeps free memory. Each flush frees what the next one needs again.
+const KEPT_MILLIS: std::ffi::c_long = 10_000;
+
+/// Has the allocator return free memory to the system: at once if the node is small, and otherwise after a while.
 #[allow(unsafe_code, reason = "no library offers this as a safe call")]
 pub fn spare(memory_max: u64) {
-    if memory_max < SMALL {
-        // SAFETY: it takes two numbers and no pointer. Another thread may use the old setting for a moment.
-        unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, 0) };
-    }
+    let delay = if memory_max < SMALL { 0 } else { KEPT_MILLIS };
+    // SAFETY: it takes two numbers and no pointer. Another thread may use the old setting for a moment.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, delay) };
 }
 
 /// Bytes for `limits.memory-max`; `None` if the system does not say how much memory there is.

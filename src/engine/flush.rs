@@ -9,19 +9,24 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
+use bytes::Bytes;
 use redb::WriteTransaction;
 
 use super::{
     Engine, EngineError, Table,
     batch::Tables,
     checkpoint::{change, put_mark},
-    journal::Mark,
+    journal::{Journal, Mark},
+    key::Key,
     layers::Layer,
 };
 use crate::planted::{Bug, planted};
 
 /// Bytes that a row costs beside its key and its value, about.
 const ROW_BYTES: usize = 64;
+
+/// A paced flush is done when this share of the other segment is full.
+const DONE_AT: f64 = 0.7;
 
 /// A flush under way.
 pub(super) struct Flush {
@@ -31,6 +36,9 @@ pub(super) struct Flush {
     next: Place,
     /// The mark of the last batch.
     mark: Mark,
+    /// The bytes of all its rows, and of those that are written, by [`cost`].
+    bytes: usize,
+    written: usize,
 }
 
 /// A row of a layer.
@@ -53,10 +61,20 @@ impl Engine {
         self.flush_part(&mut slot).inspect_err(|error| self.fail(error))
     }
 
+    /// Whether the flush under way may pause: a larger share of it is done than of the segment in use is full. It
+    /// blocks while a commit runs.
+    pub fn is_flush_ahead(&self) -> bool {
+        let by_bytes =
+            self.0.journal.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map_or(1.0, Journal::share_used);
+        let by_rows = self.memory().rows() as f64 / self.0.segment_rows as f64;
+        let flush = self.0.flush.lock().unwrap_or_else(PoisonError::into_inner);
+        flush.as_ref().is_some_and(|flush| DONE_AT * flush.written as f64 > by_bytes.max(by_rows) * flush.bytes as f64)
+    }
+
     fn flush_part(&self, slot: &mut Option<Flush>) -> Result<bool, EngineError> {
         if slot.is_none() {
             let frozen = self.memory().frozen();
-            *slot = frozen.map(|(layers, mark)| Flush { layers: layers.into(), next: START, mark });
+            *slot = frozen.map(|(layers, mark)| Flush::new(layers, mark));
         }
         let Some(flush) = slot else { return Ok(false) };
         let mut transaction = self.0.database.begin_write().map_err(EngineError::disk)?;
@@ -77,9 +95,20 @@ impl Engine {
     }
 }
 
+/// The bytes that a row counts for.
+fn cost((key, value): (&Key, &Option<Bytes>)) -> usize {
+    ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
+}
+
 impl Flush {
+    fn new(layers: Vec<Arc<Layer>>, mark: Mark) -> Flush {
+        let bytes = layers.iter().flat_map(|layer| layer.values().flatten()).map(cost).sum();
+        Flush { layers: layers.into(), next: START, mark, bytes, written: 0 }
+    }
+
     /// Writes rows of about `bytes`.
     fn write(&mut self, transaction: &WriteTransaction, mut bytes: usize) -> Result<(), EngineError> {
+        self.written += bytes;
         while let Some(layer) = self.layers.front() {
             if let Some(next) = write_layer(transaction, layer, &self.next, &mut bytes)? {
                 self.next = next;
@@ -107,7 +136,7 @@ fn write_layer(
             if *bytes == 0 {
                 return Ok(Some((*table, key.to_vec())));
             }
-            *bytes = bytes.saturating_sub(ROW_BYTES + key.len() + value.as_ref().map_or(0, |value| value.len()));
+            *bytes = bytes.saturating_sub(cost((key, value)));
             let is_skipped = value.is_none() && planted(Bug::FlushNoRemovals);
             if !is_skipped {
                 change(&mut open, key, value.as_deref())?;

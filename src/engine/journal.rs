@@ -132,6 +132,11 @@ impl Journal {
         self.limit
     }
 
+    /// How full the segment in use is, from 0 to 1.
+    pub fn share_used(&self) -> f64 {
+        self.at as f64 / self.limit as f64
+    }
+
     /// Whether the segment in use has space for `bytes` more.
     pub fn has_space(&self, bytes: usize) -> bool {
         self.at + bytes <= self.limit

@@ -68,6 +68,9 @@ const SEGMENT_ROWS: usize = 2048;
 /// A flush writes a segment in about so many parts.
 const FLUSH_PARTS: usize = 8;
 
+/// Bytes of such a part at most. A commit's sync waits while the disk writes it.
+const FLUSH_BYTES_MAX: usize = 256 << 10;
+
 /// Bytes of a batch that is written in a fraction of a millisecond.
 const BRIEF_BYTES_MAX: u64 = 256 << 10;
 
@@ -189,7 +192,7 @@ impl Engine {
         // seed of its own.
         checkpoint(database.begin_write().map_err(EngineError::disk)?, &mut journal, &batches)?;
         let durable = Arc::new(AtomicU64::new(journal.mark().number));
-        let flush_bytes = journal.limit() / FLUSH_PARTS;
+        let flush_bytes = (journal.limit() / FLUSH_PARTS).min(FLUSH_BYTES_MAX);
         let memory = Mutex::new(Memory::new(Tables::open(&database)?));
         let (journal, flush) = (Mutex::new(Some(journal)), Mutex::new(None));
         let free_pages = 0;

@@ -104,7 +104,11 @@ async fn get<E: Env>(front: &Front<E>, headers: &HeaderMap, name: &str, key: Byt
     if headers.get(header::IF_NONE_MATCH).is_some_and(|tags| has_tag(tags, version)) {
         return Ok((StatusCode::NOT_MODIFIED, tag, ttl, ()).into_response());
     }
-    hold(&front.memory, (tag, ttl, value).into_response()).await.map_err(|full| ApiError::overloaded(name, &full))
+    // hyper leaves a length of zero out of the answer to HEAD.
+    let length = [(header::CONTENT_LENGTH, value.len())];
+    hold(&front.memory, (tag, ttl, length, value).into_response())
+        .await
+        .map_err(|full| ApiError::overloaded(name, &full))
 }
 
 async fn put<E: Env>(

@@ -1,18 +1,10 @@
 //! The driver of a state machine: it takes inputs, commits batches and sends messages. Store and Prophet each have one.
 
-use std::{
-    ops::Range,
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{inboxes::Inbox, watchdog::Watch};
+use super::{flusher::Flusher, inboxes::Inbox, watchdog::Watch};
 use crate::{
     engine::{Batch, Engine, EngineError, View},
     env::{Disk, Env, Space, within},
@@ -78,31 +70,6 @@ pub(super) struct Pace {
     pub flush: Flusher,
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
-}
-
-/// Writes full rounds of an engine's journal to its file, beside the commits.
-#[derive(Default)]
-pub(super) struct Flusher(Arc<AtomicBool>);
-
-impl Flusher {
-    /// Begins a flush, if there is something to write and no other flush is under way.
-    fn begin<E: Env>(&self, env: &E, engine: &Engine) {
-        if !engine.must_flush() || self.0.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let (is_under_way, disk, engine) = (self.0.clone(), env.disk().clone(), engine.clone());
-        env.spawn("flush", async move {
-            loop {
-                let flusher = engine.clone();
-                match disk.offload(move || flusher.flush()).await {
-                    Ok(true) => tokio::task::yield_now().await,
-                    // The driver notices an error.
-                    Ok(false) | Err(_) => break,
-                }
-            }
-            is_under_way.store(false, Ordering::Relaxed);
-        });
-    }
 }
 
 /// Drives `machine` until the inbox is closed or the machine is over, and returns it. `deliver` sends its messages.
@@ -216,14 +183,7 @@ async fn turn<E: Env, M: Driven>(
     } else {
         let bytes = batch.bytes();
         turn.facts.iter().filter_map(Fact::before_commit).for_each(|fact| env.observe(&fact));
-        let (committer, disk, folder, reserve) =
-            (engine.clone(), env.disk().clone(), pace.folder.clone(), pace.disk_reserve);
-        let began = env.now();
-        let is_brief = engine.is_brief(&batch);
-        let work = move || commit(&committer, batch, &disk, &folder, reserve);
-        let committed = if is_brief { env.disk().run_briefly(work).await } else { env.disk().offload(work).await };
-        pace.metrics.commit(env.now().since(began));
-        space = committed.inspect_err(|error| failed(env, error))?;
+        space = commit(env, engine, batch, pace).await.inspect_err(|error| failed(env, error))?;
         pace.flush.begin(env, engine);
         report(env, pace, &Fact::Disk(DiskFact::Committed { bytes }));
     }
@@ -240,19 +200,19 @@ fn report<E: Env>(env: &E, pace: &Pace, fact: &Fact) {
 }
 
 /// Commits `batch` and measures the disk's free space.
-fn commit<D: Disk>(
-    engine: &Engine,
-    batch: Batch,
-    disk: &D,
-    folder: &Path,
-    reserve: u64,
-) -> Result<Option<Space>, EngineError> {
-    engine.commit(batch)?;
-    let space = disk.space(folder).ok();
+async fn commit<E: Env>(env: &E, engine: &Engine, batch: Batch, pace: &Pace) -> Result<Option<Space>, EngineError> {
+    let began = env.now();
+    let is_brief = engine.is_brief(&batch);
+    let (committer, disk, folder) = (engine.clone(), env.disk().clone(), pace.folder.clone());
+    let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
+    let space = if is_brief { env.disk().run_briefly(work).await? } else { env.disk().offload(work).await? };
+    pace.metrics.commit(env.now().since(began));
+    let reserve = pace.disk_reserve;
     // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
     // flush. Below half of the reserve the store refuses deletions too, so a flush would free nothing and use up pages.
-    if space.is_some_and(|space| (reserve / 2..reserve).contains(&space.available)) {
-        engine.end_segment()?;
+    if space.is_some_and(|space| (reserve / 2..reserve).contains(&space.available)) && !engine.must_flush() {
+        let engine = engine.clone();
+        env.disk().offload(move || engine.end_segment()).await?;
     }
     Ok(space)
 }
@@ -293,7 +253,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_read_that_hangs_is_told() {
+    async fn a_read_that_hangs_is_noticed() {
         let (env, limit) = (RealEnv::new(), Duration::from_millis(80));
         let folder = std::env::temp_dir().join(format!("matrixkv-drive-{}", std::process::id()));
         env.disk().create_dir(&folder).unwrap();

@@ -22,6 +22,9 @@ use crate::{
 
 /// The pause before another try to register.
 const REGISTER_PAUSE: Duration = Duration::from_millis(300);
+/// A node that is not registered after this time logs the reason, and again after each pause.
+const UNREGISTERED_MAX: Duration = Duration::from_secs(10);
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which Prophet is asked whether the users have changed.
@@ -44,6 +47,7 @@ impl<E: Env> HeartbeatClient<E> {
         }
         let first =
             StoreStats { heartbeat: self.parts.config.replication.store_heartbeat_duration, ..StoreStats::default() };
+        let mut warn_at = self.parts.env.now() + UNREGISTERED_MAX;
         loop {
             let request = ProphetRequest::Register(self.info(StoreId::NONE, ClusterVersion::FIRST, &first));
             match self.parts.prophet.ask(request).await {
@@ -59,6 +63,10 @@ impl<E: Env> HeartbeatClient<E> {
                 }
                 Ok(ProphetReply::Refused(why)) => return Err(NodeError::Identity(format!("Prophet refuses: {why}"))),
                 Ok(other) => tracing::warn!(?other, "Prophet answered something else"),
+                Err(why) if self.parts.env.now() >= warn_at => {
+                    tracing::warn!(why, "this node cannot register with Prophet yet, and keeps trying");
+                    warn_at = self.parts.env.now() + WARNING_PAUSE;
+                }
                 Err(why) => tracing::debug!(why, "not registered yet"),
             }
             let pause = self.parts.env.rng().jitter(REGISTER_PAUSE);

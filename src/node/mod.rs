@@ -12,6 +12,7 @@ mod discovery;
 mod dispatch;
 mod drive;
 mod elections;
+mod flusher;
 mod folder;
 mod founding;
 mod heartbeat;

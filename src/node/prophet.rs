@@ -7,7 +7,8 @@ use tokio::sync::watch;
 use super::{
     NodeError,
     discovery::publish,
-    drive::{Driven, Flusher, Pace, Turn, drive},
+    drive::{Driven, Pace, Turn, drive},
+    flusher::Flusher,
     folder::{Membership, second_cluster},
     inboxes::Inbox,
     parts::Parts,

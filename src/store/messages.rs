@@ -105,7 +105,7 @@ fn carry_out(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: Shar
         ShardStep::Remove(peer) => {
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });
         }
-        ShardStep::Lead(peer) if caught_up.contains(&peer.replica) => group.transfer(peer.replica),
+        ShardStep::Lead(peer) if caught_up.contains(&peer.replica) => group.transfer_if_steady(peer.replica),
         ShardStep::Lead(_) => {}
     }
 }

@@ -1,5 +1,6 @@
 //! Stores turned by hand, and the commands that a story may use:
 //!
+//! - `gone A B`: store A finds that nothing listens at the address of store B;
 //! - `quiet N`: before the stores are made: groups go quiet after N ticks without anything to do; `appends N`: an
 //!   append carries N bytes of entries at the most, or one entry;
 //! - `stores N`: stores 1 to N, each with an engine of its own; `shard A B ...`: a shard of all keys with replicas on
@@ -178,6 +179,7 @@ impl Cluster {
                 }
             }
             "deliver" => self.deliver(said),
+            "gone" => self.input(number(1), Input::Gone(StoreId(number(2))), said),
             "cut" => self.cut.push(number(1)),
             "mend" => self.cut.retain(|id| *id != number(1)),
             "slow" => self.slow.push(number(1)),

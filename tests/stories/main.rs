@@ -105,6 +105,9 @@ stories! {
     values_grow_and_numbers_are_added
     a_key_goes_when_its_time_is_over
     copies_of_a_write_change_nothing
+    a_quiet_shard_fails_over
+    a_replica_that_was_silent_leads_later
+    a_failover_passes_over_the_older_log
     entries_go_when_every_replica_has_them
     a_write_is_forgotten_once
     a_write_is_remembered_over_a_move_and_a_split

@@ -35,9 +35,9 @@ impl Process {
 
     /// Starts it with `command`. Its output is added to the file `log`.
     pub fn start(&mut self, mut command: Command, log: &Path) -> Result<(), String> {
-        let sent = |error: io::Error| format!("{}: {error}", log.display());
-        let errors = File::options().create(true).append(true).open(log).map_err(sent)?;
-        let output = errors.try_clone().map_err(sent)?;
+        let with_path = |error: io::Error| format!("{}: {error}", log.display());
+        let errors = File::options().create(true).append(true).open(log).map_err(with_path)?;
+        let output = errors.try_clone().map_err(with_path)?;
         command
             .stdin(Stdio::null())
             .stdout(output)
@@ -86,17 +86,17 @@ fn signal_group(group: Option<i32>, signal: Signal) {
 /// Makes an empty folder of `folder`. Only what an earlier run of this program left there is removed: a folder that
 /// holds anything else is refused.
 pub fn make_folder(folder: &Path) -> Result<(), String> {
-    let sent = |error: std::io::Error| format!("{}: {error}", folder.display());
+    let with_path = |error: std::io::Error| format!("{}: {error}", folder.display());
     let mark = folder.join(MARK);
     if folder.exists() {
-        let is_empty = fs::read_dir(folder).map_err(sent)?.next().is_none();
+        let is_empty = fs::read_dir(folder).map_err(with_path)?.next().is_none();
         if !is_empty && !mark.exists() {
             return Err(format!("{}: is not empty, and not a chaos run's: name another one", folder.display()));
         }
-        fs::remove_dir_all(folder).map_err(sent)?;
+        fs::remove_dir_all(folder).map_err(with_path)?;
     }
-    fs::create_dir_all(folder).map_err(sent)?;
-    fs::write(mark, "Written by `matrixkv-sim chaos`; the next run with this folder removes it.\n").map_err(sent)
+    fs::create_dir_all(folder).map_err(with_path)?;
+    fs::write(mark, "Written by `matrixkv-sim chaos`; the next run with this folder removes it.\n").map_err(with_path)
 }
 
 /// Says whose folder it is.

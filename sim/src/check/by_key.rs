@@ -24,7 +24,7 @@ impl Finding {
         const { assert!(N > 0) };
         let mut operations = operations.map(Operation::clone).to_vec();
         operations.sort_by_key(|one| one.invoke_index);
-        let all = operations.iter().map(described).collect::<Vec<_>>().join("; ");
+        let all = operations.iter().map(describe).collect::<Vec<_>>().join("; ");
         Finding { kind: None, message: format!("key {}: {wrong}: {all}", show::text(&operations[0].key)), operations }
     }
 }
@@ -78,7 +78,7 @@ impl<T: Ord + Copy> Peaks<T> {
 }
 
 /// An operation in words, with its node and its moments.
-fn described(operation: &Operation) -> String {
+fn describe(operation: &Operation) -> String {
     let asked = show::nanos(operation.invoke_time);
     let when = match operation.return_time {
         Some(answered) => format!("from {asked} to {}", show::nanos(answered)),

@@ -107,9 +107,9 @@ mod tests {
 
     /// The only complaint has these words.
     fn must_report(lines: &str, words: &[&str]) {
-        let described = judge(lines);
-        assert_eq!(described.len(), 1, "{described:?}");
-        assert!(words.iter().all(|word| described[0].contains(word)), "{described:?}");
+        let verdict = judge(lines);
+        assert_eq!(verdict.len(), 1, "{verdict:?}");
+        assert!(words.iter().all(|word| verdict[0].contains(word)), "{verdict:?}");
     }
 
     #[test]

@@ -285,9 +285,9 @@ impl Observer {
 
     /// The node at which this moment comes next; `None` where the run ends before.
     pub async fn next_moment(&self, moment: Moment) -> Option<usize> {
-        let (report, described) = oneshot::channel();
-        self.lock().waiting.push((moment, report));
-        described.await.ok()
+        let (sender, receiver) = oneshot::channel();
+        self.lock().waiting.push((moment, sender));
+        receiver.await.ok()
     }
 
     /// `node` has lost its folder, or what was there since it was copied: nothing is known of it any more.

@@ -72,9 +72,9 @@ mod tests {
 
     /// The only complaint has these words.
     fn must_report(lines: &str, reads_from: u64, words: &[&str]) {
-        let described = judge(lines, reads_from);
-        assert_eq!(described.len(), 1, "{described:?}");
-        assert!(words.iter().all(|word| described[0].contains(word)), "{described:?}");
+        let verdict = judge(lines, reads_from);
+        assert_eq!(verdict.len(), 1, "{verdict:?}");
+        assert!(words.iter().all(|word| verdict[0].contains(word)), "{verdict:?}");
     }
 
     #[test]

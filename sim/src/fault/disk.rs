@@ -255,7 +255,7 @@ impl FaultType for DiskFull {
         site.cluster.disk(node).fill_up(self.left);
         site.report(self.lasts, &format!("the disk of node{node} has {} bytes left", self.left));
         site.cluster.sleep(self.lasts).await;
-        site.cluster.disk(node).free_space();
+        site.cluster.disk(node).restore_capacity();
         Injected::Yes
     }
 }
@@ -302,7 +302,7 @@ impl FaultType for FullStart {
         site.report(self.lasts, &format!("node{node} is killed, and starts again on a disk without a free byte"));
         world.restart(node);
         world.sleep(self.lasts).await;
-        world.disk(node).free_space();
+        world.disk(node).restore_capacity();
         Injected::Yes
     }
 }

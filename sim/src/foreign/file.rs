@@ -208,16 +208,16 @@ impl FromStr for TargetFile {
 
     /// A name, or else the path of a file.
     fn from_str(name: &str) -> Result<Self, String> {
-        let reported = |error: String| format!("{name}: {error}");
+        let with_name = |error: String| format!("{name}: {error}");
         if let Some((_, text, more)) = KNOWN.iter().find(|(known, ..)| *known == name) {
-            let file = Self::parse(&format!("{text}{more}")).map_err(reported)?;
+            let file = Self::parse(&format!("{text}{more}")).map_err(with_name)?;
             return Ok(TargetFile { name: name.to_owned(), home: ".".into(), ..file });
         }
         let names = KNOWN.map(|(known, ..)| known).join(", ");
         let text = std::fs::read_to_string(name);
         let text = text.map_err(|error| format!("{name}: neither one of {names}, nor a file: {error}"))?;
         let home = Path::new(name).parent().filter(|home| !home.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        Ok(TargetFile { name: name.to_owned(), home: home.to_owned(), ..Self::parse(&text).map_err(reported)? })
+        Ok(TargetFile { name: name.to_owned(), home: home.to_owned(), ..Self::parse(&text).map_err(with_name)? })
     }
 }
 

@@ -55,15 +55,16 @@ pub(super) fn seen(operation: &Operation) -> Option<Text<'_>> {
 
 /// Whether content that was `seen` can come from what was `made`.
 pub(super) fn shows(made: Made<'_>, seen: Text<'_>, grows: bool) -> bool {
-    let is_number = |text: &str| text.parse::<i64>().is_ok();
+    // An add turns a number into any other, and appends may come before and after it.
+    let is_numeral = |letter: char| letter.is_ascii_digit() || matches!(letter, '-' | '+');
+    let may_be_sum = seen.is_some_and(|seen| seen.starts_with(is_numeral));
+    let may_be_added_to = |part: &str| may_be_sum && part.chars().all(is_numeral);
     match made {
-        Made::Sum => seen.is_some_and(is_number),
-        Made::Tail(tail) => seen.is_some_and(|seen| seen.contains(tail)),
+        Made::Sum => may_be_sum,
+        Made::Tail(tail) => seen.is_some_and(|seen| seen.contains(tail)) || may_be_added_to(tail),
         Made::Value(value) if !grows => value == seen,
         Made::Value(None) => true,
-        Made::Value(Some(value)) => {
-            seen.is_some_and(|seen| seen.starts_with(value) || is_number(seen) && is_number(value))
-        }
+        Made::Value(Some(value)) => seen.is_some_and(|seen| seen.starts_with(value)) || may_be_added_to(value),
     }
 }
 

@@ -91,7 +91,7 @@ impl Record {
     }
 
     /// A write of `value` was acknowledged at `now`; the key is removed after `lifetime`.
-    pub fn expires(&self, value: &str, now: Duration, lifetime: Duration) {
+    pub fn note_lifetime(&self, value: &str, now: Duration, lifetime: Duration) {
         lock(&self.lifetimes).insert(value.to_owned(), (now, lifetime));
     }
 

@@ -198,11 +198,11 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
 
 /// If a file cannot be written, that is reported but fails nothing: the verdict is about the seed.
 fn write_files(options: &Options, history: &[Event], trace: &Trace) {
-    let reported = |path: &PathBuf, error: std::io::Error| eprintln!("cannot write {}: {error}", path.display());
+    let warn_unwritten = |path: &PathBuf, error: std::io::Error| eprintln!("cannot write {}: {error}", path.display());
     if let Some(path) = &options.history {
-        write_events(path, history).unwrap_or_else(|error| reported(path, error));
+        write_events(path, history).unwrap_or_else(|error| warn_unwritten(path, error));
     }
     if let Some(path) = &options.trace {
-        std::fs::write(path, trace.text()).unwrap_or_else(|error| reported(path, error));
+        std::fs::write(path, trace.text()).unwrap_or_else(|error| warn_unwritten(path, error));
     }
 }

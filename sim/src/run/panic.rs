@@ -27,9 +27,9 @@ pub fn install() {
             if !CAUGHT.with_borrow(|caught| *caught) {
                 return usual(info);
             }
-            MESSAGES.with_borrow_mut(|output| {
-                if output.len() < MESSAGES_MAX {
-                    output.push(describe(info));
+            MESSAGES.with_borrow_mut(|messages| {
+                if messages.len() < MESSAGES_MAX {
+                    messages.push(describe(info));
                 }
             });
         }));
@@ -52,11 +52,11 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<(T, Vec<String>), String> {
     MESSAGES.take();
     let result = panic::catch_unwind(AssertUnwindSafe(work));
     CAUGHT.set(false);
-    let output = MESSAGES.take();
+    let messages = MESSAGES.take();
     match result {
-        Ok(value) => Ok((value, output)),
-        Err(_) if output.is_empty() => Err("a panic without a word".into()),
-        Err(_) => Err(output.join("; then ")),
+        Ok(value) => Ok((value, messages)),
+        Err(_) if messages.is_empty() => Err("a panic without a word".into()),
+        Err(_) => Err(messages.join("; then ")),
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
         let reported = catch(|| panic!("the {} broke", "log")).unwrap_err();
         assert!(reported.starts_with("the log broke (") && reported.contains("panic.rs:"), "{reported}");
         assert_eq!(catch(|| 7), Ok((7, vec![])));
-        let (_, output) = catch(|| panic::catch_unwind(|| panic!("contained")).is_err()).unwrap();
-        assert!(output[0].starts_with("contained"), "{output:?}");
+        let (_, messages) = catch(|| panic::catch_unwind(|| panic!("contained")).is_err()).unwrap();
+        assert!(messages[0].starts_with("contained"), "{messages:?}");
     }
 }

@@ -230,11 +230,8 @@ mod tests {
     #[test]
     fn a_seed_is_run_again_by_its_number() {
         let report = failed(Options::of_seed(3, Duration::from_secs(5)));
-        let reported = report.to_string();
-        assert!(
-            reported.ends_with("again: cargo run --release -p matrixkv-sim -- run --seed 3 --seconds 5"),
-            "{reported}"
-        );
+        let shown = report.to_string();
+        assert!(shown.ends_with("again: cargo run --release -p matrixkv-sim -- run --seed 3 --seconds 5"), "{shown}");
     }
 
     #[test]
@@ -242,9 +239,9 @@ mod tests {
         let down = Duration::from_secs(1);
         let plan = Plan::empty(Duration::from_secs(5)).with(down, Kill { node: Target::Node(1), down });
         let mut report = failed(Options::of_plan(Knobs::draw(3), plan));
-        let reported = report.to_string();
+        let shown = report.to_string();
         let (_, again) =
-            reported.split_once("again: save the lines below as failed-3.toml and run\n").expect("it is last");
+            shown.split_once("again: save the lines below as failed-3.toml and run\n").expect("it is last");
         let (command, text) = again.split_once("\n\n").expect("an empty line is between");
         assert_eq!(command, "  cargo run --release -p matrixkv-sim -- run --plan failed-3.toml");
         let file = PlanFile::parse(text).expect("what is printed can be run");

@@ -6,7 +6,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Answered, BACK_OFF, Client, FIRST_PAUSE_MAX},
+    client::{BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
 };
 use crate::{
     cluster::Cluster,
@@ -54,12 +54,12 @@ impl<G: Cluster> Beside<G> {
             let node = self.rng.below(cluster.knobs().nodes as u64) as usize;
             let answered = self.client.operate(node, &ask).await;
             let outcome = match answered {
-                Answered::Done(_) => "done",
-                Answered::Refused | Answered::Unmet => "refused",
-                Answered::Unknown => "unknown",
+                Observed::Done(_) => "done",
+                Observed::Refused | Observed::Unmet => "refused",
+                Observed::Unknown => "unknown",
             };
             cluster.record().count(&format!("{} {outcome}", self.workload), 1);
-            self.asker.answered(&ask, &answered);
+            self.asker.on_answer(&ask, &answered);
             if outcome != "done" {
                 cluster.sleep(self.rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
             }

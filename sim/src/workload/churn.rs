@@ -5,7 +5,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Answered, Ask},
+    client::{Ask, Observed},
 };
 use crate::{
     history::Function,
@@ -42,5 +42,5 @@ impl Asker for Churner {
         Some(Ask::new(f, key, value))
     }
 
-    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
+    fn on_answer(&mut self, _ask: &Ask, _answered: &Observed) {}
 }

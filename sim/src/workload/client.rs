@@ -30,7 +30,7 @@ pub(super) const BACK_OFF: (Duration, Duration) = (Duration::from_millis(20), Du
 
 /// The answer to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answered {
+pub(super) enum Observed {
     /// Done; what was read, if it was a read.
     Done(Option<String>),
     /// It did not happen.
@@ -122,20 +122,20 @@ impl<G: Cluster> Client<G> {
         value
     }
 
-    pub fn count(&self, answered: &Answered) {
+    pub fn count(&self, answered: &Observed) {
         let counter = match answered {
-            Answered::Done(_) | Answered::Unmet => DONE,
-            Answered::Refused => REFUSED,
-            Answered::Unknown => UNKNOWN,
+            Observed::Done(_) | Observed::Unmet => DONE,
+            Observed::Refused => REFUSED,
+            Observed::Unknown => UNKNOWN,
         };
         self.cluster.record().count(counter, 1);
     }
 
     /// V: once the cluster is fully replicated and calm, every request is done.
-    pub fn demand_done(&self, asked_at: Duration, node: usize, answered: &Answered, what: impl Fn() -> String) {
+    pub fn demand_done(&self, asked_at: Duration, node: usize, answered: &Observed, what: impl Fn() -> String) {
         let is_due = self.cluster.record().observer.is_calm_since(asked_at) && self.cluster.nodes_up().contains(&node);
-        if !matches!(answered, Answered::Done(_) | Answered::Unmet) && is_due {
-            let how = if *answered == Answered::Refused { "refuses" } else { "does not know the outcome of" };
+        if !matches!(answered, Observed::Done(_) | Observed::Unmet) && is_due {
+            let how = if *answered == Observed::Refused { "refuses" } else { "does not know the outcome of" };
             let message = format!("the cluster is fully replicated and calm, and node{node} {how} {}", what());
             self.cluster.record().violation(Invariant::Converged, self.cluster.now(), message);
         }

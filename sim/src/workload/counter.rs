@@ -5,7 +5,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Answered, Ask},
+    client::{Ask, Observed},
 };
 use crate::{history::Function, knobs::Workload};
 
@@ -29,5 +29,5 @@ impl Asker for Adder {
         Some(Ask::new(f, format!("{PREFIX}0"), value))
     }
 
-    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
+    fn on_answer(&mut self, _ask: &Ask, _answered: &Observed) {}
 }

@@ -7,7 +7,7 @@ use matrixkv::http::{
 };
 
 use super::{
-    client::{Answered, Client},
+    client::{Client, Observed},
     scan::{Reading, Rows},
 };
 use crate::{check::Invariant, cluster::Cluster};
@@ -16,7 +16,7 @@ use crate::{check::Invariant, cluster::Cluster};
 const PAGE_BYTES: u32 = 300;
 
 /// Exports the registers from the `first` on, as far as their shard goes.
-pub(super) async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize) -> Answered {
+pub(super) async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize) -> Observed {
     let knobs = client.cluster.knobs();
     let asked = (first..knobs.keys).map(|key| knobs.key(key)).collect();
     let from = knobs.key(first);

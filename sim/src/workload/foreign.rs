@@ -4,7 +4,7 @@ use matrixkv::client::http::{Answer, RequestError};
 use serde_json::json;
 
 use super::{
-    client::{Answered, Ask, Client, Found},
+    client::{Ask, Client, Found, Observed},
     etcd,
     foreign_reply::Reply,
     redis,
@@ -22,7 +22,7 @@ pub(super) async fn exchange<G: Cluster>(
     store: &ForeignStore,
     node: usize,
     ask: &Ask,
-) -> (Answered, String) {
+) -> (Observed, String) {
     let reply = match request(client, store, node, ask).await {
         Reply::Done(Some(value)) if !is_written_by_clients(&value) => {
             Reply::Nonsense(format!("{value:?}, which no client writes"))
@@ -31,20 +31,20 @@ pub(super) async fn exchange<G: Cluster>(
     };
     let what = |why: &str| format!("node{node} answered a {:?} of {:?} with {why}", ask.f, ask.key);
     match reply {
-        Reply::Done(value) => (Answered::Done(value), String::new()),
-        Reply::Unmet => (Answered::Unmet, String::new()),
+        Reply::Done(value) => (Observed::Done(value), String::new()),
+        Reply::Unmet => (Observed::Unmet, String::new()),
         Reply::Refused(why) => {
             store.excuses_itself(what(&why));
-            (Answered::Refused, why)
+            (Observed::Refused, why)
         }
         Reply::Error(why) => {
             store.excuses_itself(what(&why));
             let did_not_happen = store.file.did_not_happen.iter().any(|begin| why.starts_with(begin));
-            (if did_not_happen { Answered::Refused } else { Answered::Unknown }, why)
+            (if did_not_happen { Observed::Refused } else { Observed::Unknown }, why)
         }
         Reply::Nonsense(why) => {
             store.talks_nonsense(what(&why));
-            (Answered::Unknown, why)
+            (Observed::Unknown, why)
         }
     }
 }
@@ -147,9 +147,9 @@ async fn ask_program<G: Cluster>(
 }
 
 /// Reads `key`, and replaces the value by `new` if it is still the same then.
-pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, new: String) -> Answered {
+pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, new: String) -> Observed {
     match client.operate(node, &Ask::new(Function::Get, key.clone(), None)).await {
-        Answered::Done(value) => {
+        Observed::Done(value) => {
             let found = Some(Found { value, tag: None });
             client.operate(node, &Ask { found, ..Ask::new(Function::Cas, key, Some(new)) }).await
         }
@@ -174,7 +174,7 @@ pub async fn answers<G: Cluster>(cluster: G, number: usize, node: usize) -> Resu
     let mut client = Client::new(cluster, number);
     let ask = Ask::new(Function::Get, client.cluster.knobs().key(0), None);
     match client.exchange(node, &ask).await {
-        (Answered::Done(_), _) => Ok(()),
+        (Observed::Done(_), _) => Ok(()),
         (_, why) => Err(why),
     }
 }

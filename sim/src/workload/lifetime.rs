@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::client::{Answered, Ask, Client};
+use super::client::{Ask, Client, Observed};
 use crate::{
     check::Invariant,
     cluster::Cluster,
@@ -36,11 +36,11 @@ pub(super) fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
 }
 
 /// V, fourth part: in a calm cluster a value is gone soon after its lifetime.
-pub(super) fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Answered, asked_at: Duration) {
+pub(super) fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observed, asked_at: Duration) {
     let (record, now) = (client.cluster.record(), client.cluster.now());
     match (answered, ask.lifetime, &ask.value) {
-        (Answered::Done(_), Some(lifetime), Some(value)) => record.expires(value, now, lifetime),
-        (Answered::Done(Some(found)), None, _) => {
+        (Observed::Done(_), Some(lifetime), Some(value)) => record.note_lifetime(value, now, lifetime),
+        (Observed::Done(Some(found)), None, _) => {
             let Some((written, lifetime)) = record.lifetime(found) else { return };
             let grace = lifetime + lifetime / 4 + GRACE;
             if asked_at > written + grace && record.observer.is_calm_since(asked_at - grace) {

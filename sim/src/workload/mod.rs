@@ -41,7 +41,7 @@ use crate::{
     history::{Event, HistoryError},
     knobs::{Knobs, USUAL_ANSWER, Workload},
 };
-use client::{Answered, Ask};
+use client::{Ask, Observed};
 
 /// A client of a workload, as a value that is turned by hand.
 trait Asker: Send {
@@ -49,7 +49,7 @@ trait Asker: Send {
     fn next(&mut self, rng: &mut Rng) -> Option<Ask>;
 
     /// The answer to `ask`.
-    fn answered(&mut self, ask: &Ask, answered: &Answered);
+    fn on_answer(&mut self, ask: &Ask, answered: &Observed);
 }
 
 impl Workload {

@@ -13,7 +13,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Answered, Ask},
+    client::{Ask, Observed},
 };
 use crate::{
     history::Function,
@@ -54,10 +54,10 @@ impl Asker for Writer {
         (index < MONOTONIC_KEYS_MAX as u64).then(ask)
     }
 
-    fn answered(&mut self, _ask: &Ask, answered: &Answered) {
+    fn on_answer(&mut self, _ask: &Ask, answered: &Observed) {
         match answered {
-            Answered::Done(_) | Answered::Refused | Answered::Unmet => self.number += 1,
-            Answered::Unknown => {
+            Observed::Done(_) | Observed::Refused | Observed::Unmet => self.number += 1,
+            Observed::Unknown => {
                 self.current.fetch_add(1, Ordering::Relaxed);
                 self.number = 1;
             }
@@ -76,7 +76,7 @@ impl Asker for Reader {
         Some(Ask::new(Function::Get, key(index), None))
     }
 
-    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
+    fn on_answer(&mut self, _ask: &Ask, _answered: &Observed) {}
 }
 
 #[cfg(test)]
@@ -87,16 +87,16 @@ mod tests {
     fn after_an_unknown_write_the_key_is_left() {
         let mut askers = askers();
         let mut rng = Rng::new(1);
-        let mut write = |answered: Answered| {
+        let mut write = |answered: Observed| {
             let ask = askers[0].next(&mut rng).expect("it is not done yet");
-            askers[0].answered(&ask, &answered);
+            askers[0].on_answer(&ask, &answered);
             (ask.key, ask.value.unwrap_or_default())
         };
         let answered =
-            [Answered::Done(None), Answered::Refused, Answered::Unknown, Answered::Done(None)].map(&mut write);
+            [Observed::Done(None), Observed::Refused, Observed::Unknown, Observed::Done(None)].map(&mut write);
         let expected = [("00", "1"), ("00", "2"), ("00", "3"), ("01", "1")];
         assert_eq!(answered, expected.map(|(key, number)| (format!("{PREFIX}{key}"), number.to_owned())));
-        (1..MONOTONIC_KEYS_MAX).for_each(|_| drop(write(Answered::Unknown)));
+        (1..MONOTONIC_KEYS_MAX).for_each(|_| drop(write(Observed::Unknown)));
         assert!(askers[0].next(&mut rng).is_none() && askers[1].next(&mut rng).is_some());
     }
 }

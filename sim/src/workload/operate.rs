@@ -9,7 +9,7 @@ use matrixkv::{client::http::RequestError, http::kv};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
-    client::{Answered, Ask, Client},
+    client::{Ask, Client, Observed},
     foreign, lifetime, once, redis,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
 };
 
 impl<G: Cluster> Client<G> {
-    pub async fn operate(&mut self, node: usize, ask: &Ask) -> Answered {
+    pub async fn operate(&mut self, node: usize, ask: &Ask) -> Observed {
         let node = self.cluster.foreign().map_or(node, |store| store.file.node_for(ask.f, node));
         self.write_down(EventType::Invoke, node, ask, ask.recorded());
         let asked_at = self.cluster.now();
@@ -26,7 +26,7 @@ impl<G: Cluster> Client<G> {
         let answer =
             if ask.id.is_some() { once::exchange(self, node, ask).await } else { self.exchange(node, ask).await };
         let (answered, why) = match answer {
-            (Answered::Unknown, why) if ask.f == Function::Get => (Answered::Refused, why),
+            (Observed::Unknown, why) if ask.f == Function::Get => (Observed::Refused, why),
             answer => answer,
         };
         self.count(&answered);
@@ -39,16 +39,16 @@ impl<G: Cluster> Client<G> {
         }
         lifetime::judge(self, ask, &answered, asked_at);
         let event_type = match answered {
-            Answered::Done(_) => EventType::Ok,
-            Answered::Refused | Answered::Unmet => EventType::Fail,
-            Answered::Unknown => EventType::Info,
+            Observed::Done(_) => EventType::Ok,
+            Observed::Refused | Observed::Unmet => EventType::Fail,
+            Observed::Unknown => EventType::Info,
         };
         let value = match &answered {
-            Answered::Done(found) if matches!(ask.f, Function::Get | Function::Add) => Value::Text(found.clone()),
+            Observed::Done(found) if matches!(ask.f, Function::Get | Function::Add) => Value::Text(found.clone()),
             _ => ask.recorded(),
         };
         self.write_down(event_type, node, ask, value);
-        if answered == Answered::Unknown {
+        if answered == Observed::Unknown {
             self.process = self.new_process();
         }
         answered
@@ -56,7 +56,7 @@ impl<G: Cluster> Client<G> {
 
     /// Sends a request over the connection to `node`, which is opened first if there is none. Gives the answer, and the
     /// reason if it was not done.
-    pub(super) async fn exchange(&mut self, node: usize, ask: &Ask) -> (Answered, String) {
+    pub(super) async fn exchange(&mut self, node: usize, ask: &Ask) -> (Observed, String) {
         if let Some(store) = self.cluster.foreign() {
             return foreign::exchange(self, &store, node, ask).await;
         }
@@ -69,12 +69,12 @@ impl<G: Cluster> Client<G> {
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
         match self.send(node, method, &path, header, &body).await {
             Some(Ok(answer)) => match ask.answered(answer.status, &answer.body) {
-                answered @ Answered::Done(_) => (answered, String::new()),
+                answered @ Observed::Done(_) => (answered, String::new()),
                 answered => (answered, format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
             },
-            Some(Err(error @ RequestError::NotSent(_))) => (Answered::Refused, error.to_string()),
-            Some(Err(error)) => (Answered::Unknown, error.to_string()),
-            None => (Answered::Unknown, "no answer in time".into()),
+            Some(Err(error @ RequestError::NotSent(_))) => (Observed::Refused, error.to_string()),
+            Some(Err(error)) => (Observed::Unknown, error.to_string()),
+            None => (Observed::Unknown, "no answer in time".into()),
         }
     }
 }
@@ -123,26 +123,26 @@ impl Ask {
         }
     }
 
-    fn answered(&self, status: u16, body: &[u8]) -> Answered {
+    fn answered(&self, status: u16, body: &[u8]) -> Observed {
         match status {
             200 if self.f == Function::Get => read_answer(body),
-            200 => Answered::Done(None),
-            412 => Answered::Unmet,
-            400..500 | 503 => Answered::Refused,
-            _ => Answered::Unknown,
+            200 => Observed::Done(None),
+            412 => Observed::Unmet,
+            400..500 | 503 => Observed::Refused,
+            _ => Observed::Unknown,
         }
     }
 }
 
 /// The value in an answer to `GET /get`; `None` inside for a missing key.
-fn read_answer(body: &[u8]) -> Answered {
+fn read_answer(body: &[u8]) -> Observed {
     #[derive(serde::Deserialize)]
     struct Answer {
         value: String,
         found: bool,
     }
     match serde_json::from_slice::<Answer>(body) {
-        Ok(answer) => Answered::Done(answer.found.then_some(answer.value)),
-        Err(_) => Answered::Unknown,
+        Ok(answer) => Observed::Done(answer.found.then_some(answer.value)),
+        Err(_) => Observed::Unknown,
     }
 }

@@ -3,7 +3,7 @@
 use matrixkv::{client::http::RequestError, env::Env};
 
 use super::{
-    client::{Answered, Ask, Client},
+    client::{Ask, Client, Observed},
     foreign_reply::Reply as ForeignReply,
     resp::{Connection, Reply},
 };
@@ -16,21 +16,21 @@ use crate::{
 const SWAP: &str = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('SET', KEYS[1], ARGV[2])";
 
 /// Sends `ask` to `node`. Gives the answer, and the reason if it was not done.
-pub(super) async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> (Answered, String) {
+pub(super) async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> (Observed, String) {
     match request(client, node, ask).await {
         Ok(Reply::Text(found)) => {
             let text = found.map(|found| String::from_utf8(found.to_vec()).expect("clients write only text"));
-            (Answered::Done(text), String::new())
+            (Observed::Done(text), String::new())
         }
-        Ok(Reply::Number(sum)) if ask.f == Function::Add => (Answered::Done(Some(sum)), String::new()),
-        Ok(Reply::Done | Reply::Number(_)) => (Answered::Done(None), String::new()),
+        Ok(Reply::Number(sum)) if ask.f == Function::Add => (Observed::Done(Some(sum)), String::new()),
+        Ok(Reply::Done | Reply::Number(_)) => (Observed::Done(None), String::new()),
         Ok(Reply::Error(why)) => {
             let did_not_happen = ["LOADING ", "NOTDONE ", "ERR "].iter().any(|name| why.starts_with(name));
-            (if did_not_happen { Answered::Refused } else { Answered::Unknown }, why)
+            (if did_not_happen { Observed::Refused } else { Observed::Unknown }, why)
         }
-        Ok(Reply::Nonsense(line)) => (Answered::Unknown, line),
-        Err(error @ RequestError::NotSent(_)) => (Answered::Refused, error.to_string()),
-        Err(error) => (Answered::Unknown, error.to_string()),
+        Ok(Reply::Nonsense(line)) => (Observed::Unknown, line),
+        Err(error @ RequestError::NotSent(_)) => (Observed::Refused, error.to_string()),
+        Err(error) => (Observed::Unknown, error.to_string()),
     }
 }
 

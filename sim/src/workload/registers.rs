@@ -10,7 +10,7 @@ use std::{collections::VecDeque, time::Duration};
 use matrixkv::types::Rng;
 
 use super::{
-    client::{Answered, Ask, BACK_OFF, Client, FIRST_PAUSE_MAX},
+    client::{Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
     export, foreign, lifetime, once, scan, swap,
 };
 use crate::{
@@ -180,7 +180,7 @@ impl<G: Cluster> Client<G> {
                 }
             };
             self.cluster.record().answered(number, self.cluster.now());
-            last_was_done = matches!(answered, Answered::Done(_) | Answered::Unmet);
+            last_was_done = matches!(answered, Observed::Done(_) | Observed::Unmet);
         }
     }
 
@@ -196,7 +196,7 @@ impl<G: Cluster> Client<G> {
 
     /// Asks until it is done, or it is `until`.
     async fn insist(&mut self, node: usize, ask: &Ask, until: Duration) -> Result<(), String> {
-        while !matches!(self.operate(node, ask).await, Answered::Done(_)) {
+        while !matches!(self.operate(node, ask).await, Observed::Done(_)) {
             if self.cluster.now() >= until {
                 let key = self.cluster.record().observer.key(&ask.key);
                 return Err(format!("node{node} does not answer for {key}"));

@@ -10,7 +10,7 @@ use std::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::client::{Answered, BACK_OFF, Client};
+use super::client::{BACK_OFF, Client, Observed};
 use crate::{
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
@@ -57,7 +57,7 @@ async fn read(client: &mut Client<impl Cluster>, workload: Workload, node: usize
 
 /// Reads `count` of the registers from the `first` on, while others write them and shards split and move: one page,
 /// each of its keys a get from the question to the answer.
-pub(super) async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: usize, count: usize) -> Answered {
+pub(super) async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: usize, count: usize) -> Observed {
     let knobs = client.cluster.knobs();
     let asked: BTreeSet<_> = (first..knobs.keys).take(count).map(|key| knobs.key(key)).collect();
     let start = knobs.key(first);
@@ -88,18 +88,18 @@ impl Reading {
         client: &Client<impl Cluster>,
         what: &str,
         found: Result<(Rows, Option<String>), String>,
-    ) -> Answered {
+    ) -> Observed {
         let Reading { node, asked, asked_at } = self;
         let (answered, why) = match found {
             Ok((rows, next)) => {
                 let is_read = |key: &str| next.as_deref().is_none_or(|next| key < next);
                 let event_type = |key: &str| if is_read(key) { EventType::Ok } else { EventType::Fail };
                 write_down(client, node, event_type, &asked, &rows);
-                (Answered::Done(None), String::new())
+                (Observed::Done(None), String::new())
             }
             Err(why) => {
                 write_down(client, node, |_| EventType::Fail, &asked, &Rows::new());
-                (Answered::Refused, why)
+                (Observed::Refused, why)
             }
         };
         client.count(&answered);

@@ -8,7 +8,7 @@ use matrixkv::types::Rng;
 
 use super::{
     Asker,
-    client::{Answered, Ask},
+    client::{Ask, Observed},
 };
 use crate::{
     history::Function,
@@ -55,7 +55,7 @@ impl Asker for Adder {
     }
 
     /// A refused element is not tried again: it must not be there at the end.
-    fn answered(&mut self, _ask: &Ask, _answered: &Answered) {}
+    fn on_answer(&mut self, _ask: &Ask, _answered: &Observed) {}
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use matrixkv::http::kv::path;
 
 use super::{
-    client::{Answered, Ask, Client, Found},
+    client::{Ask, Client, Found, Observed},
     foreign,
 };
 use crate::{
@@ -17,7 +17,7 @@ fn reports_missing(body: &[u8]) -> bool {
 }
 
 /// Reads `key`, and writes `new` if the key has the same version then.
-pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, new: String) -> Answered {
+pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: String, new: String) -> Observed {
     if client.cluster.foreign().is_some() {
         return foreign::swap(client, node, key, new).await;
     }
@@ -46,11 +46,11 @@ pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: St
             client.write_down(EventType::Fail, node, &ask, Value::Text(None));
             // A cluster with older builds refuses it all the time.
             if !client.cluster.knobs().old_builds {
-                client.demand_done(asked_at, node, &Answered::Refused, || {
+                client.demand_done(asked_at, node, &Observed::Refused, || {
                     format!("a versioned read of {}: {why}", client.cluster.record().observer.key(&ask.key))
                 });
             }
-            Answered::Refused
+            Observed::Refused
         }
     }
 }

@@ -282,7 +282,7 @@ impl World {
         for disk in disks {
             disk.disarm();
             disk.set_latency(low, high);
-            disk.free_space();
+            disk.restore_capacity();
         }
     }
 

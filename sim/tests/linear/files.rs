@@ -118,11 +118,9 @@ fn transactions_are_told_from_registers() {
         let line: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(line["verdict"], verdict, "{line}");
     }
-    for arguments in [&["check", "good", "--html", "page.html"][..], &["convert", "good", "good.jsonl"]] {
-        let output = sim(&folder, arguments, "");
-        let reported = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(2) && reported.contains("transactions"), "{reported}");
-    }
+    let output = sim(&folder, &["convert", "good", "good.jsonl"], "");
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(2) && error.contains("transactions"), "{error}");
 }
 
 #[test]

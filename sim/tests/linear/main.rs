@@ -30,6 +30,7 @@ const ALL: &[Function] =
     &[Function::Get, Function::Get, Function::Set, Function::Delete, Function::Cas, Function::Append];
 const REGISTER: &[Function] = &[Function::Get, Function::Get, Function::Set, Function::Delete, Function::Cas];
 const GET_SET: &[Function] = &[Function::Get, Function::Set];
+const MIXED: &[Function] = &[Function::Get, Function::Get, Function::Set, Function::Add, Function::Append];
 const COUNTER: &[Function] =
     &[Function::Get, Function::Get, Function::Set, Function::Delete, Function::Add, Function::Add, Function::Add];
 
@@ -263,7 +264,7 @@ fn agrees_with_brute_force_on_small_histories() {
             clients: rng.usize(2..7),
             operations: [rng.usize(3..8), rng.usize(8..16)][usize::from(rng.u8(..4) == 0)],
             keys: 1 + u64::from(rng.u8(..8) == 0),
-            functions: [ALL, REGISTER, COUNTER][rng.usize(..3)],
+            functions: [ALL, REGISTER, COUNTER, MIXED][rng.usize(..4)],
             unknown_percent: [5, 25][rng.usize(..2)],
             alphabet: rng.bool().then_some([&["a", "b"][..], &["", "a", "aa"], &["1", "2"]][rng.usize(..3)]),
         };

@@ -109,8 +109,8 @@ impl<E: Env> Asker<'_, E> {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
                 // Prophet explains a shard once its leader has reported it.
-                let reported = self.get(&format!("/explain?shard={}", shard["shard-id"])).await;
-                Ok(reported.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
+                let explanation = self.get(&format!("/explain?shard={}", shard["shard-id"])).await;
+                Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
             }
             Goal::Leads { shard, store } => {
                 let replica = self.replica(*shard, store).await?;

@@ -38,7 +38,7 @@ fn relieve_store(
         let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && cluster.takes_writes(peer.store);
         let successors = shard.voters().filter(may_lead).filter_map(|peer| Some((counts.get(&peer.store)?, peer)));
         let (_, successor) = successors.min_by(|a, b| a.0.total_cmp(b.0).then(a.1.store.cmp(&b.1.store)))?;
-        let reason = format!("the disk of {full} is full, and {} has room", successor.store);
+        let reason = format!("the disk of {full} is full, and {} has space", successor.store);
         Some((
             shard.id,
             OperatorDraft { lead: Some(successor.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) },

@@ -48,6 +48,9 @@ impl<M: Machine> Group<M> {
     fn remember_sender(&mut self, from: Peer) {
         self.quorum.unreachable.remove(&from.replica.0);
         if self.raft.raft.prs().get(from.replica.0).is_some() {
+            if self.leads() && self.is_silent(from.replica.0) {
+                self.quorum.returned_at.insert(from.replica.0, self.ticks);
+            }
             self.quorum.heard_at.insert(from.replica.0, self.ticks);
         }
         let is_known = self.machine.as_ref().is_some_and(|machine| machine.peer(from.replica).is_some());

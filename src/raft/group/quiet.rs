@@ -120,6 +120,7 @@ impl<M: Machine> Group<M> {
     pub(super) fn count_silence_anew(&mut self) {
         let members: BTreeSet<u64> = self.raft.raft.prs().iter().map(|(id, _)| *id).collect();
         self.quorum.heard_at.retain(|id, _| members.contains(id));
+        self.quorum.returned_at.retain(|id, _| members.contains(id));
         self.quorum.rounds.retain(|id, _| members.contains(id));
         self.snapshots.recovering.retain(|id, _| members.contains(id));
         for id in members {

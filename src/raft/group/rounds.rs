@@ -22,11 +22,16 @@ use super::*;
 /// Reads wait on a follower for an election time-out divided by this.
 const FOLLOWER_READS: u32 = 4;
 
+/// A replica that was silent gets a leadership after it has answered for so many election time-outs.
+const STEADY_TIMEOUTS: u64 = 3;
+
 /// The answers of the followers, on a leader.
 #[derive(Default)]
 pub(super) struct QuorumCheck {
     /// On a leader: the tick at which each replica was heard last.
     pub heard_at: BTreeMap<u64, u64>,
+    /// On a leader: the tick at which a replica that had been silent was heard again.
+    pub returned_at: BTreeMap<u64, u64>,
     /// Replicas whose store could not be reached, until they are heard again.
     pub unreachable: BTreeSet<u64>,
     /// On a leader: how long each replica took to answer the last round of heartbeats.
@@ -50,6 +55,18 @@ impl<M: Machine> Group<M> {
     /// Whether a replica answers, but too late to lead.
     pub(super) fn is_slow(&self, id: u64) -> bool {
         self.quorum.rounds.get(&id).is_some_and(|took| *took > self.time_out())
+    }
+
+    /// As [`Self::transfer`], unless `to` was silent a moment ago. Its links may come and go, and as a leader it would
+    /// serve only half of the time.
+    pub fn transfer_if_steady(&mut self, to: ReplicaId) {
+        // A quiet group counts no ticks.
+        self.wake();
+        let steady_ticks = STEADY_TIMEOUTS * self.config.election_ticks as u64;
+        self.quorum.returned_at.retain(|_, at| self.ticks < *at + steady_ticks);
+        if !self.quorum.returned_at.contains_key(&to.0) {
+            self.transfer(to);
+        }
     }
 
     /// Whether it gave up its leadership since it was asked last.

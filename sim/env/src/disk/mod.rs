@@ -234,7 +234,7 @@ impl SimDisk {
     }
 
     /// There is free space again.
-    pub fn free_space(&self) {
+    pub fn restore_capacity(&self) {
         self.set_capacity(CAPACITY);
     }
 

@@ -1,0 +1,48 @@
+//! Writes full segments of an engine's journal to its file, beside the commits.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use crate::{
+    engine::{Engine, EngineError},
+    env::{Disk, Env},
+};
+
+/// The pause between two parts of a flush that is ahead of the commits. It leaves disk and CPU to requests.
+const PAUSE: Duration = Duration::from_millis(25);
+
+/// Whether a flush is under way.
+#[derive(Default)]
+pub(super) struct Flusher(Arc<AtomicBool>);
+
+impl Flusher {
+    /// Begins a flush, if there is something to write and no other flush is under way.
+    pub fn begin<E: Env>(&self, env: &E, engine: &Engine) {
+        if !engine.must_flush() || self.0.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (is_under_way, flush) = (self.0.clone(), flush(env.clone(), engine.clone()));
+        env.spawn("flush", async move {
+            // The driver notices an error.
+            let _ = flush.await;
+            is_under_way.store(false, Ordering::Relaxed);
+        });
+    }
+}
+
+async fn flush<E: Env>(env: E, engine: Engine) -> Result<(), EngineError> {
+    loop {
+        let engine = engine.clone();
+        let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
+        match env.disk().offload(part).await? {
+            (false, _) => return Ok(()),
+            (true, true) => env.sleep(PAUSE).await,
+            (true, false) => tokio::task::yield_now().await,
+        }
+    }
+}
