@@ -36,6 +36,11 @@ twice seeds *more:
 mutants *more:
     cargo run --release -p matrixkv-sim --features planted -- mutants {{more}}
 
+# The tables of docs/evidence.md, measured here and written there
+evidence:
+    cargo build -p matrixkv-sim --features planted
+    bash .ci/evidence.sh target/debug/matrixkv-sim
+
 # Accept what the stories say now; read the diff before it is committed
 bless:
     BLESS=1 cargo test --test stories

@@ -15,8 +15,8 @@ trap 'rm -rf "$folder"' EXIT
 # ends TARGET STATUS [TEXT]: a run on this store ends within a minute with this exit status, and prints TEXT.
 ends() {
     local status=0
-    timeout 60 "${wrapper[@]}" "$sim" chaos --target "$1" --svg "$folder/card.svg" "${options[@]}" --dir "$folder/nodes" >"$folder/said.txt" 2>&1 || status=$?
-    echo "$1: $(grep -E '^(seed .*operations|not linearizable)' "$folder/said.txt")"
+    timeout 60 "${wrapper[@]}" "$sim" chaos --target "$1" --svg "$folder/card.svg" "${options[@]}" --dir "$folder/disk/nodes" >"$folder/said.txt" 2>&1 || status=$?
+    echo "$1: $(grep -E '^(seed .*operations|not linearizable)|no writes|filled up' "$folder/said.txt")"
     [ "$status" -eq "$2" ] && grep -q -- "${3:-}" "$folder/said.txt" && return
     echo "$1 ends with $status; expected were $2 and \"${3:-}\""
     tail -n 40 "$folder/said.txt"
@@ -39,7 +39,7 @@ toy "ulimit -f 8; exec" >"$folder/quota.toml"
 ends "$folder/quota.toml" 2 "takes no writes although all faults are healed"
 
 toy "trap 'date +%s%N >$folder/died' EXIT; timeout 4" >"$folder/dies.toml"
-"$sim" chaos --target "$folder/dies.toml" "${options[@]}" --dir "$folder/nodes" 2>&1 | {
+"$sim" chaos --target "$folder/dies.toml" "${options[@]}" --dir "$folder/disk/nodes" 2>&1 | {
     grep -q "ended by itself" && echo $((($(date +%s%N) - $(<"$folder/died")) / 1000000)) >"$folder/ms"
     cat >/dev/null
 } || true
@@ -48,7 +48,7 @@ echo "a dead node is reported after $(<"$folder/ms") ms"
 
 toy 'head -c 16M /dev/zero >{folder}/filler; exec' >"$folder/fills.toml"
 if unshare -rm true 2>/dev/null; then
-    wrapper=(unshare -rm sh -c 'mount -t tmpfs -o size=8m none "$0" && exec "$@"' "$folder/nodes")
+    wrapper=(unshare -rm sh -c 'mount -t tmpfs -o size=8m none "$0" && exec "$@"' "$folder/disk")
     ends "$folder/fills.toml" 2 "has filled up"
 else
     echo "skipped: a store that fills its disk, since this user may not mount a small one"

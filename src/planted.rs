@@ -123,6 +123,8 @@ bugs! {
     FlushTooSoon = "flush-before-sync",
     /// A segment of the journal is used again before its batches are in redb.
     ReuseSegment = "reuse-segment-before-flush",
+    /// A start does not write the records again whose sync may have failed.
+    TrustPageCache = "trust-page-cache",
     /// A request that was refused for too many in flight counts as one in flight for ever.
     CountRefused = "count-refused-requests",
     /// The later pages of an export come from the newest view.

@@ -217,3 +217,17 @@ proptest! {
         }
         }
 }
+
+#[test]
+fn a_start_leaves_the_rows_of_both_segments_to_the_flush() {
+    let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
+    let engine = Engine::open(&disk, path).unwrap();
+    commit(&engine, 0, 100, false);
+    engine.end_segment().unwrap();
+    commit(&engine, 1, 100, false);
+    for must_checkpoint in [false, true] {
+        let engine = Engine::open_with(&killed(&disk), path, &Sizes { must_checkpoint, ..Sizes::default() }).unwrap();
+        assert_eq!(engine.must_flush(), !must_checkpoint);
+        assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().count(), 2);
+    }
+}

@@ -69,7 +69,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         // A vote and a log that a majority counted on are gone.
         Bug::ReviveMember => &[Ranges, Election, LogMatching, Applied, Panic],
         // After a crash rows are missing, or are back.
-        Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment => {
+        Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             &[Linearizable, Durable, Applied, LogMatching, Election, Quarantined, Stopped]
         }
         // Chosen without reading the code of the checks: whichever notices one of these counts.

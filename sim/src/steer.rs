@@ -136,3 +136,19 @@ impl fmt::Display for Source {
         f.write_str(self.name())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::LENGTH;
+
+    #[test]
+    fn the_run_that_reached_something_rare_is_varied_most() {
+        let parent = |seed, reached| Parent { knobs: Knobs::draw(seed), plan: Plan::empty(LENGTH), reached };
+        let parents = vec![parent(0, vec![1, 2]), parent(1, vec![3]), parent(2, vec![1, 2])];
+        let steering = Steering { reached: [(1, 50), (2, 50), (3, 1)].into(), parents };
+        let mut rng = Rng::new(1);
+        let rare = (0..100).filter(|_| steering.parent(&mut rng).unwrap().knobs.seed == 1).count();
+        assert!((80..100).contains(&rare), "{rare} of 100");
+    }
+}

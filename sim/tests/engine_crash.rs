@@ -264,8 +264,14 @@ fn a_commit_is_durable_as_a_whole_or_absent_as_a_whole() {
 /// Each rule of the flush is needed: without it rows are missing after a death, or are back.
 #[test]
 fn a_bug_in_the_flush_is_found() {
-    let bugs =
-        [Bug::FlushNoRemovals, Bug::MarkTooSoon, Bug::FlushTooSoon, Bug::ReuseSegment, Bug::ReplayEmptyAsRemoved];
+    let bugs = [
+        Bug::FlushNoRemovals,
+        Bug::MarkTooSoon,
+        Bug::FlushTooSoon,
+        Bug::ReuseSegment,
+        Bug::TrustPageCache,
+        Bug::ReplayEmptyAsRemoved,
+    ];
     for bug in bugs {
         let breaks = |seed: &u64| std::panic::catch_unwind(|| run(*seed, Some(bug))).is_err();
         let found = (0..SEEDS).find(breaks);

@@ -47,11 +47,18 @@ impl Engine {
         let mut engine = Self::open_with(disk, path, sizes)?;
         let before = length(disk, path)?;
         let is_wasteful = |used: u64| before.saturating_sub(used) > slack_bytes_max.max(before / 2);
-        if !is_wasteful(0) || !is_wasteful(used_min(&engine.view())?) {
+        if !is_wasteful(0) {
             return Ok((engine, None));
         }
+        // redb doubles its file as it grows, and the part that it has not written yet takes no space.
+        let occupied = || disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk);
+        let used_min = used_min(&engine.view())?;
+        if !is_wasteful(used_min) || used_min > occupied()? / 2 {
+            return Ok((engine, None));
+        }
+        engine = engine.checkpointed(disk, path, sizes)?;
         let used = engine.bytes_used()?;
-        let occupied = disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)?;
+        let occupied = occupied()?;
         engine.opened().free_pages = occupied.saturating_sub(used);
         if !is_wasteful(used) {
             return Ok((engine, None));
@@ -85,6 +92,18 @@ impl Engine {
             Ok(())
         })?;
         self.close()
+    }
+
+    /// This engine with all its rows in redb. It is opened anew for that, since its view keeps old pages in use.
+    fn checkpointed<D: Disk>(self, disk: &D, path: &Path, sizes: &Sizes) -> Result<Engine, EngineError> {
+        if self.memory().layers().is_empty() {
+            return Ok(self);
+        }
+        let found = self.found();
+        self.close()?;
+        let mut engine = Self::open_with(disk, path, &Sizes { must_checkpoint: true, ..*sizes })?;
+        engine.opened().found = found;
+        Ok(engine)
     }
 
     fn opened(&mut self) -> &mut Inner {

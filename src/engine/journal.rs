@@ -30,6 +30,7 @@ use bytes::{Buf, BufMut};
 use super::{
     EngineError,
     files::folder_of,
+    layers::{self, Layer},
     record::{self, AllChanges, Record, sum},
 };
 use crate::{
@@ -53,6 +54,16 @@ pub(super) struct Mark {
 impl Mark {
     /// The mark of a new file.
     pub const FIRST: Mark = Mark { number: 0, sum: 0 };
+}
+
+/// The batches of one segment that redb lacks, as a start finds them.
+pub(super) struct Found {
+    /// All their changes.
+    pub rows: Layer,
+    /// The mark of the last one.
+    pub mark: Mark,
+    /// The records that no sync is known to cover, and their position in the file.
+    unsynced: (usize, Vec<u8>),
 }
 
 /// The journal of an engine.
@@ -98,8 +109,8 @@ impl Journal {
     }
 
     /// Opens the journal at `path` of a redb file with the batches up to `held`. Gives the later ones. A checkpoint
-    /// with them must come before anything is appended.
-    pub fn open<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<AllChanges>), EngineError> {
+    /// with them, or [`Self::resume`], must come before anything is appended.
+    pub fn open<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>), EngineError> {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
             io::ErrorKind::NotFound => error("it is missing, and with it what was committed last"),
@@ -111,15 +122,50 @@ impl Journal {
         let (head, segments) =
             bytes.split_at_checked(HEAD_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(lacks)?;
         let segment_bytes = segments.len() / 2;
-        let records = found(segments.split_at(segment_bytes).into(), held);
-        let last = records.last().map_or(held, |last| Mark { number: last.number, sum: last.sum });
-        if durable(head).is_none_or(|durable| last.number < durable) {
+        let durable = durable(head).ok_or_else(lacks)?;
+        let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
+        let (file, at, limit) = (Box::new(file), segment_bytes, segment_bytes);
+        let mut journal = Journal { file, segment: 0, at, segment_bytes, limit, last: held, is_synced: false };
+        let mut found = Vec::new();
+        while let Some((segment, records)) = next_records(segments, journal.last) {
+            let (mut rows, mut synced) = (Layer::new(), 0);
+            (journal.segment, journal.at) = (segment, 0);
+            for record in records {
+                layers::add(
+                    &mut rows,
+                    record.decode().ok_or_else(|| error("a record holds what this build cannot read"))?,
+                );
+                journal.last = Mark { number: record.number, sum: record.sum };
+                journal.at += record.bytes();
+                if record.number <= durable {
+                    synced = journal.at;
+                }
+            }
+            let unsynced = (journal.position(synced), segments[segment][synced..journal.at].to_vec());
+            found.push(Found { rows, mark: journal.last, unsynced });
+        }
+        if journal.last.number < durable {
             return Err(lacks());
         }
-        let batches = records.iter().map(Record::decode).collect::<Option<Vec<_>>>();
-        let batches = batches.ok_or_else(|| error("a record holds what this build cannot read"))?;
-        let (file, segment, at, limit) = (Box::new(file), 0, segment_bytes, segment_bytes);
-        Ok((Journal { file, segment, at, segment_bytes, limit, last, is_synced: false }, batches))
+        Ok((journal, found))
+    }
+
+    /// Goes on behind the records that were `found`, with `first`, which no earlier start has written. All records are
+    /// durable afterwards.
+    pub fn resume(&mut self, found: &[Found], first: &AllChanges) -> io::Result<()> {
+        // After a failed sync Linux shows bytes that it will never write, unless they are written again.
+        let found = if planted(Bug::TrustPageCache) { &[] } else { found };
+        for (position, records) in found.iter().map(|found| &found.unsynced).filter(|(_, records)| !records.is_empty())
+        {
+            self.file.write_at(*position as u64, records)?;
+        }
+        self.append(first)?;
+        self.sync()
+    }
+
+    /// The position in the file of byte `at` of the segment in use.
+    fn position(&self, at: usize) -> usize {
+        HEAD_BYTES + self.segment * self.segment_bytes + at
     }
 
     /// Limits the bytes of records in a segment.
@@ -147,7 +193,7 @@ impl Journal {
         let number = self.last.number + 1;
         let (record, sum) = record::encode(self.last.sum, number, changes);
         assert!(self.has_space(record.len()), "a record beyond the end of its segment");
-        self.file.write_at((HEAD_BYTES + self.segment * self.segment_bytes + self.at) as u64, &record)?;
+        self.file.write_at(self.position(self.at) as u64, &record)?;
         self.last = Mark { number, sum };
         self.at += record.len();
         self.is_synced = false;
@@ -195,15 +241,13 @@ impl Journal {
     }
 }
 
-/// The valid records after the batch of `held`, in order. Each segment may hold the next ones.
-fn found(segments: [&[u8]; 2], held: Mark) -> Vec<Record<'_>> {
-    let (mut records, mut last): (Vec<Record<'_>>, _) = (Vec::new(), held);
-    loop {
-        let next = segments.iter().map(|segment| record::found(segment, last.sum)).find(|next| !next.is_empty());
-        let Some(next) = next else { return records };
-        records.extend(next);
-        last = records.last().map_or(held, |record| Mark { number: record.number, sum: record.sum });
-    }
+/// The segment that begins with the batch after `last`, and its valid records.
+fn next_records(segments: [&[u8]; 2], last: Mark) -> Option<(usize, Vec<Record<'_>>)> {
+    segments
+        .into_iter()
+        .map(|segment| record::found(segment, last.sum))
+        .enumerate()
+        .find(|(_, records)| !records.is_empty())
 }
 
 fn head(number: u64) -> Vec<u8> {

@@ -25,6 +25,7 @@ mod key;
 mod layers;
 mod memory;
 mod record;
+mod start;
 mod tables;
 
 use std::{
@@ -86,11 +87,18 @@ pub struct Sizes {
     /// Rows that wait in memory for one flush at most. Each may change another page of redb, so this limits the space
     /// that a flush needs on the disk.
     pub segment_rows: usize,
+    /// Whether a start writes the journal's batches to redb at once, however long that takes.
+    pub must_checkpoint: bool,
 }
 
 impl Default for Sizes {
     fn default() -> Sizes {
-        Sizes { cache_bytes: CACHE_BYTES, segment_bytes: SEGMENT_BYTES, segment_rows: SEGMENT_ROWS }
+        Sizes {
+            cache_bytes: CACHE_BYTES,
+            segment_bytes: SEGMENT_BYTES,
+            segment_rows: SEGMENT_ROWS,
+            must_checkpoint: false,
+        }
     }
 }
 
@@ -188,12 +196,9 @@ impl Engine {
         drop(read);
         journal.limit_segments(sizes.segment_bytes);
         let found = journal.mark().number;
-        // Even without new batches: nobody may see data that are not synced, and each incarnation must begin with a
-        // seed of its own.
-        checkpoint(database.begin_write().map_err(EngineError::disk)?, &mut journal, &batches)?;
+        let memory = Mutex::new(start::recover(&database, &mut journal, batches, sizes)?);
         let durable = Arc::new(AtomicU64::new(journal.mark().number));
         let flush_bytes = (journal.limit() / FLUSH_PARTS).min(FLUSH_BYTES_MAX);
-        let memory = Mutex::new(Memory::new(Tables::open(&database)?));
         let (journal, flush) = (Mutex::new(Some(journal)), Mutex::new(None));
         let free_pages = 0;
         Ok(Engine(Arc::new(Inner {

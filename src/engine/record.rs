@@ -85,6 +85,11 @@ pub(super) fn found(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
 }
 
 impl Record<'_> {
+    /// Its bytes in the journal.
+    pub fn bytes(&self) -> usize {
+        PREFIX_BYTES + self.changes.len()
+    }
+
     /// The changes; `None` if they cannot be decoded.
     pub fn decode(&self) -> Option<AllChanges> {
         let mut bytes = self.changes;

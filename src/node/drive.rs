@@ -86,6 +86,8 @@ pub(super) async fn drive<E: Env, M: Driven>(
     let mut steady = Steady::new(env.now(), tick_interval * LEAP_TICKS_MAX);
     let mut view = None;
     let mut acknowledged_by = Instant::default();
+    // The start may have left a full segment.
+    pace.flush.begin(&env, &engine);
     while !machine.is_over() {
         let until = Until { next_tick, acknowledged: acknowledged_by };
         if !take_inputs(&env, &mut machine, &mut inbox, &mut steady, until).await {

@@ -13,8 +13,10 @@ use crate::{
     env::{Disk, Env},
 };
 
-/// The pause between two parts of a flush that is ahead of the commits. It leaves disk and CPU to requests.
-const PAUSE: Duration = Duration::from_millis(25);
+/// A flush that is ahead of the commits pauses for twice the time of its last part, within these limits. That leaves
+/// disk and CPU to requests.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Whether a flush is under way.
 #[derive(Default)]
@@ -37,11 +39,12 @@ impl Flusher {
 
 async fn flush<E: Env>(env: E, engine: Engine) -> Result<(), EngineError> {
     loop {
+        let began = env.now();
         let engine = engine.clone();
         let part = move || engine.flush().map(|has_more| (has_more, engine.is_flush_ahead()));
         match env.disk().offload(part).await? {
             (false, _) => return Ok(()),
-            (true, true) => env.sleep(PAUSE).await,
+            (true, true) => env.sleep((2 * env.now().since(began)).clamp(PAUSE_MIN, PAUSE_MAX)).await,
             (true, false) => tokio::task::yield_now().await,
         }
     }

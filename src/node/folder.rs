@@ -128,23 +128,27 @@ impl Folder {
 async fn open_engine<E: Env>(env: &E, config: &Config, name: &'static str) -> Result<Engine, EngineError> {
     let (opener, path, slack_max) = (env.disk().clone(), config.dir_data.join(name), config.limits.file_slack_max);
     let limits = &config.limits;
+    let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
+    // The space that the ballast has freed for this start may be gone by the next flush.
+    let is_disk_short = space.available <= 2 * limits.disk_reserve;
     let sizes = match name {
         STORE_FILE => Sizes {
             cache_bytes: limits.cache_bytes(),
             segment_bytes: limits.segment_bytes(),
             segment_rows: ballast::segment_rows(limits.disk_reserve),
+            must_checkpoint: is_disk_short,
         },
         // Prophet's file is small.
         _ => Sizes {
             cache_bytes: PROPHET_CACHE_BYTES,
             segment_bytes: limits.segment_bytes().min(PROPHET_ROUND_BYTES),
+            must_checkpoint: is_disk_short,
             ..Sizes::default()
         },
     };
     let began = env.now();
     // On a disk that is nearly full the store has to know how much of the file is free.
-    let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
-    let may_skip_count = name == STORE_FILE && space.available > 2 * limits.disk_reserve;
+    let may_skip_count = name == STORE_FILE && !is_disk_short;
     let used_min = move |view: &View| if may_skip_count { store::bytes_held(view) } else { Ok(0) };
     let (engine, compaction) =
         env.disk().offload(move || Engine::open_compact(&opener, &path, slack_max, &sizes, used_min)).await?;

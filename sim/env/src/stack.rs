@@ -100,7 +100,7 @@ fn what_an_engine_committed_survives_every_crash() {
         for _ in 0..50 {
             disk.revive();
             // Opening an engine takes about half of these.
-            disk.arm_crash(rng.between(1, 160));
+            disk.arm_crash(rng.between(1, 90));
             let outcome = model.work(&disk.mount(), &mut rng);
             // It may also have died in the engine's destructor, of which nobody hears.
             assert!(outcome.is_ok() || disk.crashed(), "{:?}", outcome.err());

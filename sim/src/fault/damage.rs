@@ -3,7 +3,7 @@
 use std::{fmt, ops::Range, path::Path, time::Duration};
 
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Table, View, group_key, log_key},
+    engine::{Batch, Engine, EngineError, Sizes, Table, View, group_key, log_key},
     raft::GroupRow,
     types::{Rng, ShardId},
     wire::{decode, encode},
@@ -190,7 +190,9 @@ impl FaultType for BitFlip {
 fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<Range<u64>> {
     let disk = world.disk(node);
     disk.revive();
-    let open = || Engine::open(&disk.mount(), Path::new(STORE)).unwrap_or_else(|error| sound(node, &error));
+    let sizes = Sizes { must_checkpoint: true, ..Sizes::default() };
+    let open =
+        || Engine::open_with(&disk.mount(), Path::new(STORE), &sizes).unwrap_or_else(|error| sound(node, &error));
     let engine = open();
     let rows = engine.view().scan(table, &[], &[]).unwrap_or_else(|error| sound(node, &error));
     let rows: Vec<_> = rows.map(|row| row.unwrap_or_else(|error| sound(node, &error))).collect();

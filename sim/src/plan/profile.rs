@@ -10,6 +10,9 @@ use crate::fault::Fault;
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
 
+/// The same where a plan is varied: each generation may double the faults of the one before.
+const VARIED_MAX: u64 = 40;
+
 /// The profiles that come with the simulator.
 const KNOWN: [(&str, &str); 7] = [
     ("all", include_str!("../../../cfg/profiles/all.toml")),
@@ -74,8 +77,10 @@ impl Profile {
         for (_, timed) in plan.faults_of(false) {
             *counts.entry(timed.fault.name()).or_default() += 1;
         }
+        // Rare orders of facts come from faults that wait for a fact, so each such run has many of them.
+        counts.insert("at-moment", VARIED_MAX);
         for (kind, count) in counts {
-            let frequency = Frequency { chance: 0.9, most: (2 * count).min(MOST_MAX) };
+            let frequency = Frequency { chance: 0.9, most: (2 * count).min(VARIED_MAX) };
             profile.faults.insert(kind.to_owned(), frequency);
         }
         profile

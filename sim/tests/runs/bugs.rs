@@ -49,7 +49,9 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision => return None,
         Bug::OwnTime | Bug::ExpireNewer => return None,
         // `engine_crash.rs` finds these, with many more deaths than a run has.
-        Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment => return None,
+        Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
+            return None;
+        }
         // Rows of clients are never empty, since a value has a head.
         Bug::ReplayEmptyAsRemoved => return None,
         // `.ci/leaks.sh` shows these: they change the trace and nothing else.

@@ -1,0 +1,81 @@
+//! A start with batches that are in the journal only. Their rows return to memory, and a flush writes them later: with
+//! more data than memory, each row costs redb a read from the disk, and a node would wait seconds for them.
+//!
+//! Invariants:
+//! - a start shows only what it has synced itself, or what the journal's head calls durable;
+//! - each start continues the chain of checksums in a way of its own, so that no record of an earlier one follows its
+//!   records.
+
+use redb::{Database, ReadableTable, TableDefinition};
+
+use super::{
+    EngineError, Sizes, Table,
+    batch::Tables,
+    checkpoint::checkpoint,
+    journal::{Found, Journal},
+    key::Key,
+    layers,
+    memory::Memory,
+    record::{self, AllChanges, Changes},
+};
+
+/// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
+const SHARE_MAX: f64 = 0.75;
+
+/// The number of starts that went on in the journal. A compaction drops it, after a checkpoint has changed the chain.
+const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
+
+/// The state with the batches that were `found`, all of them durable.
+pub(super) fn recover(
+    database: &Database,
+    journal: &mut Journal,
+    found: Vec<Found>,
+    sizes: &Sizes,
+) -> Result<Memory, EngineError> {
+    if !may_resume(journal, &found, sizes) {
+        checkpoint(database.begin_write().map_err(EngineError::disk)?, journal, found.iter().map(|found| &found.rows))?;
+        return Ok(Memory::new(Tables::open(database)?));
+    }
+    let start = count_start(database).map_err(EngineError::disk)?;
+    journal.resume(&found, &first_batch(start)).map_err(EngineError::disk)?;
+    let mut memory = Memory::new(Tables::open(database)?);
+    let mut segments = found.into_iter().peekable();
+    while let Some(Found { rows, mark, .. }) = segments.next() {
+        memory.add(rows);
+        if segments.peek().is_some() {
+            memory.freeze(mark);
+        }
+    }
+    Ok(memory)
+}
+
+/// Whether the batches may stay in the journal. Otherwise a checkpoint writes them to redb at once.
+fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes) -> bool {
+    let share = |found: &Found| layers::rows(&found.rows) as f64 / sizes.segment_rows as f64;
+    // The limits may have been lowered since.
+    let fits = |found: &Found| share(found) <= 1.0 && record::length(&found.rows) <= journal.limit();
+    let has_time = match found {
+        [] => return false,
+        [_] => true,
+        [.., last] => share(last).max(journal.share_used()) < SHARE_MAX,
+    };
+    has_time && !sizes.must_checkpoint && found.iter().all(fits) && journal.has_space(record::length(&first_batch(0)))
+}
+
+/// The number of this start. It is durable, and so is the mark that was read from redb.
+fn count_start(database: &Database) -> Result<u64, redb::Error> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_quick_repair(true);
+    let mut starts = transaction.open_table(STARTS)?;
+    let start = starts.get(())?.map_or(0, |last| last.value()) + 1;
+    starts.insert((), start)?;
+    drop(starts);
+    transaction.commit()?;
+    Ok(start)
+}
+
+/// A batch that differs for each start and changes nothing: it removes a row that never exists.
+fn first_batch(start: u64) -> AllChanges {
+    let key = Key::new(&[&b"start "[..], &start.to_be_bytes()].concat());
+    AllChanges::from([(Table::Meta, Changes::from([(key, None)]))])
+}
