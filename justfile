@@ -77,7 +77,8 @@ tables:
 # Two million keys on nodes with 512 MB each
 large:
     cargo build --release
-    bash .ci/large.sh
+    bash -o pipefail -c 'bash .ci/large.sh | tee target/large.txt'
+    sed -n '/all keys are in/,$ { /^around\|^otherwise/d; s/^ *[0-9]* s  //; s/^/    /p }' target/large.txt | bash .ci/insert.sh large
 
 # redis-benchmark on four nodes and on a Redis server
 redis-bench:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # More data than memory: 2,000,000 keys with values of 1,000 bytes, on four nodes with `limits.memory-max` of 512 MB. All keys are
-# loaded; then random ones are written and read, first as fast as it goes and then at half that rate. Exit status 0 if no write
+# loaded; then random ones are written and read, first as fast as it goes and then at half that rate. Exit status 0 if no request
 # takes 250 ms longer than the longest sync of a process that only syncs 4 KB, memory does not grow, and a killed node serves again
 # within 2 s. Needs the release binary and 20 GB of disk. The page cache of the system is not limited.
 #   KEYS=N LASTS=N   keys, and seconds of the paced part (default 2000000 and 180)
@@ -42,7 +42,7 @@ wait "$load"
 load=
 after=$(memory) longest_sync=$(cat "$work/longest-sync")
 say "memory of the largest node $after MB, all folders $(disk) MB; the longest sync of the process beside them took $longest_sync ms"
-longest=$(sed -n 's/^all writes .*the longest \([0-9]*\).*/\1/p' "$work/bench")
+longest=$(sed -n 's/^all .*the longest \([0-9]*\).*/\1/p' "$work/bench" | sort -n | tail -n 1)
 
 kill_hard 2
 killed=$(date +%s%N)
@@ -50,6 +50,6 @@ start 2
 within 30 "node2 is ready after kill -9" is_ready 2
 restart=$((($(date +%s%N) - killed) / 1000000))
 say "it took $restart ms"
-[ "$longest" -le $((longest_sync + 250)) ] || fail "a write took $longest ms"
+[ "$longest" -le $((longest_sync + 250)) ] || fail "a request took $longest ms"
 [ "$after" -le $((before + 64)) ] || fail "memory grew from $before MB to $after MB"
 [ $restart -le 2000 ] || fail "a start took $restart ms"

@@ -1,4 +1,4 @@
-//! Chooses the faults of runs by what earlier runs reached ([`crate::check::coverage`]). A run that reached what few
+//! Chooses the faults of runs by what earlier runs reached (`check/coverage.rs`). A run that reached what few
 //! others did becomes a parent: the next ones have its mixture of faults, and other random numbers.
 //!
 //! Invariant: the same runs, learnt in the same order, give the same choices.
