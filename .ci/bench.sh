@@ -81,3 +81,4 @@ done
 awk -f .ci/bench.awk "$table" | tee "$work/ratios"
 [ "${WRITE:-}" != bench ] || awk -v plot=1 -f .ci/bench.awk "$table" >docs/bench.svg
 [ -z "${WRITE:-}" ] || cat "$table" "$work/ratios" | bash .ci/insert.sh "$WRITE"
+[ "${WRITE:-}" != bench ] || bash .ci/readme.sh

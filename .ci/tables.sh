@@ -16,3 +16,4 @@ STORES="matrixkv matrixkv-split" CONNECTIONS="64 256" WRITE=thousand-shards bash
     target/release/matrixkv-sim prophet --shards 1000000 --heartbeat 16
     echo '```'
 } | tee -a /dev/stderr | bash .ci/insert.sh prophet
+bash .ci/readme.sh
