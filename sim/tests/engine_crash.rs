@@ -420,6 +420,16 @@ fn commit_lightly(engine: &Engine, key: &str, value: &Bytes) {
 /// Seen to fail when a life begins with the number and the seed that the one before began with.
 #[test]
 fn lives_that_begin_alike_do_not_mix() {
+    begin_alike(false);
+}
+
+/// With a synced record in the journal, a start goes on behind it, without a checkpoint.
+#[test]
+fn starts_that_go_on_alike_do_not_mix() {
+    begin_alike(true);
+}
+
+fn begin_alike(has_synced_record: bool) {
     let mut lost_the_first = 0;
     for seed in 0..400 {
         let disk = powered(seed, Trace::new());
@@ -429,6 +439,12 @@ fn lives_that_begin_alike_do_not_mix() {
             drop(engine);
         };
         let engine = open();
+        if has_synced_record {
+            let mut batch = Batch::new(engine.view());
+            batch.put(Table::Data, "synced".into(), Bytes::from_static(b"1"));
+            engine.commit(batch).expect("nothing stands in the way");
+        }
+        let synced = rows(&engine).expect("it can be read");
         // Longer than a sector, so that a power cut may take where it begins and leave where the next ones are.
         let alike = Bytes::from(vec![7; 700]);
         commit_lightly(&engine, "alike", &alike);
@@ -438,7 +454,7 @@ fn lives_that_begin_alike_do_not_mix() {
         disk.revive();
         let engine = open();
         let mut expected = rows(&engine).expect("it can be read");
-        lost_the_first += u64::from(expected.is_empty());
+        lost_the_first += u64::from(expected == synced);
         commit_lightly(&engine, "alike", &alike);
         expected.insert("alike".into(), alike);
         die(engine);
