@@ -128,6 +128,7 @@ stories! {
     an_export_shows_one_moment
     an_installation_survives_crashes
     a_follower_answers_reads
+    a_hand_over_is_repeated
     a_leader_cut_off_refuses_reads_and_writes_nothing
     a_proposal_of_a_deposed_leader_is_unknown
     a_leader_decides_its_writes_before_it_hands_over

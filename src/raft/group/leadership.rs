@@ -137,6 +137,18 @@ impl<M: Machine> Group<M> {
         }
     }
 
+    /// raft-rs orders the successor to campaign once, and then takes no proposal for an election time-out. The order
+    /// may be lost, or reach a new voter that does not know yet that its promotion is committed. So each tick sends the
+    /// commit index and the order again.
+    pub(super) fn repeat_transfer(&mut self) {
+        let raft = &mut self.raft.raft;
+        let has_all = |to: &u64| raft.prs().get(*to).is_some_and(|to| to.matched == raft.raft_log.last_index());
+        if let Some(to) = raft.lead_transferee.filter(has_all) {
+            raft.send_append(to);
+            raft.send_timeout_now(to);
+        }
+    }
+
     /// Transfers the leadership to the voter with the longest log, if one answers in time.
     pub fn hand_over(&mut self) {
         if !self.leads() {

@@ -342,6 +342,7 @@ impl<M: Machine> Group<M> {
         self.ask_for_votes_in_turn();
         self.retry_snapshots();
         self.count_rounds();
+        self.repeat_transfer();
         self.transfer_when_decided();
         self.notice_role_change();
         self.may_go_quiet(lost);
