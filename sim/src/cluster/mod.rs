@@ -66,6 +66,11 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Whether a node may ignore the id of a write, and apply each copy. Programs from before write ids do.
+    fn may_ignore_write_ids(&self) -> bool {
+        false
+    }
+
     /// Waits.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send;
 

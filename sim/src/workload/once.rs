@@ -8,6 +8,9 @@ const COPIES_MAX: usize = 4;
 
 /// Writes, and sends another copy some time later. The history has one write, which ends before that copy is sent.
 pub(super) async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> Observed {
+    if client.cluster.may_ignore_write_ids() {
+        return client.operate(node, &Ask { id: None, ..ask }).await;
+    }
     let answered = client.operate(node, &ask).await;
     if matches!(answered, Observed::Done(_)) {
         client.cluster.sleep(BACK_OFF.1).await;

@@ -84,7 +84,7 @@ impl ProcessCluster {
             });
             // Nodes of another store know nothing of cuts.
             if self.foreign().is_none() {
-                self.0.env.spawn("tell", self.clone().keep_commands_sent(node));
+                self.0.env.spawn("commands", self.clone().keep_commands_sent(node));
             }
         }
         let cluster = self.clone();
@@ -113,7 +113,7 @@ impl ProcessCluster {
         }
     }
 
-    /// Tells `node` what is cut, whenever it does not know the newest state.
+    /// Sends `node` the cuts, whenever it does not know the newest state.
     async fn keep_commands_sent(self, node: usize) {
         loop {
             let stale = {
@@ -239,6 +239,10 @@ impl ProcessCluster {
 
 impl Cluster for ProcessCluster {
     type Env = RealEnv;
+
+    fn may_ignore_write_ids(&self) -> bool {
+        self.knobs().old_builds
+    }
 
     fn client_env(&self, _number: usize) -> RealEnv {
         self.0.env.clone()
