@@ -30,7 +30,7 @@ bugs! {
     AcknowledgeBeforeCommit = "acknowledge-before-commit",
     /// A leader answers reads without asking a majority whether it still leads.
     ReadWithoutQuorum = "read-without-quorum",
-    /// A node that starts lets everybody in, until Prophet tells it which users there are.
+    /// A node that starts lets everybody in, until Prophet sends it the users.
     ForgetUsers = "forget-users",
     /// A follower answers reads without asking its leader for a read index.
     ReadWithoutLeader = "read-without-leader",
@@ -65,7 +65,7 @@ bugs! {
     LoseVoteOnSplit = "lose-vote-on-split",
     /// Prophet's leader gives ids that an earlier leader may have given.
     GiveIdTwice = "give-id-twice",
-    /// A removed learner is not told of its removal, and does not ask.
+    /// A removed learner is not notified of its removal, and does not ask.
     LingeringLearner = "lingering-learner",
     /// Prophet takes a store's last saved heartbeat for the time since which it is silent.
     DownFromSaved = "down-from-saved-heartbeats",

@@ -10,7 +10,7 @@ use axum::{
 
 use super::{answers::plain_error, parse::ApiError};
 
-/// Accepts `method` only. Other methods are told which one is right.
+/// Accepts `method` only. The error for another method names the right one.
 pub(super) fn only<S: Clone + Send + Sync + 'static>(method: Method, handler: MethodRouter<S>) -> MethodRouter<S> {
     handler.layer(from_fn(move |request: Request, next: Next| {
         let method = method.clone();

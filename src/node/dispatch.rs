@@ -75,7 +75,7 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    /// Tells the store what happened to a raft connection.
+    /// Reports to the store what happened to a raft connection.
     fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
         if channel == Channel::Raft
             && let Some(store) = self.store_at(address)

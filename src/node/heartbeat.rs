@@ -53,7 +53,7 @@ impl<E: Env> HeartbeatClient<E> {
             match self.parts.prophet.ask(request).await {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
                     check_cluster(self.parts.folder.lock().await.record.cluster, cluster)?;
-                    // Prophet tells members of the cluster alone. The node lets nobody in until it knows the users.
+                    // Prophet answers only members of the cluster. The node lets nobody in until it knows the users.
                     self.parts.identity.set_cluster(cluster);
                     while !self.learn_users(version).await? {
                         self.parts.env.sleep(REGISTER_PAUSE).await;
@@ -198,7 +198,7 @@ impl<E: Env> HeartbeatClient<E> {
         }
     }
 
-    /// Writes a new version into the data folder. Its next heartbeat tells Prophet.
+    /// Writes a new version into the data folder. Its next heartbeat reports it to Prophet.
     async fn raise_folder(&self, version: ClusterVersion) -> Result<(), NodeError> {
         let mut folder = self.parts.folder.lock().await;
         if folder.record.version < version {

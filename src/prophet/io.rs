@@ -89,7 +89,7 @@ pub enum Send {
         /// Whether this forwards the call of another member.
         is_passed_on: bool,
     },
-    /// Tells a replica that it was removed.
+    /// Notifies a replica that it was removed.
     Removed {
         /// Its peer address.
         address: String,

@@ -57,7 +57,7 @@ impl Kept {
 /// Entries on disk that raft-rs asked for.
 pub(super) struct Wanted {
     from: u64,
-    /// Tells raft-rs which question it was.
+    /// Identifies the request for raft-rs.
     pub context: GetEntriesContext,
 }
 
@@ -202,7 +202,7 @@ impl Log {
         !self.wanted.borrow().is_empty()
     }
 
-    /// The entries that raft-rs waits for. It must be told of each once it was [read](Self::read).
+    /// The entries that raft-rs waits for. It must be notified of each once it was [read](Self::read).
     pub fn take_wanted(&mut self) -> Vec<Wanted> {
         std::mem::take(self.wanted.get_mut())
     }

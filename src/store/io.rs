@@ -130,14 +130,14 @@ pub enum Send {
     StoreHeartbeat(StoreStats),
     /// Heartbeats of the shards that this store leads.
     ShardHeartbeats(Vec<ShardHeartbeat>),
-    /// Tells a replica that it was removed.
+    /// Notifies a replica that it was removed.
     Removed {
         /// The store of the removed replica.
         to: StoreId,
         /// The message to it.
         removal: Removal,
     },
-    /// Tells another store that this one runs.
+    /// Notifies another store that this one runs.
     Alive {
         /// The receiver.
         to: StoreId,

@@ -220,7 +220,7 @@ pub enum Stale {
     Late,
     /// An order of Prophet for an older membership. It is void.
     Order,
-    /// A message of a removed replica. The sender is told of its removal.
+    /// A message of a removed replica. The sender is notified of its removal.
     Removed,
     /// A message for a destroyed replica, or for one before it. It is dropped.
     Destroyed,

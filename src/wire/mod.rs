@@ -76,13 +76,13 @@ pub enum Body {
         /// Whether another member forwards this to the leader.
         is_passed_on: bool,
     },
-    /// Tells a former member of Prophet's group that it was removed.
+    /// Notifies a former member of Prophet's group that it was removed.
     MemberRemoved(ReplicaId),
     /// Rows of a snapshot.
     Chunk(Box<SnapshotChunk>),
     /// The answer to a chunk.
     ChunkAck(SnapshotAck),
-    /// Tells a replica that it was removed.
+    /// Notifies a replica that it was removed.
     Removed(Removal),
     /// The sending store runs. It stands for the heartbeats of all quiet groups of that store.
     Alive {
@@ -139,7 +139,7 @@ impl std::fmt::Debug for RaftMessage {
     }
 }
 
-/// Tells a replica that its shard removed it. It counts only for this replica id, and only with an epoch newer than its
+/// The removal of a replica from its shard. It counts only for this replica id, and only with an epoch newer than its
 /// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {

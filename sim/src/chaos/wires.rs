@@ -43,7 +43,7 @@ impl Wires {
     }
 }
 
-/// Tells the hook of `node`. Whether it obeyed.
+/// Sends commands to the hook of `node`. Whether it obeyed.
 pub async fn send_command(env: &RealEnv, places: &Places, node: usize, command: &Command) -> bool {
     let body = serde_json::to_vec(command).expect("a command is JSON");
     let asked = async {

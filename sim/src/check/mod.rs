@@ -275,7 +275,7 @@ impl Observer {
         !self.lock().violations.is_empty()
     }
 
-    /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it tells which
+    /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it reports which
     /// replicas it has.
     pub fn started(&self, node: usize) {
         let mut inner = self.lock();

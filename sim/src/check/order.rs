@@ -31,7 +31,7 @@ fn misread(operations: &[Operation]) -> Option<Finding> {
     let number = |operation: &Operation| number(operation).expect("all are numbers");
     let places = || operations.iter().enumerate();
     let writes = || places().filter(|(_, operation)| operation.f == Function::Set);
-    // Each with the place of its operation, to tell of it.
+    // Each with the place of its operation, for the report.
     let answered =
         |(place, operation): (usize, &Operation)| Some((operation.return_index?, (number(operation), place)));
     let acknowledged = Peaks::new(writes().filter(|(_, write)| write.outcome == Outcome::Done).filter_map(answered));

@@ -43,7 +43,7 @@ pub(super) fn made(operation: &Operation) -> Option<Made<'_>> {
     }
 }
 
-/// The content that `operation` finds, or of an add the sum that it is told, if it happens; `None` if it does not look.
+/// The content that `operation` finds, or of an add the sum that it returns, if it happens; `None` if it does not look.
 pub(super) fn seen(operation: &Operation) -> Option<Text<'_>> {
     match (operation.f, &operation.value) {
         (Function::Get, Value::Text(value)) => Some(value.as_deref()),

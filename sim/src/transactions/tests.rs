@@ -171,7 +171,7 @@ fn impossible_reads_have_their_names() {
             committed,
             "T1 and T2 both found key 3 empty, and then both appended to it",
         ),
-        // The weakest level that is broken is told, whichever check finds it.
+        // The weakest level that is broken is reported, whichever check finds it.
         (
             &["ok [[:r 3 []] [:r 3 [1]]]", "ok [[:append 3 1]]", "fail [[:append 4 1]]", "ok [[:r 4 [1]]]"],
             "G1a",

@@ -41,7 +41,7 @@ use crate::{
     },
 };
 
-/// The port of a node's HTTP address, unless it is told otherwise.
+/// The default port of a node's HTTP address.
 const PORT: u16 = 8080;
 
 /// The end of a command.
