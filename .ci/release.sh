@@ -31,7 +31,7 @@ cp cfg/matrixkv.service "$dist/$name/"
 pack
 cc -O2 -fPIE -c -o "target/$host/static-libc.o" .ci/static-libc.c
 RUSTFLAGS=$static_flags cargo rustc --release --locked --package matrixkv-sim --bin matrixkv-sim --target "$host" -- \
-    -C "link-args=-Wl,--wrap=dlsym $PWD/target/$host/static-libc.o -lc"
+    -C "link-args=-Wl,--wrap=dlsym $PWD/target/$host/static-libc.o -l:libc.a"
 static=target/$host/release/matrixkv-sim
 begin matrixkv-sim
 cp -r docs/testing-your-store.md docs/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
