@@ -338,6 +338,8 @@ impl Store {
     /// The replica of `shard` is gone.
     pub(super) fn forget_split(&mut self, shard: ShardId) {
         self.splits.single.remove(&shard);
+        // Its proposals get no outcome any more.
+        self.splits.tokens.retain(|_, of| *of != shard);
         self.end_split(shard, Refusal::Unavailable(format!("the replica of {shard} is gone")));
     }
 }
