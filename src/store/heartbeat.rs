@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Send, Store, StoreStats, lifecycle::Serving, quarantine::contained_each, route};
+use super::{Send, Store, StoreStats, change::quarantine::contained_each, lifecycle::Serving, route};
 use crate::{
     config::ClusterSettings,
     raft::Group,

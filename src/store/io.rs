@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Names the sender of a request, whom `node::tickets` knows. A raft group knows the request by a token, and
-/// `store::waiting` finds the ticket for it.
+/// `store::requests::waiting` finds the ticket for it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Ticket(pub u64);
 

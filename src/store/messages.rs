@@ -3,7 +3,7 @@
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Store, disk_space, peer_stores::Why, quarantine::contained_each};
+use super::{Store, change::quarantine::contained_each, disk_space, peer_stores::Why};
 use crate::{
     planted::{Bug, planted},
     raft::Group,

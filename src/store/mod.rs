@@ -8,16 +8,11 @@
 //! - each admitted request gets one answer, at the latest when role or term of its replica changes.
 
 mod budget;
+mod change;
 mod contained;
-mod create;
-mod destroy;
 mod disk_space;
-mod early;
-mod exports;
-mod garbage;
 mod heartbeat;
 mod inspect;
-mod installing;
 mod invariants;
 mod io;
 mod keyspace;
@@ -25,29 +20,27 @@ mod lifecycle;
 mod lifetimes;
 mod messages;
 mod peer_stores;
-mod quarantine;
-mod ranges;
-mod read;
-mod receiving;
-mod recover;
 mod requests;
-mod rescue;
-mod sending;
-mod split;
+mod snapshot;
 mod status;
 mod turn;
-mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use disk_space::bytes_held;
-pub use inspect::{Inspection, inspect};
+pub use inspect::{
+    Inspection, inspect,
+    rescue::{Rescued, rescue},
+};
 pub use io::{Input, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
-pub use rescue::{Rescued, rescue};
 
 use self::{
-    contained::contained, garbage::Garbage, keyspace::KeySpace, lifecycle::Replicas, receiving::Receivings,
-    sending::Sending, split::Splits, waiting::WaitingRequests,
+    change::{create, early, split::Splits},
+    contained::contained,
+    keyspace::{KeySpace, garbage::Garbage},
+    lifecycle::Replicas,
+    requests::{exports, waiting::WaitingRequests},
+    snapshot::{receive::Receivings, send::Sending},
 };
 use crate::{
     engine::{EngineError, Table, View},

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, Store, quarantine::contained_each};
+use super::{Send, Store, change::quarantine::contained_each};
 use crate::{
     raft::Group,
     shard::KvMachine,

@@ -9,23 +9,23 @@
 //!                           destroyed
 //! ```
 //!
-//! - Creation ([`super::create`]): `create_first` or `message_for_absent_replica` orders a replica, and
+//! - Creation ([`super::change::create`]): `create_first` or `message_for_absent_replica` orders a replica, and
 //!   `write_creations` writes it. A split (`split_off`) and a recovery (`replace_by_successors`) write theirs over rows
 //!   that are here. In the next turn `open_created` opens it.
-//! - Snapshot: `work_on_receiving` stages the chunks ([`super::receiving`]). With the last one `begin_to_install`
+//! - Snapshot: `work_on_receiving` stages the chunks ([`super::snapshot::receive`]). With the last one `begin_to_install`
 //!   checks the rows, `work_on_installing` moves them to their place in slices and then gives raft the snapshot, and
-//!   `end_installing` ends it when raft has taken it ([`super::installing`]).
-//! - Quarantine ([`super::quarantine`]): a damaged replica does nothing until it is destroyed or the store restarts.
-//! - Destruction ([`super::destroy`]), while a replica serves or is quarantined: `hear_removal`, `applied_removal`,
+//!   `end_installing` ends it when raft has taken it ([`super::snapshot::install`]).
+//! - Quarantine ([`super::change::quarantine`]): a damaged replica does nothing until it is destroyed or the store restarts.
+//! - Destruction ([`super::change::destroy`]), while a replica serves or is quarantined: `hear_removal`, `applied_removal`,
 //!   `message_for_other_replica` or `message_for_quarantined` marks it. `destroy_replicas` writes its tombstone, and
-//!   sweeps its rows in slices ([`super::garbage`]). A split or a recovery replaces a replica without data at once.
+//!   sweeps its rows in slices ([`super::keyspace::garbage`]). A split or a recovery replaces a replica without data at once.
 //! - Start: `Store::open` opens the replicas that it finds on the disk, or quarantines them.
 //!
 //! Invariant: a shard has one replica on a store, in one state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::installing::Installing;
+use super::snapshot::install::Installing;
 use crate::{
     raft::Group,
     shard::KvMachine,

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Ticket;
-use crate::{types::ShardId, wire::Op};
+use crate::{store::Ticket, types::ShardId, wire::Op};
 
 /// A request that waits for its result.
-pub(super) struct Waiting {
+pub struct Waiting {
     pub ticket: Ticket,
     pub shard: ShardId,
     pub op: Op,
@@ -18,7 +17,7 @@ fn bytes_of(op: &Op) -> usize {
 
 /// All of them, with their numbers and bytes.
 #[derive(Default)]
-pub(super) struct WaitingRequests {
+pub struct WaitingRequests {
     by_token: BTreeMap<u64, Waiting>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,

@@ -14,11 +14,11 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Send, Store, StoreReady, Ticket, budget::Budget, route};
 use crate::{
     engine::{EngineError, Table, View},
     raft::{GroupRow, Outcome},
     shard::{Command, KvMachine, Reply, Sums},
+    store::{Send, Store, StoreReady, Ticket, budget::Budget, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{DataReply, Refusal, decode},
 };
@@ -107,7 +107,7 @@ impl Scan {
 
 /// The splits of a store.
 #[derive(Default)]
-pub(super) struct Splits {
+pub struct Splits {
     jobs: BTreeMap<ShardId, Job>,
     /// By token of a proposal: the shard of its job.
     tokens: BTreeMap<u64, ShardId>,
@@ -138,7 +138,7 @@ impl Splits {
 
 impl Store {
     /// Begins to split shards over their capacity, and drops jobs that take too long.
-    pub(super) fn look_for_splits(&mut self, now: Instant) {
+    pub(in crate::store) fn look_for_splits(&mut self, now: Instant) {
         self.splits.not_before.retain(|_, until| *until > now);
         let late = |job: &Job| {
             let waits = !matches!(job.stage, Stage::Searching(_) | Stage::Counting(..));
@@ -168,7 +168,7 @@ impl Store {
     }
 
     /// Splits a shard at `key` for an administrator.
-    pub(super) fn split_at(&mut self, ticket: Ticket, shard: ShardId, key: Bytes) -> Result<(), Refusal> {
+    pub(in crate::store) fn split_at(&mut self, ticket: Ticket, shard: ShardId, key: Bytes) -> Result<(), Refusal> {
         let group = self.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(Refusal::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
@@ -191,7 +191,7 @@ impl Store {
     }
 
     /// Prophet's answer to [`Send::AskSplitIds`].
-    pub(super) fn split_ids(&mut self, shard: ShardId, ids: Option<Ids>) {
+    pub(in crate::store) fn split_ids(&mut self, shard: ShardId, ids: Option<Ids>) {
         let Some(job) = self.splits.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking)) else {
             return;
         };
@@ -218,7 +218,7 @@ impl Store {
     }
 
     /// The result of a proposal. False if the proposal was not a split's.
-    pub(super) fn split_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
+    pub(in crate::store) fn split_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
         let Some(shard) = self.splits.tokens.remove(&token) else { return false };
         let Some(job) = self.splits.jobs.get_mut(&shard) else { return true };
         let stage = std::mem::replace(&mut job.stage, Stage::Asking);
@@ -254,7 +254,7 @@ impl Store {
     }
 
     /// Reads rows for all jobs that need some.
-    pub(super) fn work_on_splits(&mut self, view: &View, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_splits(&mut self, view: &View, out: &mut StoreReady) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES);
         let busy =
             self.splits.jobs.iter().filter(|(_, job)| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)));
@@ -336,7 +336,7 @@ impl Store {
     }
 
     /// The replica of `shard` is gone.
-    pub(super) fn forget_split(&mut self, shard: ShardId) {
+    pub(in crate::store) fn forget_split(&mut self, shard: ShardId) {
         self.splits.single.remove(&shard);
         // Its proposals get no outcome any more.
         self.splits.tokens.retain(|_, of| *of != shard);

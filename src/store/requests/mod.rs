@@ -1,15 +1,16 @@
 //! Requests: each is proposed, read, or refused with the routes that the router lacks. And their answers.
 
+pub mod exports;
+pub mod read;
+pub mod waiting;
+
 use bytes::Bytes;
 
-use super::{
-    Send, Store, Ticket,
-    contained::contained,
-    lifecycle::Replica,
+use self::{
     read::{bytes_of, read},
-    route,
     waiting::Waiting,
 };
+use super::{Send, Store, Ticket, contained::contained, lifecycle::Replica, route};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},

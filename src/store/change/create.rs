@@ -10,23 +10,23 @@
 
 use raft::eraftpb::MessageType;
 
-use super::{
-    Store, StoreReady,
-    contained::contained_rows,
-    early,
-    lifecycle::{Creating, FirstLeader, Replica},
-};
+use super::early;
 use crate::{
     engine::{Batch, EngineError, View},
     planted::{Bug, planted},
     raft::Group,
     shard::KvMachine,
+    store::{
+        Store, StoreReady,
+        contained::contained_rows,
+        lifecycle::{Creating, FirstLeader, Replica},
+    },
     types::{Fact, ReplicaId, Shard, ShardId, Stale},
     wire::RaftMessage,
 };
 
 /// A replica that the next batch creates.
-pub(super) enum PendingCreation {
+pub enum PendingCreation {
     /// The first replica of a new shard: empty, with data from the start.
     First(Shard),
     /// A replica that waits for its first snapshot.
@@ -49,7 +49,7 @@ impl PendingCreation {
 
 impl Store {
     /// Prophet orders the first replica of a new shard. Repeating the order changes nothing.
-    pub(super) fn create_first(&mut self, shard: Shard) {
+    pub(in crate::store) fn create_first(&mut self, shard: Shard) {
         let free = self.keys.held_by(shard.id).is_none() && self.keys.is_free(shard.id, &shard.range);
         let is_new = shard.peer_on(self.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
@@ -59,7 +59,7 @@ impl Store {
 
     /// Whether the message is for the replica on this store. If not, it may order the creation of a missing replica, or
     /// the destruction of one that was removed.
-    pub(super) fn admit_message(&mut self, message: &RaftMessage) -> bool {
+    pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
         let shard = message.shard;
         self.hear_store(message.from.store);
         if message.to.store != self.id {
@@ -90,7 +90,7 @@ impl Store {
     /// without data. A candidate may need its vote, and perhaps no split will ever create it: the parent may have
     /// skipped the split by installing a later snapshot. Its vote is safe with an empty log, since it has never
     /// acknowledged an entry. Replicas that were destroyed never get here, since they have a tombstone.
-    pub(super) fn message_for_absent_replica(&mut self, message: &RaftMessage) {
+    pub(in crate::store) fn message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
         let is_range_free = message.range.as_ref().is_some_and(|range| self.keys.is_free(shard, range));
         let kind = early::kind(message);
@@ -127,7 +127,7 @@ impl Store {
         self.early_messages.hold(message);
     }
 
-    pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(in crate::store) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.creations) {
             let id = creation.shard();
             if self.replicas.get(id).is_some() {
@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// The right half of a shard becomes a shard of its own.
-    pub(super) fn split_off(
+    pub(in crate::store) fn split_off(
         &mut self,
         left: Shard,
         right: KvMachine,
@@ -193,7 +193,7 @@ impl Store {
     }
 
     /// Opens the replicas that the last batch created.
-    pub(super) fn open_created(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn open_created(&mut self, view: &View) -> Result<(), EngineError> {
         for (shard, Creating { first_leader, .. }) in self.replicas.take_created() {
             let held = self.early_messages.take(shard);
             self.open_group(shard, view)?;
@@ -211,7 +211,7 @@ impl Store {
     }
 
     /// Opens a replica that is on disk, or quarantines it if it is damaged.
-    pub(super) fn open_group(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn open_group(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
         let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
         let opened = contained_rows(|| {
             let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, view)?;

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::budget::{Budget, clear};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
+    store::budget::{Budget, clear},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{decode, encode},
 };
@@ -23,7 +23,7 @@ type Owner = (ShardId, ReplicaId);
 
 /// The ranges that are still to be swept.
 #[derive(Default)]
-pub(super) struct Garbage {
+pub struct Garbage {
     /// `None` if the range is not known. On disk that is an empty row.
     ranges: BTreeMap<Owner, Option<KeyRange>>,
     /// Where the last sweep ended. The removed rows before it would slow down the next one.

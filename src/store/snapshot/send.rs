@@ -9,17 +9,17 @@
 
 use std::collections::BTreeMap;
 
-use super::{Send, Store, StoreReady, contained::contained_rows};
 use crate::{
     engine::{EngineError, Table, View},
     raft::Outgoing,
+    store::{Send, Store, StoreReady, contained::contained_rows},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
 };
 
 /// Ticks for which a snapshot or an export may hold its view, half an hour by default. A view keeps the data file from
 /// reusing pages.
-pub(super) const VIEW_TICKS_MAX: u64 = 18_000;
+pub const VIEW_TICKS_MAX: u64 = 18_000;
 
 /// An outgoing snapshot.
 struct Job {
@@ -106,7 +106,7 @@ fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRo
 
 /// The outgoing snapshots.
 #[derive(Default)]
-pub(super) struct Sending {
+pub struct Sending {
     jobs: BTreeMap<(ShardId, ReplicaId), Job>,
     begun: u64,
 }
@@ -129,7 +129,7 @@ impl Sending {
 
 impl Store {
     /// A leader announced a snapshot as of `view`. It replaces an earlier one to the same replica.
-    pub(super) fn send_snapshot(&mut self, placeholder: Outgoing, view: &View) {
+    pub(in crate::store) fn send_snapshot(&mut self, placeholder: Outgoing, view: &View) {
         let head = placeholder.message;
         let to = (head.shard, head.to.replica);
         let Some(range) = head.range.clone() else { return };
@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// Reads and sends chunks: about the bytes of one in a turn.
-    pub(super) fn work_on_sending(&mut self, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_sending(&mut self, out: &mut StoreReady) -> Result<(), EngineError> {
         let (most, chunk_bytes) = (self.config.snapshot_chunks_max, self.config.snapshot_chunk_bytes);
         let mut left = self.sending.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
@@ -180,12 +180,12 @@ impl Store {
     }
 
     /// The replica of `shard` here leads no more.
-    pub(super) fn stop_sending(&mut self, shard: ShardId) {
+    pub(in crate::store) fn stop_sending(&mut self, shard: ShardId) {
         self.sending.jobs.retain(|(other, _), _| *other != shard);
     }
 
     /// The receiver answered a chunk.
-    pub(super) fn chunk_ack(&mut self, ack: SnapshotAck) {
+    pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
         let to = (ack.shard, ack.replica.replica);
         let Some(job) = self.sending.jobs.get_mut(&to).filter(|job| job.id == ack.id) else { return };
         match ack.state {
@@ -207,7 +207,7 @@ impl Store {
 
     /// Ends snapshots that raft does not wait for any more, and sends chunks again that were not acknowledged for an
     /// election time-out.
-    pub(super) fn tick_sending(&mut self) {
+    pub(in crate::store) fn tick_sending(&mut self) {
         let resend_after = self.config.group.election_ticks as u64;
         let replicas = &self.replicas;
         self.sending.jobs.retain(|(shard, replica), _| {

@@ -23,15 +23,15 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    Store, StoreReady,
-    contained::contained,
-    lifecycle::{Quarantined, Replica, Replicas},
-};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     raft::{Group, GroupRow},
     shard::KvMachine,
+    store::{
+        Store, StoreReady,
+        contained::contained,
+        lifecycle::{Quarantined, Replica, Replicas},
+    },
     types::{Fact, KeyRange, ReplicaId, Shard, ShardId, StoreId},
     wire::{MembershipAsk, RaftMessage, Removal, decode},
 };
@@ -47,7 +47,7 @@ impl Quarantined {
 }
 
 /// Runs `work` on each serving group. Gives the shards whose group failed, with the reason.
-pub(super) fn contained_each(
+pub fn contained_each(
     replicas: &mut Replicas,
     mut work: impl FnMut(ShardId, &mut Group<KvMachine>),
 ) -> Vec<(ShardId, String)> {
@@ -59,12 +59,12 @@ pub(super) fn contained_each(
 }
 
 impl Store {
-    pub(super) fn quarantine_all(&mut self, broken: Vec<(ShardId, String)>) {
+    pub(in crate::store) fn quarantine_all(&mut self, broken: Vec<(ShardId, String)>) {
         broken.into_iter().for_each(|(shard, why)| self.quarantine(shard, why));
     }
 
     /// Quarantines an open replica.
-    pub(super) fn quarantine(&mut self, shard: ShardId, why: String) {
+    pub(in crate::store) fn quarantine(&mut self, shard: ShardId, why: String) {
         let (serving, stage) = match self.replicas.get(shard) {
             Some(Replica::Serving(serving)) => (serving, None),
             Some(Replica::Installing(serving, installing)) => (serving, Some(installing.stage())),
@@ -74,7 +74,7 @@ impl Store {
     }
 
     /// Quarantines a replica that could not be opened.
-    pub(super) fn quarantine_unopened(&mut self, shard: ShardId, why: String, view: &View) {
+    pub(in crate::store) fn quarantine_unopened(&mut self, shard: ShardId, why: String, view: &View) {
         let row = GroupRow::read(view, shard).ok().flatten();
         let descriptor = row.as_ref().and_then(|row| descriptor(shard, row));
         let range = descriptor.as_ref().map(|shard| &shard.range);
@@ -111,30 +111,30 @@ impl Store {
     }
 
     /// The reason of each quarantine.
-    pub(super) fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {
+    pub(in crate::store) fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {
         self.replicas.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.why.clone())).collect()
     }
 
     /// The quarantined replicas for the store's heartbeat, ascending.
-    pub(super) fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
+    pub(in crate::store) fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
         let all = self.replicas.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
         all.take(REPORTED_MAX).collect()
     }
 
     /// The quarantined replicas of shards that this store shares with `store`.
-    pub(super) fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
+    pub(in crate::store) fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
         let all = self.replicas.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
         all.map(|(shard, _)| shard).take(REPORTED_MAX).collect()
     }
 
     /// The stores that share a shard with a quarantined replica.
-    pub(super) fn quarantine_neighbours(&self) -> impl Iterator<Item = StoreId> {
+    pub(in crate::store) fn quarantine_neighbours(&self) -> impl Iterator<Item = StoreId> {
         self.replicas.all_quarantined().flat_map(|(_, quarantined)| quarantined.peers.iter().map(|peer| peer.store))
     }
 
     /// Quarantined replicas ask whether they are still members, like all others.
-    pub(super) fn quarantine_asks(&self) -> impl Iterator<Item = MembershipAsk> {
+    pub(in crate::store) fn quarantine_asks(&self) -> impl Iterator<Item = MembershipAsk> {
         self.replicas.all_quarantined().map(|(shard, quarantined)| MembershipAsk {
             shard,
             replica: quarantined.replica,
@@ -144,7 +144,7 @@ impl Store {
 
     /// A peer or Prophet says that a quarantined replica was removed. The module's invariants cover one with an unknown
     /// id.
-    pub(super) fn hear_removal_of_quarantined(&mut self, Removal { shard, replica, epoch }: Removal) {
+    pub(in crate::store) fn hear_removal_of_quarantined(&mut self, Removal { shard, replica, epoch }: Removal) {
         let was_destroyed = self.was_destroyed(shard, replica);
         let Some(quarantined) = self.replicas.quarantined_mut(shard).filter(|_| !was_destroyed) else { return };
         let is_meant = quarantined.replica == replica || quarantined.replica.is_none();
@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// A message for the shard of a quarantined replica. If it is for a later replica on this store, ours was removed.
-    pub(super) fn message_for_quarantined(&mut self, message: &RaftMessage) {
+    pub(in crate::store) fn message_for_quarantined(&mut self, message: &RaftMessage) {
         let Some(quarantined) = self.replicas.quarantined(message.shard) else { return };
         let is_later = !quarantined.replica.is_none() && message.to.replica > quarantined.replica;
         if message.to.store == self.id && is_later && message.epoch.conf_ver > quarantined.first_conf_ver {
@@ -164,7 +164,7 @@ impl Store {
     }
 
     /// Destroys a quarantined replica.
-    pub(super) fn destroy_quarantined(
+    pub(in crate::store) fn destroy_quarantined(
         &mut self,
         shard: ShardId,
         Quarantined { replica, stage, .. }: Quarantined,

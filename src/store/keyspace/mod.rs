@@ -5,9 +5,12 @@
 //!
 //! Invariant: the ranges of different shards never overlap.
 
+pub mod garbage;
+pub mod ranges;
+
 use std::collections::BTreeMap;
 
-use super::{garbage::Garbage, ranges::Ranges};
+use self::{garbage::Garbage, ranges::Ranges};
 use crate::{
     engine::Batch,
     types::{KeyRange, ReplicaId, ShardId},

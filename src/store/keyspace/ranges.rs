@@ -8,7 +8,7 @@ use crate::types::{KeyRange, ShardId};
 
 /// Ranges by start, and starts by shard.
 #[derive(Default)]
-pub(super) struct Ranges {
+pub struct Ranges {
     by_start: BTreeMap<Vec<u8>, (KeyRange, ShardId)>,
     starts: BTreeMap<ShardId, Vec<u8>>,
 }

@@ -5,21 +5,21 @@
 //! a new id over its rows, the only one of its shard. The log may lack splits that the lost replicas had applied. Then
 //! the rows of one replica become several shards.
 
-use super::{
-    Store, StoreReady,
-    lifecycle::{Creating, Replica},
-};
 use crate::{
     engine::{Batch, EngineError, Table},
     raft::Group,
     shard::{KvMachine, Sums},
+    store::{
+        Store, StoreReady,
+        lifecycle::{Creating, Replica},
+    },
     types::{Epoch, Fact, Shard, ShardId},
     wire::{Leaderless, Recovery},
 };
 
 impl Store {
     /// The replicas with data that know no leader.
-    pub(super) fn leaderless(&self) -> Vec<Leaderless> {
+    pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
         let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is_installing(*shard));
         let found = serving.filter(|(_, group)| self.is_leaderless(group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
@@ -29,7 +29,7 @@ impl Store {
     }
 
     /// Whether the replica of `shard` has data, will have some soon, or cannot be asked.
-    pub(super) fn has_data(&self, shard: ShardId) -> bool {
+    pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.get(shard) {
             None => false,
             Some(Replica::Serving(serving)) => serving.group.machine().is_some() || self.receiving.has(shard),
@@ -44,7 +44,7 @@ impl Store {
     }
 
     /// Prophet's order. Repeating it changes nothing.
-    pub(super) fn recover(&mut self, recovery: Recovery) {
+    pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
         if recovery.replica.is_none() {
             return recovery.into.into_iter().for_each(|shard| self.create_first(shard));
         }
@@ -74,7 +74,11 @@ impl Store {
     }
 
     /// Carries out the recoveries whose replicas have applied their logs.
-    pub(super) fn work_on_recoveries(&mut self, batch: &mut Batch, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_recoveries(
+        &mut self,
+        batch: &mut Batch,
+        out: &mut StoreReady,
+    ) -> Result<(), EngineError> {
         for (id, recovery) in std::mem::take(&mut self.recoveries) {
             if self.replicas.quarantined(id).is_some() {
                 // Prophet chooses another replica.

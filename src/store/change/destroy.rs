@@ -8,16 +8,16 @@
 //!   or a lower one comes back. The data follow in slices;
 //! - a message about a shard without a replica here destroys nothing.
 
-use super::{Send, Store, StoreReady, budget::Budget, lifecycle::Replica};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     planted::{Bug, planted},
+    store::{Send, Store, StoreReady, budget::Budget, lifecycle::Replica},
     types::{Fact, Instant, Peer, PeerRole, ReplicaId, ShardId},
     wire::{MembershipAsk, RaftMessage, Removal},
 };
 
 impl Store {
-    pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
+    pub(in crate::store) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
         for row in view.scan(Table::Tombstone, &[], &[])? {
             let (key, value) = row?;
             let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes);
@@ -29,13 +29,13 @@ impl Store {
     }
 
     /// Whether this replica was destroyed here, or came before one that was.
-    pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
+    pub(in crate::store) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
         let was_destroyed = self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next);
         was_destroyed && !planted(Bug::ComeBack)
     }
 
     /// A peer or Prophet says that a replica was removed.
-    pub(super) fn hear_removal(&mut self, removal: Removal) {
+    pub(in crate::store) fn hear_removal(&mut self, removal: Removal) {
         let Removal { shard, replica, epoch } = removal;
         let Some(group) = self.replicas.group(shard) else { return self.hear_removal_of_quarantined(removal) };
         if self.replicas.is_installing(shard) {
@@ -51,7 +51,7 @@ impl Store {
 
     /// A message for another replica of this shard on this store. There is one at a time, so a newer membership of the
     /// sender means that ours was removed.
-    pub(super) fn message_for_other_replica(&mut self, message: &RaftMessage) {
+    pub(in crate::store) fn message_for_other_replica(&mut self, message: &RaftMessage) {
         let is_installing = self.replicas.is_installing(message.shard);
         let Some(group) = self.replicas.group(message.shard).filter(|_| !is_installing) else { return };
         if message.epoch.conf_ver > group.conf_ver() {
@@ -60,7 +60,7 @@ impl Store {
     }
 
     /// If the sender was removed from the shard, sends it the removal. True if so.
-    pub(super) fn reject_removed_sender(&mut self, message: &RaftMessage) -> bool {
+    pub(in crate::store) fn reject_removed_sender(&mut self, message: &RaftMessage) -> bool {
         let Some(shard) = self.replicas.group(message.shard).and_then(|group| group.machine()).map(|kv| kv.shard())
         else {
             return false;
@@ -76,7 +76,7 @@ impl Store {
     }
 
     /// The replica of `shard` applied a membership change that removed a peer.
-    pub(super) fn applied_removal(&mut self, shard: ShardId, removed: Peer, out: &mut StoreReady) {
+    pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer, out: &mut StoreReady) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
             // The others may not know yet that the removal of their leader is committed. Until one of them leads and
@@ -95,7 +95,11 @@ impl Store {
     }
 
     /// Destroys the replicas that were found to be removed, and sweeps a slice of garbage.
-    pub(super) fn destroy_replicas(&mut self, batch: &mut Batch, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn destroy_replicas(
+        &mut self,
+        batch: &mut Batch,
+        out: &mut StoreReady,
+    ) -> Result<(), EngineError> {
         for shard in std::mem::take(&mut self.to_destroy) {
             if planted(Bug::ReadAfterRemoval) && self.stays_as_ghost(shard) {
                 continue;
@@ -136,7 +140,7 @@ impl Store {
     /// swept. That must wait while the range of a quarantined replica is unknown, since its rows seem to have no owner.
     /// It must also wait while a snapshot reserves keys: the sweep would skip them, and old rows would stay if the
     /// snapshot is given up.
-    pub(super) fn may_sweep(&self) -> bool {
+    pub(in crate::store) fn may_sweep(&self) -> bool {
         let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.held_by(shard).is_some());
         let is_known = || self.keys.reserved().len() == 0 && are_known();
         self.keys.garbage.ranges().next().is_some() || self.keys.garbage.unknown() > 0 && is_known()
@@ -151,7 +155,7 @@ impl Store {
     }
 
     /// Writes the tombstone, in the batch that removes the replica.
-    pub(super) fn write_tombstone(
+    pub(in crate::store) fn write_tombstone(
         &mut self,
         shard: ShardId,
         replica: ReplicaId,
@@ -168,7 +172,7 @@ impl Store {
 
     /// Each replica asks Prophet now and then whether it is still a member. A removed learner, or a replica whose peers
     /// have all moved, would never hear it otherwise.
-    pub(super) fn ask_membership(&mut self, now: Instant) {
+    pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
         if now < self.next_membership_ask {
             return;
         }

@@ -14,12 +14,7 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 
 /// Reads the rows of `op`, if the shard owns them in this view. An export that goes on names `held`. `time` is that of
 /// the shard.
-pub(super) fn read(
-    shard: &ShardView,
-    op: &Op,
-    held: HeldView,
-    time: u64,
-) -> Result<Result<DataReply, NotOwned>, EngineError> {
+pub fn read(shard: &ShardView, op: &Op, held: HeldView, time: u64) -> Result<Result<DataReply, NotOwned>, EngineError> {
     match op {
         Op::Scan { range, rows_max, bytes_max } => {
             let bytes_max = (*bytes_max as usize).min(SCAN_BYTES_MAX);
@@ -46,7 +41,7 @@ pub(super) fn read(
 }
 
 /// A page of the shard's rows in `view`. If there are more, it names `held`.
-pub(super) fn read_page(
+pub fn read_page(
     shard: &ShardView,
     from: &Bytes,
     bytes_max: u32,
@@ -61,7 +56,7 @@ pub(super) fn read_page(
 }
 
 /// Bytes of the rows in an answer.
-pub(super) fn bytes_of(reply: &DataReply) -> u64 {
+pub fn bytes_of(reply: &DataReply) -> u64 {
     match reply {
         DataReply::Value(Some(value))
         | DataReply::Versioned(Some(Versioned { value, .. }))

@@ -9,16 +9,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{
-    Send, Store, StoreReady, Ticket,
-    contained::contained,
-    read::{bytes_of, read_page},
-    sending::VIEW_TICKS_MAX,
-};
+use super::read::{bytes_of, read_page};
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
     shard::{NotOwned, ShardView},
+    store::{Send, Store, StoreReady, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
     types::ShardId,
     wire::{DataReply, Exported, HeldView, Refusal},
 };
@@ -44,7 +40,7 @@ struct Export {
 
 /// The exports under way, by the number of their view.
 #[derive(Default)]
-pub(super) struct Exports {
+pub struct Exports {
     under_way: BTreeMap<u64, Export>,
     begun: u64,
 }
@@ -71,12 +67,12 @@ impl Store {
     }
 
     /// The name of the view that the next export will hold.
-    pub(super) fn next_held_view(&self) -> HeldView {
+    pub(in crate::store) fn next_held_view(&self) -> HeldView {
         self.held_view(self.exports.begun + 1)
     }
 
     /// If `reply` is the first page of an export and there are more, `view` is held for them.
-    pub(super) fn hold_view(&mut self, reply: DataReply, shard: ShardId, view: &View) -> DataReply {
+    pub(in crate::store) fn hold_view(&mut self, reply: DataReply, shard: ShardId, view: &View) -> DataReply {
         if !has_more(&reply) {
             return reply;
         }
@@ -90,7 +86,7 @@ impl Store {
     }
 
     /// A later page is asked for. The next turn reads it.
-    pub(super) fn go_on_exporting(
+    pub(in crate::store) fn go_on_exporting(
         &mut self,
         ticket: Ticket,
         held: HeldView,
@@ -111,7 +107,7 @@ impl Store {
     }
 
     /// Reads the pages that were asked for, as far as this turn's memory goes.
-    pub(super) fn work_on_exports(&mut self, newest: &View, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_exports(&mut self, newest: &View, out: &mut StoreReady) -> Result<(), EngineError> {
         let asked = self.exports.under_way.iter().filter(|(_, export)| export.asked.is_some());
         let asked: Vec<_> = asked.map(|(number, _)| *number).collect();
         for number in asked {
@@ -144,7 +140,7 @@ impl Store {
     }
 
     /// The replica's rows cannot be trusted any more.
-    pub(super) fn end_exports(&mut self, shard: ShardId) {
+    pub(in crate::store) fn end_exports(&mut self, shard: ShardId) {
         let ended = self.exports.under_way.extract_if(.., |_, export| export.shard == shard);
         let asked: Vec<_> = ended.filter_map(|(_, export)| export.asked).collect();
         for Asked { ticket, .. } in asked {
@@ -153,7 +149,7 @@ impl Store {
     }
 
     /// Gives up views that were held for too long.
-    pub(super) fn tick_exports(&mut self) {
+    pub(in crate::store) fn tick_exports(&mut self) {
         self.exports.under_way.retain(|_, export| {
             export.ticks += 1;
             export.silent_ticks += 1;

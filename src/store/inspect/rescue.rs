@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::inspect::{Inspection, Owner, owners};
+use super::{Inspection, Owner, owners};
 use crate::{
     engine::{EngineError, Table, View, shard_of},
     raft,

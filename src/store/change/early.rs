@@ -21,15 +21,15 @@ const HELD_APPEND_MAX: usize = 1 << 10;
 
 /// Messages by shard.
 #[derive(Default)]
-pub(super) struct EarlyMessages(BTreeMap<ShardId, Vec<RaftMessage>>);
+pub struct EarlyMessages(BTreeMap<ShardId, Vec<RaftMessage>>);
 
 /// The kind of a raft message.
-pub(super) fn kind(message: &RaftMessage) -> Option<MessageType> {
+pub fn kind(message: &RaftMessage) -> Option<MessageType> {
     Message::parse_from_bytes(&message.message).ok().map(|inner| inner.get_msg_type())
 }
 
 /// Whether a message is short enough to be a new leader's first append.
-pub(super) fn is_short(message: &RaftMessage) -> bool {
+pub fn is_short(message: &RaftMessage) -> bool {
     message.message.len() <= HELD_APPEND_MAX
 }
 

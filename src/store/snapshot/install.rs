@@ -14,24 +14,24 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Store, StoreReady,
-    budget::{Budget, clear, slice},
-    contained::contained_rows,
-    receiving::{Receiving, ack},
-};
+use super::receive::{Receiving, ack};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, shard_of, stage_key},
     planted::{Bug, planted},
     raft::{Group, SnapshotUse},
     shard::KvMachine,
+    store::{
+        Store, StoreReady,
+        budget::{Budget, clear, slice},
+        contained::contained_rows,
+    },
     types::{Fact, KeyRange, Shard},
     wire::{RaftMessage, SnapshotId, SnapshotState, decode, encode},
 };
 
 /// A snapshot that is being installed, as it is on disk.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Installing {
+pub struct Installing {
     head: RaftMessage,
     id: SnapshotId,
     /// The number under which the new rows were staged.
@@ -103,7 +103,7 @@ impl Installing {
 impl Store {
     /// Continues the installations on disk, unless a replica cannot be opened. Gives the numbers of all stages that are
     /// still needed.
-    pub(super) fn read_installing(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
+    pub(in crate::store) fn read_installing(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
         let mut stages = BTreeSet::new();
         for row in view.scan(Table::Install, &[], &[])? {
             let (key, row) = row?;
@@ -133,7 +133,7 @@ impl Store {
     }
 
     /// All chunks of a snapshot are staged.
-    pub(super) fn begin_to_install(
+    pub(in crate::store) fn begin_to_install(
         &mut self,
         receiving: Receiving,
         batch: &mut Batch,
@@ -174,7 +174,7 @@ impl Store {
     }
 
     /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.
-    pub(super) fn work_on_installing(&mut self, batch: &mut Batch) -> Result<Vec<Installing>, EngineError> {
+    pub(in crate::store) fn work_on_installing(&mut self, batch: &mut Batch) -> Result<Vec<Installing>, EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let (mut in_place, mut broken) = (Vec::new(), Vec::new());
         for shard in self.replicas.installing().clone() {
@@ -202,7 +202,7 @@ impl Store {
     /// Ends the installations whose snapshots raft took in this turn: the replicas hold the keys now, and the
     /// reservations end. If a replica was quarantined in that step, its data are new, but its group row is still the
     /// old one. So its row in `Table::Install` stays, and the installation goes on when the replica is opened again.
-    pub(super) fn end_installing(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
+    pub(in crate::store) fn end_installing(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
         for Installing { head, id, stage, .. } in installed {
             if let Some(bad) = self.replicas.quarantined_mut(head.shard) {
                 bad.stage = Some(stage);

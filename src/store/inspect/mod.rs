@@ -5,13 +5,18 @@
 //! - the sums of each replica match its rows;
 //! - each log and hard state has a replica.
 
+pub mod rescue;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::{
+    keyspace::{garbage::Garbage, ranges::Ranges},
+    snapshot::install::Installing,
+};
 use crate::{
     engine::{EngineError, Table, View, shard_of},
     raft::GroupRow,
     shard::{KvMachine, Sums},
-    store::{garbage::Garbage, installing::Installing, ranges::Ranges},
     types::{KeyRange, ShardId, brief},
     wire::decode,
 };

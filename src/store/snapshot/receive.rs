@@ -11,16 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 
-use super::{
-    Send, Store, StoreReady,
-    budget::{Budget, clear},
-    contained::contained,
-};
 use crate::{
     engine::{Batch, EngineError, Table, View, stage_key},
     planted::{Bug, planted},
     raft::SnapshotUse,
     shard::Sums,
+    store::{
+        Send, Store, StoreReady,
+        budget::{Budget, clear},
+        contained::contained,
+    },
     types::{Fact, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
@@ -33,7 +33,7 @@ const WAITING_MAX: u32 = 64;
 const PATIENCE_ELECTIONS: u64 = 8;
 
 /// An incoming snapshot.
-pub(super) struct Receiving {
+pub struct Receiving {
     /// raft's message. It is given to raft when all rows are in place.
     pub head: RaftMessage,
     pub id: SnapshotId,
@@ -75,13 +75,13 @@ fn term(head: &RaftMessage) -> u64 {
     Message::parse_from_bytes(&head.message).map_or(0, |message| message.term)
 }
 
-pub(super) fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
+pub fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
     Send::ChunkAck { to: head.from.store, ack: SnapshotAck { shard: head.shard, replica: head.to, id, state } }
 }
 
 /// Incoming snapshots, and stages to be removed.
 #[derive(Default)]
-pub(super) struct Receivings {
+pub struct Receivings {
     by_shard: BTreeMap<ShardId, Receiving>,
     /// Stages whose rows are not needed any more, each with the key from which on they are still there.
     stale: BTreeMap<u64, Vec<u8>>,
@@ -127,7 +127,7 @@ impl Receivings {
 
 impl Store {
     /// A chunk for a replica that is here.
-    pub(super) fn take_chunk(&mut self, chunk: SnapshotChunk) {
+    pub(in crate::store) fn take_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.head.shard;
         // It is answered when the installation is done.
         if self.replicas.is_installing(shard) {
@@ -175,7 +175,7 @@ impl Store {
     }
 
     /// Gives up the incoming snapshot of `shard`, if there is one.
-    pub(super) fn stop_receiving(&mut self, shard: ShardId) {
+    pub(in crate::store) fn stop_receiving(&mut self, shard: ShardId) {
         if let Some(receiving) = self.receiving.by_shard.remove(&shard) {
             self.receiving.discard(receiving.stage);
             if planted(Bug::KeepReservation) {
@@ -185,11 +185,11 @@ impl Store {
         }
     }
 
-    pub(super) fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
+    pub(in crate::store) fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
         self.next_ready.send_before_commit.push(ack(&chunk.head, chunk.id, state));
     }
 
-    pub(super) fn tick_receiving(&mut self) {
+    pub(in crate::store) fn tick_receiving(&mut self) {
         let patience = PATIENCE_ELECTIONS * self.config.group.election_ticks as u64;
         let mut silent = Vec::new();
         for (shard, receiving) in &mut self.receiving.by_shard {
@@ -202,7 +202,11 @@ impl Store {
     }
 
     /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
-    pub(super) fn work_on_receiving(&mut self, batch: &mut Batch, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_receiving(
+        &mut self,
+        batch: &mut Batch,
+        out: &mut StoreReady,
+    ) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let have_chunks = self.receiving.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
         for shard in have_chunks.map(|(shard, _)| *shard).collect::<Vec<_>>() {

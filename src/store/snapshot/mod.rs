@@ -1,0 +1,5 @@
+//! Snapshots: the leader's store sends the rows in chunks, and the follower's store receives and installs them.
+
+pub mod install;
+pub mod receive;
+pub mod send;
