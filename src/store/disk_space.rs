@@ -112,7 +112,7 @@ impl Store {
     /// are some.
     pub(super) fn count_rows(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        let is_all = self.replicas.are_all_serving();
+        let is_all = self.replicas.are_all_active();
         let held = if is_all && self.keys.garbage.is_empty() { counted } else { self.disk_space.held.max(counted) };
         self.set(DiskSpace { held, paged: self.disk_space.paged.max(held), ..self.disk_space });
     }
@@ -125,7 +125,7 @@ impl Store {
             return;
         }
         // Prophet learns at once that this store should give up its leaderships, or may have some again.
-        self.next_store_heartbeat = self.now;
+        self.due.store_heartbeat = self.now;
         let (available, free) = (space.available, space.free(reserve));
         if is_full {
             tracing::warn!(available, reserve, "the disk is full: writes are refused");

@@ -3,7 +3,11 @@
 
 use std::time::Duration;
 
-use super::{Send, Store, StoreStats, change::quarantine::contained_each, lifecycle::Serving, route};
+use super::{
+    Send, Store, StoreStats,
+    lifecycle::replica::{Open, State},
+    route,
+};
 use crate::{
     config::ClusterSettings,
     raft::Group,
@@ -15,6 +19,18 @@ use crate::{
 /// A quiet shard is reported this many times less often.
 const QUIET_HEARTBEATS: u32 = 8;
 
+/// The times at which the next messages to Prophet are due.
+#[derive(Default)]
+pub(super) struct Due {
+    pub store_heartbeat: Instant,
+    shard_heartbeat: Instant,
+    quiet_heartbeat: Instant,
+    pub membership_ask: Instant,
+    fetch: Instant,
+    /// Until then this store fetches Prophet's orders at every tick.
+    pub busy_until: Instant,
+}
+
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.tick_peer_stores();
@@ -22,16 +38,13 @@ impl Store {
         self.tick_exports();
         self.tick_receiving();
         let mut one_gave_up = false;
-        let broken = contained_each(&mut self.replicas, |shard, group| {
+        let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
+        self.with_each_group(|group| {
             let was_quiet = group.is_quiet();
-            group.tick(now, self.peers.ticks, &self.peers.lost);
+            group.tick(now, ticks, &lost);
             one_gave_up |= group.take_gave_up();
-            if !was_quiet {
-                self.dirty.insert(shard);
-                self.status.touch(shard);
-            }
+            !was_quiet
         });
-        self.quarantine_all(broken);
         if one_gave_up {
             self.check_leaderships();
         }
@@ -45,17 +58,17 @@ impl Store {
 
     /// Prophet's leader is new and needs a heartbeat of every shard.
     pub(super) fn report_all(&mut self) {
-        self.next_quiet_heartbeat = self.next_quiet_heartbeat.min(self.next_shard_heartbeat);
+        self.due.quiet_heartbeat = self.due.quiet_heartbeat.min(self.due.shard_heartbeat);
     }
 
     fn send_store_heartbeats(&mut self, now: Instant) {
-        if now < self.next_store_heartbeat {
+        if now < self.due.store_heartbeat {
             return;
         }
-        self.next_store_heartbeat = now + self.store_heartbeat_interval();
+        self.due.store_heartbeat = now + self.store_heartbeat_interval();
         self.next_ready.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
         self.next_ready.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
-            shard_count: (self.replicas.open_count() + self.replicas.all_quarantined().len()) as u64,
+            shard_count: self.replicas.durable_count() as u64,
             quarantined: self.quarantined_reported(),
             leaderless: self.leaderless(),
             without: self.sought.iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
@@ -73,8 +86,8 @@ impl Store {
             return;
         }
         self.config.settings = settings;
-        self.next_store_heartbeat = self.next_store_heartbeat.min(self.now + self.store_heartbeat_interval());
-        self.next_shard_heartbeat = self.next_shard_heartbeat.min(self.now + self.shard_heartbeat_interval());
+        self.due.store_heartbeat = self.due.store_heartbeat.min(self.now + self.store_heartbeat_interval());
+        self.due.shard_heartbeat = self.due.shard_heartbeat.min(self.now + self.shard_heartbeat_interval());
     }
 
     fn store_heartbeat_interval(&self) -> Duration {
@@ -94,9 +107,9 @@ impl Store {
             ("snapshots received", self.receiving.len()),
             ("snapshots sent", self.sending.len()),
             ("exports", self.exports.len()),
-            ("snapshots installed", self.replicas.installing().len()),
-            ("replicas to be created", self.creations.len() + self.replicas.creating_count()),
-            ("replicas to be destroyed", self.to_destroy.len()),
+            ("snapshots installed", self.replicas.in_state(State::Installing).len()),
+            ("replicas to be created", self.creations.len() + self.replicas.in_state(State::Creating).len()),
+            ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.splits.len()),
             ("removals of expired keys", self.lifetimes.len()),
             ("recoveries", self.recoveries.len()),
@@ -105,16 +118,16 @@ impl Store {
     }
 
     fn send_shard_heartbeats(&mut self, now: Instant) {
-        let all = now >= self.next_shard_heartbeat;
+        let all = now >= self.due.shard_heartbeat;
         if all {
-            self.next_shard_heartbeat = now + self.shard_heartbeat_interval();
+            self.due.shard_heartbeat = now + self.shard_heartbeat_interval();
         }
-        let quiet_too = now >= self.next_quiet_heartbeat;
+        let quiet_too = now >= self.due.quiet_heartbeat;
         if quiet_too {
-            self.next_quiet_heartbeat = now + self.shard_heartbeat_interval() * QUIET_HEARTBEATS;
+            self.due.quiet_heartbeat = now + self.shard_heartbeat_interval() * QUIET_HEARTBEATS;
         }
         let mut heartbeats = Vec::new();
-        for (_, Serving { group, announced, .. }) in self.replicas.all_serving() {
+        for (_, Open { group, announced }) in self.replicas.all_active() {
             if !group.leads() {
                 *announced = None;
                 continue;
@@ -133,9 +146,9 @@ impl Store {
             }
         }
         // An empty heartbeat fetches Prophet's orders.
-        let is_due = now >= self.next_fetch || now < self.busy_until;
+        let is_due = now >= self.due.fetch || now < self.due.busy_until;
         if !heartbeats.is_empty() || is_due {
-            self.next_fetch = now + self.shard_heartbeat_interval() / 4;
+            self.due.fetch = now + self.shard_heartbeat_interval() / 4;
             self.next_ready.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }

@@ -1,8 +1,11 @@
 //! Invariants of a store, checked after each turn: the state that several files change together. An assertion that
 //! fails ends the node. Its next start reads everything from disk.
 
-use super::{Store, lifecycle::Replica};
-use crate::types::ShardId;
+use super::{
+    Store,
+    lifecycle::replica::{Replica, State},
+};
+use crate::types::{Shard, ShardId};
 
 impl Store {
     /// `turned` are the shards whose groups had output.
@@ -28,8 +31,8 @@ impl Store {
 
     /// A replica holds the keys of its descriptor.
     fn assert_keys(&self, shard: ShardId) {
-        let Some(machine) = self.replicas.group(shard).and_then(|group| group.machine()) else { return };
-        let range = &machine.shard().range;
+        let Some(Shard { range, .. }) = self.replicas.descriptor(shard) else { return };
+        assert!(!self.replicas.is(shard, State::AwaitingSnapshot), "{shard} got data without an installation");
         assert_eq!(self.keys.held_by(shard), Some(range), "{shard} holds other keys than its own");
     }
 

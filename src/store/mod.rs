@@ -18,7 +18,6 @@ mod io;
 mod keyspace;
 mod lifecycle;
 mod lifetimes;
-mod messages;
 mod peer_stores;
 mod requests;
 mod snapshot;
@@ -35,17 +34,17 @@ pub use inspect::{
 pub use io::{Input, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
 
 use self::{
-    change::{create, early, split::Splits},
+    change::{early, split::Splits},
     contained::contained,
     keyspace::{KeySpace, garbage::Garbage},
-    lifecycle::Replicas,
+    lifecycle::replica::{Replicas, State},
     requests::{exports, waiting::WaitingRequests},
     snapshot::{receive::Receivings, send::Sending},
 };
 use crate::{
     engine::{EngineError, Table, View},
     raft::{Group, GroupRow},
-    shard::KvMachine,
+    shard::{Command, KvMachine},
     types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
     wire::Recovery,
 };
@@ -64,14 +63,13 @@ pub struct Store {
     /// By shard: the lowest replica id that may still be created here.
     tombstones: BTreeMap<ShardId, ReplicaId>,
     splits: Splits,
-    /// Replicas that the next turn destroys.
-    to_destroy: BTreeSet<ShardId>,
     lifetimes: lifetimes::Lifetimes,
     /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
     recoveries: BTreeMap<ShardId, Recovery>,
     /// Shards that have lost their majority, and that Prophet seeks data of.
     sought: Vec<ShardId>,
-    creations: Vec<create::PendingCreation>,
+    /// Orders for replicas, which the next turn writes.
+    creations: Vec<lifecycle::PendingCreation>,
     early_messages: early::EarlyMessages,
     /// Shards whose group may have work.
     dirty: BTreeSet<ShardId>,
@@ -86,19 +84,13 @@ pub struct Store {
     version: ClusterVersion,
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
-    next_token: u64,
+    last_token: u64,
     next_ready: StoreReady,
     now: Instant,
-    next_store_heartbeat: Instant,
-    next_shard_heartbeat: Instant,
-    next_membership_ask: Instant,
-    next_fetch: Instant,
+    due: heartbeat::Due,
     disk_space: disk_space::DiskSpace,
     status: status::Reported,
     peers: peer_stores::PeerStores,
-    next_quiet_heartbeat: Instant,
-    /// Until then this store fetches Prophet's orders at every tick.
-    busy_until: Instant,
 }
 
 impl Store {
@@ -123,7 +115,6 @@ impl Store {
             receiving: Receivings::default(),
             tombstones: BTreeMap::new(),
             splits: Splits::default(),
-            to_destroy: BTreeSet::new(),
             lifetimes: lifetimes::Lifetimes::default(),
             recoveries: BTreeMap::new(),
             sought: Vec::new(),
@@ -136,25 +127,20 @@ impl Store {
             newest_used: ClusterVersion::FIRST,
             version: ClusterVersion::FIRST,
             answered_bytes: 0,
-            next_token: 1,
+            last_token: 1,
             next_ready: StoreReady::default(),
             now: Instant::default(),
-            next_store_heartbeat: Instant::default(),
-            next_shard_heartbeat: Instant::default(),
-            next_membership_ask: Instant::default(),
-            next_fetch: Instant::default(),
+            due: heartbeat::Due::default(),
             disk_space: disk_space::DiskSpace::default(),
             status: status::Reported::default(),
             peers: peer_stores::PeerStores::default(),
-            next_quiet_heartbeat: Instant::default(),
-            busy_until: Instant::default(),
         };
         store.read_tombstones(view)?;
         for row in view.scan(Table::Group, &[], &[])? {
             let (key, _) = row?;
             let id = key.as_slice().try_into().map(u64::from_be_bytes);
             let id = id.map_err(|_| EngineError::Damaged("a group's key is not eight bytes".into()))?;
-            store.open_group(ShardId(id), view)?;
+            store.open_replica(ShardId(id), view)?;
         }
         let installing = store.read_installing(view)?;
         store.receiving = Receivings::open(view, &installing)?;
@@ -164,20 +150,6 @@ impl Store {
     /// This store.
     pub fn id(&self) -> StoreId {
         self.id
-    }
-
-    /// The replica of `shard` is gone or quarantined. Waiting writes get an unknown outcome, and waiting reads are
-    /// refused.
-    fn forget(&mut self, shard: ShardId, why: &str) {
-        self.status.touch(shard);
-        self.early_messages.take(shard);
-        self.stop_receiving(shard);
-        self.stop_sending(shard);
-        self.forget_split(shard);
-        self.lifetimes.forget(shard);
-        for token in self.waiting.tokens_of(shard) {
-            self.answer_unknown(token, why);
-        }
     }
 
     fn note_stale(&mut self, shard: ShardId, what: Stale) {
@@ -194,6 +166,36 @@ impl Store {
                 None
             }
         }
+    }
+
+    /// Runs `work` on each active group, and quarantines those that fail. `work` returns whether the group needs a
+    /// turn.
+    fn with_each_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
+        let mut broken = Vec::new();
+        for (shard, open) in self.replicas.all_active() {
+            match contained(|| work(&mut open.group)) {
+                Ok(true) => {
+                    self.dirty.insert(shard);
+                    self.status.touch(shard);
+                }
+                Ok(false) => {}
+                Err(why) => broken.push((shard, why)),
+            }
+        }
+        self.quarantine_all(broken);
+    }
+
+    /// Proposes a command of the store's own. Gives the token of its outcome; `None` if it is refused.
+    fn propose(&mut self, shard: ShardId, command: &Command) -> Option<u64> {
+        let token = self.new_token();
+        let proposed = self.with_group(shard, |group| group.propose(token, command));
+        self.touch(shard);
+        proposed?.ok().map(|()| token)
+    }
+
+    fn new_token(&mut self) -> u64 {
+        self.last_token += 1;
+        self.last_token
     }
 
     fn touch(&mut self, shard: ShardId) {
@@ -213,7 +215,7 @@ impl Store {
     /// Compares each replica's sums with its rows, and gives the shards where they differ. For tests and the simulator.
     pub fn recount(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
         let mut wrong = Vec::new();
-        for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is_installing(*id)) {
+        for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is(*id, State::Installing)) {
             // The machine in memory may be ahead of the view, so its row is read from the same view as the rows.
             let Some(row) = GroupRow::read(view, id)?.filter(GroupRow::is_initialised) else { continue };
             let machine: KvMachine = crate::wire::decode(&row.machine)?;

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, Store, change::quarantine::contained_each};
+use super::{Send, Store};
 use crate::{
     raft::Group,
     shard::KvMachine,
@@ -48,7 +48,7 @@ impl Store {
         self.peers.heard_at.insert(store, self.peers.ticks);
         if self.peers.lost.remove(&store) {
             tracing::info!(store = self.peers.name_of(store), "a store is heard of again");
-            self.wake_shared_with(store, Why::Back);
+            self.with_each_group(|group| wake(group, store, Why::Back));
         }
     }
 
@@ -69,7 +69,7 @@ impl Store {
         for store in lost {
             if self.peers.lost.insert(store) {
                 tracing::warn!(store = self.peers.name_of(store), "a store is silent: others lead its shards soon");
-                self.wake_shared_with(store, Why::Lost);
+                self.with_each_group(|group| wake(group, store, Why::Lost));
             }
         }
     }
@@ -88,26 +88,28 @@ impl Store {
         self.peers.neighbours = neighbours;
     }
 
-    /// Wakes the quiet groups of both stores, if they are concerned.
-    pub(super) fn wake_shared_with(&mut self, store: StoreId, why: Why) {
-        let broken = contained_each(&mut self.replicas, |shard, group| {
-            if wake(group, store, why) {
-                self.dirty.insert(shard);
+    /// A connection to that store broke. Leaders probe their followers there instead of streaming entries to them.
+    pub(super) fn unreachable(&mut self, store: StoreId) {
+        self.with_each_group(|group| {
+            let is_woken = wake(group, store, Why::Unreachable);
+            let peer = group.machine().and_then(|machine| machine.shard().peer_on(store)).copied();
+            if let Some(peer) = peer.filter(|_| group.leads()) {
+                group.unreachable(peer.replica);
             }
+            is_woken
         });
-        self.quarantine_all(broken);
     }
 
     /// A leader of this store gave up because it was answered too late. The quiet leaders check whether they are
     /// answered in time.
     pub(super) fn check_leaderships(&mut self) {
-        let broken = contained_each(&mut self.replicas, |shard, group| {
-            if group.is_quiet() && group.leads() {
+        self.with_each_group(|group| {
+            let must_check = group.is_quiet() && group.leads();
+            if must_check {
                 group.check_leadership();
-                self.dirty.insert(shard);
             }
+            must_check
         });
-        self.quarantine_all(broken);
     }
 
     /// That store runs, but its replicas of these shards are out of service.
@@ -123,7 +125,7 @@ impl Store {
 
 /// The reason to wake a quiet group with a replica on another store.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Why {
+enum Why {
     /// That store is silent, or its replica is out of service.
     Lost,
     /// A connection to that store broke.

@@ -1,11 +1,15 @@
 //! The three verbs of a store: step, ready and advance. A turn fills one batch for all shards that have work.
 
-use super::{Input, Send, Store, StoreReady, contained::contained_rows, lifecycle::Serving};
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+
+use super::{Input, Send, Store, StoreReady, contained::contained_rows, disk_space, lifecycle::replica::State};
 use crate::{
     engine::{Batch, EngineError},
     raft::{GroupReady, Outgoing},
     shard::{Event, Reply, ShardView},
     types::{Fact, Instant, ShardId},
+    wire::RaftMessage,
 };
 
 /// Bytes of old log entries that a turn reads for followers that lag, in all shards together.
@@ -35,25 +39,46 @@ impl Store {
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
-            Input::Gone(store) => self.replace_leaders_on(store),
+            // Voters whose leader was there ask for votes at once, instead of after an election time-out.
+            Input::Gone(store) => self.with_each_group(|group| group.leader_is_gone(store)),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
-            Input::HandOver => self.hand_over(),
+            Input::HandOver => self.with_each_group(|group| {
+                group.hand_over();
+                true
+            }),
         }
+    }
+
+    /// A raft message is for one replica id.
+    fn step_raft(&mut self, message: RaftMessage) {
+        let shard = message.shard;
+        let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
+        // raft's snapshot message travels as the head of each chunk, and the group gets it when all rows are in place.
+        let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
+        if !self.admit_message(&message) || self.replicas.is(shard, State::Installing) || is_snapshot {
+            return;
+        }
+        // The leader sends it again.
+        if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
+            return;
+        }
+        self.with_group(shard, |group| group.step_decoded(&message, inner));
+        self.touch(shard);
     }
 
     /// Whether [`Self::ready`] would have something to do.
     pub fn has_work(&self) -> bool {
         !self.dirty.is_empty()
             || !self.creations.is_empty()
-            || self.replicas.creating_count() > 0
-            || !self.to_destroy.is_empty()
+            || !self.replicas.in_state(State::Creating).is_empty()
+            || self.replicas.removed().next().is_some()
             || self.may_sweep()
             || self.splits.has_work()
             || self.lifetimes.has_work()
             || self.sending.has_work(self.config.snapshot_chunks_max)
             || self.receiving.has_work()
             || self.exports.has_work()
-            || !self.replicas.installing().is_empty()
+            || !self.replicas.in_state(State::Installing).is_empty()
             || !self.next_ready.send_before_commit.is_empty()
             || !self.next_ready.send_after_commit.is_empty()
             || !self.next_ready.facts.is_empty()
@@ -86,7 +111,8 @@ impl Store {
         self.work_on_exports(&view, &mut out)?;
         self.end_installing(installed, batch);
         self.work_on_recoveries(batch, &mut out)?;
-        self.destroy_replicas(batch, &mut out)?;
+        self.destroy_removed(batch, &mut out)?;
+        self.sweep_garbage(batch)?;
         out.send_before_commit.extend(self.status_change());
         let early = std::mem::take(&mut self.next_ready);
         out.facts.extend(early.facts);
@@ -102,7 +128,7 @@ impl Store {
         batch: &mut Batch,
         out: &mut StoreReady,
     ) -> Result<(), EngineError> {
-        let Some(Serving { group, .. }) = self.replicas.serving_mut(shard) else { return Ok(()) };
+        let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
         group.read_within(read_bytes_max);
         // Each group fills a batch of its own first, so that a failed one can be left out.
         let mut part = Batch::new(batch.view().clone());

@@ -1,8 +1,8 @@
 //! The decisions that change which replicas a store has. [`super::lifecycle`] carries them out.
 
-pub mod create;
-pub mod destroy;
 pub mod early;
+pub mod membership;
+pub mod orders;
 pub mod quarantine;
 pub mod recover;
 pub mod split;

@@ -10,7 +10,7 @@
 //! any more.
 //!
 //! Invariants:
-//! - every call that changes a group goes through [`contained`];
+//! - every call that changes a group goes through [`crate::store::contained`];
 //! - a failed turn of a group writes nothing, since each group fills a batch of its own first. Only the slices of an
 //!   installation stay, and its row, so that it continues when the replica is opened again;
 //! - a quarantined replica sends and receives no snapshot. Its staged rows are removed, unless an installation needs
@@ -24,53 +24,20 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    engine::{Batch, EngineError, Table, View, group_key},
-    raft::{Group, GroupRow},
+    engine::View,
+    raft::GroupRow,
     shard::KvMachine,
-    store::{
-        Store, StoreReady,
-        contained::contained,
-        lifecycle::{Quarantined, Replica, Replicas},
-    },
-    types::{Fact, KeyRange, ReplicaId, Shard, ShardId, StoreId},
-    wire::{MembershipAsk, RaftMessage, Removal, decode},
+    store::{Store, lifecycle::replica::Quarantined},
+    types::{KeyRange, ReplicaId, Shard, ShardId, StoreId},
+    wire::{MembershipAsk, decode},
 };
 
 /// Quarantined replicas in one report. More are reported when these were replaced.
 const REPORTED_MAX: usize = 1024;
 
-impl Quarantined {
-    fn of(group: &Group<KvMachine>, why: String) -> Quarantined {
-        let peers = group.machine().map(|machine| machine.shard().peers.clone()).unwrap_or_default();
-        Quarantined { why, replica: group.replica(), first_conf_ver: group.first_conf_ver(), peers, stage: None }
-    }
-}
-
-/// Runs `work` on each serving group. Gives the shards whose group failed, with the reason.
-pub fn contained_each(
-    replicas: &mut Replicas,
-    mut work: impl FnMut(ShardId, &mut Group<KvMachine>),
-) -> Vec<(ShardId, String)> {
-    let broken = replicas.all_serving().filter_map(|(shard, serving)| {
-        let failed = contained(|| work(shard, &mut serving.group)).err()?;
-        Some((shard, failed))
-    });
-    broken.collect()
-}
-
 impl Store {
     pub(in crate::store) fn quarantine_all(&mut self, broken: Vec<(ShardId, String)>) {
         broken.into_iter().for_each(|(shard, why)| self.quarantine(shard, why));
-    }
-
-    /// Quarantines an open replica.
-    pub(in crate::store) fn quarantine(&mut self, shard: ShardId, why: String) {
-        let (serving, stage) = match self.replicas.get(shard) {
-            Some(Replica::Serving(serving)) => (serving, None),
-            Some(Replica::Installing(serving, installing)) => (serving, Some(installing.stage())),
-            Some(Replica::Creating(_) | Replica::Quarantined(_)) | None => return,
-        };
-        self.put_out_of_service(shard, Quarantined { stage, ..Quarantined::of(&serving.group, why) });
     }
 
     /// Quarantines a replica that could not be opened.
@@ -84,30 +51,14 @@ impl Store {
         }
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.first_conf_ver));
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
-        self.put_out_of_service(shard, Quarantined { why, replica, first_conf_ver, peers, stage: None });
-    }
-
-    fn put_out_of_service(&mut self, shard: ShardId, quarantined: Quarantined) {
-        let Quarantined { why, replica, .. } = &quarantined;
-        tracing::error!(%shard, %replica, why, "a replica is quarantined: it is out of service and is to be replaced");
-        if replica.is_none() {
-            tracing::error!(
-                %shard,
-                "which replica it is cannot be read: this store takes no other one of its shard until it hears that the \
-                 one here was removed"
-            );
-        }
-        self.next_ready.facts.push(Fact::Quarantined { shard, replica: *replica, why: why.clone() });
-        self.replicas.quarantine(shard, quarantined);
-        self.quarantine_changed();
-        self.forget(shard, "the replica was quarantined");
-        self.end_exports(shard);
+        let quarantined = Quarantined { why, replica, first_conf_ver, peers, stage: None, is_removed: false };
+        self.put_out_of_service(shard, quarantined);
     }
 
     /// Reports the change to Prophet and to the status soon.
-    fn quarantine_changed(&mut self) {
+    pub(in crate::store) fn quarantine_changed(&mut self) {
         self.status.quarantine_changed();
-        self.next_store_heartbeat = self.now;
+        self.due.store_heartbeat = self.now;
     }
 
     /// The reason of each quarantine.
@@ -140,50 +91,6 @@ impl Store {
             replica: quarantined.replica,
             conf_ver: quarantined.first_conf_ver,
         })
-    }
-
-    /// A peer or Prophet says that a quarantined replica was removed. The module's invariants cover one with an unknown
-    /// id.
-    pub(in crate::store) fn hear_removal_of_quarantined(&mut self, Removal { shard, replica, epoch }: Removal) {
-        let was_destroyed = self.was_destroyed(shard, replica);
-        let Some(quarantined) = self.replicas.quarantined_mut(shard).filter(|_| !was_destroyed) else { return };
-        let is_meant = quarantined.replica == replica || quarantined.replica.is_none();
-        if is_meant && epoch.conf_ver > quarantined.first_conf_ver {
-            quarantined.replica = replica;
-            self.to_destroy.insert(shard);
-        }
-    }
-
-    /// A message for the shard of a quarantined replica. If it is for a later replica on this store, ours was removed.
-    pub(in crate::store) fn message_for_quarantined(&mut self, message: &RaftMessage) {
-        let Some(quarantined) = self.replicas.quarantined(message.shard) else { return };
-        let is_later = !quarantined.replica.is_none() && message.to.replica > quarantined.replica;
-        if message.to.store == self.id && is_later && message.epoch.conf_ver > quarantined.first_conf_ver {
-            self.to_destroy.insert(message.shard);
-        }
-    }
-
-    /// Destroys a quarantined replica.
-    pub(in crate::store) fn destroy_quarantined(
-        &mut self,
-        shard: ShardId,
-        Quarantined { replica, stage, .. }: Quarantined,
-        batch: &mut Batch,
-        out: &mut StoreReady,
-    ) -> Result<(), EngineError> {
-        assert!(!replica.is_none(), "{shard}: nobody knows which replica is destroyed");
-        Group::<KvMachine>::erase_unopened(shard, batch)?;
-        batch.delete(Table::Install, group_key(shard));
-        stage.into_iter().for_each(|stage| self.receiving.discard(stage));
-        // A shard never grows, so the range that the replica held contains that of the installation.
-        self.keys.end_reservation(shard);
-        match self.keys.release(shard) {
-            Some(range) => self.keys.discard(shard, replica, range, batch),
-            None => self.keys.garbage.add_unknown(shard, replica, batch),
-        }
-        self.quarantine_changed();
-        self.write_tombstone(shard, replica, batch, out);
-        Ok(())
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     shard::{KvMachine, Sums},
     store::{
         Store, StoreReady,
-        lifecycle::{Creating, Replica},
+        lifecycle::replica::{Replica, State},
     },
     types::{Epoch, Fact, Shard, ShardId},
     wire::{Leaderless, Recovery},
@@ -20,7 +20,7 @@ use crate::{
 impl Store {
     /// The replicas with data that know no leader.
     pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
-        let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is_installing(*shard));
+        let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));
         let found = serving.filter(|(_, group)| self.is_leaderless(group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
             Some(Leaderless { replica: group.replica(), shard, log_end: group.log_end() })
@@ -32,8 +32,8 @@ impl Store {
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.get(shard) {
             None => false,
-            Some(Replica::Serving(serving)) => serving.group.machine().is_some() || self.receiving.has(shard),
-            Some(Replica::Creating(_) | Replica::Installing(..) | Replica::Quarantined(_)) => true,
+            Some(Replica::AwaitingSnapshot(_)) => self.receiving.has(shard),
+            Some(_) => true,
         }
     }
 
@@ -65,12 +65,12 @@ impl Store {
     /// Whether the replica of `shard` has data for this recovery: it is the one that Prophet chose, or a split in the
     /// log of that one created it.
     fn is_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
-        let Some(Replica::Serving(serving)) = self.replicas.get(shard) else { return false };
-        let Some(machine) = serving.group.machine() else { return false };
+        let Some(group) = self.replicas.active(shard) else { return false };
+        let Some(machine) = group.machine() else { return false };
         let is_older = |target: &Shard| machine.shard().epoch.losses() < target.epoch.losses();
-        let is_chosen = shard != recovery.shard || serving.group.replica() == recovery.replica;
+        let is_chosen = shard != recovery.shard || group.replica() == recovery.replica;
         let target = recovery.into.iter().find(|target| target.id == shard);
-        is_chosen && target.is_some_and(is_older) && self.is_leaderless(&serving.group)
+        is_chosen && target.is_some_and(is_older) && self.is_leaderless(group)
     }
 
     /// Carries out the recoveries whose replicas have applied their logs.
@@ -84,9 +84,9 @@ impl Store {
                 // Prophet chooses another replica.
                 continue;
             }
-            let is_unfinished = |shard: &Shard| match self.replicas.get(shard.id) {
-                Some(Replica::Serving(serving)) => !serving.group.has_applied_all(),
-                other => other.is_some(),
+            let is_unfinished = |shard: &Shard| match self.replicas.active(shard.id) {
+                Some(group) => !group.has_applied_all(),
+                None => self.replicas.get(shard.id).is_some(),
             };
             if recovery.into.iter().any(is_unfinished) {
                 self.recoveries.insert(id, recovery);
@@ -115,10 +115,9 @@ impl Store {
         batch: &mut Batch,
         out: &mut StoreReady,
     ) -> Result<(), EngineError> {
-        let Some(Replica::Serving(old)) = self.replicas.remove(source) else { unreachable!("{source} is a source") };
-        let machine = old.group.machine().expect("a source has data");
+        let old = self.erase(source, batch);
+        let machine = old.machine().expect("a source has data");
         let held = self.keys.release(source).expect("a replica with data holds its keys");
-        old.group.erase(batch);
         let mut ranges = Vec::new();
         for Shard { id, range, epoch, peers } in shards {
             // A split in the log may have taken keys away that Prophet did not know of.
@@ -131,28 +130,23 @@ impl Store {
             let (peer, shard) = (peers[0], Shard { id, range: shared.clone(), epoch, peers });
             let voters = Some(vec![peer.replica]);
             out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
-            self.remove_uninitialised(id, batch, out);
-            self.keys.hold(id, &shared);
+            // A replica of that shard may be here already, without data.
+            if self.replicas.active(id).is_some() {
+                let replica = self.erase(id, batch).replica();
+                self.write_tombstone(id, replica, batch, out);
+            }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time());
-            old.group.write_successor(id, peer, &successor, batch);
-            self.replicas.create(id, Creating { shard: Some(shard), first_leader: None });
+            old.write_successor(id, peer, &successor, batch);
+            self.create_with_data(shard, None);
             ranges.push(shared);
         }
         match &held.without(ranges)[..] {
             [] => {}
-            [rest] => self.keys.discard(source, old.group.replica(), rest.clone(), batch),
-            _ => self.keys.garbage.add_unknown(source, old.group.replica(), batch),
+            [rest] => self.keys.discard(source, old.replica(), rest.clone(), batch),
+            _ => self.keys.garbage.add_unknown(source, old.replica(), batch),
         }
         tracing::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");
-        self.write_tombstone(source, old.group.replica(), batch, out);
+        self.write_tombstone(source, old.replica(), batch, out);
         Ok(())
-    }
-
-    /// Removes a replica of `shard` that still waits for data.
-    fn remove_uninitialised(&mut self, shard: ShardId, batch: &mut Batch, out: &mut StoreReady) {
-        if let Some(Replica::Serving(waiting)) = self.replicas.remove(shard) {
-            waiting.group.erase(batch);
-            self.write_tombstone(shard, waiting.group.replica(), batch, out);
-        }
     }
 }

@@ -15,10 +15,11 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    engine::{EngineError, Table, View},
-    raft::{GroupRow, Outcome},
+    engine::{Batch, EngineError, Table, View},
+    planted::{Bug, planted},
+    raft::{Group, GroupRow, Outcome},
     shard::{Command, KvMachine, Reply, Sums},
-    store::{Send, Store, StoreReady, Ticket, budget::Budget, route},
+    store::{Send, Store, StoreReady, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{DataReply, Refusal, decode},
 };
@@ -125,11 +126,6 @@ impl Splits {
         self.jobs.len() + self.tokens.len() + self.decided.len()
     }
 
-    /// Whether this store proposed the split that creates `new`. True once.
-    pub fn take_decided(&mut self, new: ShardId) -> bool {
-        self.decided.remove(&new)
-    }
-
     /// Whether a job has rows to read.
     pub fn has_work(&self) -> bool {
         self.jobs.values().any(|job| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)))
@@ -206,14 +202,9 @@ impl Store {
     }
 
     fn propose_split(&mut self, shard: ShardId, command: &Command) {
-        self.next_token += 1;
-        let token = self.next_token;
-        let proposed = self.with_group(shard, |group| group.propose(token, command).is_ok()) == Some(true);
-        self.touch(shard);
-        if proposed {
-            self.splits.tokens.insert(token, shard);
-        } else {
-            self.end_split(shard, Refusal::Unavailable(format!("{shard} takes no proposals just now")));
+        match self.propose(shard, command) {
+            Some(token) => drop(self.splits.tokens.insert(token, shard)),
+            None => self.end_split(shard, Refusal::Unavailable(format!("{shard} takes no proposals just now"))),
         }
     }
 
@@ -332,6 +323,42 @@ impl Store {
         (job.stage, job.since) = (Stage::Splitting(new), self.now);
         out.facts.push(Fact::SplitProposed { shard });
         self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left });
+        Ok(())
+    }
+
+    /// A replica has applied a split: the right half becomes a shard of its own.
+    pub(in crate::store) fn split_off(
+        &mut self,
+        left: Shard,
+        right: KvMachine,
+        batch: &mut Batch,
+        out: &mut StoreReady,
+    ) -> Result<(), EngineError> {
+        let parent = self.replicas.group(left.id).expect("it has just applied its split");
+        let (replica, leads) = (parent.replica(), parent.leads());
+        let shard = right.shard().clone();
+        // A snapshot from before the split reserves the keys of both halves, and is useless now.
+        self.stop_receiving(left.id);
+        self.keys.hold(left.id, &left.range);
+        out.facts.push(Fact::Split { replica, left, right: shard.clone() });
+        let here = shard.peer_on(self.id).map(|peer| peer.replica);
+        let was_proposed_here = self.splits.decided.remove(&shard.id);
+        let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
+        let is_quarantined = self.replicas.quarantined(shard.id).is_some();
+        let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
+        else {
+            // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
+            self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
+            return Ok(());
+        };
+        Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
+        let first_leader = match leads {
+            _ if was_proposed_here => Some(FirstLeader::Inherit),
+            true if planted(Bug::ManyFirstLeaders) => Some(FirstLeader::Inherit),
+            true => Some(FirstLeader::Campaign),
+            false => None,
+        };
+        self.create_with_data(shard, first_leader);
         Ok(())
     }
 

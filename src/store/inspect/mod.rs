@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     keyspace::{garbage::Garbage, ranges::Ranges},
-    snapshot::install::Installing,
+    lifecycle::replica::Installing,
 };
 use crate::{
     engine::{EngineError, Table, View, shard_of},

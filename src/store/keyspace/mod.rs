@@ -11,8 +11,9 @@ pub mod ranges;
 use std::collections::BTreeMap;
 
 use self::{garbage::Garbage, ranges::Ranges};
+use super::{Store, budget::Budget};
 use crate::{
-    engine::Batch,
+    engine::{Batch, EngineError},
     types::{KeyRange, ReplicaId, ShardId},
 };
 
@@ -82,5 +83,27 @@ impl KeySpace {
         let all = KeyRange::all();
         let held = self.held.held_in(&all).map(|(range, _)| range);
         all.without(held.chain(self.reserved.values()).cloned().collect())
+    }
+}
+
+impl Store {
+    /// Whether garbage can be swept. If the range of a destroyed replica is unknown, all rows without an owner are
+    /// swept. That must wait while the range of a quarantined replica is unknown, since its rows seem to have no owner.
+    /// It must also wait while a snapshot reserves keys: the sweep would skip them, and old rows would stay if the
+    /// snapshot is given up.
+    pub(super) fn may_sweep(&self) -> bool {
+        let are_known = || self.replicas.all_quarantined().all(|(shard, _)| self.keys.held_by(shard).is_some());
+        let is_known = || self.keys.reserved().len() == 0 && are_known();
+        self.keys.garbage.ranges().next().is_some() || self.keys.garbage.unknown() > 0 && is_known()
+    }
+
+    /// Removes a slice of garbage.
+    pub(super) fn sweep_garbage(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        if !self.may_sweep() {
+            return Ok(());
+        }
+        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
+        let unowned = if self.keys.garbage.is_next_unknown() { self.keys.unowned() } else { Vec::new() };
+        self.keys.garbage.sweep(unowned, batch, &mut budget)
     }
 }

@@ -1,265 +1,301 @@
-//! The replicas of a store, and the states of each:
+//! The life of a replica. Each change of its state is a function of this file:
 //!
-//! ```text
-//!  created ──▶ Creating ──▶ Serving ◀────▶ Installing
-//!                  │         │     │           │
-//!                  │         │     ▼           │
-//!                  └─────────│▶ Quarantined ◀──┘
-//!                            ▼     ▼
-//!                           destroyed
-//! ```
+//! | from | to | function | decided in |
+//! |---|---|---|---|
+//! | | `Creating` | `write_creations` | [`super::change::membership`]: an order of Prophet, or a message of a peer |
+//! | | `Creating` | `create_with_data` | [`super::change::split`], [`super::change::recover`] |
+//! | `Creating` | `AwaitingSnapshot`, `Serving` | `open_created` | the next turn |
+//! | the disk | the same | `open_replica` | the start of the store |
+//! | active | `Installing` | `begin_install` | [`super::snapshot::receive`]: the last chunk is staged |
+//! | `Installing` | `Serving` | `finish_install` | [`super::snapshot::install`]: all rows are in place |
+//! | open | `Quarantined` | `quarantine` | any call that finds damage, see [`super::change::quarantine`] |
+//! | active | `Removing` | `mark_removed` | [`super::change::membership`]: a newer membership lacks it |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of the turn |
+//! | active | a tombstone | `erase`, `write_tombstone` | [`super::change::recover`] |
 //!
-//! - Creation ([`super::change::create`]): `create_first` or `message_for_absent_replica` orders a replica, and
-//!   `write_creations` writes it. A split (`split_off`) and a recovery (`replace_by_successors`) write theirs over rows
-//!   that are here. In the next turn `open_created` opens it.
-//! - Snapshot: `work_on_receiving` stages the chunks ([`super::snapshot::receive`]). With the last one `begin_to_install`
-//!   checks the rows, `work_on_installing` moves them to their place in slices and then gives raft the snapshot, and
-//!   `end_installing` ends it when raft has taken it ([`super::snapshot::install`]).
-//! - Quarantine ([`super::change::quarantine`]): a damaged replica does nothing until it is destroyed or the store restarts.
-//! - Destruction ([`super::change::destroy`]), while a replica serves or is quarantined: `hear_removal`, `applied_removal`,
-//!   `message_for_other_replica` or `message_for_quarantined` marks it. `destroy_replicas` writes its tombstone, and
-//!   sweeps its rows in slices ([`super::keyspace::garbage`]). A split or a recovery replaces a replica without data at once.
-//! - Start: `Store::open` opens the replicas that it finds on the disk, or quarantines them.
+//! *Active* are `AwaitingSnapshot`, `Serving` and `Removing`. *Open* are these and `Installing`.
 //!
-//! Invariant: a shard has one replica on a store, in one state.
+//! Invariants:
+//! - a shard has one replica on a store, in one state;
+//! - one batch removes a replica's log, hard state and row, and writes its tombstone: no replica with this id or a
+//!   lower one comes back. Its data become garbage, of which each turn removes a slice.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub mod replica;
 
-use super::snapshot::install::Installing;
+use std::collections::BTreeSet;
+
+use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replica, State};
+use super::{Store, StoreReady, contained::contained_rows};
 use crate::{
+    engine::{Batch, EngineError, Table, View, group_key},
+    planted::{Bug, planted},
     raft::Group,
     shard::KvMachine,
-    types::{Epoch, Peer, ReplicaId, Shard, ShardId},
+    types::{Fact, ReplicaId, Shard, ShardId},
 };
 
-/// Term, epoch and learners that have caught up, as Prophet heard them last. A change is reported at the next tick.
-pub(super) type Announced = (u64, Epoch, Vec<ReplicaId>);
-
-/// A replica on this store.
-pub(super) enum Replica {
-    /// The batch under way writes it. It is opened once that batch is durable.
-    Creating(Creating),
-    /// It takes part in its raft group. Without data it waits for its first snapshot.
-    Serving(Box<Serving>),
-    /// A snapshot replaces its data. It takes part in nothing meanwhile.
-    Installing(Box<Serving>, Installing),
-    /// It is damaged, or contradicted itself. It does nothing until it is destroyed or the store restarts.
-    Quarantined(Quarantined),
+/// A replica that the next batch creates.
+pub(super) enum PendingCreation {
+    /// The first replica of a new shard: empty, with data from the start.
+    First(Shard),
+    /// A replica that waits for its first snapshot.
+    Uninitialised {
+        shard: ShardId,
+        replica: ReplicaId,
+        /// `conf_ver` of the leader or candidate that counts on it.
+        first_conf_ver: u64,
+    },
 }
 
-/// A replica that is being written.
-pub(super) struct Creating {
-    /// Its shard; `None` where it will wait for its first snapshot.
-    pub shard: Option<Shard>,
-    /// Whether it is to lead when it is opened, and how.
-    pub first_leader: Option<FirstLeader>,
-}
-
-/// How the first leader of a new shard comes to lead.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum FirstLeader {
-    /// This store proposed the split: it leads without an election, see [`Group::lead_first_term`].
-    Inherit,
-    /// The parent leads here: the replica campaigns without waiting for a time-out.
-    Campaign,
-}
-
-/// An open replica, with its group.
-pub(super) struct Serving {
-    pub group: Group<KvMachine>,
-    /// On a leader: the shard's last heartbeat to Prophet.
-    pub announced: Option<Announced>,
-}
-
-/// A replica that is out of service.
-pub(super) struct Quarantined {
-    /// The reason.
-    pub why: String,
-    /// Zero if the row cannot be read.
-    pub replica: ReplicaId,
-    /// The `conf_ver` of the membership that first counted on it. Only a removal with a higher one counts.
-    pub first_conf_ver: u64,
-    /// The replicas of its shard, as far as they are known.
-    pub peers: Vec<Peer>,
-    /// The number of its staged rows, if an installation was interrupted.
-    pub stage: Option<u64>,
-}
-
-/// All replicas of a store.
-#[derive(Default)]
-pub(super) struct Replicas {
-    by_shard: BTreeMap<ShardId, Replica>,
-    /// The replicas in rare states, so that no turn searches through all others.
-    creating: BTreeSet<ShardId>,
-    installing: BTreeSet<ShardId>,
-    quarantined: BTreeSet<ShardId>,
-}
-
-/// Transitions.
-impl Replicas {
-    fn rare(&mut self, replica: &Replica) -> Option<&mut BTreeSet<ShardId>> {
-        match replica {
-            Replica::Creating(_) => Some(&mut self.creating),
-            Replica::Serving(_) => None,
-            Replica::Installing(..) => Some(&mut self.installing),
-            Replica::Quarantined(_) => Some(&mut self.quarantined),
+/// Creation.
+impl Store {
+    /// Writes the replicas that were ordered since the last turn.
+    pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        for creation in std::mem::take(&mut self.creations) {
+            match creation {
+                PendingCreation::First(Shard { id, .. }) | PendingCreation::Uninitialised { shard: id, .. }
+                    if self.replicas.get(id).is_some() => {}
+                // An earlier creation or a snapshot took its keys since it was ordered.
+                PendingCreation::First(shard) if !self.keys.is_free(shard.id, &shard.range) => {}
+                PendingCreation::First(shard) => {
+                    let replica = shard.peer_on(self.id).expect("checked when it was ordered").replica;
+                    Group::write_first(shard.id, replica, &shard.peers, &KvMachine::empty(shard.clone()), batch)?;
+                    self.create_with_data(shard, None);
+                }
+                PendingCreation::Uninitialised { shard, replica, first_conf_ver } => {
+                    Group::<KvMachine>::write_uninitialised(shard, replica, first_conf_ver, batch);
+                    self.replicas.put(shard, Replica::Creating(Creating { shard: None, first_leader: None }));
+                }
+            }
         }
+        Ok(())
     }
 
-    fn put(&mut self, shard: ShardId, replica: Replica) {
-        self.rare(&replica).map(|rare| rare.insert(shard));
-        let before = self.by_shard.insert(shard, replica);
-        assert!(before.is_none(), "{shard} has two replicas on this store");
+    /// The batch under way writes a replica of `shard` that has its data. It replaces a replica that awaits a snapshot,
+    /// whose vote stays on disk.
+    pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
+        self.replicas.take(shard.id);
+        self.stop_receiving(shard.id);
+        self.keys.hold(shard.id, &shard.range);
+        self.replicas.put(shard.id, Replica::Creating(Creating { shard: Some(shard), first_leader }));
     }
 
-    /// There is no replica of `shard` any more. Gives the one that was there.
-    pub fn remove(&mut self, shard: ShardId) -> Option<Replica> {
-        let replica = self.by_shard.remove(&shard)?;
-        self.rare(&replica).map(|rare| rare.remove(&shard));
-        Some(replica)
-    }
-
-    /// The batch under way writes a replica.
-    pub fn create(&mut self, shard: ShardId, creating: Creating) {
-        self.put(shard, Replica::Creating(creating));
-    }
-
-    /// Takes out the replicas that the last batch has written.
-    pub fn take_created(&mut self) -> Vec<(ShardId, Creating)> {
-        let created: Vec<_> = self.creating.iter().copied().collect();
-        let take = |shard| match self.remove(shard) {
-            Some(Replica::Creating(creating)) => (shard, creating),
-            _ => unreachable!("{shard} is listed as being created"),
-        };
-        created.into_iter().map(take).collect()
-    }
-
-    /// A replica was opened from disk.
-    pub fn serve(&mut self, shard: ShardId, group: Group<KvMachine>) {
-        self.put(shard, Replica::Serving(Box::new(Serving { group, announced: None })));
-    }
-
-    /// A snapshot begins to replace the data of a serving replica.
-    pub fn begin_install(&mut self, shard: ShardId, installing: Installing) {
-        match self.remove(shard) {
-            Some(Replica::Serving(serving)) => self.put(shard, Replica::Installing(serving, installing)),
-            _ => panic!("{shard}: a snapshot is installed on a replica that does not serve"),
+    /// Opens the replicas that the last batch created, and gives them the messages that came too early.
+    pub(super) fn open_created(&mut self, view: &View) -> Result<(), EngineError> {
+        while let Some(&shard) = self.replicas.in_state(State::Creating).first() {
+            let Some(Replica::Creating(creating)) = self.replicas.take(shard) else { unreachable!("it is listed") };
+            let early = self.early_messages.take(shard);
+            self.open_replica(shard, view)?;
+            self.with_group(shard, |group| {
+                let replica = group.replica();
+                early
+                    .into_iter()
+                    .filter(|message| message.to.replica == replica)
+                    .for_each(|message| group.step(message));
+                match creating.first_leader {
+                    Some(FirstLeader::Inherit) => group.lead_first_term(),
+                    Some(FirstLeader::Campaign) => group.campaign(),
+                    None => {}
+                }
+            });
         }
+        Ok(())
     }
 
-    /// All rows of a snapshot are in place: its group can take raft's message of the snapshot.
-    pub fn serve_again(&mut self, shard: ShardId) -> Installing {
-        let Some(Replica::Installing(serving, installing)) = self.remove(shard) else {
+    /// Opens a replica that is on disk, or quarantines it if it is damaged.
+    pub(super) fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
+        let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
+        let opened = contained_rows(|| {
+            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, view)?;
+            group.campaign_alone();
+            Ok(Box::new(Open { group, announced: None }))
+        });
+        match opened?.and_then(|open| self.first_state(shard, open)) {
+            Ok(replica) => self.replicas.put(shard, replica),
+            Err(why) => {
+                self.quarantine_unopened(shard, why, view);
+                return Ok(());
+            }
+        }
+        self.touch(shard);
+        Ok(())
+    }
+
+    /// The state of a replica that was just opened. With data, it holds its keys from now on.
+    fn first_state(&mut self, shard: ShardId, open: Box<Open>) -> Result<Replica, String> {
+        let Some(machine) = open.group.machine() else { return Ok(Replica::AwaitingSnapshot(open)) };
+        let (replica, descriptor) = (open.group.replica(), machine.shard().clone());
+        if !self.keys.is_free(shard, &descriptor.range) {
+            return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
+        }
+        self.keys.hold(shard, &descriptor.range);
+        // Its own log may have removed it before the store stopped.
+        let is_member = descriptor.peer(replica).is_some();
+        self.next_ready.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
+        Ok(if is_member { Replica::Serving(open) } else { Replica::Removing(open) })
+    }
+}
+
+/// Snapshots and quarantine.
+impl Store {
+    /// A snapshot begins to replace the replica's data.
+    pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
+        let open = self.replicas.take_active(shard);
+        self.replicas.put(shard, Replica::Installing(open, installing));
+    }
+
+    /// All rows of the snapshot are in place, so the group can take raft's message of the snapshot.
+    pub(super) fn finish_install(&mut self, shard: ShardId) -> Installing {
+        let Some(Replica::Installing(open, installing)) = self.replicas.take(shard) else {
             panic!("{shard}: no snapshot is being installed");
         };
-        self.put(shard, Replica::Serving(serving));
+        self.replicas.put(shard, Replica::Serving(open));
         installing
     }
 
-    /// The replica of `shard`, if there is one, goes out of service.
-    pub fn quarantine(&mut self, shard: ShardId, quarantined: Quarantined) {
-        self.remove(shard);
-        self.put(shard, Replica::Quarantined(quarantined));
+    /// Quarantines an open replica.
+    pub(super) fn quarantine(&mut self, shard: ShardId, why: String) {
+        let Some(group) = self.replicas.group(shard) else { return };
+        let quarantined = Quarantined {
+            why,
+            replica: group.replica(),
+            first_conf_ver: group.first_conf_ver(),
+            peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
+            stage: self.replicas.installing_mut(shard).map(|installing| installing.stage),
+            is_removed: self.replicas.is(shard, State::Removing),
+        };
+        self.replicas.take(shard);
+        self.put_out_of_service(shard, quarantined);
+    }
+
+    pub(super) fn put_out_of_service(&mut self, shard: ShardId, quarantined: Quarantined) {
+        let Quarantined { why, replica, .. } = &quarantined;
+        tracing::error!(%shard, %replica, why, "a replica is quarantined: it is out of service and is to be replaced");
+        if replica.is_none() {
+            tracing::error!(
+                %shard,
+                "which replica it is cannot be read: this store takes no other one of its shard until it hears that the \
+                 one here was removed"
+            );
+        }
+        self.next_ready.facts.push(Fact::Quarantined { shard, replica: *replica, why: why.clone() });
+        self.replicas.put(shard, Replica::Quarantined(quarantined));
+        self.quarantine_changed();
+        self.forget(shard, "the replica was quarantined");
+        self.end_exports(shard);
     }
 }
 
-/// Questions.
-impl Replicas {
-    /// The replica of `shard`, in whatever state.
-    pub fn get(&self, shard: ShardId) -> Option<&Replica> {
-        self.by_shard.get(&shard)
+/// Destruction.
+impl Store {
+    /// The replica, which is active or quarantined, is no member of its shard any more.
+    pub(super) fn mark_removed(&mut self, shard: ShardId) {
+        if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
+            quarantined.is_removed = true;
+            return;
+        }
+        let open = self.replicas.take_active(shard);
+        self.replicas.put(shard, Replica::Removing(open));
     }
 
-    /// The group of an open replica, one whose data are being replaced included.
-    pub fn group(&self, shard: ShardId) -> Option<&Group<KvMachine>> {
-        self.get(shard)?.group()
+    /// Destroys the replicas that are marked as removed.
+    pub(super) fn destroy_removed(&mut self, batch: &mut Batch, out: &mut StoreReady) -> Result<(), EngineError> {
+        for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
+            // A recovery still needs its rows, even if its own log removed it.
+            let stays = self.recoveries.contains_key(&shard);
+            let stays = stays || planted(Bug::ReadAfterRemoval) && self.stays_as_ghost(shard);
+            let is_quarantined = self.replicas.is(shard, State::Quarantined);
+            if stays && !is_quarantined {
+                let open = self.replicas.take_active(shard);
+                self.replicas.put(shard, Replica::Serving(open));
+                continue;
+            }
+            let replica =
+                if is_quarantined { self.erase_quarantined(shard, batch)? } else { self.erase(shard, batch).replica() };
+            match self.keys.release(shard) {
+                Some(range) => self.keys.discard(shard, replica, range, batch),
+                None if is_quarantined => self.keys.garbage.add_unknown(shard, replica, batch),
+                None => {}
+            }
+            self.write_tombstone(shard, replica, batch, out);
+        }
+        Ok(())
     }
 
-    pub fn group_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
-        match self.by_shard.get_mut(&shard)? {
-            Replica::Serving(serving) | Replica::Installing(serving, _) => Some(&mut serving.group),
-            Replica::Creating(_) | Replica::Quarantined(_) => None,
+    /// Removes an active replica, but not its data. The caller writes the tombstone into the same batch.
+    pub(super) fn erase(&mut self, shard: ShardId, batch: &mut Batch) -> Group<KvMachine> {
+        let group = self.replicas.take_active(shard).group;
+        group.erase(batch);
+        group
+    }
+
+    /// As [`Self::erase`]. An interrupted installation is removed too.
+    fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<ReplicaId, EngineError> {
+        let Some(Replica::Quarantined(Quarantined { replica, stage, .. })) = self.replicas.take(shard) else {
+            panic!("{shard}: its replica is not quarantined");
+        };
+        assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
+        Group::<KvMachine>::erase_unopened(shard, batch)?;
+        batch.delete(Table::Install, group_key(shard));
+        stage.into_iter().for_each(|stage| self.receiving.discard(stage));
+        // A shard never grows, so the range that the replica held contains that of the installation.
+        self.keys.end_reservation(shard);
+        self.quarantine_changed();
+        Ok(replica)
+    }
+
+    /// Writes the tombstone, in the batch that removes the replica.
+    pub(super) fn write_tombstone(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        batch: &mut Batch,
+        out: &mut StoreReady,
+    ) {
+        let min_next = ReplicaId(replica.0 + 1);
+        batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
+        self.tombstones.insert(shard, min_next);
+        self.forget(shard, "the replica was removed from its shard");
+        tracing::info!(%shard, %replica, "a replica was removed and is destroyed");
+        out.facts.push(Fact::Destroyed { shard, replica });
+    }
+
+    pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {
+        for row in view.scan(Table::Tombstone, &[], &[])? {
+            let (key, value) = row?;
+            let number = |bytes: &[u8]| bytes.try_into().map(u64::from_be_bytes);
+            let damaged = |_| EngineError::Damaged(format!("the row {key:?} of the tombstones"));
+            self.tombstones
+                .insert(ShardId(number(&key).map_err(damaged)?), ReplicaId(number(&value).map_err(damaged)?));
+        }
+        Ok(())
+    }
+
+    /// Whether this replica was destroyed here, or came before one that was.
+    pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        let was_destroyed = self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next);
+        was_destroyed && !planted(Bug::ComeBack)
+    }
+
+    /// The replica of `shard` is gone or quarantined. Waiting writes get an unknown outcome, and waiting reads are
+    /// refused.
+    fn forget(&mut self, shard: ShardId, why: &str) {
+        self.status.touch(shard);
+        self.early_messages.take(shard);
+        self.stop_receiving(shard);
+        self.stop_sending(shard);
+        self.forget_split(shard);
+        self.lifetimes.forget(shard);
+        for token in self.waiting.tokens_of(shard) {
+            self.answer_unknown(token, why);
         }
     }
 
-    /// The groups of all open replicas.
-    pub fn groups(&self) -> impl Iterator<Item = (ShardId, &Group<KvMachine>)> {
-        self.by_shard.iter().filter_map(|(shard, replica)| Some((*shard, replica.group()?)))
-    }
-
-    /// How many replicas are open.
-    pub fn open_count(&self) -> usize {
-        self.by_shard.len() - self.creating.len() - self.quarantined.len()
-    }
-
-    /// A replica that takes part in its group.
-    pub fn serving_mut(&mut self, shard: ShardId) -> Option<&mut Serving> {
-        match self.by_shard.get_mut(&shard)? {
-            Replica::Serving(serving) => Some(serving),
-            _ => None,
-        }
-    }
-
-    /// All replicas that take part in their groups.
-    pub fn all_serving(&mut self) -> impl Iterator<Item = (ShardId, &mut Serving)> {
-        self.by_shard.iter_mut().filter_map(|(shard, replica)| match replica {
-            Replica::Serving(serving) => Some((*shard, &mut **serving)),
-            _ => None,
-        })
-    }
-
-    /// Whether every replica takes part in its group.
-    pub fn are_all_serving(&self) -> bool {
-        self.creating.is_empty() && self.installing.is_empty() && self.quarantined.is_empty()
-    }
-
-    /// How many replicas the batch under way writes.
-    pub fn creating_count(&self) -> usize {
-        self.creating.len()
-    }
-
-    pub fn is_installing(&self, shard: ShardId) -> bool {
-        self.installing.contains(&shard)
-    }
-
-    /// The replicas whose data are being replaced.
-    pub fn installing(&self) -> &BTreeSet<ShardId> {
-        &self.installing
-    }
-
-    pub fn installing_mut(&mut self, shard: ShardId) -> Option<&mut Installing> {
-        match self.by_shard.get_mut(&shard)? {
-            Replica::Installing(_, installing) => Some(installing),
-            _ => None,
-        }
-    }
-
-    pub fn quarantined(&self, shard: ShardId) -> Option<&Quarantined> {
-        match self.get(shard)? {
-            Replica::Quarantined(quarantined) => Some(quarantined),
-            _ => None,
-        }
-    }
-
-    pub fn quarantined_mut(&mut self, shard: ShardId) -> Option<&mut Quarantined> {
-        match self.by_shard.get_mut(&shard)? {
-            Replica::Quarantined(quarantined) => Some(quarantined),
-            _ => None,
-        }
-    }
-
-    /// All replicas out of service, ascending by shard.
-    pub fn all_quarantined(&self) -> impl ExactSizeIterator<Item = (ShardId, &Quarantined)> {
-        let get = |shard: &ShardId| (*shard, self.quarantined(*shard).expect("it is listed as quarantined"));
-        self.quarantined.iter().map(get)
-    }
-}
-
-impl Replica {
-    fn group(&self) -> Option<&Group<KvMachine>> {
-        match self {
-            Replica::Serving(serving) | Replica::Installing(serving, _) => Some(&serving.group),
-            Replica::Creating(_) | Replica::Quarantined(_) => None,
-        }
+    /// For a planted bug: a removed replica stays until a later one replaces it, and answers reads.
+    fn stays_as_ghost(&mut self, shard: ShardId) -> bool {
+        let Some(replica) = self.replicas.group(shard).map(|group| group.replica()) else { return false };
+        let is_new = !self.was_destroyed(shard, replica);
+        self.tombstones.insert(shard, ReplicaId(replica.0 + 1));
+        is_new
     }
 }

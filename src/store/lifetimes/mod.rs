@@ -242,14 +242,9 @@ impl Store {
     }
 
     fn propose_removal(&mut self, shard: ShardId, command: &Command) {
-        self.next_token += 1;
-        let token = self.next_token;
-        let proposed = self.with_group(shard, |group| group.propose(token, command).is_ok()) == Some(true);
-        self.touch(shard);
-        if proposed {
-            self.lifetimes.tokens.insert(token, shard);
-        } else {
-            self.end_removal(shard, false);
+        match self.propose(shard, command) {
+            Some(token) => drop(self.lifetimes.tokens.insert(token, shard)),
+            None => self.end_removal(shard, false),
         }
     }
 

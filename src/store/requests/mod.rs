@@ -10,7 +10,7 @@ use self::{
     read::{bytes_of, read},
     waiting::Waiting,
 };
-use super::{Send, Store, Ticket, contained::contained, lifecycle::Replica, route};
+use super::{Send, Store, Ticket, contained::contained, lifecycle::replica::Replica, route};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
@@ -122,8 +122,7 @@ impl Store {
     }
 
     fn propose_or_read(&mut self, ticket: Ticket, shard: ShardId, version: u64, op: Op) -> Result<(), Refused> {
-        self.next_token += 1;
-        let token = self.next_token;
+        let token = self.new_token();
         let command = self.command_of(shard, version, &op);
         let may_ask_leader = op.may_follower_answer() && self.version >= ClusterVersion::FOLLOWER_READS;
         let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
@@ -227,7 +226,7 @@ impl Store {
         let read = read.map(|reply| self.hold_view(reply, shard, rows.view));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|NotOwned| {
-            let named = self.replicas.group(shard).and_then(|group| group.machine()).map(|machine| machine.shard());
+            let named = self.replicas.descriptor(shard);
             DataReply::Refused(Refusal::StaleEpoch(self.routes_between(named, op.key())))
         });
         Ok(Some(Send::Reply { ticket, reply }))

@@ -12,8 +12,6 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-
 use super::receive::{Receiving, ack};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, shard_of, stage_key},
@@ -24,34 +22,13 @@ use crate::{
         Store, StoreReady,
         budget::{Budget, clear, slice},
         contained::contained_rows,
+        lifecycle::replica::{Installing, State},
     },
     types::{Fact, KeyRange, Shard},
-    wire::{RaftMessage, SnapshotId, SnapshotState, decode, encode},
+    wire::{RaftMessage, SnapshotState, decode, encode},
 };
 
-/// A snapshot that is being installed, as it is on disk.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct Installing {
-    head: RaftMessage,
-    id: SnapshotId,
-    /// The number under which the new rows were staged.
-    stage: u64,
-    /// Whether all old rows are gone.
-    is_cleared: bool,
-    /// Ranges still to be cleared: of the old rows, and of the new ones.
-    #[serde(skip)]
-    left: Vec<KeyRange>,
-    /// The first staged row that is still to be moved, if it is known.
-    #[serde(skip)]
-    next: Option<Vec<u8>>,
-}
-
 impl Installing {
-    /// The number under which the new rows were staged.
-    pub fn stage(&self) -> u64 {
-        self.stage
-    }
-
     /// The range of the new rows.
     pub fn range(&self) -> Option<&KeyRange> {
         self.head.range.as_ref()
@@ -118,9 +95,9 @@ impl Store {
             installing.head.range.iter().for_each(|range| self.keys.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
                 installing.left = if installing.is_cleared { Vec::new() } else { self.to_clear(&installing.head) };
-                self.replicas.begin_install(shard, installing);
-            } else if let Some(bad) = self.replicas.quarantined_mut(shard) {
-                bad.stage = Some(installing.stage);
+                self.begin_install(shard, installing);
+            } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
+                quarantined.stage = Some(installing.stage);
             }
         }
         Ok(stages)
@@ -128,12 +105,12 @@ impl Store {
 
     /// The old range may reach beyond the new one: the keys of a split that this replica never applied.
     fn to_clear(&self, head: &RaftMessage) -> Vec<KeyRange> {
-        let old = self.replicas.group(head.shard).and_then(|group| group.machine());
-        head.range.iter().chain(old.map(|old| &old.shard().range)).cloned().collect()
+        let old = self.replicas.descriptor(head.shard);
+        head.range.iter().chain(old.map(|old| &old.range)).cloned().collect()
     }
 
     /// All chunks of a snapshot are staged.
-    pub(in crate::store) fn begin_to_install(
+    pub(in crate::store) fn check_and_install(
         &mut self,
         receiving: Receiving,
         batch: &mut Batch,
@@ -152,7 +129,7 @@ impl Store {
         installing.write(batch);
         let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
         out.facts.push(Fact::Installing { shard, replica, index });
-        self.replicas.begin_install(shard, installing);
+        self.begin_install(shard, installing);
         Ok(())
     }
 
@@ -170,14 +147,14 @@ impl Store {
             return Ok(false);
         }
         let found = self.with_group(shard, |group| group.judge_snapshot(head));
-        Ok(found == Some(SnapshotUse::Needed) && !self.to_destroy.contains(&shard))
+        Ok(found == Some(SnapshotUse::Needed) && !self.replicas.is(shard, State::Removing))
     }
 
     /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.
     pub(in crate::store) fn work_on_installing(&mut self, batch: &mut Batch) -> Result<Vec<Installing>, EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let (mut in_place, mut broken) = (Vec::new(), Vec::new());
-        for shard in self.replicas.installing().clone() {
+        for shard in self.replicas.in_state(State::Installing).clone() {
             if budget.is_over() {
                 break;
             }
@@ -189,7 +166,7 @@ impl Store {
             }
         }
         self.quarantine_all(broken);
-        let installed: Vec<_> = in_place.into_iter().map(|shard| self.replicas.serve_again(shard)).collect();
+        let installed: Vec<_> = in_place.into_iter().map(|shard| self.finish_install(shard)).collect();
         for installing in &installed {
             let head = installing.head.clone();
             let shard = head.shard;
@@ -204,8 +181,8 @@ impl Store {
     /// old one. So its row in `Table::Install` stays, and the installation goes on when the replica is opened again.
     pub(in crate::store) fn end_installing(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
         for Installing { head, id, stage, .. } in installed {
-            if let Some(bad) = self.replicas.quarantined_mut(head.shard) {
-                bad.stage = Some(stage);
+            if let Some(quarantined) = self.replicas.quarantined_mut(head.shard) {
+                quarantined.stage = Some(stage);
                 continue;
             }
             self.keys.end_reservation(head.shard);

@@ -20,6 +20,7 @@ use crate::{
         Send, Store, StoreReady,
         budget::{Budget, clear},
         contained::contained,
+        lifecycle::replica::State,
     },
     types::{Fact, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
@@ -126,11 +127,21 @@ impl Receivings {
 }
 
 impl Store {
+    /// A chunk has arrived.
+    pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
+        if !self.has_no_space_for_entries() && self.admit_message(&chunk.head) {
+            self.take_chunk(chunk);
+        } else if self.has_no_space_for_entries() || self.replicas.quarantined(chunk.head.shard).is_some() {
+            // The sender need not wait for an answer.
+            self.answer_chunk(&chunk, SnapshotState::Refused);
+        }
+    }
+
     /// A chunk for a replica that is here.
-    pub(in crate::store) fn take_chunk(&mut self, chunk: SnapshotChunk) {
+    fn take_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.head.shard;
         // It is answered when the installation is done.
-        if self.replicas.is_installing(shard) {
+        if self.replicas.is(shard, State::Installing) {
             return;
         }
         match self.with_group(shard, |group| group.judge_snapshot(&chunk.head)) {
@@ -185,7 +196,7 @@ impl Store {
         }
     }
 
-    pub(in crate::store) fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
+    fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
         self.next_ready.send_before_commit.push(ack(&chunk.head, chunk.id, state));
     }
 
@@ -235,7 +246,7 @@ impl Store {
                 ));
                 if chunk.is_last {
                     let receiving = self.receiving.by_shard.remove(&shard).expect("listed just now");
-                    self.begin_to_install(receiving, batch, out)?;
+                    self.check_and_install(receiving, batch, out)?;
                     break;
                 }
             }

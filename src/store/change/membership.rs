@@ -1,0 +1,186 @@
+//! Decides that a replica is created on this store, or that it was removed from its shard.
+//!
+//! Prophet orders the first replica of a shard. A message of a leader or a candidate creates a replica that awaits a
+//! snapshot.
+//!
+//! A store learns of a removal from the replica's own log, from a peer with a newer membership, from a message to a
+//! later replica on this store, or from Prophet's answer to a question.
+//!
+//! Invariants:
+//! - a new replica has a higher id than every replica of its shard that was destroyed here;
+//! - a replica without data is created only over keys that no other replica holds. A replica of a new shard can be
+//!   asked for its vote before this store has applied the split. Then vote requests and the leader's first append wait,
+//!   and other messages are dropped;
+//! - a removal names one replica id, and counts only with a newer `conf_ver` than the last one that is known to have
+//!   the replica.
+
+use raft::eraftpb::MessageType;
+
+use super::early;
+use crate::{
+    planted::{Bug, planted},
+    store::{
+        Send, Store, StoreReady,
+        lifecycle::{
+            PendingCreation,
+            replica::{Quarantined, Replica, State},
+        },
+    },
+    types::{Instant, Peer, PeerRole, Shard, ShardId, Stale},
+    wire::{MembershipAsk, RaftMessage, Removal},
+};
+
+impl Store {
+    /// Prophet orders the first replica of a new shard. Repeating the order changes nothing.
+    pub(in crate::store) fn create_first(&mut self, shard: Shard) {
+        let free = self.keys.held_by(shard.id).is_none() && self.keys.is_free(shard.id, &shard.range);
+        let is_new = shard.peer_on(self.id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
+        if free && is_new {
+            self.creations.push(PendingCreation::First(shard));
+        }
+    }
+
+    /// Whether the message is for the replica on this store. If not, it may order the creation of a missing replica, or
+    /// the destruction of one that was removed.
+    pub(in crate::store) fn admit_message(&mut self, message: &RaftMessage) -> bool {
+        let shard = message.shard;
+        self.hear_store(message.from.store);
+        if message.to.store != self.id {
+            return false;
+        }
+        if self.was_destroyed(shard, message.to.replica) {
+            self.note_stale(shard, Stale::Destroyed);
+            return false;
+        }
+        if self.reject_removed_sender(message) {
+            self.note_stale(shard, Stale::Removed);
+            return false;
+        }
+        if self.replicas.group(shard).is_some_and(|group| group.replica() == message.to.replica) {
+            return true;
+        }
+        match self.replicas.get(shard) {
+            None | Some(Replica::Creating(_)) => self.message_for_absent_replica(message),
+            Some(ours) if is_superseded(ours, message) => self.mark_removed(shard),
+            Some(_) => {}
+        }
+        false
+    }
+
+    /// A message for a replica that does not exist here. If a leader or a candidate sent it, the replica is created
+    /// without data. A candidate may need its vote, and perhaps no split will ever create it: the parent may have
+    /// skipped the split by installing a later snapshot. Its vote is safe with an empty log, since it has never
+    /// acknowledged an entry. Replicas that were destroyed never get here, since they have a tombstone.
+    fn message_for_absent_replica(&mut self, message: &RaftMessage) {
+        let RaftMessage { shard, to, epoch, .. } = *message;
+        let is_range_free = message.range.as_ref().is_some_and(|range| self.keys.is_free(shard, range));
+        let creation = PendingCreation::Uninitialised { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
+        // A new leader's first append may come before the split is applied here, or while the batch is written.
+        let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
+        match early::kind(message) {
+            Some(MessageType::MsgAppend) if is_too_early => self.hold(message.clone()),
+            Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
+                self.creations.push(creation);
+            }
+            Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
+                // For the planted bug: the replica is there before the split, which can then lose its vote.
+                let is_range_free = is_range_free || planted(Bug::LoseVoteOnSplit);
+                if is_range_free {
+                    self.creations.push(creation);
+                }
+                self.hold(message.clone());
+            }
+            _ => {}
+        }
+    }
+
+    fn hold(&mut self, message: RaftMessage) {
+        self.note_stale(message.shard, Stale::Early);
+        self.early_messages.hold(message);
+    }
+
+    /// A peer or Prophet reports that a replica was removed.
+    pub(in crate::store) fn hear_removal(&mut self, Removal { shard, replica, epoch }: Removal) {
+        let was_destroyed = self.was_destroyed(shard, replica);
+        if let Some(group) = self.replicas.active(shard) {
+            let is_meant = group.replica() == replica && epoch.conf_ver > group.conf_ver();
+            let is_meant = is_meant || planted(Bug::HonourAnyDestroy);
+            let is_meant = is_meant && !(planted(Bug::ReadAfterRemoval) && was_destroyed);
+            if is_meant {
+                self.mark_removed(shard);
+            }
+        } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
+            // If its id cannot be read, the reported replica is this one or a later one.
+            let is_meant = quarantined.replica == replica || quarantined.replica.is_none();
+            if is_meant && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
+                quarantined.replica = replica;
+                self.mark_removed(shard);
+            }
+        }
+    }
+
+    /// If the sender was removed from the shard, sends it the removal. True if so.
+    fn reject_removed_sender(&mut self, message: &RaftMessage) -> bool {
+        let Some(shard) = self.replicas.descriptor(message.shard) else {
+            return false;
+        };
+        let is_member = shard.peer(message.from.replica).is_some();
+        let is_older = message.epoch.conf_ver != 0 && message.epoch.conf_ver < shard.epoch.conf_ver;
+        if is_member || !is_older {
+            return false;
+        }
+        let removal = Removal { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
+        self.next_ready.send_before_commit.push(Send::Removed { to: message.from.store, removal });
+        true
+    }
+
+    /// The replica of `shard` applied a membership change that removed a peer.
+    pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer, out: &mut StoreReady) {
+        let Some(group) = self.replicas.group(shard) else { return };
+        if group.replica() == removed.replica {
+            // The others may not know yet that the removal of their leader is committed. Until one of them leads and
+            // says so, or Prophet does, they may need the vote of this replica.
+            if !group.leads() {
+                self.mark_removed(shard);
+            }
+        } else if group.leads() {
+            if planted(Bug::LingeringLearner) && removed.role == PeerRole::Learner {
+                return;
+            }
+            let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
+            let removal = Removal { shard, replica: removed.replica, epoch };
+            out.send_after_commit.push(Send::Removed { to: removed.store, removal });
+        }
+    }
+
+    /// Each replica asks Prophet now and then whether it is still a member. A removed learner, or a replica whose peers
+    /// have all moved, would never hear it otherwise.
+    pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
+        if now < self.due.membership_ask {
+            return;
+        }
+        self.due.membership_ask = now + self.config.membership_check;
+        let all = self.replicas.groups().filter(|(_, group)| !group.leads());
+        let asks =
+            all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
+        let mut asks: Vec<_> = asks.chain(self.quarantine_asks()).collect();
+        if planted(Bug::LingeringLearner) {
+            asks.clear();
+        }
+        if !asks.is_empty() {
+            self.next_ready.send_before_commit.push(Send::AskMembership(asks));
+        }
+    }
+}
+
+/// Whether the message is for a later replica than ours. A store has one replica of a shard at a time, so ours was
+/// removed then.
+fn is_superseded(ours: &Replica, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
+    match ours {
+        Replica::AwaitingSnapshot(open) | Replica::Serving(open) => epoch.conf_ver > open.group.conf_ver(),
+        Replica::Quarantined(Quarantined { replica, first_conf_ver, .. }) => {
+            !replica.is_none() && to.replica > *replica && epoch.conf_ver > *first_conf_ver
+        }
+        Replica::Creating(_) | Replica::Installing(..) | Replica::Removing(_) => false,
+    }
+}

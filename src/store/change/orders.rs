@@ -1,0 +1,53 @@
+//! Prophet's orders to the leader of a shard. An order is for one `conf_ver`, and void on any other.
+
+use crate::{
+    planted::{Bug, planted},
+    raft::Group,
+    shard::{Command, KvMachine},
+    store::Store,
+    types::{PeerRole, Stale},
+    wire::{ShardOrder, ShardStep},
+};
+
+impl Store {
+    /// Where Prophet has orders, more follow soon.
+    pub(in crate::store) fn follow_orders(&mut self, orders: Vec<ShardOrder>) {
+        if !orders.is_empty() {
+            self.due.busy_until = self.now + self.shard_heartbeat_interval() * 2;
+        }
+        orders.into_iter().for_each(|order| self.follow_order(order));
+    }
+
+    /// An order has no answer: the next heartbeat shows its effect.
+    fn follow_order(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
+        let Some(group) = self.replicas.group(shard) else { return };
+        let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
+        let conf_ver = if planted(Bug::ObeyStale) { current.unwrap_or(conf_ver) } else { conf_ver };
+        let Some(current) = current.filter(|current| *current == conf_ver) else {
+            return self.note_stale(shard, Stale::Order);
+        };
+        if !group.leads() {
+            return;
+        }
+        let token = self.new_token();
+        self.with_group(shard, |group| carry_out(group, token, current, step));
+        self.touch(shard);
+    }
+}
+
+fn carry_out(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: ShardStep) {
+    let caught_up = group.status().caught_up;
+    match step {
+        ShardStep::Put(peer) if peer.role == PeerRole::Voter && !caught_up.contains(&peer.replica) => {}
+        ShardStep::Put(peer) => {
+            let _ = group.propose(token, &Command::ChangePeer { conf_ver, peer });
+        }
+        // A leader cannot remove itself. The next leader gets the order.
+        ShardStep::Remove(peer) if peer.replica == group.replica() => group.hand_over(),
+        ShardStep::Remove(peer) => {
+            let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });
+        }
+        ShardStep::Lead(peer) if caught_up.contains(&peer.replica) => group.transfer_if_steady(peer.replica),
+        ShardStep::Lead(_) => {}
+    }
+}
