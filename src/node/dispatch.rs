@@ -1,4 +1,5 @@
-//! Passes network events to the store, to Prophet, or to a waiting call.
+//! Connects the network with the state machines. [`Dispatcher`] passes network events to the store, to Prophet, or to
+//! a waiting call. [`Outbox`] sends the store's messages, and its answer to the sender of each request.
 
 use std::sync::Arc;
 
@@ -6,6 +7,8 @@ use tokio::sync::{mpsc, watch};
 
 use super::{
     dedup::{Dedup, Origin},
+    elections::Elections,
+    heartbeat::Ask,
     parts::Parts,
     tickets::ReplyTo,
 };
@@ -13,10 +16,12 @@ use crate::{
     client::LocalCall,
     env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
     planted::{Bug, planted},
-    prophet, store,
+    prophet,
+    store::{self, Send, StoreStats},
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     wire::{
-        Body, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response, StoreInfo,
+        Body, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response,
+        ShardHeartbeat, StoreInfo,
     },
 };
 
@@ -238,6 +243,73 @@ impl<E: Env> Dispatcher<E> {
             Request::Routes => drop(reply.send(self.routes())),
             Request::Prophet(_) | Request::Join(_) => unreachable!("those go to Prophet's addresses"),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
+        }
+    }
+}
+
+/// Delivers the messages of a store.
+pub(super) struct Outbox<E: Env> {
+    pub parts: Arc<Parts<E>>,
+    pub stats_sender: mpsc::Sender<StoreStats>,
+    pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
+    pub asks: mpsc::Sender<Ask>,
+    pub elections: Elections,
+}
+
+impl<E: Env> Outbox<E> {
+    pub fn deliver(&mut self, sends: Vec<Send>) {
+        for send in sends {
+            self.send(send);
+        }
+    }
+
+    fn send(&mut self, send: Send) {
+        match send {
+            Send::Raft { to, bulk, message } => {
+                self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
+            }
+            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
+            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
+            Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
+            // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
+            Send::StoreHeartbeat(stats) => {
+                let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
+                self.parts.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
+                self.parts.metrics.disk(capacity, available);
+                let _ = self.stats_sender.try_send(stats);
+                self.log_elections();
+            }
+            Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
+            Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
+            Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
+            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
+            Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
+            Send::Status(change) => {
+                self.elections.count(&change);
+                self.parts.router.learn_local(change.changed, &change.gone, change.quarantined);
+            }
+        }
+    }
+
+    /// Logs the elections since the store's last heartbeat.
+    fn log_elections(&mut self) {
+        let address_book = self.parts.address_book.lock().expect("no holder panics");
+        if let Some(shards) = self.elections.take(&address_book) {
+            tracing::info!(shards, "new leaders were elected");
+        }
+    }
+
+    fn reply(&self, ticket: u64, reply: DataReply) {
+        self.parts.store_tickets.answer(&self.parts.network, ticket, Response::Data(reply));
+    }
+
+    /// Sends to another store, if its address is known.
+    fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
+        let address_book = self.parts.address_book.lock().expect("no holder panics");
+        let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());
+        drop(address_book);
+        if let Some(address) = address {
+            self.parts.network.send(channel, &address, body);
         }
     }
 }

@@ -9,15 +9,14 @@ use super::{
     folder::{save_address_book, save_users},
     parts::Parts,
     prophet::check_cluster,
-    store::Ask,
 };
 use crate::{
     config::ClusterSettings,
     env::{Channel, Disk, Env, Space, within},
     planted::{Bug, planted},
     store::{self, StoreStats},
-    types::{ClusterId, ClusterVersion, Fact, Part, StoreId, User},
-    wire::{ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState},
+    types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId, User},
+    wire::{MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState},
 };
 
 /// The pause before another try to register.
@@ -31,6 +30,13 @@ const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 const USERS_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which the address book is written if it has changed.
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
+
+/// A question of the store to Prophet.
+#[derive(Debug)]
+pub(super) enum Ask {
+    Membership(Vec<MembershipAsk>),
+    SplitIds { shard: ShardId, replicas: u32 },
+}
 
 /// Connects a store to Prophet.
 #[derive(Clone)]

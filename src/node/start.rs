@@ -9,20 +9,8 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, copies,
-    dedup::Dedup,
-    dispatch::Dispatcher,
-    drive::{Pace, drive},
-    elections::Elections,
-    flusher::Flusher,
-    folder::Folder,
-    heartbeat::HeartbeatClient,
-    inboxes::Inboxes,
-    parts::Parts,
-    prophet::ProphetTask,
-    store::Outbox,
-    tickets::Tickets,
-    versions::LastVersions,
+    NodeError, NodeOptions, Stop, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder, inboxes::Inboxes,
+    parts::Parts, prophet::ProphetTask, store::run_store, tickets::Tickets, versions::LastVersions,
 };
 use crate::{
     client::{Discovery, ProphetClient, Router, Rpc},
@@ -30,15 +18,10 @@ use crate::{
     env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, SharedIdentity, within},
     front::{Access, Front},
     http, prophet, redis, store,
-    store::{Store, StoreConfig},
 };
 
 /// Requests of this node to itself that may wait.
 const LOCAL_CALLS: usize = 16_384;
-/// Heartbeats that may wait for the answer to the one before.
-const HEARTBEATS_WAITING: usize = 8;
-/// Questions to Prophet that may wait.
-const ASKS_WAITING: usize = 256;
 /// The time for leaderships to move when the node stops.
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// The time for requests in flight when the node stops.
@@ -177,42 +160,6 @@ async fn start_prophet<E: Env>(
     assert!(parts.inboxes.prophet.set(sender).is_ok(), "Prophet is started once");
     let task = ProphetTask { parts: parts.clone(), contact, discovery, watch: parts.watched("Prophet's disk") };
     parts.spawn("prophet", task.run(inbox));
-    Ok(())
-}
-
-/// Registers the store, opens its replicas and drives them.
-async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
-    let client = HeartbeatClient { parts: parts.clone() };
-    parts.may_start.raised().await;
-    let (cluster, id) = client.register().await?;
-    let incarnation = parts.identity.get().incarnation;
-    let config = StoreConfig::new(&parts.config, parts.last_settings());
-    let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
-    store.has_free_pages(parts.engine.free_pages());
-    store.learn_names(parts.address_book.lock().expect("no holder panics").stores.values());
-    let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
-    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEATS_WAITING);
-    let (asks, ask_inbox) = mpsc::channel(ASKS_WAITING);
-    parts.router.set_store(id, cluster);
-    let mut outbox = Outbox { parts: parts.clone(), stats_sender, heartbeats, asks, elections: Elections::default() };
-    let (sender, inbox) = parts.new_inbox();
-    assert!(parts.inboxes.store.set(sender).is_ok(), "the store is started once");
-    parts.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
-    parts.env.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
-    parts.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
-    parts.spawn("watch disk space", client.clone().watch_disk_space());
-    parts.spawn("users", client.clone().keep_users());
-    parts.spawn("keep house", client.keep_house());
-    let pace = Pace {
-        tick_interval: parts.config.raft.tick_interval,
-        watch: parts.watched("the store's disk"),
-        folder: parts.config.dir_data.clone(),
-        disk_reserve: parts.config.limits.disk_reserve,
-        flush: Flusher::default(),
-        metrics: parts.metrics.clone(),
-    };
-    let deliver = move |_: &Store, sends| outbox.deliver(sends);
-    drive(parts.env.clone(), parts.engine.clone(), store, inbox, pace, deliver).await?;
     Ok(())
 }
 

@@ -1,21 +1,65 @@
-//! The store as a state machine of the driver, and the delivery of its messages.
+//! The task of the store.
 
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
 use super::{
-    drive::{Driven, Turn},
+    NodeError,
+    dispatch::Outbox,
+    drive::{Driven, Pace, Turn, drive},
     elections::Elections,
+    flusher::Flusher,
+    heartbeat::HeartbeatClient,
     parts::Parts,
 };
 use crate::{
     engine::{Batch, EngineError},
-    env::{Channel, Env, Network, Space},
-    store::{Input, Send, Store, StoreStats, Ticket},
-    types::{Instant, ShardId, StoreId},
-    wire::{Body, DataReply, MembershipAsk, Response, ShardHeartbeat},
+    env::{Env, Space},
+    store::{Input, Send, Store, StoreConfig},
+    types::Instant,
 };
+
+/// Heartbeats that may wait for the answer to the one before.
+const HEARTBEATS_WAITING: usize = 8;
+/// Questions to Prophet that may wait.
+const ASKS_WAITING: usize = 256;
+
+/// Registers the store, opens its replicas and drives them.
+pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
+    let client = HeartbeatClient { parts: parts.clone() };
+    parts.may_start.raised().await;
+    let (cluster, id) = client.register().await?;
+    let incarnation = parts.identity.get().incarnation;
+    let config = StoreConfig::new(&parts.config, parts.last_settings());
+    let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
+    store.has_free_pages(parts.engine.free_pages());
+    store.learn_names(parts.address_book.lock().expect("no holder panics").stores.values());
+    let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
+    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEATS_WAITING);
+    let (asks, ask_inbox) = mpsc::channel(ASKS_WAITING);
+    parts.router.set_store(id, cluster);
+    let mut outbox = Outbox { parts: parts.clone(), stats_sender, heartbeats, asks, elections: Elections::default() };
+    let (sender, inbox) = parts.new_inbox();
+    assert!(parts.inboxes.store.set(sender).is_ok(), "the store is started once");
+    parts.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
+    parts.env.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
+    parts.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
+    parts.spawn("watch disk space", client.clone().watch_disk_space());
+    parts.spawn("users", client.clone().keep_users());
+    parts.spawn("keep house", client.keep_house());
+    let pace = Pace {
+        tick_interval: parts.config.raft.tick_interval,
+        watch: parts.watched("the store's disk"),
+        folder: parts.config.dir_data.clone(),
+        disk_reserve: parts.config.limits.disk_reserve,
+        flush: Flusher::default(),
+        metrics: parts.metrics.clone(),
+    };
+    let deliver = move |_: &Store, sends| outbox.deliver(sends);
+    drive(parts.env.clone(), parts.engine.clone(), store, inbox, pace, deliver).await?;
+    Ok(())
+}
 
 impl Driven for Store {
     type Input = Input;
@@ -57,79 +101,5 @@ impl Driven for Store {
 
     fn advance(&mut self) -> Vec<Send> {
         Store::advance(self)
-    }
-}
-
-/// A question of the store to Prophet.
-#[derive(Debug)]
-pub(super) enum Ask {
-    Membership(Vec<MembershipAsk>),
-    SplitIds { shard: ShardId, replicas: u32 },
-}
-
-/// Delivers the messages of a store.
-pub(super) struct Outbox<E: Env> {
-    pub parts: Arc<Parts<E>>,
-    pub stats_sender: mpsc::Sender<StoreStats>,
-    pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
-    pub asks: mpsc::Sender<Ask>,
-    pub elections: Elections,
-}
-
-impl<E: Env> Outbox<E> {
-    pub fn deliver(&mut self, sends: Vec<Send>) {
-        for send in sends {
-            self.send(send);
-        }
-    }
-
-    fn send(&mut self, send: Send) {
-        match send {
-            Send::Raft { to, bulk, message } => {
-                self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
-            }
-            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
-            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
-            Send::Reply { ticket: Ticket(ticket), reply } => self.reply(ticket, reply),
-            // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
-            Send::StoreHeartbeat(stats) => {
-                let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
-                self.parts.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
-                self.parts.metrics.disk(capacity, available);
-                let _ = self.stats_sender.try_send(stats);
-                self.log_elections();
-            }
-            Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
-            Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
-            Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
-            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
-            Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
-            Send::Status(change) => {
-                self.elections.count(&change);
-                self.parts.router.learn_local(change.changed, &change.gone, change.quarantined);
-            }
-        }
-    }
-
-    /// Logs the elections since the store's last heartbeat.
-    fn log_elections(&mut self) {
-        let address_book = self.parts.address_book.lock().expect("no holder panics");
-        if let Some(shards) = self.elections.take(&address_book) {
-            tracing::info!(shards, "new leaders were elected");
-        }
-    }
-
-    fn reply(&self, ticket: u64, reply: DataReply) {
-        self.parts.store_tickets.answer(&self.parts.network, ticket, Response::Data(reply));
-    }
-
-    /// Sends to another store, if its address is known.
-    fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
-        let address_book = self.parts.address_book.lock().expect("no holder panics");
-        let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());
-        drop(address_book);
-        if let Some(address) = address {
-            self.parts.network.send(channel, &address, body);
-        }
     }
 }
