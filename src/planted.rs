@@ -30,7 +30,7 @@ bugs! {
     AcknowledgeBeforeCommit = "acknowledge-before-commit",
     /// A leader answers reads without asking a majority whether it still leads.
     ReadWithoutQuorum = "read-without-quorum",
-    /// A node that starts lets everybody in, until Prophet sends it the users.
+    /// A node that starts lets every client in, until Prophet sends it the users.
     ForgetUsers = "forget-users",
     /// A follower answers reads without asking its leader for a read index.
     ReadWithoutLeader = "read-without-leader",

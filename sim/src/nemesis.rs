@@ -59,12 +59,12 @@ impl Nemesis for Tasks {
 
     async fn heal(self, world: &World) {
         self.tasks.iter().for_each(|task| task.abort());
-        // A crash that is armed and comes after this line would leave a node that nobody ends.
+        // A crash that is armed and comes after this line would leave a node that no task ends.
         world.heal_disks();
         for node in world.crashed() {
             world.end(node, KillKind::Power);
         }
-        // A restart that was cut short leaves a node that stops and that nobody would start again; so does an error of
+        // A restart that was cut short leaves a node that stops and that no task would start again; so does an error of
         // a disk that its node has not heard of yet.
         for node in world.nodes_in(State::Stopping).into_iter().chain(world.erred()) {
             world.end(node, KillKind::Process);

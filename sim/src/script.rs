@@ -22,7 +22,7 @@ pub enum Act {
     SetOnce(usize),
     /// Append about so many bytes; write them where the clients do not speak the Redis protocol.
     Append(usize),
-    /// Read it, and replace the value by one of about so many bytes if nobody has written to it since.
+    /// Read it, and replace the value by one of about so many bytes if no other client has written to it since.
     Swap(usize),
     /// Scan from this key on, up to this many keys.
     Scan(usize),

@@ -130,7 +130,7 @@ impl Sums {
             let never = profile.kinds().filter(|kind| self.counters.faults(kind) == 0);
             complaints.extend(never.map(|kind| format!("the fault {kind} never happened")));
             if profile.liveness() > 0.0 && self.counters.get(FAULTY_MINORITIES) == 0 {
-                complaints.push("no minority ever fell ill".into());
+                complaints.push("no minority ever failed for good".into());
             }
         }
         let (done, all) = self.counters.operations();

@@ -58,7 +58,7 @@ pub struct NodeArgs {
     /// Log text, or one JSON object a line
     #[arg(long, env = "MATRIXKV_LOG_FORMAT", value_enum, default_value_t)]
     pub log_format: log::Format,
-    /// For chaos runs: whoever connects here may cut this node's connections; a loopback address only
+    /// For chaos runs: any process that connects here may cut this node's connections; a loopback address only
     #[arg(long, value_name = "HOST:PORT")]
     pub fault_hook: Option<std::net::SocketAddr>,
     /// Stop when the process that started this one is gone, however it went

@@ -29,7 +29,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     if args.die_with_parent
         && let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
     {
-        eprintln!("matrixkv: cannot ask to be told of the parent's death: {error}");
+        eprintln!("matrixkv: cannot ask for a signal when the parent process ends: {error}");
     }
     let (mut config, warnings) = match Config::load(&args.cfg) {
         Ok(loaded) => loaded,

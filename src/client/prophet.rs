@@ -108,7 +108,7 @@ impl<E: Env> ProphetClient<E> {
     }
 
     /// Asks the configured URLs for the members. Members of another cluster are ignored. A node without a cluster
-    /// believes nobody if two clusters answer.
+    /// believes neither if two clusters answer.
     async fn discover(&self) -> Result<Vec<String>, String> {
         let mut why = "no client URL of a Prophet member is configured".to_owned();
         let mut cluster = self.identity.get().cluster;

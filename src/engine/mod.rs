@@ -229,7 +229,7 @@ impl Engine {
         })
     }
 
-    /// Closes the file if nobody else uses it. Gives the disk's error, if there was one.
+    /// Closes the file if no other handle uses it. Gives the disk's error, if there was one.
     fn close(self) -> Result<(), EngineError> {
         let failure = self.0.failure.clone();
         drop(self);

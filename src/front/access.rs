@@ -1,6 +1,6 @@
 //! Decides who may do what. The users of the cluster are on each node, so that requests do not wait for Prophet.
 //!
-//! While the cluster has no users, everybody may do everything who can reach the node, unless clients come without a
+//! While the cluster has no users, each client that can reach the node may do everything, unless clients come without a
 //! certificate although connections are encrypted.
 
 use std::{
@@ -22,7 +22,7 @@ use crate::{
 pub struct Access {
     /// Whether a token is asked for at all.
     wants_tokens: bool,
-    /// Whether everybody has access while there are no users.
+    /// Whether every client has access while there are no users.
     is_open: bool,
     known: RwLock<Option<Arc<Users>>>,
     /// The list may have changed.
@@ -36,7 +36,7 @@ struct Users(BTreeMap<[u8; 32], Arc<User>>);
 /// The sender of a request.
 #[derive(Clone, Debug)]
 pub enum Caller {
-    /// Anybody, on a node that asks for no tokens.
+    /// Any client, on a node that asks for no tokens.
     Anybody,
     /// The node has not heard yet which users there are.
     TooEarly,
@@ -168,7 +168,7 @@ impl Caller {
         }
     }
 
-    /// The user; `None` if anybody may do everything.
+    /// The user; `None` if every client may do everything.
     fn user(&self) -> Result<Option<&User>, Failure> {
         match self {
             Caller::Anybody => Ok(None),

@@ -57,7 +57,7 @@ fn is_of_another_site(headers: &HeaderMap) -> bool {
     text("origin").is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != text("host"))
 }
 
-/// The role that a request needs; `None` if everybody may send it. The keys of a client's request are checked later.
+/// The role that a request needs; `None` if every client may send it. The keys of a client's request are checked later.
 fn role(method: &Method, path: &str) -> Option<Role> {
     match path {
         // Load balancers have no token.

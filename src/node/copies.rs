@@ -41,7 +41,7 @@ fn holds(versions: &[FolderVersion], heard: FolderVersion) -> bool {
     }
     match versions.iter().position(|version| version.incarnation == heard.incarnation) {
         Some(at) => versions.get(at + 1).is_none_or(|next| heard.batch <= next.batch),
-        // The list has no room for it any more.
+        // The list is too short to have it still.
         None => versions.len() == VERSIONS_MAX && heard.incarnation.number() < versions[0].incarnation.number(),
     }
 }

@@ -107,8 +107,8 @@ impl<E: Env> Dispatcher<E> {
     }
 
     fn message(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
-        // A node without a cluster could be anybody's. A starting node of ours may ask before it is registered, and is
-        // told to wait.
+        // A node without a cluster could belong to any cluster. A starting node of ours may ask before it is
+        // registered, and is told to wait.
         if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }

@@ -230,7 +230,7 @@ mod tests {
     use super::*;
     use crate::{env::real::RealEnv, node::inboxes::inbox};
 
-    /// A machine that reads a row which does not come until somebody says so.
+    /// A machine that reads a row which does not come until the test releases it.
     struct Hangs(Receiver<()>);
 
     impl Driven for Hangs {

@@ -1,8 +1,8 @@
 //! How a Prophet node becomes a member: it joins the configured members, founds a cluster, or returns to the cluster
 //! that calls it.
 //!
-//! A cluster calls all its members all the time. So an empty data folder belongs to a new node if nobody calls, and was
-//! lost if somebody does.
+//! A cluster calls all its members all the time. So an empty data folder belongs to a new node if no member calls, and
+//! was lost if one does.
 
 use std::time::Duration;
 

@@ -59,7 +59,7 @@ impl<E: Env> HeartbeatClient<E> {
             match self.parts.prophet.ask(request).await {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
                     check_cluster(self.parts.folder.lock().await.record.cluster, cluster)?;
-                    // Prophet answers only members of the cluster. The node lets nobody in until it knows the users.
+                    // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
                     self.parts.identity.set_cluster(cluster);
                     while !self.learn_users(version).await? {
                         self.parts.env.sleep(REGISTER_PAUSE).await;

@@ -110,7 +110,7 @@ impl Prophet {
         let shard = &heartbeat.route.shard;
         let others: Vec<_> = shard.voters().filter(|peer| peer.replica != leaving.replica).collect();
         let is_silent = |peer: &Peer| heartbeat.down.iter().any(|(replica, _)| *replica == peer.replica);
-        // A leader that was just elected reports nobody as silent, so the stores' own heartbeats count too.
+        // A leader that was just elected reports no replica as silent, so the stores' own heartbeats count too.
         let is_alive = |peer: &Peer| self.view.is_alive(peer.store, self.now);
         let serves = |peer: &&&Peer| !is_silent(peer) && is_alive(peer) && !self.view.is_quarantined(shard.id, peer);
         2 * others.iter().filter(serves).count() > others.len()

@@ -1,8 +1,8 @@
 //! Removal of members from Prophet's group: by an administrator, or because a member that lost its data folder has a
 //! successor. Also how a founder notices that its cluster is a second one.
 //!
-//! A member is removed only if the other voters are a healthy majority without it. It is told at once, and whenever it
-//! calls a member that knows.
+//! A member is removed only if the other voters are a healthy majority without it. It is notified at once, and whenever
+//! it calls a member that knows.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Commands on one key. Most are one operation of the store. For all others the value is read, changed here, and
-//! written back if nobody has changed it meanwhile.
+//! written back if no other client has changed it meanwhile.
 
 use bytes::Bytes;
 

@@ -74,8 +74,8 @@ pub fn bytes_held(view: &View) -> Result<u64, EngineError> {
     Ok(bytes)
 }
 
-/// Whether a message adds commands to the log. The empty entry of a new term is not counted: without it nobody could
-/// read from full disks.
+/// Whether a message adds commands to the log. The empty entry of a new term is not counted: without it no replica
+/// could read from full disks.
 pub(super) fn brings_commands(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgAppend && message.entries.iter().any(|entry| !entry.data.is_empty())
 }

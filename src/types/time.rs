@@ -18,7 +18,7 @@ impl Instant {
 }
 
 /// A clock without leaps, for counting how long a peer has been silent. Time that passed while the process stood still,
-/// or because its clock was set, is nobody's silence.
+/// or because its clock was set, does not count as silence of a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct Steady {
     shown: Instant,

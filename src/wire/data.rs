@@ -309,7 +309,7 @@ pub struct DataRequest {
     pub shard: ShardId,
     /// The epoch that the sender knows.
     pub epoch: Epoch,
-    /// The time for which the sender still waits for an answer. A store does not propose a request that nobody waits
+    /// The time for which the sender still waits for an answer. A store does not propose a request that no sender waits
     /// for.
     pub timeout: Duration,
     /// The operation.

@@ -102,7 +102,7 @@ fn what_an_engine_committed_survives_every_crash() {
             // Opening an engine takes about half of these.
             disk.arm_crash(rng.between(1, 90));
             let outcome = model.work(&disk.mount(), &mut rng);
-            // It may also have died in the engine's destructor, of which nobody hears.
+            // It may also have died in the engine's destructor, which reports nothing.
             assert!(outcome.is_ok() || disk.crashed(), "{:?}", outcome.err());
             crashes += u64::from(disk.crashed());
             created += u64::from(disk.crashed() && model.rows.is_empty());
@@ -129,7 +129,7 @@ fn a_process_killed_in_any_state_leaves_a_sound_engine() {
     }
 }
 
-/// A node that asks its neighbour, writes down what it is told, and says so.
+/// A node that asks its neighbour, writes the answer to its disk, and reports it.
 async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Result<(), EngineError> {
     env.disk().create_dir(Path::new("/data")).map_err(|error| EngineError::Disk(error.to_string()))?;
     let engine = Engine::open(env.disk(), Path::new(FILE))?;

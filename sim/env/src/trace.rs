@@ -23,7 +23,7 @@ use super::recording::Recording;
 /// Entries that are kept where not all are.
 const TAIL_ENTRIES: usize = 200;
 
-/// Numbers that an entry has room for.
+/// Numbers that fit into an entry.
 const NUMBERS_MAX: usize = 4;
 
 /// The trace of a run. Cheap to clone; all clones are one.
@@ -68,7 +68,7 @@ impl Trace {
     }
 
     /// Keeps a recording as well.
-    pub fn filming(self) -> Self {
+    pub fn with_recording(self) -> Self {
         self.inner().recording = Some(Recording::default());
         self
     }

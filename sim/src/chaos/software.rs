@@ -43,7 +43,7 @@ impl Software {
                 }
                 Software::Foreign(_) => {
                     let path = PathBuf::from(places.of(node).data);
-                    // Some stores demand that nobody else can read their data.
+                    // Some stores demand that no other user can read their data.
                     let written = fs::DirBuilder::new().mode(0o700).create(&path);
                     (path, written)
                 }

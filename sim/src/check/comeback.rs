@@ -3,7 +3,7 @@
 //! after that and acknowledged has taken the value away for good. So a read is wrong if it shows
 //! - a value that was taken away before it began,
 //! - nothing, though a write had acted before it began and no delete can have acted between that and the read's end,
-//! - a value that nobody had tried to write before it ended, or whose write was refused.
+//! - a value that no client had tried to write before it ended, or whose write was refused.
 //!
 //! An operation of unknown outcome may act at any later time, so an unknown delete explains every later nothing, and an
 //! unknown write every later sight of its value until one was over. Linearizability (L) demands more; this needs no
@@ -121,9 +121,9 @@ mod tests {
             "1 set a\n2 delete\n2 ok\n1 ok\n3 get\n3 ok",
             // The read begins before the delete is acknowledged.
             "1 set a\n1 ok\n2 delete\n3 get\n2 ok\n3 ok a",
-            // A write that nobody knows of acts after the delete.
+            // A write with an unknown outcome acts after the delete.
             "1 set a\n1 info\n2 delete\n2 ok\n3 get\n3 ok\n3 get\n3 ok a",
-            // A delete that nobody knows of acts late, after another write.
+            // A delete with an unknown outcome acts late, after another write.
             "2 delete\n2 info\n1 set a\n1 ok\n3 get\n3 ok a\n3 get\n3 ok",
             "1 set a\n1 ok\n2 delete\n2 fail\n3 get\n3 ok a",
         ];
@@ -138,7 +138,7 @@ mod tests {
         must_report(lines, &["\"churn/0\"", "a value came back", "node4 from 6 s", "a delete through node2 from 2 s"]);
     }
 
-    /// It was seen, so it has acted, though nobody knows how it ended.
+    /// It was seen, so it has acted, though its outcome is unknown.
     #[test]
     fn an_unknown_write_acts_once() {
         let lines = "1 set a\n1 info\n3 get\n3 ok a\n2 delete\n2 ok\n3 get\n3 ok a";

@@ -2,8 +2,8 @@
 //!
 //! - Each raft group has at most one leader in a term. A second one means that a vote was given twice.
 //! - A replica's term never goes back, and it votes for one replica in a term, also over restarts (the persistent state
-//!   of figure 2 in the raft paper). A forgotten vote does harm only if somebody asks for it again, which is rare. This
-//!   check sees it at once.
+//!   of figure 2 in the raft paper). A forgotten vote does harm only if a candidate asks for it again, which is rare.
+//!   This check sees it at once.
 //!
 //! V: a leader that was elected in a calm, fully replicated cluster is answered by a majority, so it never gives up.
 
@@ -29,7 +29,7 @@ pub struct Elections {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Vote {
     term: u64,
-    /// None if nobody got it yet.
+    /// None if no candidate got it yet.
     to: ReplicaId,
 }
 

@@ -17,15 +17,15 @@ use super::{Found, Invariant, ReplicaKey};
 /// The state of a group after an index, and its first reporter.
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// Known once somebody applied the entry; a snapshot does not say.
+    /// Known once a replica applied the entry; a snapshot does not say.
     term: Option<u64>,
     rolling: u64,
-    /// Known once somebody applied the entry or installed a snapshot of it.
+    /// Known once a replica applied the entry or installed a snapshot of it.
     data: Option<u64>,
     reported_by: ReplicaKey,
 }
 
-/// All committed entries of all groups, as far as anybody applied them.
+/// All committed entries of all groups, as far as any replica applied them.
 #[derive(Default)]
 pub struct Logs {
     steps: BTreeMap<(ShardId, u64), Step>,

@@ -1,6 +1,6 @@
 //! R, what Prophet does to memberships: it adds before it removes. A shard that has had as many voters as it is to have
 //! never has fewer again, unless an operator asked for that, or one of its replicas is out of service: that one may
-//! have to make room for the next one on its own store.
+//! have to go before its own store can take the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! O: numbers that ascend, seen by whoever looks. One client writes 1, 2, 3 and so on into a key, and leaves the key
+//! O: numbers that ascend, for every reader. One client writes 1, 2, 3 and so on into a key, and leaves the key
 //! after a write of unknown outcome; so whatever the key holds, it held all smaller numbers before, and a read is wrong
 //! if it shows
 //! - less than what was acknowledged before it began,
@@ -84,7 +84,7 @@ mod tests {
             // Both are under way: either may be seen, in the order of the reads.
             "1 set 1\n1 ok\n2 get\n1 set 2\n2 ok 2\n3 get\n3 ok 2\n1 ok",
             "1 set 1\n1 ok\n1 set 2\n2 get\n3 get\n3 ok 2\n2 ok 1\n1 ok",
-            // The last one, of which nobody knows, acts whenever it likes.
+            // The last one, whose outcome is unknown, may act at any time.
             "1 set 1\n1 ok\n1 set 2\n1 info\n2 get\n2 ok 1\n3 get\n3 ok 2\n2 get\n2 ok 2",
             "1 set 1\n1 ok\n1 set 2\n1 fail\n2 get\n2 ok 1\n1 set 3\n1 ok\n2 get\n2 ok 3",
             "1 set 1\n1 ok\n2 get\n2 fail",

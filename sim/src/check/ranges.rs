@@ -63,7 +63,7 @@ impl Ranges {
     }
 
     /// All facts up to now are in. A restarted node reports its replicas one by one, and may have applied a split that
-    /// nobody knows of. So a gap counts only if it is still there afterwards.
+    /// no fact has named. So a gap counts only if it is still there afterwards.
     pub(super) fn time_passes(&mut self) -> Found {
         let gap = std::mem::take(&mut self.gap)?;
         Some((Invariant::Ranges, gap))

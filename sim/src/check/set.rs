@@ -1,6 +1,6 @@
-//! S: what was added to the set is there. Each element is a key to which one value is written once, and nobody takes it
-//! away: so an acknowledged one is there through every node, a refused one through none, nothing is there that was not
-//! tried, and what was seen once stays.
+//! S: what was added to the set is there. Each element is a key to which one value is written once, and no client takes
+//! it away: so an acknowledged one is there through every node, a refused one through none, nothing is there that was
+//! not tried, and what was seen once stays.
 //!
 //! One of unknown outcome is there or not. It may act at any later time, so two reads may differ on it; but not for
 //! ever: what was asked [`SETTLED`] before the final reads has acted by then or never will, since all is healed long
@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::by_key::{Finding, by_key, is_over_before, reads, text};
 use crate::history::{Event, Function, HistoryError, Operation, Outcome};
 
-/// After what time an add that nobody knows of has acted or never will, in a cluster that was healed: longer than a
+/// After what time an add with an unknown outcome has acted or never will, in a cluster that was healed: longer than a
 /// client waits for its answer, and some elections.
 const SETTLED: Duration = Duration::from_secs(12);
 

@@ -35,7 +35,7 @@ pub struct Line {
     pub at: Duration,
     /// The text.
     pub text: String,
-    /// How many events before it, of the same shards and nodes, found no room.
+    /// How many events before it, of the same shards and nodes, were left out.
     pub left_out: usize,
 }
 

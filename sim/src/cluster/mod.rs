@@ -23,7 +23,7 @@ use crate::{
 /// How long a node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A request of somebody who is no client.
+/// A request of the simulator itself, which the history does not record.
 pub struct Question {
     /// `GET` or `POST`.
     pub method: &'static str,
@@ -90,7 +90,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         if self.knobs().has_users { users::with_token(&address) } else { address }
     }
 
-    /// The answer of `node`, which serves at `address`, to somebody who is no client, or why there is none.
+    /// The answer of `node`, which serves at `address`, to a request of the simulator itself, or why there is none.
     fn ask_at(
         &self,
         node: usize,

@@ -230,7 +230,7 @@ async fn kill_when_fully_replicated(world: &World, node: Target) -> Option<usize
 
 async fn has_all(world: &World) -> bool {
     let seems_so = || !world.record().observer.is_damaged() && world.nodes_in(State::Up).len() == world.knobs().nodes;
-    // Another fault may strike while nodes are asked.
+    // Another fault may begin while nodes are asked.
     seems_so() && probe::is_fully_replicated(world).await.is_ok() && seems_so()
 }
 

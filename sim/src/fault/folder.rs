@@ -285,7 +285,7 @@ async fn demand_another(world: &World, node: usize, before: Option<u64>) {
     world.record().violation(Invariant::Ranges, world.now(), message);
 }
 
-/// A node with an old copy ends, or is heard by nobody.
+/// A node with an old copy ends, or no other node listens to it.
 async fn demand_silence(world: &World, node: usize) {
     if let Ok(reports) = probe::get(world, node, "/ready").await {
         let message = format!("node{node} came back with an old copy of its folder, and is ready: {reports}");

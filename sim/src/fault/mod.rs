@@ -54,7 +54,7 @@ const GLANCE: Duration = Duration::from_millis(2);
 pub trait FaultType: Sized + Sync {
     /// The names under which it is drawn and counted. A profile gives a chance to each.
     const NAMES: &'static [&'static str];
-    /// Whether half of those that a seed draws strike a leader.
+    /// Whether half of those that a seed draws aim at a leader.
     const AIMS_AT_LEADERS: bool = false;
     /// Whether it waits for something, so that its time is not known before.
     const WAITS: bool = false;
@@ -109,7 +109,7 @@ pub enum Injected {
     Skipped,
 }
 
-/// Where a fault strikes.
+/// The place of a fault.
 #[derive(Clone)]
 pub struct Site<C> {
     /// The cluster.

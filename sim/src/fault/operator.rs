@@ -56,7 +56,7 @@ pub(super) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
 }
 
 /// A node that runs and can be asked.
-fn somebody(world: &impl Cluster, number: u64) -> Option<usize> {
+fn running_node(world: &impl Cluster, number: u64) -> Option<usize> {
     let up = world.nodes_up();
     up.get(number.checked_rem(up.len() as u64)? as usize).copied()
 }
@@ -64,7 +64,7 @@ fn somebody(world: &impl Cluster, number: u64) -> Option<usize> {
 /// Sends a command, and repeats it a few times while it is refused for now. Whether it was done.
 pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: String) -> bool {
     for _ in 0..NOT_NOW_MAX {
-        let Some(node) = somebody(world, number) else { return false };
+        let Some(node) = running_node(world, number) else { return false };
         match probe::post(world, node, path, body.clone()).await {
             Ok(503) => world.sleep(AGAIN).await,
             answer => return answer.is_ok_and(|status| status == 200),
@@ -158,7 +158,7 @@ impl FaultType for Move {
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, group) = (&site.cluster, self.group);
         let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
-        let Some(asked) = somebody(cluster, group) else { return Injected::Skipped };
+        let Some(asked) = running_node(cluster, group) else { return Injected::Skipped };
         let all = shards(cluster, asked).await.and_then(|shards| shards.shards).unwrap_or_default();
         let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped };
         let shard = all[index as usize].shard_id;

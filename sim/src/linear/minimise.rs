@@ -217,7 +217,7 @@ fn prefix(operations: &[&Operation], end: usize, is_open: impl Fn(&Operation) ->
     cut
 }
 
-/// `kept` without those that are to be `gone` and whoever could have seen one that goes.
+/// `kept` without those that are to be `gone` and the operations that could have seen one that goes.
 fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation> {
     let grows = grows(kept);
     let shadows = Shadows::new(kept, &gone);
@@ -272,10 +272,10 @@ impl<'a> Shadows<'a> {
         Self { ends, left: blind.into_iter().filter_map(made).collect() }
     }
 
-    /// The first moment by which another write has come wholly after `operation`, so that nobody sees it any more.
+    /// The first moment by which another write has come wholly after `operation`, so that no read sees it any more.
     ///
     /// A value that nothing else leaves is never covered. It could be, but then the read of an overwritten value
-    /// would be shown alone, as if nobody had ever written that value.
+    /// would be shown alone, as if no client had ever written that value.
     fn cover(&self, operation: &Operation, made: Made<'_>) -> usize {
         let has_other_source = made == Made::Value(None) || self.left.contains(&made);
         let Some(answer) = operation.return_index.filter(|_| has_other_source) else { return usize::MAX };

@@ -19,7 +19,7 @@ pub(super) type Content = u32;
 /// A missing key, which every key is at first.
 pub(super) const MISSING: Content = 0;
 
-/// Any value that nobody can have seen.
+/// Any value that no operation can have seen.
 pub(super) const UNSEEN: Content = 1;
 
 /// The effect of an operation on the content; a delete writes [`MISSING`].

@@ -2,8 +2,8 @@
 //!
 //! A write matters through the operations that see it: reads, and cas by the value that they expect. An operation
 //! without an answer that no other can have seen is taken as never having happened. That is safe: in any order in which
-//! it does happen it can be removed, since nobody saw a difference before the next write, and there is none after it.
-//! (A cas that leaves the value as it was never makes a difference.) Three cases need care, and each errs towards
+//! it does happen it can be removed, since no operation saw a difference before the next write, and there is none after
+//! it. (A cas that leaves the value as it was never makes a difference.) Three cases need care, and each errs towards
 //! keeping:
 //! - A cas with an unknown outcome may have seen the value that it expects, at any later time.
 //! - Every operation that finds the key missing sees a delete.
@@ -91,7 +91,7 @@ impl<'a> Sightings<'a> {
         Self { last, grows: grows(operations) }
     }
 
-    /// Whether anybody can have seen what was `made` by an operation invoked at `invoke`.
+    /// Whether an operation can have seen what was `made` by an operation invoked at `invoke`.
     pub(super) fn include(&self, made: Made<'_>, invoke: usize) -> bool {
         match made {
             Made::Value(value) if !self.grows => self.last.get(&value).is_some_and(|last| *last > invoke),
@@ -101,7 +101,7 @@ impl<'a> Sightings<'a> {
 }
 
 /// The operations that can decide the verdict: not those that failed, and of the unknown ones neither those that
-/// change nothing nor those that nobody can have seen.
+/// change nothing nor those that no operation can have seen.
 pub(super) fn relevant<'a>(operations: &[&'a Operation]) -> Vec<&'a Operation> {
     let mut kept: Vec<&Operation> = operations.to_vec();
     kept.retain(|operation| match operation.outcome {

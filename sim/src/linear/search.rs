@@ -215,7 +215,7 @@ impl Search {
         })
     }
 
-    /// Whether somebody who began before `end` may find `content`, apart from reads that could come next.
+    /// Whether an operation that began before `end` may find `content`, apart from reads that could come next.
     fn is_awaited(&self, content: Content, end: usize) -> bool {
         let Demand { needed, hoped, .. } = self.demands[content as usize];
         if needed + hoped == 0 {
@@ -238,7 +238,7 @@ impl Search {
         false
     }
 
-    /// Whether anybody who is left finds `content`.
+    /// Whether an operation that is left finds `content`.
     fn is_wanted(&self, content: Content) -> bool {
         let Demand { needed, hoped, .. } = self.demands[content as usize];
         needed + hoped > 0
@@ -296,7 +296,7 @@ impl Search {
         needed > served && (makers == 0 || self.comes_too_late(self.content, call))
     }
 
-    /// Whether the first that needs `content`, other than by `call`, ends before anybody begins who can leave it.
+    /// Whether the first that needs `content`, other than by `call`, ends before an operation begins that can leave it.
     fn comes_too_late(&self, content: Content, except: Call) -> bool {
         for (step, is_return) in self.list.events() {
             match self.model.steps[step].call {
@@ -309,7 +309,7 @@ impl Search {
         false
     }
 
-    /// Whether somebody found what nobody can have left.
+    /// Whether an operation found a value that no write can have left.
     fn is_hopeless(&self) -> bool {
         let missed = |content: usize, demand: &Demand| demand.needed > 0 && demand.makers == 0 && content != 0;
         !self.model.grows && self.demands.iter().enumerate().any(|(content, demand)| missed(content, demand))

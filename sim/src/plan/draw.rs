@@ -141,7 +141,7 @@ mod tests {
             phases += 1;
             assert_eq!(crate::plan::file::check(&knobs, &plan), Ok(()), "seed {seed}");
             assert!(plan.faults.iter().all(|timed| !timed.fault.takes_a_voter()), "seed {seed}");
-            assert!(plan.faults_of(true).next().is_some(), "seed {seed}: nobody falls ill");
+            assert!(plan.faults_of(true).next().is_some(), "seed {seed}: no node fails");
             for (_, Timed { fault, .. }) in plan.faults_of(true) {
                 let nodes = fault.nodes();
                 assert!(nodes.iter().any(|node| liveness.faulty.contains(node)), "seed {seed}: {fault}");

@@ -1,4 +1,4 @@
-//! Which faults a seed draws: a file under `cfg/profiles/`, or one that somebody wrote.
+//! Which faults a seed draws: a file under `cfg/profiles/`, or one of the user's own.
 
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 

@@ -81,8 +81,8 @@ fn start_nodes(world: &World) {
     }
 }
 
-/// V: nobody writes any more, so every replica has all that any has. (One that never catches up serves nobody, and only
-/// shows when the others are gone.)
+/// V: no client writes any more, so every replica has all that any has. (One that never catches up serves no request,
+/// and only shows when the others are gone.)
 async fn demand_everything_everywhere(world: &World) {
     let bound = world.knobs().election_timeout() * 20 + Duration::from_secs(5);
     let until = world.now() + bound;
@@ -95,7 +95,7 @@ async fn demand_everything_everywhere(world: &World) {
     }
 }
 
-/// V: no node has a request, a reservation or half a snapshot left that nobody will ever finish.
+/// V: no node has a request, a reservation or half a snapshot left that it will never finish.
 async fn demand_nothing_under_way(world: &World) {
     let observer = &world.record().observer;
     observer.demand_nothing_under_way(&world.nodes_in(State::Up));

@@ -114,7 +114,7 @@ fn run_here(options: Options) -> Report {
     planted::plant(options.bug);
     let record = Record::default();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
-    let trace = if options.recording { trace.filming() } else { trace };
+    let trace = if options.recording { trace.with_recording() } else { trace };
     let outcome = panic::catch(|| simulate(&options, &record, &trace));
     let end = match outcome {
         Ok((end, contained)) => {

@@ -108,7 +108,7 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// A process number that nobody has used. All clients count in steps of their number.
+    /// A process number that no client has used. All clients count in steps of their number.
     pub fn new_process(&mut self) -> u64 {
         self.processes += 1;
         self.number as u64 + (self.processes - 1) * self.cluster.knobs().lanes() as u64

@@ -1,8 +1,9 @@
 //! Ascending numbers. One client writes 1, 2, 3 and so on to a key, and others read it, each through any node. No
 //! reader may see an earlier number after a later one.
 //!
-//! A write with an unknown outcome may act at any later time, and so overwrite a newer number without anybody's fault.
-//! So after one the writer goes on with a fresh key. A refused write never acts, so there the next number may follow.
+//! A write with an unknown outcome may act at any later time, and so overwrite a newer number although the store is
+//! right. So after one the writer goes on with a fresh key. A refused write never acts, so there the next number may
+//! follow.
 
 use std::sync::{
     Arc,

@@ -1,4 +1,4 @@
-//! Replaces the value of a register, if nobody has written to it since the client read it.
+//! Replaces the value of a register, if no other client has written to it since the client read it.
 
 use matrixkv::http::kv::path;
 

@@ -122,7 +122,7 @@ impl World {
                 self.0.record.count("old builds that were refused", 1);
                 return;
             }
-            Ok(()) => "stopped although nobody asked it to".into(),
+            Ok(()) => "stopped although it was not asked to".into(),
             Err(error) => format!("stopped: {error}"),
         };
         drop(nodes);
@@ -262,7 +262,7 @@ impl World {
         self.0.record.observer.lost_folder(node);
     }
 
-    /// The nodes whose disk lost power inside an operation, and that nobody has killed for it yet.
+    /// The nodes whose disk lost power inside an operation, and that the world has not killed for it yet.
     pub fn crashed(&self) -> Vec<usize> {
         let nodes = self.nodes();
         (0..nodes.len()).filter(|node| nodes[*node].state != State::Down && nodes[*node].disk.crashed()).collect()

@@ -180,7 +180,7 @@ impl<E: Env> Asker<'_, E> {
                         // and a new leader has no operators.
                         Some(NONE) if self.env.now().since(began) > ASK_AGAIN => return Looked::Overtaken,
                         // A command for a store has no operator that shows whether it was decided. Repeating it could
-                        // undo a later command of somebody else.
+                        // undo a later command of another administrator.
                         None if !is_decided
                             && self.env.now().since(began) > ASK_AGAIN
                             && !self.is_under_way(goal).await =>

@@ -23,7 +23,7 @@ impl<E: Env> Router<E> {
             let state = lock(&self.state);
             state.cache.is_empty() || !state.has_company
         };
-        // A node that is asked for nothing hears of no routes, and of nobody, until it asks.
+        // A node that is asked for nothing hears of no routes, and of no other node, until it asks.
         if is_blank {
             self.refresh();
         }

@@ -1,7 +1,7 @@
 //! TLS for all connections of a process. Both sides show a certificate of the same authority.
 //!
 //! A node's certificate is valid for both ends of a connection, a client's only for the dialling end. So the ports
-//! between nodes accept only certificates that may serve, and nobody who has a client's can pose as a node.
+//! between nodes accept only certificates that may serve, and a client cannot pose as a node.
 //!
 //! The files are read again when one of them has changed. Open connections keep the certificates that they began with.
 

@@ -6,7 +6,7 @@
 //!
 //! An envelope is queued while its peer is being dialled. If that fails, or the connection breaks before the envelope
 //! was written, or the queue is full, a request is reported as [`NetworkEvent::Dropped`]. Raft messages and responses
-//! are lost without a report, since nobody waits for them. After a write its fate is unknown, and
+//! are lost without a report, since no caller waits for them. After a write its fate is unknown, and
 //! [`NetworkEvent::PeerLost`] says so when the connection breaks.
 //!
 //! Invariants:

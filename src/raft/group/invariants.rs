@@ -40,7 +40,7 @@ impl<M: Machine> Group<M> {
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
         assert!(may_read || self.reads.len() == 0, "{shard}: reads wait on a {state:?}");
         let next = self.proposals.next_index();
-        assert!(next.is_none_or(|next| next > self.row.applied), "{shard}: nobody answers the proposal at {next:?}");
+        assert!(next.is_none_or(|next| next > self.row.applied), "{shard}: the proposal at {next:?} gets no answer");
         assert!(!self.is_quiet() || waiting == 0, "{shard}: {waiting} requests wait in a quiet group");
     }
 }

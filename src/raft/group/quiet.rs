@@ -110,7 +110,7 @@ impl<M: Machine> Group<M> {
         all.filter(|id| home(*id).is_some_and(|store| stores.contains(&store))).collect()
     }
 
-    /// For how many ticks the leader has not heard `id`. In a quiet group nobody is expected to send anything.
+    /// For how many ticks the leader has not heard `id`. In a quiet group no replica is expected to send anything.
     pub(super) fn silence(&self, id: u64) -> u64 {
         let heard = self.quorum.heard_at.get(&id).copied().unwrap_or(0).max(self.changed_at);
         if self.quiescence.is_quiet && !self.quiescence.absent.contains(&id) { 0 } else { self.ticks - heard }

@@ -3,9 +3,9 @@
 //!
 //! Ongaro's dissertation (section 6.2) demands that a round of heartbeats succeeds within an election time-out. raft-rs
 //! counts any message instead, also the answer to a heartbeat of long ago. So a leader on a slow machine or slow links
-//! would hear everybody late, lead for ever, and serve no request. Here each round has a number: a ReadIndex carries
-//! one ([`Reads::ask`]), and a leader without reads starts a round itself, once in an election time-out, unless its
-//! group is quiet.
+//! would hear all followers late, lead for ever, and serve no request. Here each round has a number: a ReadIndex
+//! carries one ([`Reads::ask`]), and a leader without reads starts a round itself, once in an election time-out, unless
+//! its group is quiet.
 //!
 //! A leader steps down after two election time-outs without a successful round. (Where all replicas are that slow, no
 //! candidate could win either.) A follower that takes longer than one time-out is slow: it does not count as caught up,
@@ -122,12 +122,13 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Asks everybody whether this replica still leads, for all reads that wait for it. A follower asks its leader, who
-    /// does the same and answers with the read index.
+    /// Asks all followers whether this replica still leads, for all reads that wait for it. A follower asks its leader,
+    /// who does the same and answers with the read index.
     fn ask_round(&mut self) {
         self.quorum.round_at = self.now();
         if self.row.voters == [self.row.replica.0] {
-            // The only voter asks nobody. A learner that was slow once would be slow for ever, and never vote.
+            // The only voter sends no heartbeat for it. A learner that was slow once would be slow for ever, and never
+            // vote.
             self.quorum.rounds.clear();
         }
         let context = self.reads.ask(self.row.replica.0, self.incarnation.0, self.now());

@@ -70,7 +70,7 @@ pub(super) enum Owner {
     /// A replica whose rows a snapshot is replacing.
     Installing,
     /// A destroyed replica.
-    Nobody,
+    Garbage,
 }
 
 /// Checks all rows of `view`.
@@ -132,11 +132,11 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
             found.fault(format!("{range:?} is to be swept and overlaps {other}"));
             continue;
         }
-        owners.insert(range.start.clone(), (range.clone(), Owner::Nobody));
+        owners.insert(range.start.clone(), (range.clone(), Owner::Garbage));
     }
     if garbage.unknown() > 0 {
         let gaps = KeyRange::all().without(owners.values().map(|(range, _)| range.clone()).collect());
-        owners.extend(gaps.into_iter().map(|gap| (gap.start.clone(), (gap, Owner::Nobody))));
+        owners.extend(gaps.into_iter().map(|gap| (gap.start.clone(), (gap, Owner::Garbage))));
     }
     Ok(owners.into_values().collect())
 }
@@ -166,7 +166,7 @@ fn inspect_rows(view: &View, owners: &[(KeyRange, Owner)], found: &mut Inspectio
             sums = sums.plus(Sums::of(&key, &value));
         }
         match owner {
-            Owner::Nobody => found.garbage_rows += count,
+            Owner::Garbage => found.garbage_rows += count,
             Owner::Installing => found.installing_rows += count,
             Owner::Replica(shard, counted) => {
                 found.rows += count;

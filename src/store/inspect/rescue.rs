@@ -33,7 +33,7 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, Owner::Replica(..))) => take(Rescued::Row(key, value)),
-            Some((_, Owner::Nobody | Owner::Installing)) | None => take(Rescued::Doubtful(key, value)),
+            Some((_, Owner::Garbage | Owner::Installing)) | None => take(Rescued::Doubtful(key, value)),
         }
     }
     for row in view.scan(Table::Group, &[], &[])? {

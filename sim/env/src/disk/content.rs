@@ -22,7 +22,7 @@ pub(super) struct Content {
     changed: BTreeSet<usize>,
     /// Blocks that a sync failed to write, and that no later one writes unless they are changed again.
     forgotten: BTreeSet<usize>,
-    /// Which blocks were ever written: the others are holes, that lengthening a file leaves and that take no room.
+    /// Which blocks were ever written: the others are holes, which lengthening a file leaves and which take no space.
     held: BTreeSet<usize>,
 }
 

@@ -57,13 +57,13 @@ pub(super) struct Machine {
     pub(super) locks: BTreeMap<PathBuf, u64>,
     /// Handles of another generation are of a dead process.
     pub(super) generation: u64,
-    /// Power was lost inside an operation, and nobody revived the disk since.
+    /// Power was lost inside an operation, and the disk was not revived since.
     pub(super) crashed: bool,
     /// Operations until power is lost, or until one fails.
     pub(super) crash_in: Option<Countdown>,
     pub(super) error_in: Option<Countdown>,
     pub(super) read_error_in: Option<Countdown>,
-    /// An operation failed, and nobody revived the disk since.
+    /// An operation failed, and the disk was not revived since.
     pub(super) failed: bool,
     pub(super) latency: (Duration, Duration),
     /// The last stall, also when it is over.
@@ -73,7 +73,7 @@ pub(super) struct Machine {
     pub(super) counters: DiskCounters,
     /// The file, offset and bytes of each read, while a test records them.
     pub(super) reads: Option<Vec<(PathBuf, u64, u64)>>,
-    /// Is told when power is lost inside an operation.
+    /// Is notified when power is lost inside an operation.
     pub(super) alarm: Option<Alarm>,
     /// Each fault has random numbers of its own.
     latency_rng: Rng,

@@ -9,9 +9,9 @@
 //! - after a sync that failed, as on Linux, what it was to write counts as written: a later sync succeeds without
 //!   writing it, every process reads it, and only a power cut shows whether it reached the disk. (A folder's names are
 //!   written by the next sync of the folder);
-//! - when power is lost inside an operation, nothing that the machine does afterwards reaches anybody: the operation
-//!   fails and so does everything after it, [`Disk::offload`] never resolves, and the network is told at once. Its
-//!   tasks may run on until somebody kills them; nobody hears them.
+//! - when power is lost inside an operation, nothing that the machine does afterwards reaches another node: the
+//!   operation fails and so does everything after it, [`Disk::offload`] never resolves, and the network is notified at
+//!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
 //! Said aloud: reads and single writes take no time, what is done inside [`Disk::offload`] takes time by its syncs;
 //! there is no bandwidth.

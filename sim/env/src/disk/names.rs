@@ -89,7 +89,7 @@ impl Names {
         self.now.iter()
     }
 
-    /// The same files, as somebody who copies them finds them; all of it durable.
+    /// The same files, as `cp` would find them; all of it durable.
     pub(super) fn copied(&self) -> Names {
         let copy = |(path, file): (&PathBuf, &Inode)| {
             let mut content = file.lock().expect("no holder panics").clone();

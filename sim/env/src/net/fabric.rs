@@ -233,7 +233,7 @@ impl Fabric {
         rng_for(self.seed, "node", &[node as u64, number])
     }
 
-    /// When somebody notices that nothing comes any more.
+    /// When a peer notices that nothing comes any more.
     pub(super) fn notices_silence(&mut self, now: u64) -> u64 {
         now + (SILENCE_MAX + self.rng.duration(Duration::ZERO, NOTICE_MAX)).as_nanos() as u64
     }

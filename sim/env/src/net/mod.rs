@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - a cut, a bad link and a dead machine mean the same to datagrams and to byte streams;
-//! - a node that is killed sends nothing more, and nothing is delivered to it; peers of a dead process are told by its
-//!   machine, peers of a machine without power by nobody, until they notice;
+//! - a node that is killed sends nothing more, and nothing is delivered to it; peers of a dead process are notified by
+//!   its machine, and peers of a machine without power notice only its silence;
 //! - the machine of a node that was never started is up, and refuses.
 //!
 //! Said aloud: a paused process takes nothing, but its machine still does, until its buffers are full. A cut stops what
@@ -74,7 +74,7 @@ impl Net {
 
     /// Datagrams from `from` to `to` get lost from now on; bytes of streams wait.
     pub fn cut(&self, from: usize, to: usize) {
-        assert_ne!(from, to, "nobody is cut off from itself");
+        assert_ne!(from, to, "a node cannot be cut off from itself");
         self.with(|fabric, now| fabric.cut(now, (from, to)));
     }
 
@@ -178,7 +178,7 @@ impl Fabric {
                 self.close_endpoints(now, node);
             }
             KillKind::Power => {
-                // A second time, if its disk has told already.
+                // A second time, if its disk has reported it already.
                 self.host(node).off = true;
                 self.let_die(node);
                 self.forget_endpoints(node);

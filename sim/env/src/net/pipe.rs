@@ -78,7 +78,7 @@ impl Fabric {
         }
     }
 
-    /// Takes as many of `bytes` as there is room for.
+    /// Takes as many of `bytes` as fit.
     pub(super) fn poll_write(
         &mut self,
         now: u64,

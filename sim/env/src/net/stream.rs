@@ -97,7 +97,7 @@ impl Drop for SimListener {
 
 /// The result of a knock at a port.
 enum Knock {
-    /// No answer: it got lost, or nobody is there.
+    /// No answer: it got lost, or the machine is down.
     Silence,
     /// It gets there, and an answer comes back, after these times.
     Heard(Duration, Duration),
@@ -141,7 +141,7 @@ impl Net {
             _ => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
         })?;
         let end = |end| SimStream { net: self.clone(), end: (connection, end) };
-        // Not under the lock: a stream that nobody takes is closed at once.
+        // Not under the lock: a stream that no listener takes is closed at once.
         drop(accepted.send(end(1)));
         Ok(end(0))
     }

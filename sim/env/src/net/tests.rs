@@ -110,7 +110,7 @@ impl TestNode {
         self.network.send(Channel::Client, &format!("node{node}:81"), ask(call));
     }
 
-    /// The next event, as a word. Only streams tell that a peer is gone.
+    /// The next event, as a word. Only streams report that a peer is gone.
     async fn next(&mut self) -> String {
         loop {
             match timeout(Duration::from_secs(30), self.events.recv()).await {

@@ -223,21 +223,21 @@ impl Fabric {
         own.called.remove(&number);
         let session = own.sessions.get_mut(&key).expect("it was called");
         if session.failures == 0 {
-            // Forgotten until somebody sends there again: addresses come and go.
+            // Forgotten until the node sends there again: addresses come and go.
             own.sessions.remove(&key);
         } else {
             session.state = State::Idle;
         }
     }
 
-    /// Tells the node that `body` was never sent, where somebody may wait for an answer.
+    /// Reports to the node that `body` was never sent, if a caller may wait for an answer.
     fn give_back(&mut self, endpoint: u64, channel: Channel, address: &str, body: Body) {
         if matches!(body, Body::Request { .. }) {
             self.report(endpoint, NetworkEvent::Dropped { channel, address: address.to_owned(), body });
         }
     }
 
-    /// Tells the other side that a caller is gone.
+    /// Notifies the other side that a caller is gone.
     pub(super) fn end_session(&mut self, now: u64, endpoint: u64, node: usize, session: &Session, address: &str) {
         if !matches!(session.state, State::Idle | State::Sulking) {
             self.speak(now, endpoint, node, session.number, address, Payload::Farewell);

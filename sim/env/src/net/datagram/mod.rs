@@ -105,7 +105,7 @@ impl Fabric {
         self.sockets.retain(|_, socket| !matches!(socket, Socket::Datagrams { endpoint, .. } if *endpoint == number));
     }
 
-    /// Its process is over, and its machine tells the peers.
+    /// Its process is over, and its machine notifies the peers.
     fn close_endpoint(&mut self, now: u64, number: u64) {
         let Some(endpoint) = self.endpoints.remove(&number) else { return };
         self.unbind_datagrams(number);
@@ -151,7 +151,7 @@ impl Fabric {
         }
     }
 
-    /// Tells a node of a cluster, while it has none.
+    /// Reports a cluster to a node that has none yet.
     fn report_contact(&mut self, endpoint: u64, peer: Identity) {
         let lonely = self.endpoints.get(&endpoint).is_some_and(|found| found.identity.get().cluster.is_none());
         if lonely && !peer.cluster.is_none() {

@@ -100,7 +100,7 @@ impl Packet {
     }
 }
 
-/// A session that somebody else opened.
+/// A session that another node opened.
 #[derive(Clone)]
 pub(in crate::net) struct Guest {
     pub node: usize,
