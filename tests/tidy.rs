@@ -128,6 +128,15 @@ fn comments_name_what_they_speak_of() {
 }
 
 #[test]
+fn comments_name_who_acts() {
+    let is_vague = |word: &str| ["whoever", "nobody", "somebody", "anybody", "everybody"].contains(&word);
+    let wrong = wrong_lines(&["src", "sim/src", "sim/env/src"], |line| {
+        comment(line).is_some_and(|text| words(text).any(is_vague))
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
 fn the_words_are_those_of_the_field() {
     let has = |text: &str, banned: &[&str]| words(text).flat_map(parts).any(|part| banned.contains(&part.as_str()));
     let wrong = wrong_lines(&["src", "sim/src", "sim/env/src"], |line| {
@@ -157,31 +166,35 @@ fn code(path: &Path) -> String {
     product.lines().filter(|line| comment(line).is_none()).collect()
 }
 
-/// The modules that a text names after `root`, which is `crate::` or `super::`.
-fn imported<'a>(text: &'a str, root: &str) -> Vec<&'a str> {
-    let mut modules = Vec::new();
-    for (_, rest) in text.match_indices(root).map(|(at, found)| text[at..].split_at(found.len())) {
-        let Some(group) = rest.strip_prefix('{') else {
-            modules.extend(words(rest).next());
-            continue;
-        };
-        let (mut depth, mut start) = (0, 0);
-        for (at, letter) in group.char_indices() {
-            match letter {
-                '{' => depth += 1,
-                ',' | '}' if depth == 0 => {
-                    modules.extend(words(group[start..at].trim()).next());
-                    start = at + 1;
-                    if letter == '}' {
-                        break;
-                    }
-                }
-                '}' => depth -= 1,
-                _ => {}
+/// The paths at the start of `text`: `a::{b, c::d}` has `a/b` and `a/c/d`.
+fn paths(text: &str) -> Vec<PathBuf> {
+    let text = text.trim_start();
+    let Some(group) = text.strip_prefix('{') else {
+        let (name, rest) = text.split_at(words(text).next().unwrap().len());
+        return match rest.strip_prefix("::") {
+            _ if name.is_empty() => Vec::new(),
+            Some(rest) if !rest.starts_with(['<', '*']) => {
+                paths(rest).iter().map(|path| Path::new(name).join(path)).collect()
             }
+            _ => vec![name.into()],
+        };
+    };
+    let (mut found, mut depth) = (paths(group), 0);
+    for (at, letter) in group.char_indices() {
+        match letter {
+            '{' => depth += 1,
+            '}' if depth == 0 => break,
+            '}' => depth -= 1,
+            ',' if depth == 0 => found.extend(paths(&group[at + 1..])),
+            _ => {}
         }
     }
-    modules
+    found
+}
+
+/// The paths that follow `prefix` in a text.
+fn paths_after(text: &str, prefix: &str) -> Vec<PathBuf> {
+    text.match_indices(prefix).flat_map(|(at, _)| paths(&text[at + prefix.len()..])).collect()
 }
 
 #[test]
@@ -195,7 +208,8 @@ fn modules_import_only_those_below_them() {
                 continue;
             }
             let own = height(module).unwrap_or_else(|| panic!("{root}/{module} has no place in LAYERS"));
-            for other in imported(&code(&path), "crate::") {
+            for other in paths_after(&code(&path), "crate::") {
+                let other = other.iter().next().unwrap().to_str().unwrap();
                 let is_below = height(other).is_none_or(|height| height <= own);
                 assert!(is_below, "{root}/{}: {module} imports {other}, which is above it", name.display());
             }
@@ -203,34 +217,35 @@ fn modules_import_only_those_below_them() {
     }
 }
 
-/// The files of its own folder that each file imports, also through a re-export of the folder's `mod.rs`.
-fn sibling_imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
-    let mut imports = BTreeMap::new();
-    for path in files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs")) {
-        let module = if path.ends_with("mod.rs") { path.parent().unwrap().into() } else { path.with_extension("") };
-        let parent = fs::read_to_string(module.with_file_name("mod.rs")).unwrap_or_default();
-        let exports: Vec<_> = parent.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()).collect();
-        let home = |name: &str| {
-            let export = exports.iter().find(|export| !name.is_empty() && words(export).any(|word| word == name));
-            module.with_file_name(export.and_then(|export| words(export).next()).unwrap_or(name))
-        };
-        let code = code(&path);
-        // `folder::file` does not import the folder's `mod.rs`.
-        let is_file = |name: &&str, rest: &str| {
-            module.with_file_name(name).join(format!("{}.rs", words(rest).next().unwrap())).exists()
-        };
-        let is_passed = |name: &&str| code.split(&format!("{name}::")).nth(1).is_some_and(|rest| is_file(name, rest));
-        let others = imported(&code, "super::").into_iter().filter(|name| !is_passed(name)).map(home).collect();
-        imports.insert(module, others);
-    }
-    imports
+/// The module that declares an item, also where another module exports it.
+fn home(item: &Path, modules: &BTreeMap<PathBuf, String>) -> Option<PathBuf> {
+    let (module, code) = item.ancestors().find_map(|module| modules.get_key_value(module))?;
+    let name = item.strip_prefix(module).unwrap().iter().next();
+    let is_export = |export: &PathBuf| name.is_some() && export.file_name() == name;
+    let export = paths_after(&code.replace("self::", ""), "pub use ").into_iter().find(is_export);
+    export.map_or(Some(module.clone()), |export| home(&module.join(export), modules))
+}
+
+/// The modules that each one imports, without those that it is a part of.
+fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
+    let module =
+        |path: &Path| if path.ends_with("mod.rs") { path.parent().unwrap().into() } else { path.with_extension("") };
+    let sources = files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs"));
+    let modules: BTreeMap<PathBuf, String> = sources.map(|path| (module(&path), code(&path))).collect();
+    let imports = modules.iter().map(|(module, code)| {
+        let near = paths_after(code, "super::").into_iter().map(|item| module.with_file_name(item));
+        let far = paths_after(code, "crate::").into_iter().map(|item| Path::new(ROOT).join(root).join(item));
+        let homes = near.chain(far).filter_map(|item| home(&item, &modules));
+        (module.clone(), homes.filter(|home| !module.starts_with(home)).collect())
+    });
+    imports.collect()
 }
 
 /// Files that import each other want another one below them. The simulator may have pairs.
 #[test]
 fn files_import_each_other_in_no_circle() {
     for (root, files_max) in [("src", 1), ("sim/src", 2), ("sim/env/src", 2)] {
-        let mut reached = sibling_imports(root);
+        let mut reached = imports(root);
         for via in reached.keys().cloned().collect::<Vec<_>>() {
             let further = reached[&via].clone();
             reached
