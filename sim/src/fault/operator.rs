@@ -2,7 +2,7 @@
 //! administrator's would. A refusal with a reason counts as skipped.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -23,9 +23,9 @@ const AGAIN: Duration = Duration::from_millis(500);
 /// How often an operator asks then.
 const NOT_NOW_MAX: u32 = 4;
 
-/// Stores that an operator has drained, and did not undrain yet.
+/// Drains that have not ended: the store, by the place of the fault in its plan. Drains of one store may overlap.
 #[derive(Clone, Default)]
-pub struct Drained(Arc<Mutex<BTreeSet<u64>>>);
+pub struct Drained(Arc<Mutex<BTreeMap<usize, u64>>>);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -213,38 +213,31 @@ impl FaultType for Drain {
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, drained) = (&site.cluster, &site.drained);
         let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
-        drained.0.lock().expect("no holder panics").insert(store);
-        if !post(cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await {
-            // It may have been decided all the same.
-            drained.undrain(cluster, store).await;
-            return Injected::Skipped;
+        drained.0.lock().expect("no holder panics").insert(site.number, store);
+        let is_done = post(cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await;
+        if is_done {
+            site.report(self.lasts, &format!("an administrator drains {}", StoreId(store)));
+            cluster.sleep(self.lasts).await;
         }
-        site.report(self.lasts, &format!("an administrator drains {}", StoreId(store)));
-        cluster.sleep(self.lasts).await;
-        drained.undrain(cluster, store).await;
-        Injected::Yes
+        // A command without an answer may have been decided all the same.
+        undrain(cluster.clone(), store).await;
+        drained.0.lock().expect("no holder panics").remove(&site.number);
+        if is_done { Injected::Yes } else { Injected::Skipped }
+    }
+}
+
+async fn undrain(world: impl Cluster, store: u64) {
+    let mut number = 0;
+    while !post(&world, number, "/operators", format!("{{\"command\":\"undrain\",\"store\":{store}}}")).await {
+        number += 1;
+        world.sleep(AGAIN).await;
     }
 }
 
 impl Drained {
-    async fn undrain(&self, world: &impl Cluster, store: u64) {
-        for number in 0.. {
-            let body = format!("{{\"command\":\"undrain\",\"store\":{store}}}");
-            if post(world, number, "/operators", body).await {
-                break;
-            }
-            world.sleep(AGAIN).await;
-        }
-        self.0.lock().expect("no holder panics").remove(&store);
-    }
-
-    /// Ends all drains, as soon as Prophet can be asked: a task for each.
+    /// Ends all drains, as soon as Prophet can be asked: a task for each store.
     pub fn end<G: Cluster>(&self, world: &G) -> Vec<impl Future<Output = ()> + Send + use<G>> {
-        let stores: Vec<_> = self.0.lock().expect("no holder panics").iter().copied().collect();
-        let end = |store| {
-            let (drained, world) = (self.clone(), world.clone());
-            async move { drained.undrain(&world, store).await }
-        };
-        stores.into_iter().map(end).collect()
+        let stores: BTreeSet<_> = self.0.lock().expect("no holder panics").values().copied().collect();
+        stores.into_iter().map(|store| undrain(world.clone(), store)).collect()
     }
 }
