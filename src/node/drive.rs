@@ -72,7 +72,8 @@ pub(super) struct Pace {
     pub metrics: Arc<Metrics>,
 }
 
-/// Drives `machine` until the inbox is closed or the machine is over, and returns it. `deliver` sends its messages.
+/// Drives `machine` until the inbox is closed or the machine is over, and returns it. `deliver` sends its messages;
+/// for the store that is [`super::dispatch::Outbox::deliver`].
 pub(super) async fn drive<E: Env, M: Driven>(
     env: E,
     engine: Engine,

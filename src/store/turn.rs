@@ -109,7 +109,7 @@ impl Store {
         }
         self.work_on_sending(&mut out)?;
         self.work_on_exports(&view, &mut out)?;
-        self.end_installing(installed, batch);
+        self.acknowledge_installed(installed, batch);
         self.work_on_recoveries(batch, &mut out)?;
         self.destroy_removed(batch, &mut out)?;
         self.sweep_garbage(batch)?;

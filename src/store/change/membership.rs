@@ -74,7 +74,7 @@ impl Store {
     fn message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
         let is_range_free = message.range.as_ref().is_some_and(|range| self.keys.is_free(shard, range));
-        let creation = PendingCreation::Uninitialised { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
+        let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // A new leader's first append may come before the split is applied here, or while the batch is written.
         let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
         match early::kind(message) {
@@ -173,8 +173,8 @@ impl Store {
     }
 }
 
-/// Whether the message is for a later replica than ours. A store has one replica of a shard at a time, so ours was
-/// removed then.
+/// Whether a message that our replica does not take shows its removal: the sender has a newer membership, with another
+/// replica on this store.
 fn is_superseded(ours: &Replica, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
     match ours {
         Replica::AwaitingSnapshot(open) | Replica::Serving(open) => epoch.conf_ver > open.group.conf_ver(),

@@ -9,10 +9,7 @@ use crate::{
     engine::{Batch, EngineError, Table},
     raft::Group,
     shard::{KvMachine, Sums},
-    store::{
-        Store, StoreReady,
-        lifecycle::replica::{Replica, State},
-    },
+    store::{Store, StoreReady, lifecycle::replica::State},
     types::{Epoch, Fact, Shard, ShardId},
     wire::{Leaderless, Recovery},
 };
@@ -30,10 +27,9 @@ impl Store {
 
     /// Whether the replica of `shard` has data, will have some soon, or cannot be asked.
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
-        match self.replicas.get(shard) {
-            None => false,
-            Some(Replica::AwaitingSnapshot(_)) => self.receiving.has(shard),
-            Some(_) => true,
+        match self.replicas.active(shard) {
+            Some(group) => group.machine().is_some() || self.receiving.has(shard),
+            None => self.replicas.get(shard).is_some(),
         }
     }
 

@@ -1,19 +1,20 @@
 //! The life of a replica. Each change of its state is a function of this file:
 //!
-//! | from | to | function | decided in |
+//! | from | to | function | when |
 //! |---|---|---|---|
-//! | | `Creating` | `write_creations` | [`super::change::membership`]: an order of Prophet, or a message of a peer |
-//! | | `Creating` | `create_with_data` | [`super::change::split`], [`super::change::recover`] |
-//! | `Creating` | `AwaitingSnapshot`, `Serving` | `open_created` | the next turn |
-//! | the disk | the same | `open_replica` | the start of the store |
-//! | active | `Installing` | `begin_install` | [`super::snapshot::receive`]: the last chunk is staged |
-//! | `Installing` | `Serving` | `finish_install` | [`super::snapshot::install`]: all rows are in place |
-//! | open | `Quarantined` | `quarantine` | any call that finds damage, see [`super::change::quarantine`] |
-//! | active | `Removing` | `mark_removed` | [`super::change::membership`]: a newer membership lacks it |
-//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of the turn |
-//! | active | a tombstone | `erase`, `write_tombstone` | [`super::change::recover`] |
+//! | nothing | `Creating` | `write_creations` | Prophet orders it, or a peer sends it a message |
+//! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery leaves its rows here |
+//! | `Creating`, on disk | active, `Quarantined` | `open_replica` | the next turn, or the start of the store |
+//! | active | `Installing` | `begin_install` | all chunks of a snapshot are staged, and their sums match |
+//! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
+//! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion of its group fails |
+//! | active | `Removing` | `mark_removed` | a newer membership lacks it |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the turn after that mark |
+//! | `Removing` | as before the mark | `destroy_removed` | a recovery still needs its rows |
+//! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
 //!
-//! *Active* are `AwaitingSnapshot`, `Serving` and `Removing`. *Open* are these and `Installing`.
+//! *Active* are `AwaitingSnapshot`, `Serving` and `Removing`: the group takes ticks and messages. *Open* are these and
+//! `Installing`. [`super::change::membership`] decides on creation and removal, and [`super::snapshot`] moves the rows.
 //!
 //! Invariants:
 //! - a shard has one replica on a store, in one state;
@@ -39,7 +40,7 @@ pub(super) enum PendingCreation {
     /// The first replica of a new shard: empty, with data from the start.
     First(Shard),
     /// A replica that waits for its first snapshot.
-    Uninitialised {
+    AwaitingSnapshot {
         shard: ShardId,
         replica: ReplicaId,
         /// `conf_ver` of the leader or candidate that counts on it.
@@ -53,7 +54,7 @@ impl Store {
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.creations) {
             match creation {
-                PendingCreation::First(Shard { id, .. }) | PendingCreation::Uninitialised { shard: id, .. }
+                PendingCreation::First(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // An earlier creation or a snapshot took its keys since it was ordered.
                 PendingCreation::First(shard) if !self.keys.is_free(shard.id, &shard.range) => {}
@@ -62,7 +63,7 @@ impl Store {
                     Group::write_first(shard.id, replica, &shard.peers, &KvMachine::empty(shard.clone()), batch)?;
                     self.create_with_data(shard, None);
                 }
-                PendingCreation::Uninitialised { shard, replica, first_conf_ver } => {
+                PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
                     Group::<KvMachine>::write_uninitialised(shard, replica, first_conf_ver, batch);
                     self.replicas.put(shard, Replica::Creating(Creating { shard: None, first_leader: None }));
                 }
@@ -207,7 +208,8 @@ impl Store {
             let is_quarantined = self.replicas.is(shard, State::Quarantined);
             if stays && !is_quarantined {
                 let open = self.replicas.take_active(shard);
-                self.replicas.put(shard, Replica::Serving(open));
+                let state = if open.group.machine().is_some() { Replica::Serving } else { Replica::AwaitingSnapshot };
+                self.replicas.put(shard, state(open));
                 continue;
             }
             let replica =

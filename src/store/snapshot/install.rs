@@ -117,7 +117,7 @@ impl Store {
         out: &mut StoreReady,
     ) -> Result<(), EngineError> {
         let shard = receiving.head.shard;
-        if !self.is_complete(&receiving, batch.view())? {
+        if !self.may_install(&receiving, batch.view())? {
             self.keys.end_reservation(shard);
             self.receiving.discard(receiving.stage);
             self.next_ready.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
@@ -134,7 +134,7 @@ impl Store {
     }
 
     /// Whether the machine in the snapshot has the staged rows and the reserved keys, and the replica still needs it.
-    fn is_complete(&mut self, receiving: &Receiving, view: &View) -> Result<bool, EngineError> {
+    fn may_install(&mut self, receiving: &Receiving, view: &View) -> Result<bool, EngineError> {
         let (head, shard) = (&receiving.head, receiving.head.shard);
         let counted = contained_rows(|| Group::<KvMachine>::machine_of(head, view))?;
         let is_same = |machine: &KvMachine| {
@@ -179,7 +179,7 @@ impl Store {
     /// Ends the installations whose snapshots raft took in this turn: the replicas hold the keys now, and the
     /// reservations end. If a replica was quarantined in that step, its data are new, but its group row is still the
     /// old one. So its row in `Table::Install` stays, and the installation goes on when the replica is opened again.
-    pub(in crate::store) fn end_installing(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
+    pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
         for Installing { head, id, stage, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(head.shard) {
                 quarantined.stage = Some(stage);
