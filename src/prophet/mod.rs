@@ -132,7 +132,7 @@ impl Prophet {
         mut rng: Rng,
         view: &View,
     ) -> Result<Prophet, EngineError> {
-        let mut group = Group::open(ShardId::METADATA, incarnation, config.group.clone(), rng.fork(), view)?;
+        let mut group = Group::open(ShardId::METADATA, incarnation, config.group.clone(), rng.fork(), 0, view)?;
         group.campaign_alone();
         Ok(Prophet {
             group,

@@ -50,7 +50,7 @@ impl Prophet {
         let Some(Survivor::IsWritten(ticket)) = self.survivor else { return Ok(()) };
         self.survivor = None;
         let (config, rng) = (self.config.group.clone(), self.rng.fork());
-        self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, view)?;
+        self.group = Group::open(ShardId::METADATA, self.incarnation, config, rng, self.ticks, view)?;
         self.group.campaign_alone();
         tracing::warn!("this node goes on as the only member of Prophet");
         self.next_ready.send_before_commit.push(Send::Reply { ticket, reply: ProphetReply::Accepted });

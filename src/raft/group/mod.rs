@@ -226,12 +226,14 @@ impl<M: Machine> Group<M> {
         self.waiting() + outcomes.len() + reads.len() + refused_reads.len()
     }
 
-    /// Opens the replica of `shard` from `view`.
+    /// Opens the replica of `shard` from `view`. `ticks` is the counter of [`Self::tick`]: the group may lead before its
+    /// first tick, and must count the silence of its followers from now.
     pub fn open(
         shard: ShardId,
         incarnation: Incarnation,
         config: GroupConfig,
         mut rng: Rng,
+        ticks: u64,
         view: &View,
     ) -> Result<Group<M>, EngineError> {
         let row =
@@ -266,9 +268,9 @@ impl<M: Machine> Group<M> {
             outstanding: None,
             next_ready,
             heard: BTreeMap::new(),
-            ticks: 0,
+            ticks,
             now: None,
-            changed_at: 0,
+            changed_at: ticks,
             delayed_timeout_now: None,
             successor: None,
             read_bytes_max: u64::MAX,

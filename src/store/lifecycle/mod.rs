@@ -107,7 +107,7 @@ impl Store {
     pub(super) fn open_replica(&mut self, shard: ShardId, view: &View) -> Result<(), EngineError> {
         let (incarnation, config, rng) = (self.incarnation, self.config.group.clone(), self.rng.fork());
         let opened = contained_rows(|| {
-            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, view)?;
+            let mut group = Group::<KvMachine>::open(shard, incarnation, config, rng, self.peers.ticks, view)?;
             group.campaign_alone();
             Ok(Box::new(Open { group, announced: None }))
         });
