@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Hunts planted bugs with seeds, and writes the tables of docs/evidence.md. Takes about half an hour.
-#   .ci/evidence.sh [SIMULATOR]   a build with --features planted
+#   .ci/evidence.sh [SIMULATOR [TABLE]]   a build with --features planted; `steering` or `unplanned`
 set -euo pipefail
 cd "$(dirname "$0")/.."
 sim=${1:-target/release/matrixkv-sim}
@@ -15,18 +15,19 @@ hunt() {
 about() { awk -v name="\"$1\"," '$1 == "///" { $1 = ""; text = text $0; next } $3 == name { print text } { text = "" }' src/planted.rs; }
 write() { tee -a /dev/stderr | bash .ci/insert.sh "$1" docs/evidence.md; }
 
-{
-    echo "| bug | first seed | \`membership\` | \`steered\` |"
-    echo "|---|---|---|---|"
+steering() {
+    echo "| bug | seeds until found (invariant), from seed 10000, 20000, and so on |"
+    echo "|---|---|"
     for bug in inherit-without-proposing read-index-kept-across-split stale-operator-obeyed; do
-        for first in 0 1000; do echo "| \`$bug\` | $first | $(hunt $bug membership $first) | $(hunt $bug steered $first) |"; done
+        echo "| \`$bug\` | $(for first in {1..5}0000; do hunt $bug steered "$first"; done | paste -sd , | sed 's/,/, /g') |"
     done
-} | write steering
-{
+}
+unplanned() {
     echo "| bug | what it does | seeds until found (invariant) |"
     echo "|---|---|---|"
     for bug in scan-ends-at-empty-page replay-empty-as-removed forget-snapshot-term count-split-key-left refresh-for-ever \
         count-refused-requests look-for-room-once read-index-before-first-commit keep-reserved-keys weigh-removed-replicas; do
         echo "| \`$bug\` |$(about $bug) | $(hunt $bug all 0) |"
     done
-} | write unplanned
+}
+for table in ${2:-steering unplanned}; do "$table" | write "$table"; done

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Seeds that run before a source learns from them. It is fixed, so that the number of jobs changes no result.
-const ROUND: u64 = 6;
+const ROUND: u64 = 4;
 
 /// The invariants that a bug breaks: what finds it must be one of them, since a crash by accident proves little.
 pub fn expected(bug: Bug) -> &'static [Invariant] {
@@ -175,9 +175,10 @@ pub fn hunt(bug: Bug, setup: &Hunt) -> Mutant {
 impl Mutant {
     fn hunt_in(&mut self, source: &mut Source, setup: &Hunt) -> Option<Report> {
         for first in setup.seeds.clone().step_by(ROUND as usize) {
-            for report in setup.runs(self.bug, source, first..(first + ROUND).min(setup.seeds.end)) {
+            let reports = setup.runs(self.bug, source, first..(first + ROUND).min(setup.seeds.end));
+            source.learn(&reports);
+            for report in reports {
                 self.tried += 1;
-                source.learn(&report);
                 match report.violations.first() {
                     Some(violation) if may_break(self.bug, violation.invariant) => return Some(report),
                     Some(_) => self.misfires.push((source.name().to_owned(), report.knobs.seed)),

@@ -1,10 +1,7 @@
 //! The coverage of a run: which facts followed each other in a shard, and which came during which faults.
 //! [`crate::steer`] compares runs by it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{Fact, ShardId};
 use xxhash_rust::xxh3::xxh3_64;
@@ -12,13 +9,16 @@ use xxhash_rust::xxh3::xxh3_64;
 /// One of the things that a run can reach, as a number.
 pub type Feature = u64;
 
+/// The features of a run, each with the time at which the run first reached it.
+pub type Reached = BTreeMap<Feature, Duration>;
+
 /// Facts that count as having followed each other, the last one included.
 const IN_A_ROW: usize = 3;
 
 /// Collects what a run reaches.
 #[derive(Default)]
 pub(super) struct Coverage {
-    reached: BTreeSet<Feature>,
+    reached: Reached,
     /// The last facts of each shard, by kind, each with its node.
     last: BTreeMap<ShardId, [(u8, usize); IN_A_ROW]>,
     /// Faults by kind, and when they end.
@@ -35,9 +35,11 @@ impl Coverage {
         let [first, second, third] = last.map(|(kind, node)| (u64::from(kind), node));
         let same = [first.1 == second.1, second.1 == third.1, first.1 == third.1].map(u64::from);
         let row = [first.0, second.0, third.0, same[0], same[1], same[2]];
-        self.reached.insert(row.into_iter().fold(0, |number, part| number << 8 | part));
+        self.reached.entry(row.into_iter().fold(0, |number, part| number << 8 | part)).or_insert(at);
         self.faults.retain(|(_, until)| *until >= at);
-        self.reached.extend(self.faults.iter().map(|(fault, _)| fault << 8 | u64::from(kind)));
+        for (fault, _) in &self.faults {
+            self.reached.entry(fault << 8 | u64::from(kind)).or_insert(at);
+        }
     }
 
     pub(super) fn fault(&mut self, until: Duration, text: &str) {
@@ -50,7 +52,7 @@ impl Coverage {
         self.faults.clear();
     }
 
-    pub(super) fn take(&mut self) -> BTreeSet<Feature> {
+    pub(super) fn take(&mut self) -> Reached {
         std::mem::take(&mut self.reached)
     }
 }
@@ -73,6 +75,7 @@ fn kind(fact: &Fact) -> Option<(ShardId, u8)> {
         Fact::Quarantined { shard, .. } => (shard, 13),
         Fact::Stale { shard, what } => (shard, 14 + *what as u8),
         Fact::Described { shard, .. } => (&shard.id, 32 + shard.peers.len().min(15) as u8),
+        Fact::OperatorEnded { is_done, .. } => (&ShardId::METADATA, 48 + u8::from(*is_done)),
         _ => return None,
     };
     Some((*shard, kind))

@@ -30,7 +30,7 @@ pub mod sums;
 mod words;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt,
     ops::Range,
     sync::{Arc, Mutex},
@@ -42,7 +42,7 @@ use tokio::sync::oneshot;
 
 pub use self::{
     by_key::Finding,
-    coverage::Feature,
+    coverage::{Feature, Reached},
     moment::Moment,
     story::{Line, Story},
 };
@@ -361,7 +361,7 @@ impl Observer {
     }
 
     /// Takes out what the run reached.
-    pub fn take_reached(&self) -> BTreeSet<Feature> {
+    pub fn take_reached(&self) -> Reached {
         self.lock().coverage.take()
     }
 
@@ -403,7 +403,7 @@ impl Inner {
     }
 
     fn report_moment(&mut self, node: usize, fact: &Fact) {
-        let Some(now) = Moment::of(fact, |shard| !self.ranges.knows(shard)) else { return };
+        let Some(now) = Moment::of(fact, |shard| self.ranges.newest(shard)) else { return };
         for (_, waiting) in self.waiting.extract_if(.., |(moment, _)| *moment == now) {
             // A fault that everything was healed before has left.
             let _ = waiting.send(node);

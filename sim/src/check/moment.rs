@@ -1,8 +1,8 @@
 //! Moments that facts show, for faults that wait for one.
 
-use std::fmt;
+use std::{cmp::Ordering, fmt};
 
-use matrixkv::types::{Fact, ShardId};
+use matrixkv::types::{Fact, Shard, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// A moment that facts show.
@@ -23,11 +23,16 @@ pub enum Moment {
     Voted,
     /// A leader begins to hand its leadership over.
     Transferring,
+    /// The first replica has applied a membership change that adds a voter.
+    Promoted,
+    /// The first replica has applied a membership change that removes a voter.
+    Removed,
 }
 
 impl Moment {
-    /// The moment that this fact shows, if it shows one. A split counts when its first replica applies it.
-    pub(super) fn of(fact: &Fact, is_first: impl Fn(ShardId) -> bool) -> Option<Moment> {
+    /// The moment that this fact shows, if it shows one. A change of a shard counts when its first replica applies it.
+    /// `newest` gives the descriptor of a shard before this fact.
+    pub(super) fn of<'a>(fact: &Fact, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
         match fact {
             Fact::SplitProposed { .. } => Some(Moment::Proposed),
             Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),
@@ -35,7 +40,15 @@ impl Moment {
             Fact::Voting { .. } => Some(Moment::Voting),
             Fact::Transferring { .. } => Some(Moment::Transferring),
             Fact::Voted { vote, .. } if !vote.is_none() => Some(Moment::Voted),
-            Fact::Split { right, .. } if is_first(right.id) => Some(Moment::Applied),
+            Fact::Split { right, .. } if newest(right.id).is_none() => Some(Moment::Applied),
+            Fact::Described { shard, .. } => {
+                let before = newest(shard.id).filter(|before| before.epoch.is_older_than(shard.epoch))?;
+                match shard.voters().count().cmp(&before.voters().count()) {
+                    Ordering::Greater => Some(Moment::Promoted),
+                    Ordering::Less => Some(Moment::Removed),
+                    Ordering::Equal => None,
+                }
+            }
             _ => None,
         }
     }
@@ -51,6 +64,8 @@ impl fmt::Display for Moment {
             Moment::Voting => "a vote is being written",
             Moment::Transferring => "a leader begins to hand over",
             Moment::Voted => "a vote is on disk",
+            Moment::Promoted => "a learner becomes a voter",
+            Moment::Removed => "a voter is removed",
         })
     }
 }

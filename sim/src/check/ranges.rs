@@ -75,9 +75,9 @@ impl Ranges {
         members.map(|((node, _), replica)| (*node, *replica)).collect()
     }
 
-    /// Whether this shard was reported.
-    pub(super) fn knows(&self, shard: ShardId) -> bool {
-        self.newest.contains_key(&shard)
+    /// The newest descriptor of `shard`.
+    pub(super) fn newest(&self, shard: ShardId) -> Option<&Shard> {
+        self.newest.get(&shard)
     }
 
     /// The newest descriptor of every shard.

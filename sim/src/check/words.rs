@@ -17,15 +17,14 @@ impl Known {
         match what {
             What::World(text) => Some(text.clone()),
             What::Fact(_, Fact::Decision(text)) if text.ends_with("operator done") => None,
+            What::Fact(_, Fact::Uses { .. }) => None,
             What::Fact(node, Fact::Decision(text)) => Some(format!("Prophet on node{node}: {text}")),
-            What::Fact(node, fact) => {
-                self.describe_fact(fact).map(|describe_fact| format!("node{node}: {describe_fact}"))
-            }
+            What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
         }
     }
 
     fn describe_fact(&mut self, fact: &Fact) -> Option<String> {
-        let describe_fact = match fact {
+        let text = match fact {
             Fact::Described { shard, .. } => return self.learn(shard),
             Fact::Split { left, right, .. } => {
                 let is_news = self.learn(left).is_some() | self.learn(right).is_some();
@@ -57,7 +56,7 @@ impl Known {
             Fact::Disk(DiskFact::Failed(why)) => format!("the disk failed: {why}"),
             fact => format!("{fact:?}"),
         };
-        Some(describe_fact)
+        Some(text)
     }
 
     /// The news in `shard`.

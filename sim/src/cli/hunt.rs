@@ -28,8 +28,8 @@ pub struct Hunt {
     /// How many seeds at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Which faults, several in turn: steered by what earlier runs reached; or all, calm, storm, disk, membership, or a
-    /// file like those in cfg/profiles/
+    /// Which faults, several in turn: steered by what earlier runs reached; episodes, which is the same without
+    /// steering; all, calm, storm, disk, membership, or a file like those in cfg/profiles/
     #[arg(long, value_delimiter = ',', default_values = ["steered"])]
     profile: Vec<Source>,
     /// Where failures are kept
@@ -73,7 +73,7 @@ fn failures(source: &mut Source, seeds: &Range<u64>, jobs: usize) -> Vec<Report>
         reports.lock().expect("no worker panics").push(report);
     });
     let mut reports = reports.into_inner().expect("no worker panics");
-    reports.iter().for_each(|report| source.learn(report));
+    source.learn(&reports);
     reports.retain(|report| report.verdict() != Verdict::Passed);
     reports
 }

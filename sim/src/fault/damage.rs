@@ -72,7 +72,7 @@ impl FaultType for Damage {
     const TAKES_A_VOTER: bool = true;
 
     fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
-        Damage { node, group: rng.below(64), what: pick(&[Broken::Row, Broken::Entry, Broken::Contradiction], rng) }
+        Damage { node, group: rng.below(64), what: pick(rng, &[Broken::Row, Broken::Entry, Broken::Contradiction]) }
     }
 
     fn nodes(&self) -> Vec<usize> {
@@ -163,7 +163,7 @@ impl FaultType for BitFlip {
     const TAKES_A_VOTER: bool = true;
 
     fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
-        BitFlip { node, part: pick(&[Part::Any, Part::Log, Part::Data], rng) }
+        BitFlip { node, part: pick(rng, &[Part::Any, Part::Log, Part::Data]) }
     }
 
     fn nodes(&self) -> Vec<usize> {

@@ -116,7 +116,7 @@ impl FaultType for BadLink {
     const NAMES: &'static [&'static str] = &["bad-link"];
 
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let links = pick(Worse::ALL, rng).draw(knobs.links, rng);
+        let links = pick(rng, Worse::ALL).draw(knobs.links, rng);
         let (from, to) = draw_pair(knobs, rng);
         BadLink { from, to, links, lasts }
     }

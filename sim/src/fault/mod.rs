@@ -38,10 +38,10 @@ pub use self::{
     process::{Kill, KillLoop, Pause, Restart},
     stranger::{Stranger, Who},
 };
-pub(crate) use self::{links::check_links, network::heal_links};
+pub(crate) use self::{links::check_links, moment::draw_soon, network::heal_links};
 use crate::{
     cluster::Cluster,
-    knobs::Knobs,
+    knobs::{Knobs, pick},
     show,
     target::Target,
     world::{State, World},
@@ -174,10 +174,6 @@ fn draw_pair(knobs: &Knobs, rng: &mut Rng) -> (usize, usize) {
     let a = rng.below(nodes);
     let b = (a + rng.between(1, nodes - 1)) % nodes;
     (a as usize, b as usize)
-}
-
-fn pick<T: Copy>(all: &[T], rng: &mut Rng) -> T {
-    all[rng.below(all.len() as u64) as usize]
 }
 
 /// Whether a cluster of one node can have this kind of fault.

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{check::Moment, env::pause, knobs::Knobs, show, span, target::Target, world::World};
 
-/// The harm to the node at which the moment comes.
+/// The harm to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Harm {
@@ -44,7 +44,7 @@ impl fmt::Display for Harm {
     }
 }
 
-/// Waits for the next such moment, and harms the node at which it comes.
+/// Waits for the next such moment, and harms a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AtMoment {
@@ -53,6 +53,9 @@ pub struct AtMoment {
     /// How long after it.
     #[serde(with = "span")]
     pub delay: Duration,
+    /// The node that is harmed, if it is not the one at which the moment comes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub victim: Option<Target>,
     /// The harm.
     pub harm: Harm,
     /// How long it lasts.
@@ -64,26 +67,26 @@ impl AtMoment {
     /// Soon after the moment, within what a commit or a message takes. Half of them last about as long as an election,
     /// so that some groups have a new leader when they are over and some have not.
     fn draw_any(knobs: &Knobs, rng: &mut Rng) -> Self {
-        let moment = pick(&[Moment::Proposed, Moment::Applied, Moment::Receiving, Moment::Installing], rng);
+        let moment = pick(rng, &[Moment::Proposed, Moment::Applied, Moment::Receiving, Moment::Installing]);
         let moment = if rng.chance(0.1) { Moment::Voted } else { moment };
         let harms = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::DiskStall, Harm::DiskStall];
-        let harm = pick(&harms, rng);
+        let harm = pick(rng, &harms);
         let delay = draw_soon(rng, 7);
         let about_an_election = knobs.election_timeout() * rng.between(10, 20) as u32 / 10;
         let lasts = if rng.chance(0.5) { about_an_election } else { draw_span(rng, 100, 6000) };
-        AtMoment { moment, delay, harm, lasts }
+        AtMoment { moment, delay, victim: None, harm, lasts }
     }
 
     /// An old leader that hears no other node does not know that there is a new one.
     fn draw_at_transfer(rng: &mut Rng, lasts: Duration) -> Self {
-        let harm = pick(&[Harm::Deaf, Harm::Deaf, Harm::Deaf, Harm::Isolate, Harm::Pause, Harm::Kill], rng);
-        AtMoment { moment: Moment::Transferring, delay: draw_soon(rng, 5), harm, lasts }
+        let harm = pick(rng, &[Harm::Deaf, Harm::Deaf, Harm::Deaf, Harm::Isolate, Harm::Pause, Harm::Kill]);
+        AtMoment { moment: Moment::Transferring, delay: draw_soon(rng, 5), victim: None, harm, lasts }
     }
 
     /// A commit has a record, its sync, and the head of the journal. Later operations belong to the next one.
     fn draw_at_vote(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = Harm::ArmedCrash(rng.between(1, 4));
-        AtMoment { moment: Moment::Voting, delay: Duration::ZERO, harm, lasts }
+        AtMoment { moment: Moment::Voting, delay: Duration::ZERO, victim: None, harm, lasts }
     }
 }
 
@@ -112,7 +115,12 @@ impl FaultType for AtMoment {
     }
 
     fn words(&self) -> String {
-        format!("{}, {} after {}", self.harm, show::time(self.delay), self.moment)
+        let victim = self.victim.map_or(String::new(), |victim| victim.words() + ": ");
+        format!("{victim}{}, {} after {}", self.harm, show::time(self.delay), self.moment)
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        self.victim.map_or(Vec::new(), Target::named)
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
@@ -120,6 +128,9 @@ impl FaultType for AtMoment {
             return Injected::Skipped;
         };
         pause(self.delay).await;
+        let Some(number) = site.cluster.resolve(self.victim.unwrap_or(Target::Node(number))) else {
+            return Injected::Skipped;
+        };
         let (node, lasts) = (Target::Node(number), self.lasts);
         match self.harm {
             Harm::Kill => Kill { node, down: lasts }.simulate(site).await,
@@ -170,7 +181,7 @@ impl FaultType for Rush {
 }
 
 /// At once, or within half a millisecond and up to so many doublings less one of that.
-fn draw_soon(rng: &mut Rng, doublings: u64) -> Duration {
+pub(crate) fn draw_soon(rng: &mut Rng, doublings: u64) -> Duration {
     let doublings = rng.below(doublings);
     if rng.chance(0.3) { Duration::ZERO } else { Duration::from_micros(rng.between(0, 500 << doublings)) }
 }

@@ -113,7 +113,7 @@ impl FaultType for Stranger {
     const NAMES: &'static [&'static str] = &["stranger"];
 
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        Stranger { node: draw_node(knobs, rng), who: pick(&[Who::Cluster, Who::Protocol, Who::HalfFrame], rng) }
+        Stranger { node: draw_node(knobs, rng), who: pick(rng, &[Who::Cluster, Who::Protocol, Who::HalfFrame]) }
     }
 
     fn nodes(&self) -> Vec<usize> {

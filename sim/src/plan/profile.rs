@@ -4,14 +4,10 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
 use serde::Deserialize;
 
-use super::Plan;
 use crate::fault::Fault;
 
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
-
-/// The same where a plan is varied: each generation may double the faults of the one before.
-const VARIED_MAX: u64 = 40;
 
 /// The profiles that come with the simulator.
 const KNOWN: [(&str, &str); 7] = [
@@ -66,24 +62,6 @@ impl Profile {
     /// The default profile for another store than MatrixKV.
     pub fn target() -> Self {
         "target".parse().expect("our own profiles are sound")
-    }
-
-    /// A profile that draws about the faults of `plan`, and now and then others.
-    pub fn like(plan: &Plan) -> Self {
-        let mut profile = Self::all();
-        profile.name = "steered".into();
-        profile.faults.values_mut().for_each(|frequency| frequency.chance /= 4.0);
-        let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-        for (_, timed) in plan.faults_of(false) {
-            *counts.entry(timed.fault.name()).or_default() += 1;
-        }
-        // Rare orders of facts come from faults that wait for a fact, so each such run has many of them.
-        counts.insert("at-moment", VARIED_MAX);
-        for (kind, count) in counts {
-            let frequency = Frequency { chance: 0.9, most: (2 * count).min(VARIED_MAX) };
-            profile.faults.insert(kind.to_owned(), frequency);
-        }
-        profile
     }
 
     /// The names of those that come with the simulator.

@@ -2,7 +2,7 @@
 //! repeats the run.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt,
     path::{Path, PathBuf},
     time::Duration,
@@ -12,7 +12,7 @@ use matrixkv::planted::Bug;
 
 use super::Recorded;
 use crate::{
-    check::{Feature, Invariant, Line, Story, Violation, converge},
+    check::{Invariant, Line, Reached, Story, Violation, converge},
     knobs::Knobs,
     plan::{Plan, Profile, file::PlanFile},
     record::Counters,
@@ -56,7 +56,7 @@ pub struct Report {
     /// All numbers.
     pub counters: Counters,
     /// Its coverage, to be compared with other runs.
-    pub reached: BTreeSet<Feature>,
+    pub reached: Reached,
     /// The hash of the trace; real processes have none.
     pub trace_hash: Option<u64>,
     /// Simulated time, or real time where it is.

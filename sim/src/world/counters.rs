@@ -12,7 +12,7 @@ fn words_of(what: Stale) -> &'static str {
         Stale::Order => "void orders",
         Stale::Removed => "messages of removed replicas",
         Stale::Destroyed => "messages for destroyed replicas",
-        Stale::Early => "messages for unborn replicas",
+        Stale::Early => "messages for missing replicas",
     }
 }
 

@@ -53,7 +53,7 @@ pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
         let crash = |n| {
             let (delay, lasts) = (millis(n as u64 / 4), millis(300));
-            AtMoment { moment: Moment::Voted, delay, harm: Harm::PowerLoss, lasts }
+            AtMoment { moment: Moment::Voted, delay, victim: None, harm: Harm::PowerLoss, lasts }
         };
         let mut plan = repeated(secs(6), millis(1500), 16, crash);
         for n in 0..8 {
@@ -71,7 +71,7 @@ fn power_lost_inside_the_commit_of_a_vote() {
     for seed in [304, 404] {
         let crash = |n| {
             let harm = Harm::ArmedCrash(1 + u64::from(n) % 3);
-            AtMoment { moment: Moment::Voting, delay: Duration::ZERO, harm, lasts: millis(300) }
+            AtMoment { moment: Moment::Voting, delay: Duration::ZERO, victim: None, harm, lasts: millis(300) }
         };
         let mut plan = repeated(secs(6), millis(1200), 20, crash);
         for n in 0..8 {
@@ -202,7 +202,7 @@ fn a_leader_that_hands_over_is_deaf() {
     for seed in [311, 411] {
         let deaf = |n| {
             let (moment, delay) = (Moment::Transferring, millis(n as u64 % 4 * 5));
-            AtMoment { moment, delay, harm: Harm::Deaf, lasts: secs(2) }
+            AtMoment { moment, delay, victim: None, harm: Harm::Deaf, lasts: secs(2) }
         };
         let mut plan = repeated(secs(6), millis(2500), 9, deaf);
         for n in 0..60 {

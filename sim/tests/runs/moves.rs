@@ -27,7 +27,7 @@ fn learners_come_to_node_4(at: u64) -> Plan {
 #[test]
 pub fn a_learner_dies_before_it_has_caught_up() {
     let (moment, harm) = (Moment::Receiving, Harm::Kill);
-    let dies = AtMoment { moment, delay: Duration::ZERO, harm, lasts: secs(14) };
+    let dies = AtMoment { moment, delay: Duration::ZERO, victim: None, harm, lasts: secs(14) };
     for seed in [40, 140] {
         let plan = learners_come_to_node_4(13)
             .with(secs(13), dies.clone())

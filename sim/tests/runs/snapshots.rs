@@ -33,7 +33,7 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
             let in_operation = |operation| ArmedCrash { node, operation, down };
             let delay = Duration::from_micros(300) * (n * n);
             let (moment, harm) = (Moment::Installing, Harm::PowerLoss);
-            let while_it_is_installed = AtMoment { moment, delay, harm, lasts: down };
+            let while_it_is_installed = AtMoment { moment, delay, victim: None, harm, lasts: down };
             plan.with(away, Kill { node, down: millis(1200) })
                 .with(away + millis(1220), in_operation(u64::from(3 + 2 * n)))
                 .with(away + millis(1500), in_operation(u64::from(4 + 3 * n)))

@@ -13,7 +13,7 @@ use matrixkv_sim::{
 };
 
 fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> AtMoment {
-    AtMoment { moment, delay, harm, lasts }
+    AtMoment { moment, delay, victim: None, harm, lasts }
 }
 
 /// 34, V: the log is compacted below a follower that was away, on links that lose every fifth envelope, and every
@@ -61,7 +61,7 @@ pub fn shards_split_while_a_follower_is_away() {
         let report = must_hold(knobs, plan.with(secs(3), late));
         at_least(&report, "splits applied", 20);
         at_least(&report, "snapshots installed", 10);
-        at_least(&report, "messages for unborn replicas", 10);
+        at_least(&report, "messages for missing replicas", 10);
     }
 }
 

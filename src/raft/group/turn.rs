@@ -1,6 +1,6 @@
 //! The way of a command through the group. [`Group::propose`] queues it. [`Group::ready`] packs the queued commands
-//! into log entries, and applies the entries that are committed. [`Group::advance`] hears that the batch of the turn is
-//! saved.
+//! into log entries, and applies the entries that are committed. [`Group::advance`] hears that the batch of the
+//! turn is saved.
 //!
 //! Entries, votes and applied data go into that batch, and the messages that depend on it wait for the commit.
 
