@@ -16,10 +16,10 @@ about() { awk -v name="\"$1\"," '$1 == "///" { $1 = ""; text = text $0; next } $
 write() { tee -a /dev/stderr | bash .ci/insert.sh "$1" docs/evidence.md; }
 
 steering() {
-    echo "| bug | seeds until found (invariant), from seed 10000, 20000, and so on |"
+    echo "| bug | seeds until found (invariant), from seed 10000, 20000 and 30000 |"
     echo "|---|---|"
     for bug in inherit-without-proposing read-index-kept-across-split stale-operator-obeyed; do
-        echo "| \`$bug\` | $(for first in {1..5}0000; do hunt $bug steered "$first"; done | paste -sd , | sed 's/,/, /g') |"
+        echo "| \`$bug\` | $(for first in {1..3}0000; do hunt $bug steered "$first"; done | paste -sd , | sed 's/,/, /g') |"
     done
 }
 unplanned() {

@@ -226,8 +226,8 @@ impl<M: Machine> Group<M> {
         self.waiting() + outcomes.len() + reads.len() + refused_reads.len()
     }
 
-    /// Opens the replica of `shard` from `view`. `ticks` is the counter of [`Self::tick`]: the group may lead before its
-    /// first tick, and must count the silence of its followers from now.
+    /// Opens the replica of `shard` from `view`. `ticks` is the counter of [`Self::tick`]: the group may lead before
+    /// its first tick, and must count the silence of its followers from now.
     pub fn open(
         shard: ShardId,
         incarnation: Incarnation,
