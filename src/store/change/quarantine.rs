@@ -10,7 +10,7 @@
 //! any more.
 //!
 //! Invariants:
-//! - every call that changes a group goes through [`crate::store::contained`];
+//! - every call that changes a group goes through [`crate::store::contained::contained`];
 //! - a failed turn of a group writes nothing, since each group fills a batch of its own first. Only the slices of an
 //!   installation stay, and its row, so that it continues when the replica is opened again;
 //! - a quarantined replica sends and receives no snapshot. Its staged rows are removed, unless an installation needs
