@@ -26,7 +26,7 @@ unplanned() {
     echo "| bug | what it does | seeds until found (invariant) |"
     echo "|---|---|---|"
     for bug in scan-ends-at-empty-page replay-empty-as-removed forget-snapshot-term count-split-key-left refresh-for-ever \
-        count-refused-requests look-for-room-once read-index-before-first-commit keep-reserved-keys weigh-removed-replicas; do
+        count-refused-requests check-space-once read-index-before-first-commit keep-reserved-keys weigh-removed-replicas; do
         echo "| \`$bug\` |$(about $bug) | $(hunt $bug all 0) |"
     done
 }

@@ -106,7 +106,7 @@ bugs! {
     /// The keys of an abandoned snapshot stay reserved.
     KeepReservation = "keep-reserved-keys",
     /// A store learns of free disk space from its own commits only.
-    CheckSpaceOnce = "look-for-room-once",
+    CheckSpaceOnce = "check-space-once",
     /// The engine reads an empty value in the journal as a removed row.
     ReplayEmptyAsRemoved = "replay-empty-as-removed",
     /// A router that found no new route never ends that search, and begins no other.

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_logs_does_not_wait_for_a_place_that_hangs() {
+    fn a_task_that_logs_does_not_wait_for_an_output_that_hangs() {
         let place = Place::default();
         let mut log = Log::new(place.clone(), Format::Text);
         let hangs = place.is_full.lock().unwrap();

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_node_was_told_is_overruled() {
+    fn only_keys_that_a_node_sets_are_overruled() {
         let text = "prophet.prophet-node = true\nprophet.replication.max-replicas = 1\nreplication.max-peer-down-time = \"30m\"";
         let mut config = Config::parse(text, "cube.toml").unwrap().0;
         let settings = ClusterSettings { leader_limit: 1, shard_capacity: 2048, ..Config::default().cluster };

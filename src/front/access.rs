@@ -37,7 +37,7 @@ struct Users(BTreeMap<[u8; 32], Arc<User>>);
 #[derive(Clone, Debug)]
 pub enum Caller {
     /// Any client, on a node that asks for no tokens.
-    Anybody,
+    Anonymous,
     /// The node has not heard yet which users there are.
     TooEarly,
     /// Without a valid token; the reason.
@@ -110,13 +110,13 @@ impl Access {
     /// The sender of a request with this token.
     pub fn caller(&self, token: Option<&Token>) -> Caller {
         if !self.wants_tokens {
-            return Caller::Anybody;
+            return Caller::Anonymous;
         }
         let known = self.known();
         let Some(users) = &*known else { return Caller::TooEarly };
         let user = token.map(|token| users.0.get(&token.hash).filter(|user| token.is_of(user)));
         match user {
-            _ if users.0.is_empty() && self.is_open => Caller::Anybody,
+            _ if users.0.is_empty() && self.is_open => Caller::Anonymous,
             Some(Some(user)) => Caller::User(user.clone()),
             Some(None) => Caller::Stranger("no user has this token"),
             None => Caller::Stranger("a user's token is needed"),
@@ -134,7 +134,7 @@ impl Caller {
     /// The name for logs.
     pub fn name(&self) -> &str {
         match self {
-            Caller::Anybody => "",
+            Caller::Anonymous => "",
             Caller::TooEarly => "unknown",
             Caller::Stranger(_) => "a stranger",
             Caller::User(user) => &user.name,
@@ -171,7 +171,7 @@ impl Caller {
     /// The user; `None` if every client may do everything.
     fn user(&self) -> Result<Option<&User>, Failure> {
         match self {
-            Caller::Anybody => Ok(None),
+            Caller::Anonymous => Ok(None),
             Caller::TooEarly => Err(Failure::NotNow("this node has not heard yet which users there are".into())),
             Caller::Stranger(why) => Err(Failure::Unauthenticated((*why).into())),
             Caller::User(user) => Ok(Some(user)),

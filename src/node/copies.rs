@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_lacks_a_life_or_a_batch() {
+    fn an_old_copy_lacks_an_incarnation_or_a_batch() {
         let incarnations: Vec<_> = (1..6)
             .scan(Incarnation::NONE, |incarnation, random| {
                 (*incarnation = incarnation.next(random), Some(*incarnation)).1

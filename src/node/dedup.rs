@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_life_is_never_new() {
+    fn an_earlier_incarnation_is_never_new() {
         let mut dedup = Dedup::default();
         assert!(dedup.is_new(origin(2, 1)));
         assert!(!dedup.is_new(origin(1, 9)));

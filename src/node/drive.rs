@@ -86,11 +86,11 @@ pub(super) async fn drive<E: Env, M: Driven>(
     let mut next_tick = env.now() + tick_interval;
     let mut steady = Steady::new(env.now(), tick_interval * LEAP_TICKS_MAX);
     let mut view = None;
-    let mut acknowledged_by = Instant::default();
+    let mut acknowledgements_due = Instant::default();
     // The start may have left a full segment.
     pace.flush.begin(&env, &engine);
     while !machine.is_over() {
-        let until = Until { next_tick, acknowledged: acknowledged_by };
+        let until = Until { next_tick, acknowledged: acknowledgements_due };
         if !take_inputs(&env, &mut machine, &mut inbox, &mut steady, until).await {
             return Ok(machine);
         }
@@ -109,7 +109,7 @@ pub(super) async fn drive<E: Env, M: Driven>(
             if let Some(input) = turn(&env, &engine, &mut view, &mut machine, &pace, &mut deliver).await? {
                 machine.step(now, input);
             }
-            acknowledged_by = env.now() + patience_for_followers(env.now().since(clock));
+            acknowledgements_due = env.now() + patience_for_followers(env.now().since(clock));
             // Long work comes in slices, and other tasks of this thread run between them.
             tokio::task::yield_now().await;
         }

@@ -75,7 +75,7 @@ mod tests {
     use crate::env::{real::RealEnv, within};
 
     #[tokio::test]
-    async fn one_turn_that_does_not_end_is_told_and_many_short_ones_are_not() {
+    async fn one_turn_that_does_not_end_is_reported_and_many_short_ones_are_not() {
         let (env, watch, limit) = (RealEnv::new(), Watch::default(), Duration::from_millis(80));
         let busy = async {
             loop {

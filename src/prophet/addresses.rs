@@ -54,7 +54,7 @@ impl Prophet {
             (current != known).then_some(current)
         });
         if let Some(member) = moved {
-            self.propose(Waiting::Nobody, &Command::MoveMember(member));
+            self.propose(Waiting::NoRequest, &Command::MoveMember(member));
         }
     }
 

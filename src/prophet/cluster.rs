@@ -147,8 +147,8 @@ impl Cluster<'_> {
             }
             None => true,
         });
-        let is_roomy = |store| self.fullness(store) <= self.settings.high_space_ratio;
-        let ranked = fit.map(|store| ((self.isolation(store, stay()), is_roomy(store)), self.score(store), store));
+        let has_space = |store| self.fullness(store) <= self.settings.high_space_ratio;
+        let ranked = fit.map(|store| ((self.isolation(store, stay()), has_space(store)), self.score(store), store));
         let best = ranked.max_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)).then(b.2.cmp(&a.2)));
         best.map(|(.., store)| store).ok_or_else(|| format!("no store takes a replica of {}: {}", shard.id, join(&why)))
     }

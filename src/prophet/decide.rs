@@ -228,7 +228,7 @@ impl Prophet {
             }
         });
         for (store, state, silence) in judged.collect::<Vec<_>>() {
-            if self.propose(Waiting::Nobody, &Command::SetStoreState { store, state }) {
+            if self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
                     let led_for = self.now.since(self.view.since);
                     self.next_ready.facts.push(Fact::HeldDown { store, led_for });

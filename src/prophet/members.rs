@@ -96,7 +96,7 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let learner = meta.members().into_iter().find(|member| !member.voter && caught_up.contains(&member.id));
         if let Some(learner) = learner {
-            self.propose(Waiting::Nobody, &Command::PutMember(MemberInfo { voter: true, ..learner }));
+            self.propose(Waiting::NoRequest, &Command::PutMember(MemberInfo { voter: true, ..learner }));
         }
     }
 

@@ -69,7 +69,8 @@ enum Waiting {
     Admin(Ticket),
     /// The removal of a member, and the administrator who asked for it, if one did.
     Removal(Option<Ticket>, MemberInfo),
-    Nobody,
+    /// Prophet proposed it by itself.
+    NoRequest,
 }
 
 /// A member of Prophet's group.
@@ -256,7 +257,7 @@ impl Prophet {
         self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
         let heard = self.view.heard_since_save();
         if !heard.is_empty() {
-            self.propose(Waiting::Nobody, &Command::PutStores(heard));
+            self.propose(Waiting::NoRequest, &Command::PutStores(heard));
         }
     }
 
@@ -333,7 +334,7 @@ impl Prophet {
     fn answer(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
         let waiting = self.waiting.remove(&token)?;
         match waiting {
-            Waiting::Nobody | Waiting::Unknown(..) => None,
+            Waiting::NoRequest | Waiting::Unknown(..) => None,
             Waiting::Admin(ticket) => {
                 let reply = match outcome {
                     Outcome::Applied(Reply::Done) => ProphetReply::Accepted,

@@ -80,7 +80,7 @@ impl Prophet {
             let (shard, store) = (recovery.shard, recovery.into[0].peers[0].store);
             let how = if recovery.replica.is_none() { "empty, since no replica is left," } else { "with the data" };
             let reason = format!("{shard} goes on {how} on {}: its majority is lost", self.name_of(store));
-            if !self.propose(Waiting::Nobody, &Command::Recover(recovery)) {
+            if !self.propose(Waiting::NoRequest, &Command::Recover(recovery)) {
                 return;
             }
             self.decide(reason);
@@ -88,7 +88,7 @@ impl Prophet {
         // A log that was applied for a recovery may have split off a shard that Prophet did not know of.
         for store in lost.into_iter().filter(|_| is_done) {
             if !self.holds_replicas(store) {
-                self.propose(Waiting::Nobody, &Command::SetStoreState { store, state: StoreState::Removed });
+                self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state: StoreState::Removed });
             }
         }
     }

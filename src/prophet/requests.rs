@@ -180,7 +180,7 @@ impl Prophet {
             self.next_patrol = self.now;
         }
         if moved {
-            self.propose(Waiting::Nobody, &Command::PutStores(vec![info]));
+            self.propose(Waiting::NoRequest, &Command::PutStores(vec![info]));
         }
         let (stores, members) = (self.stores(), self.members());
         let (create, recover, seek) = (self.to_create(id), self.to_recover(id), self.sought());
@@ -214,7 +214,7 @@ impl Prophet {
             orders.extend(self.consider(id));
         }
         if !news.is_empty() {
-            self.propose(Waiting::Nobody, &Command::PutShards(news));
+            self.propose(Waiting::NoRequest, &Command::PutShards(news));
         }
         orders.extend(self.unsent_orders(store));
         orders

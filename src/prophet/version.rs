@@ -16,7 +16,7 @@ impl Prophet {
     pub(super) fn raise_version(&mut self) {
         let next = self.meta().and_then(MetaMachine::next_version);
         if let Some(version) = next
-            && self.propose(Waiting::Nobody, &Command::RaiseVersion)
+            && self.propose(Waiting::NoRequest, &Command::RaiseVersion)
         {
             self.decide(format!("all nodes know {version}, and the cluster uses it from now on"));
         }

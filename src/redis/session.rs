@@ -233,9 +233,9 @@ impl<E: Env> Session<E> {
         }
         match caller {
             Caller::User(_) => {}
-            Caller::Anybody if user.is_none() => return Err(Reply::Error(NO_PASSWORD.into())),
-            Caller::Anybody if user.is_some_and(|user| user == "default") => {}
-            Caller::Anybody => return Err(Reply::Error("WRONGPASS there is no user but default".into())),
+            Caller::Anonymous if user.is_none() => return Err(Reply::Error(NO_PASSWORD.into())),
+            Caller::Anonymous if user.is_some_and(|user| user == "default") => {}
+            Caller::Anonymous => return Err(Reply::Error("WRONGPASS there is no user but default".into())),
             Caller::TooEarly => return Err(Reply::Error("LOADING this node does not know the users yet".into())),
             Caller::Stranger(why) => return Err(Reply::Error(format!("WRONGPASS {why}"))),
         }

@@ -15,8 +15,8 @@ use crate::{
 pub enum Command {
     /// Write a key.
     Set {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The key.
         key: Bytes,
         /// Its new value.
@@ -24,8 +24,8 @@ pub enum Command {
     },
     /// Remove a key.
     Delete {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The key.
         key: Bytes,
     },
@@ -46,8 +46,8 @@ pub enum Command {
     /// Prepare a split: from here on each replica counts the changes left of the key, so that both halves will know
     /// their exact size.
     PrepareSplit {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The first key of the right half.
         key: Bytes,
         /// The new shard. It names this preparation.
@@ -66,8 +66,8 @@ pub enum Command {
     },
     /// Change a key if a condition holds.
     Write {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The key.
         key: Bytes,
         /// The condition.
@@ -77,8 +77,8 @@ pub enum Command {
     },
     /// Change a key, depending on its old value.
     Update {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The key.
         key: Bytes,
         /// The change.
@@ -92,8 +92,8 @@ pub enum Command {
     },
     /// Remove values of these keys whose lifetime is over, and writes that are to be forgotten.
     Expire {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The shard's time at the proposal.
         time: u64,
         /// The keys.
@@ -101,8 +101,8 @@ pub enum Command {
     },
     /// Change a key if a condition holds, unless a copy of this write was applied before.
     WriteOnce {
-        /// The range version that the proposer knew.
-        version: u64,
+        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+        epoch_version: u64,
         /// The key.
         key: Bytes,
         /// The condition.

@@ -121,8 +121,8 @@ impl KvMachine {
     }
 
     /// Whether the proposer knew the present range, and the key is in it.
-    pub(super) fn is_current(&self, version: u64, key: &[u8]) -> bool {
-        let is_current = version == self.shard.epoch.version && self.shard.range.contains(key);
+    pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
+        let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
         is_current || planted(Bug::DropEpochCheck)
     }
 

@@ -25,10 +25,10 @@ impl Machine for KvMachine {
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
         match command {
-            Command::Expire { version, time, keys } => self.expire(version, time, keys, batch),
+            Command::Expire { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
-            Command::PrepareSplit { version, key, shard } => Ok(self.prepare_split(version, key, shard)),
+            Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
             Command::Split { epoch, shard, replicas, left } => self.split(epoch, shard, &replicas, left),
             write => Write::of(write).apply(self, batch),
         }

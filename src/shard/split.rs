@@ -16,9 +16,9 @@ use crate::{
 };
 
 impl KvMachine {
-    pub(super) fn prepare_split(&mut self, version: u64, key: Bytes, shard: ShardId) -> Reply {
+    pub(super) fn prepare_split(&mut self, epoch_version: u64, key: Bytes, shard: ShardId) -> Reply {
         let range = &self.shard.range;
-        if version != self.shard.epoch.version || key <= range.start || !range.contains(&key) {
+        if epoch_version != self.shard.epoch.version || key <= range.start || !range.contains(&key) {
             return Reply::StaleEpoch(self.shard.clone());
         }
         self.preparation = Some(Preparation { key, shard, changed: Sums::default() });
@@ -81,9 +81,9 @@ mod tests {
 
     #[test]
     fn only_a_key_inside_splits_and_it_may_be_of_any_bytes() {
-        let prepare = |version, key: &'static [u8]| {
+        let prepare = |epoch_version, key: &'static [u8]| {
             let mut machine = machine();
-            let reply = machine.prepare_split(version, Bytes::from_static(key), ShardId(2));
+            let reply = machine.prepare_split(epoch_version, Bytes::from_static(key), ShardId(2));
             assert_eq!(reply == Reply::Written, machine.preparation.is_some());
             machine.preparation.is_some()
         };

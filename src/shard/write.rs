@@ -18,7 +18,7 @@ enum Wants {
 
 /// A write of one key.
 pub(super) struct Write {
-    version: u64,
+    epoch_version: u64,
     key: Bytes,
     update: Update,
     value_bytes_max: u64,
@@ -28,25 +28,29 @@ pub(super) struct Write {
 }
 
 impl Write {
-    fn new(version: u64, key: Bytes, when: When, change: Change, wants: Wants) -> Write {
+    fn new(epoch_version: u64, key: Bytes, when: When, change: Change, wants: Wants) -> Write {
         let edit = match change {
             Change::Put(value) => Edit::Put(value),
             Change::Remove => Edit::Remove,
         };
         let update = Update { when, edit, lifetime: Lifetime::Forever };
-        Write { version, key, update, value_bytes_max: u64::MAX, time: 0, id: None, wants }
+        Write { epoch_version, key, update, value_bytes_max: u64::MAX, time: 0, id: None, wants }
     }
 
     /// The write that a command asks for.
     pub fn of(command: Command) -> Write {
         match command {
-            Command::Set { version, key, value } => {
-                Self::new(version, key, When::Always, Change::Put(value), Wants::Nothing)
+            Command::Set { epoch_version, key, value } => {
+                Self::new(epoch_version, key, When::Always, Change::Put(value), Wants::Nothing)
             }
-            Command::Delete { version, key } => Self::new(version, key, When::Always, Change::Remove, Wants::Nothing),
-            Command::Write { version, key, when, change } => Self::new(version, key, when, change, Wants::Judged),
-            Command::Update { version, key, update, wants_old, value_bytes_max, time } => Write {
-                version,
+            Command::Delete { epoch_version, key } => {
+                Self::new(epoch_version, key, When::Always, Change::Remove, Wants::Nothing)
+            }
+            Command::Write { epoch_version, key, when, change } => {
+                Self::new(epoch_version, key, when, change, Wants::Judged)
+            }
+            Command::Update { epoch_version, key, update, wants_old, value_bytes_max, time } => Write {
+                epoch_version,
                 key,
                 update,
                 value_bytes_max,
@@ -54,8 +58,8 @@ impl Write {
                 id: None,
                 wants: Wants::Updated { old: wants_old },
             },
-            Command::WriteOnce { version, key, when, change, lifetime, id, time } => {
-                let write = Self::new(version, key, when, change, Wants::Updated { old: false });
+            Command::WriteOnce { epoch_version, key, when, change, lifetime, id, time } => {
+                let write = Self::new(epoch_version, key, when, change, Wants::Updated { old: false });
                 Write { update: Update { lifetime, ..write.update }, id: Some(id), time, ..write }
             }
             other => unreachable!("{other:?} writes no key"),
@@ -64,8 +68,8 @@ impl Write {
 
     /// Changes nothing if the range has changed since the proposal.
     pub fn apply(self, machine: &mut KvMachine, batch: &mut Batch) -> Result<Reply, EngineError> {
-        let Write { version, key, update, value_bytes_max, time, id, wants } = self;
-        if !machine.is_current(version, &key) {
+        let Write { epoch_version, key, update, value_bytes_max, time, id, wants } = self;
+        if !machine.is_current(epoch_version, &key) {
             return Ok(Reply::StaleEpoch(machine.shard.clone()));
         }
         machine.time = machine.time.max(time);
@@ -130,12 +134,12 @@ impl KvMachine {
     /// The keys may have been written again since the proposal.
     pub(super) fn expire(
         &mut self,
-        version: u64,
+        epoch_version: u64,
         time: u64,
         keys: Vec<Bytes>,
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
-        if version != self.shard.epoch.version {
+        if epoch_version != self.shard.epoch.version {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.time = self.time.max(time);

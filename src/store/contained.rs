@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_panic_said_is_the_reason() {
+    fn the_message_of_a_panic_is_the_reason() {
         assert_eq!(contained(|| 7), Ok(7));
         let reported = contained(|| panic!("{} is not {}", 1, 2)).unwrap_err();
         assert_eq!(reported, "panic: 1 is not 2");

@@ -81,7 +81,7 @@ pub struct Store {
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
     /// The version of the cluster, by Prophet's last answer.
-    version: ClusterVersion,
+    cluster_version: ClusterVersion,
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
     last_token: u64,
@@ -125,7 +125,7 @@ impl Store {
             last_turned: Vec::new(),
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
-            version: ClusterVersion::FIRST,
+            cluster_version: ClusterVersion::FIRST,
             answered_bytes: 0,
             last_token: 1,
             next_ready: StoreReady::default(),

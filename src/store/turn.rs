@@ -27,7 +27,7 @@ impl Store {
             Input::Request { ticket, request, .. } => self.request(ticket, request),
             Input::StoreOrders(orders) => {
                 self.learn_names(&orders.stores);
-                self.version = orders.version;
+                self.cluster_version = orders.version;
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first(shard));
                 self.sought = orders.seek;
@@ -129,7 +129,7 @@ impl Store {
         out: &mut StoreReady,
     ) -> Result<(), EngineError> {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
-        group.read_within(read_bytes_max);
+        group.limit_log_reads(read_bytes_max);
         // Each group fills a batch of its own first, so that a failed one can be left out.
         let mut part = Batch::new(batch.view().clone());
         match contained_rows(|| group.has_work().then(|| group.ready(&mut part)).transpose())? {

@@ -137,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_left_of_a_range_is_held_by_nobody(range in any_range(), held in proptest::collection::vec(any_range(), 0..5),
+        fn the_rest_of_a_range_overlaps_no_held_one(range in any_range(), held in proptest::collection::vec(any_range(), 0..5),
                                                      key in proptest::collection::vec(0..4_u8, 0..4)) {
             let rest = range.without(held.clone());
             let is_left = range.contains(&key) && !held.iter().any(|held| held.contains(&key));

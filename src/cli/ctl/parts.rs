@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_file_is_told() {
+    fn a_damaged_file_is_reported() {
         let folder = std::env::temp_dir().join(format!("matrixkv-parts-{}", std::process::id()));
         fs::create_dir_all(&folder).unwrap();
         for (number, (from, end)) in [("", "g\\n"), ("g\\n", "")].into_iter().enumerate() {

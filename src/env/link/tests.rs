@@ -167,7 +167,7 @@ fn an_announced_length_allocates_nothing() {
 }
 
 #[test]
-fn who_is_no_peer_is_told_apart() {
+fn another_protocol_is_refused() {
     assert_eq!(refusal(b"GET / HTTP/1.1\r\n\r\n"), Refusal::NotAPeer);
     assert_eq!(refusal(&[0; 8]), Refusal::NotAPeer);
     let mut other_magic = Vec::new();
@@ -187,7 +187,7 @@ fn nothing_comes_before_the_hello() {
 }
 
 #[test]
-fn an_envelope_of_another_life_is_stray() {
+fn an_envelope_of_another_incarnation_is_stray() {
     let (hello, stamp) = (speech(&[]), Stamp::default());
     let next = Identity { incarnation: Incarnation(THEIRS.incarnation.0 + 1), ..THEIRS };
     let other_store = Identity { store: StoreId(77), ..THEIRS };
@@ -204,7 +204,7 @@ fn an_envelope_of_another_life_is_stray() {
 }
 
 #[test]
-fn an_envelope_of_a_life_that_is_over_is_refused() {
+fn an_envelope_of_an_ended_incarnation_is_refused() {
     let (mut link, mut incarnations) = (link(), LastIncarnations::default());
     link.input().extend_from_slice(&speech(&[vec![]]));
     link.next(&OURS, &mut incarnations).unwrap();
@@ -238,7 +238,7 @@ fn a_refusal_is_heard_and_cut_to_fit() {
 }
 
 #[test]
-fn who_is_welcome() {
+fn the_hello_decides_whether_a_peer_is_accepted() {
     let mut incarnations = LastIncarnations::default();
     let mut judge = |ours: Identity, theirs: Identity| {
         super::judge(&ours, &Hello::new(theirs, Channel::Client), &[Channel::Client], &mut incarnations)

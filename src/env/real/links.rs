@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_connects_over_a_cut_link_and_what_was_cut_for_long_breaks() {
+    async fn a_cut_link_takes_no_connection_and_a_long_cut_breaks_old_ones() {
         let links = Links::default();
         let env = RealEnv::connected(Some(links.clone()), None);
         let (address, mut dialled, _accepted) = pair(&env).await;

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_panics_is_told() {
+    async fn a_task_that_panics_is_reported() {
         let env = RealEnv::new();
         env.spawn("sound", async {});
         env.spawn("unsound", async { panic!("on purpose") });

@@ -198,7 +198,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Limits the entries that the next turn reads for followers that lag.
-    pub fn read_within(&mut self, bytes: u64) {
+    pub fn limit_log_reads(&mut self, bytes: u64) {
         self.read_bytes_max = bytes;
     }
 

@@ -83,10 +83,10 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft.raft;
         let last = raft.raft_log.last_index();
         let is_done = raft.raft_log.committed == last && self.row.applied == last && self.committed.is_empty();
-        let nobody_asks = self.reads.len() == 0 && self.reads.oldest().is_none();
-        let nobody_waits = self.proposals.len() == 0 && nobody_asks && raft.lead_transferee.is_none();
+        let has_no_reads = self.reads.len() == 0 && self.reads.oldest().is_none();
+        let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.row.replica).is_some());
-        if !is_done || !nobody_waits || !is_member || !self.snapshots.unfilled.is_empty() {
+        if !is_done || !is_idle || !is_member || !self.snapshots.unfilled.is_empty() {
             return false;
         }
         let absent = self.replicas_on(lost);

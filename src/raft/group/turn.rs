@@ -138,8 +138,8 @@ impl<M: Machine> Group<M> {
         // Applied data may be lost with the power: they are applied again from the log, which a majority has on disk. A
         // membership may not, or the restarted replica would ask for votes of replicas that are gone. Events may not
         // either, since the store handles each once.
-        let is_data = out.events.is_empty() && members == self.row.conf_state() && !has_unapplied_conf_change;
-        if is_data && !batch_must_sync && !ready.must_sync() {
+        let changes_only_rows = out.events.is_empty() && members == self.row.conf_state() && !has_unapplied_conf_change;
+        if changes_only_rows && !batch_must_sync && !ready.must_sync() {
             batch.skip_sync();
         }
         self.outstanding = Some(ready);

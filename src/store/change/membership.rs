@@ -78,7 +78,7 @@ impl Store {
         // A new leader's first append may come before the split is applied here, or while the batch is written.
         let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
         match early::kind(message) {
-            Some(MessageType::MsgAppend) if is_too_early => self.hold(message.clone()),
+            Some(MessageType::MsgAppend) if is_too_early => self.keep_early_message(message.clone()),
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
                 self.creations.push(creation);
             }
@@ -88,13 +88,13 @@ impl Store {
                 if is_range_free {
                     self.creations.push(creation);
                 }
-                self.hold(message.clone());
+                self.keep_early_message(message.clone());
             }
             _ => {}
         }
     }
 
-    fn hold(&mut self, message: RaftMessage) {
+    fn keep_early_message(&mut self, message: RaftMessage) {
         self.note_stale(message.shard, Stale::Early);
         self.early_messages.hold(message);
     }

@@ -196,7 +196,7 @@ impl Store {
             return self.end_split(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()));
         };
         let key = job.key.clone().expect("ids are asked for once the key is known");
-        let command = Command::PrepareSplit { version: job.epoch.version, key, shard: ids.0 };
+        let command = Command::PrepareSplit { epoch_version: job.epoch.version, key, shard: ids.0 };
         job.stage = Stage::Preparing(ids);
         self.propose_split(shard, &command);
     }

@@ -68,7 +68,7 @@ pub struct Installing {
     pub is_cleared: bool,
     /// Ranges still to be cleared: of the old rows, and of the new ones.
     #[serde(skip)]
-    pub left: Vec<KeyRange>,
+    pub to_clear: Vec<KeyRange>,
     /// The first staged row that is still to be moved, if it is known.
     #[serde(skip)]
     pub next: Option<Vec<u8>>,

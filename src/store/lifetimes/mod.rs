@@ -230,18 +230,19 @@ impl Store {
         if must_walk {
             clock.known.begin_anew();
         }
-        let (version, start) = (machine.shard().epoch.version, must_walk.then(|| machine.shard().range.start.clone()));
+        let (epoch_version, start) =
+            (machine.shard().epoch.version, must_walk.then(|| machine.shard().range.start.clone()));
         let must_write_time = time > written + TIME_MAX && clock.known.has_some();
         let keys: Vec<_> = expired.iter().map(|(key, _)| key.clone()).collect();
         let has_command = !keys.is_empty() || must_write_time;
         clock.removing = has_command.then_some(expired);
         self.lifetimes.walks.extend(start.map(|start| (shard, start)));
         if has_command {
-            self.propose_removal(shard, &Command::Expire { version, time, keys });
+            self.propose_expiry(shard, &Command::Expire { epoch_version, time, keys });
         }
     }
 
-    fn propose_removal(&mut self, shard: ShardId, command: &Command) {
+    fn propose_expiry(&mut self, shard: ShardId, command: &Command) {
         match self.propose(shard, command) {
             Some(token) => drop(self.lifetimes.tokens.insert(token, shard)),
             None => self.end_removal(shard, false),
@@ -249,7 +250,7 @@ impl Store {
     }
 
     /// The result of a proposal. False if it was not one of these.
-    pub(super) fn removal_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
+    pub(super) fn expiry_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
         let Some(shard) = self.lifetimes.tokens.remove(&token) else { return false };
         let left = if let Outcome::Applied(Reply::Expired(left)) = outcome { Some(left) } else { None };
         self.end_removal(shard, left.is_some());

@@ -121,10 +121,10 @@ impl Store {
         }
     }
 
-    fn propose_or_read(&mut self, ticket: Ticket, shard: ShardId, version: u64, op: Op) -> Result<(), Refused> {
+    fn propose_or_read(&mut self, ticket: Ticket, shard: ShardId, epoch_version: u64, op: Op) -> Result<(), Refused> {
         let token = self.new_token();
-        let command = self.command_of(shard, version, &op);
-        let may_ask_leader = op.may_follower_answer() && self.version >= ClusterVersion::FOLLOWER_READS;
+        let command = self.command_of(shard, epoch_version, &op);
+        let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
         let taken = self.with_group(shard, |group| match command {
             Some(command) => group.propose(token, &command),
@@ -145,22 +145,22 @@ impl Store {
     }
 
     /// The command of a write; `None` for a read.
-    fn command_of(&mut self, shard: ShardId, version: u64, op: &Op) -> Option<Command> {
+    fn command_of(&mut self, shard: ShardId, epoch_version: u64, op: &Op) -> Option<Command> {
         match op.clone() {
             Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } | Op::Scan { .. } | Op::Export { .. } => None,
             Op::Split { .. } => unreachable!("a split has a job of its own"),
-            Op::Set { key, value } => Some(Command::Set { version, key, value }),
-            Op::Delete { key } => Some(Command::Delete { version, key }),
-            Op::Write { key, when, change } => Some(Command::Write { version, key, when, change }),
+            Op::Set { key, value } => Some(Command::Set { epoch_version, key, value }),
+            Op::Delete { key } => Some(Command::Delete { epoch_version, key }),
+            Op::Write { key, when, change } => Some(Command::Write { epoch_version, key, when, change }),
             Op::WriteOnce { key, when, change, lifetime, id } => {
                 let time = self.shard_time(shard);
-                Some(Command::WriteOnce { version, key, when, change, lifetime, id, time })
+                Some(Command::WriteOnce { epoch_version, key, when, change, lifetime, id, time })
             }
             Op::Update { key, update, wants_old } => {
                 let is_limited = matches!(update.lifetime, Lifetime::Millis(_));
                 let time = if is_limited { self.shard_time(shard) } else { 0 };
                 let value_bytes_max = self.config.value_bytes_max as u64;
-                Some(Command::Update { version, key, update, wants_old, value_bytes_max, time })
+                Some(Command::Update { epoch_version, key, update, wants_old, value_bytes_max, time })
             }
         }
     }
@@ -182,7 +182,7 @@ impl Store {
 
     /// The answer to a proposal that has a result.
     pub(super) fn answer_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        if self.split_outcome(token, &outcome) || self.removal_outcome(token, &outcome) {
+        if self.split_outcome(token, &outcome) || self.expiry_outcome(token, &outcome) {
             return None;
         }
         let Waiting { ticket, shard, op } = self.waiting.remove(token)?;
@@ -247,9 +247,9 @@ impl Store {
 }
 
 /// Whether the request was sent with an old route.
-fn is_stale(here: &Shard, version: u64, op: &Op) -> bool {
-    let is_stale = here.epoch.version != version || !here.range.contains(op.key());
-    let was_split = version + 1 == here.epoch.version;
+fn is_stale(here: &Shard, epoch_version: u64, op: &Op) -> bool {
+    let is_stale = here.epoch.version != epoch_version || !here.range.contains(op.key());
+    let was_split = epoch_version + 1 == here.epoch.version;
     let is_missed = planted(Bug::DropRangeCheck) || was_split && planted(Bug::ReadAcrossSplit);
     is_stale && !(op.is_read() && is_missed)
 }

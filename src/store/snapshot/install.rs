@@ -41,15 +41,15 @@ impl Installing {
     /// Works until the budget is used up. True when all rows are in place.
     fn work(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         if planted(Bug::KeepOldRows) {
-            self.left.clear();
+            self.to_clear.clear();
         }
-        while let Some(range) = self.left.first_mut().filter(|_| !budget.is_over()) {
+        while let Some(range) = self.to_clear.first_mut().filter(|_| !budget.is_over()) {
             match clear(Table::Data, &range.start, &range.end, batch, budget)? {
                 Some(next) => range.start = next,
-                None => drop(self.left.remove(0)),
+                None => drop(self.to_clear.remove(0)),
             }
         }
-        if !self.left.is_empty() {
+        if !self.to_clear.is_empty() {
             return Ok(false);
         }
         if !self.is_cleared {
@@ -94,7 +94,7 @@ impl Store {
             stages.insert(installing.stage);
             installing.head.range.iter().for_each(|range| self.keys.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
-                installing.left = if installing.is_cleared { Vec::new() } else { self.to_clear(&installing.head) };
+                installing.to_clear = if installing.is_cleared { Vec::new() } else { self.to_clear(&installing.head) };
                 self.begin_install(shard, installing);
             } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
                 quarantined.stage = Some(installing.stage);
@@ -123,9 +123,9 @@ impl Store {
             self.next_ready.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(());
         }
-        let left = self.to_clear(&receiving.head);
+        let to_clear = self.to_clear(&receiving.head);
         let Receiving { head, id, stage, .. } = receiving;
-        let installing = Installing { head, id, stage, is_cleared: false, left, next: None };
+        let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
         installing.write(batch);
         let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
         out.facts.push(Fact::Installing { shard, replica, index });
