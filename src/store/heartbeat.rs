@@ -66,8 +66,8 @@ impl Store {
             return;
         }
         self.due.store_heartbeat = now + self.store_heartbeat_interval();
-        self.next_ready.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
-        self.next_ready.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
+        self.out.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
+        self.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.durable_count() as u64,
             quarantined: self.quarantined_reported(),
             leaderless: self.leaderless(),
@@ -149,7 +149,7 @@ impl Store {
         let is_due = now >= self.due.fetch || now < self.due.busy_until;
         if !heartbeats.is_empty() || is_due {
             self.due.fetch = now + self.shard_heartbeat_interval() / 4;
-            self.next_ready.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
+            self.out.send_before_commit.push(Send::ShardHeartbeats(heartbeats));
         }
     }
 }

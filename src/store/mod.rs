@@ -85,7 +85,8 @@ pub struct Store {
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
     last_token: u64,
-    next_ready: StoreReady,
+    /// Messages and facts since the last turn, in the order in which they arose.
+    out: StoreReady,
     now: Instant,
     due: heartbeat::Due,
     disk_space: disk_space::DiskSpace,
@@ -128,7 +129,7 @@ impl Store {
             cluster_version: ClusterVersion::FIRST,
             answered_bytes: 0,
             last_token: 1,
-            next_ready: StoreReady::default(),
+            out: StoreReady::default(),
             now: Instant::default(),
             due: heartbeat::Due::default(),
             disk_space: disk_space::DiskSpace::default(),
@@ -153,7 +154,7 @@ impl Store {
     }
 
     fn note_stale(&mut self, shard: ShardId, what: Stale) {
-        self.next_ready.facts.push(Fact::Stale { shard, what });
+        self.out.facts.push(Fact::Stale { shard, what });
     }
 
     /// Runs `work` on the group of `shard`. `None` if there is none, or if it failed and is quarantined now.

@@ -62,7 +62,7 @@ impl Store {
         if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
             let alive_message = |to: &StoreId| Send::Alive { to: *to, without: self.quarantined_shared_with(*to) };
             let messages: Vec<_> = self.peers.neighbours.iter().map(alive_message).collect();
-            self.next_ready.send_before_commit.extend(messages);
+            self.out.send_before_commit.extend(messages);
         }
         let silent = |store: &&StoreId| ticks - self.peers.heard_at.get(*store).copied().unwrap_or(ticks) > timeout;
         let lost: Vec<_> = self.peers.neighbours.iter().filter(silent).copied().collect();

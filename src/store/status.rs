@@ -29,8 +29,8 @@ impl Reported {
 }
 
 impl Store {
-    /// The changes since the last call.
-    pub(super) fn status_change(&mut self) -> Option<Send> {
+    /// Sends the changes since the last call.
+    pub(super) fn report_status(&mut self) {
         let mut change = StatusChange::default();
         for shard in std::mem::take(&mut self.status.touched) {
             let group = self.replicas.group(shard);
@@ -49,6 +49,8 @@ impl Store {
         if std::mem::take(&mut self.status.quarantine) {
             change.quarantined = Some(self.quarantine_reasons());
         }
-        (change != StatusChange::default()).then_some(Send::Status(change))
+        if change != StatusChange::default() {
+            self.out.send_before_commit.push(Send::Status(change));
+        }
     }
 }

@@ -49,7 +49,7 @@ impl Store {
         }
     }
 
-    /// A raft message is for one replica id.
+    /// Passes a message to its replica. A message for another replica id may create or remove one instead.
     fn step_raft(&mut self, message: RaftMessage) {
         let shard = message.shard;
         let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
@@ -79,9 +79,9 @@ impl Store {
             || self.receiving.has_work()
             || self.exports.has_work()
             || !self.replicas.in_state(State::Installing).is_empty()
-            || !self.next_ready.send_before_commit.is_empty()
-            || !self.next_ready.send_after_commit.is_empty()
-            || !self.next_ready.facts.is_empty()
+            || !self.out.send_before_commit.is_empty()
+            || !self.out.send_after_commit.is_empty()
+            || !self.out.facts.is_empty()
     }
 
     /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
@@ -95,39 +95,27 @@ impl Store {
         assert!(self.turned.is_empty(), "ready before advance");
         self.answered_bytes = 0;
         self.open_created(batch.view())?;
-        // These facts came before those of this turn.
-        let mut out = StoreReady { facts: std::mem::take(&mut self.next_ready.facts), ..StoreReady::default() };
         let view = batch.view().clone();
         self.write_creations(batch)?;
-        self.work_on_splits(&view, &mut out)?;
+        self.work_on_splits(&view)?;
         self.work_on_lifetimes(&view)?;
-        self.work_on_receiving(batch, &mut out)?;
+        self.work_on_receiving(batch)?;
         let installed = self.work_on_installing(batch)?;
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
         while let Some(shard) = self.dirty.pop_first() {
-            self.turn(shard, read_bytes_max, batch, &mut out)?;
+            self.turn(shard, read_bytes_max, batch)?;
         }
-        self.work_on_sending(&mut out)?;
-        self.work_on_exports(&view, &mut out)?;
+        self.work_on_sending()?;
+        self.work_on_exports(&view)?;
         self.acknowledge_installed(installed, batch);
-        self.work_on_recoveries(batch, &mut out)?;
-        self.destroy_removed(batch, &mut out)?;
+        self.work_on_recoveries(batch)?;
+        self.destroy_removed(batch)?;
         self.sweep_garbage(batch)?;
-        out.send_before_commit.extend(self.status_change());
-        let early = std::mem::take(&mut self.next_ready);
-        out.facts.extend(early.facts);
-        out.send_before_commit.extend(early.send_before_commit);
-        out.send_after_commit.extend(early.send_after_commit);
-        Ok(out)
+        self.report_status();
+        Ok(std::mem::take(&mut self.out))
     }
 
-    fn turn(
-        &mut self,
-        shard: ShardId,
-        read_bytes_max: u64,
-        batch: &mut Batch,
-        out: &mut StoreReady,
-    ) -> Result<(), EngineError> {
+    fn turn(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
         group.limit_log_reads(read_bytes_max);
         // Each group fills a batch of its own first, so that a failed one can be left out.
@@ -137,7 +125,7 @@ impl Store {
             Ok(Some(ready)) => {
                 batch.absorb(part);
                 self.turned.push(shard);
-                self.collect(shard, ready, batch, out)?;
+                self.collect(shard, ready, batch)?;
             }
             Err(why) => self.quarantine(shard, why),
         }
@@ -149,34 +137,37 @@ impl Store {
         shard: ShardId,
         ready: GroupReady<Reply, Event>,
         batch: &mut Batch,
-        out: &mut StoreReady,
     ) -> Result<(), EngineError> {
         let (snapshots, messages): (Vec<_>, Vec<_>) =
             ready.send_before_commit.into_iter().partition(|outgoing| outgoing.is_snapshot);
-        out.send_before_commit.extend(messages.into_iter().map(send));
-        out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
+        self.out.send_before_commit.extend(messages.into_iter().map(send));
+        self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         let mut damage = None;
         let rows = ShardView::new(batch.view(), shard);
         for token in ready.reads {
             match self.answer_read(token, &rows) {
-                Ok(answer) => out.send_before_commit.extend(answer),
+                Ok(answer) => self.out.send_before_commit.extend(answer),
                 Err(EngineError::Damaged(why)) => damage = Some(why),
                 Err(error) => return Err(error),
             }
         }
         for token in ready.refused_reads {
-            out.send_before_commit.extend(self.answer_refused_read(token));
+            let answer = self.answer_refused_read(token);
+            self.out.send_before_commit.extend(answer);
         }
         // A majority has these entries on disk, so the answers may leave before this node has saved the applied rows.
         // If the shard itself changes, the answers wait: the next request may depend on the new replicas.
-        let answers = if ready.events.is_empty() { &mut out.send_before_commit } else { &mut out.send_after_commit };
         for (token, outcome) in ready.outcomes {
-            answers.extend(self.answer_outcome(token, outcome));
+            let answer = self.answer_outcome(token, outcome);
+            match ready.events.is_empty() {
+                true => self.out.send_before_commit.extend(answer),
+                false => self.out.send_after_commit.extend(answer),
+            }
         }
-        out.facts.extend(ready.facts);
+        self.out.facts.extend(ready.facts);
         self.status.touch(shard);
         self.look_for_lifetimes(shard);
-        ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch, out))?;
+        ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
         snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot, batch.view()));
         damage.into_iter().for_each(|why| self.quarantine(shard, why));
@@ -184,18 +175,18 @@ impl Store {
     }
 
     /// An applied command concerns the store itself. The change goes into the same batch.
-    fn event(&mut self, id: ShardId, event: Event, batch: &mut Batch, out: &mut StoreReady) -> Result<(), EngineError> {
+    fn event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
         match event {
             Event::DescriptorChanged { shard, removed } => {
                 self.keys.hold(id, &shard.range);
                 let group = self.replicas.group(id).expect("it has just applied something");
                 let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
                 let (replica, voters) = (group.replica(), is_newest.then(|| group.voters()));
-                out.facts.push(Fact::Described { replica, shard, voters });
-                removed.into_iter().for_each(|peer| self.applied_removal(id, peer, out));
+                self.out.facts.push(Fact::Described { replica, shard, voters });
+                removed.into_iter().for_each(|peer| self.applied_removal(id, peer));
                 Ok(())
             }
-            Event::Split { left, right } => self.split_off(left, right, batch, out),
+            Event::Split { left, right } => self.split_off(left, right, batch),
         }
     }
 

@@ -20,7 +20,7 @@ use super::early;
 use crate::{
     planted::{Bug, planted},
     store::{
-        Send, Store, StoreReady,
+        Send, Store,
         lifecycle::{
             PendingCreation,
             replica::{Quarantined, Replica, State},
@@ -130,12 +130,12 @@ impl Store {
             return false;
         }
         let removal = Removal { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
-        self.next_ready.send_before_commit.push(Send::Removed { to: message.from.store, removal });
+        self.out.send_before_commit.push(Send::Removed { to: message.from.store, removal });
         true
     }
 
     /// The replica of `shard` applied a membership change that removed a peer.
-    pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer, out: &mut StoreReady) {
+    pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
             // The others may not know yet that the removal of their leader is committed. Until one of them leads and
@@ -149,7 +149,7 @@ impl Store {
             }
             let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };
-            out.send_after_commit.push(Send::Removed { to: removed.store, removal });
+            self.out.send_after_commit.push(Send::Removed { to: removed.store, removal });
         }
     }
 
@@ -168,7 +168,7 @@ impl Store {
             asks.clear();
         }
         if !asks.is_empty() {
-            self.next_ready.send_before_commit.push(Send::AskMembership(asks));
+            self.out.send_before_commit.push(Send::AskMembership(asks));
         }
     }
 }

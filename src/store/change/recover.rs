@@ -9,7 +9,7 @@ use crate::{
     engine::{Batch, EngineError, Table},
     raft::Group,
     shard::{KvMachine, Sums},
-    store::{Store, StoreReady, lifecycle::replica::State},
+    store::{Store, lifecycle::replica::State},
     types::{Epoch, Fact, Shard, ShardId},
     wire::{Leaderless, Recovery},
 };
@@ -70,11 +70,7 @@ impl Store {
     }
 
     /// Carries out the recoveries whose replicas have applied their logs.
-    pub(in crate::store) fn work_on_recoveries(
-        &mut self,
-        batch: &mut Batch,
-        out: &mut StoreReady,
-    ) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for (id, recovery) in std::mem::take(&mut self.recoveries) {
             if self.replicas.quarantined(id).is_some() {
                 // Prophet chooses another replica.
@@ -94,10 +90,10 @@ impl Store {
                 .cloned()
                 .partition(|target| target.id != id && self.is_source(target.id, &recovery));
             for target in own {
-                self.replace_by_successors(target.id, vec![target], batch, out)?;
+                self.replace_by_successors(target.id, vec![target], batch)?;
             }
             if self.is_source(id, &recovery) {
-                self.replace_by_successors(id, others, batch, out)?;
+                self.replace_by_successors(id, others, batch)?;
             }
         }
         Ok(())
@@ -109,7 +105,6 @@ impl Store {
         source: ShardId,
         shards: Vec<Shard>,
         batch: &mut Batch,
-        out: &mut StoreReady,
     ) -> Result<(), EngineError> {
         let old = self.erase(source, batch);
         let machine = old.machine().expect("a source has data");
@@ -125,11 +120,11 @@ impl Store {
             };
             let (peer, shard) = (peers[0], Shard { id, range: shared.clone(), epoch, peers });
             let voters = Some(vec![peer.replica]);
-            out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
+            self.out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
             // A replica of that shard may be here already, without data.
             if self.replicas.active(id).is_some() {
                 let replica = self.erase(id, batch).replica();
-                self.write_tombstone(id, replica, batch, out);
+                self.write_tombstone(id, replica, batch);
             }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time());
             old.write_successor(id, peer, &successor, batch);
@@ -142,7 +137,7 @@ impl Store {
             _ => self.keys.garbage.add_unknown(source, old.replica(), batch),
         }
         tracing::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");
-        self.write_tombstone(source, old.replica(), batch, out);
+        self.write_tombstone(source, old.replica(), batch);
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     planted::{Bug, planted},
     raft::{Group, GroupRow, Outcome},
     shard::{Command, KvMachine, Reply, Sums},
-    store::{Send, Store, StoreReady, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
+    store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{DataReply, Refusal, decode},
 };
@@ -179,7 +179,7 @@ impl Store {
         if self.splits.jobs.contains_key(&shard) {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
         }
-        self.next_ready.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
+        self.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
         let (epoch, since) = (*epoch, self.now);
         let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket: Some(ticket) };
         self.splits.jobs.insert(shard, job);
@@ -221,12 +221,12 @@ impl Store {
                 self.splits.decided.insert(new);
                 let ticket = self.splits.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Written;
-                self.next_ready.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
+                self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, Outcome::Unknown) => {
                 let ticket = self.splits.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Unknown("leadership was lost before the split was decided".into());
-                self.next_ready.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
+                self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             _ => self.end_split(shard, Refusal::Unavailable(format!("{shard} changed while it was being split"))),
         }
@@ -241,11 +241,11 @@ impl Store {
             Stage::Splitting(_) => DataReply::Unknown("the split was not decided in time".into()),
             _ => DataReply::Refused(refusal),
         };
-        self.next_ready.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
+        self.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
     /// Reads rows for all jobs that need some.
-    pub(in crate::store) fn work_on_splits(&mut self, view: &View, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES);
         let busy =
             self.splits.jobs.iter().filter(|(_, job)| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)));
@@ -259,8 +259,7 @@ impl Store {
                 self.end_split(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")));
                 continue;
             }
-            let worked =
-                self.search(shard, view, &mut budget, out).and_then(|()| self.count(shard, view, &mut budget, out));
+            let worked = self.search(shard, view, &mut budget).and_then(|()| self.count(shard, view, &mut budget));
             match worked {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 other => other?,
@@ -269,13 +268,7 @@ impl Store {
         Ok(())
     }
 
-    fn search(
-        &mut self,
-        shard: ShardId,
-        view: &View,
-        budget: &mut Budget,
-        out: &mut StoreReady,
-    ) -> Result<(), EngineError> {
+    fn search(&mut self, shard: ShardId, view: &View, budget: &mut Budget) -> Result<(), EngineError> {
         let group = self.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().expect("only a machine is split");
         let half = machine.bytes() / 2;
@@ -292,17 +285,11 @@ impl Store {
             Progress::Stopped | Progress::Over => {}
         }
         (job.key, job.stage, job.since) = (Some(scan.last.clone().into()), Stage::Asking, self.now);
-        out.send_before_commit.push(Send::AskSplitIds { shard, replicas: machine.shard().peers.len() as u32 });
+        self.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: machine.shard().peers.len() as u32 });
         Ok(())
     }
 
-    fn count(
-        &mut self,
-        shard: ShardId,
-        view: &View,
-        budget: &mut Budget,
-        out: &mut StoreReady,
-    ) -> Result<(), EngineError> {
+    fn count(&mut self, shard: ShardId, view: &View, budget: &mut Budget) -> Result<(), EngineError> {
         let Some(job) = self.splits.jobs.get_mut(&shard) else { return Ok(()) };
         let Stage::Counting(ids, scan) = &mut job.stage else { return Ok(()) };
         if scan.is_none() {
@@ -321,7 +308,7 @@ impl Store {
         }
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         (job.stage, job.since) = (Stage::Splitting(new), self.now);
-        out.facts.push(Fact::SplitProposed { shard });
+        self.out.facts.push(Fact::SplitProposed { shard });
         self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left });
         Ok(())
     }
@@ -332,7 +319,6 @@ impl Store {
         left: Shard,
         right: KvMachine,
         batch: &mut Batch,
-        out: &mut StoreReady,
     ) -> Result<(), EngineError> {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
         let (replica, leads) = (parent.replica(), parent.leads());
@@ -340,7 +326,7 @@ impl Store {
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
         self.stop_receiving(left.id);
         self.keys.hold(left.id, &left.range);
-        out.facts.push(Fact::Split { replica, left, right: shard.clone() });
+        self.out.facts.push(Fact::Split { replica, left, right: shard.clone() });
         let here = shard.peer_on(self.id).map(|peer| peer.replica);
         let was_proposed_here = self.splits.decided.remove(&shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);

@@ -26,7 +26,7 @@ pub mod replica;
 use std::collections::BTreeSet;
 
 use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replica, State};
-use super::{Store, StoreReady, contained::contained_rows};
+use super::{Store, contained::contained_rows};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     planted::{Bug, planted},
@@ -132,7 +132,7 @@ impl Store {
         self.keys.hold(shard, &descriptor.range);
         // Its own log may have removed it before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
-        self.next_ready.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
+        self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
         Ok(if is_member { Replica::Serving(open) } else { Replica::Removing(open) })
     }
 }
@@ -179,7 +179,7 @@ impl Store {
                  one here was removed"
             );
         }
-        self.next_ready.facts.push(Fact::Quarantined { shard, replica: *replica, why: why.clone() });
+        self.out.facts.push(Fact::Quarantined { shard, replica: *replica, why: why.clone() });
         self.replicas.put(shard, Replica::Quarantined(quarantined));
         self.quarantine_changed();
         self.forget(shard, "the replica was quarantined");
@@ -200,7 +200,7 @@ impl Store {
     }
 
     /// Destroys the replicas that are marked as removed.
-    pub(super) fn destroy_removed(&mut self, batch: &mut Batch, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // A recovery still needs its rows, even if its own log removed it.
             let stays = self.recoveries.contains_key(&shard);
@@ -219,7 +219,7 @@ impl Store {
                 None if is_quarantined => self.keys.garbage.add_unknown(shard, replica, batch),
                 None => {}
             }
-            self.write_tombstone(shard, replica, batch, out);
+            self.write_tombstone(shard, replica, batch);
         }
         Ok(())
     }
@@ -247,19 +247,13 @@ impl Store {
     }
 
     /// Writes the tombstone, in the batch that removes the replica.
-    pub(super) fn write_tombstone(
-        &mut self,
-        shard: ShardId,
-        replica: ReplicaId,
-        batch: &mut Batch,
-        out: &mut StoreReady,
-    ) {
+    pub(super) fn write_tombstone(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         let min_next = ReplicaId(replica.0 + 1);
         batch.put(Table::Tombstone, group_key(shard), min_next.0.to_be_bytes().to_vec().into());
         self.tombstones.insert(shard, min_next);
         self.forget(shard, "the replica was removed from its shard");
         tracing::info!(%shard, %replica, "a replica was removed and is destroyed");
-        out.facts.push(Fact::Destroyed { shard, replica });
+        self.out.facts.push(Fact::Destroyed { shard, replica });
     }
 
     pub(super) fn read_tombstones(&mut self, view: &View) -> Result<(), EngineError> {

@@ -14,7 +14,7 @@ use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
     shard::{NotOwned, ShardView},
-    store::{Send, Store, StoreReady, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
+    store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
     types::ShardId,
     wire::{DataReply, Exported, HeldView, Refusal},
 };
@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// Reads the pages that were asked for, as far as this turn's memory goes.
-    pub(in crate::store) fn work_on_exports(&mut self, newest: &View, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_exports(&mut self, newest: &View) -> Result<(), EngineError> {
         let asked = self.exports.under_way.iter().filter(|(_, export)| export.asked.is_some());
         let asked: Vec<_> = asked.map(|(number, _)| *number).collect();
         for number in asked {
@@ -134,7 +134,7 @@ impl Store {
                 self.exports.under_way.insert(number, export);
             }
             self.answered_bytes += bytes_of(&reply);
-            out.send_before_commit.push(Send::Reply { ticket, reply });
+            self.out.send_before_commit.push(Send::Reply { ticket, reply });
         }
         Ok(())
     }

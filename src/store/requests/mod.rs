@@ -34,7 +34,7 @@ impl Store {
         let DataRequest { shard, epoch, timeout, op } = request;
         if op.since() > self.newest_used {
             self.newest_used = op.since();
-            self.next_ready.facts.push(Fact::Uses { version: self.newest_used });
+            self.out.facts.push(Fact::Uses { version: self.newest_used });
         }
         let is_late = timeout.is_zero();
         if is_late {
@@ -166,7 +166,7 @@ impl Store {
     }
 
     pub(super) fn reply_now(&mut self, ticket: Ticket, reply: DataReply) {
-        self.next_ready.send_before_commit.push(Send::Reply { ticket, reply });
+        self.out.send_before_commit.push(Send::Reply { ticket, reply });
     }
 
     pub(super) fn answer_unknown(&mut self, token: u64, why: &str) {

@@ -19,7 +19,7 @@ use crate::{
     raft::{Group, SnapshotUse},
     shard::KvMachine,
     store::{
-        Store, StoreReady,
+        Store,
         budget::{Budget, clear, slice},
         contained::contained_rows,
         lifecycle::replica::{Installing, State},
@@ -114,13 +114,12 @@ impl Store {
         &mut self,
         receiving: Receiving,
         batch: &mut Batch,
-        out: &mut StoreReady,
     ) -> Result<(), EngineError> {
         let shard = receiving.head.shard;
         if !self.may_install(&receiving, batch.view())? {
             self.keys.end_reservation(shard);
             self.receiving.discard(receiving.stage);
-            self.next_ready.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
+            self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(());
         }
         let to_clear = self.to_clear(&receiving.head);
@@ -128,7 +127,7 @@ impl Store {
         let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
         installing.write(batch);
         let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
-        out.facts.push(Fact::Installing { shard, replica, index });
+        self.out.facts.push(Fact::Installing { shard, replica, index });
         self.begin_install(shard, installing);
         Ok(())
     }
@@ -187,7 +186,7 @@ impl Store {
             }
             self.keys.end_reservation(head.shard);
             batch.delete(Table::Install, group_key(head.shard));
-            self.next_ready.send_after_commit.push(ack(&head, id, SnapshotState::Done));
+            self.out.send_after_commit.push(ack(&head, id, SnapshotState::Done));
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     raft::SnapshotUse,
     shard::Sums,
     store::{
-        Send, Store, StoreReady,
+        Send, Store,
         budget::{Budget, clear},
         contained::contained,
         lifecycle::replica::State,
@@ -153,7 +153,7 @@ impl Store {
             Some(current) if current.is_of(&chunk) => {
                 let (again, has) = (chunk.number < current.next, SnapshotState::Has(current.next));
                 if again {
-                    self.next_ready.send_before_commit.push(ack(&current.head, current.id, has));
+                    self.out.send_before_commit.push(ack(&current.head, current.id, has));
                 }
                 current.take(chunk);
             }
@@ -197,7 +197,7 @@ impl Store {
     }
 
     fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
-        self.next_ready.send_before_commit.push(ack(&chunk.head, chunk.id, state));
+        self.out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
     }
 
     pub(in crate::store) fn tick_receiving(&mut self) {
@@ -213,11 +213,7 @@ impl Store {
     }
 
     /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
-    pub(in crate::store) fn work_on_receiving(
-        &mut self,
-        batch: &mut Batch,
-        out: &mut StoreReady,
-    ) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let have_chunks = self.receiving.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
         for shard in have_chunks.map(|(shard, _)| *shard).collect::<Vec<_>>() {
@@ -234,19 +230,15 @@ impl Store {
                 if let Err(error) = staged {
                     tracing::warn!(%shard, %error, "a snapshot is given up");
                     self.stop_receiving(shard);
-                    self.next_ready.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
+                    self.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
                     break;
                 }
                 let replica = chunk.head.to.replica;
-                out.facts.push(Fact::Staged { shard, replica, chunk: chunk.number });
-                self.next_ready.send_after_commit.push(ack(
-                    &chunk.head,
-                    chunk.id,
-                    SnapshotState::Has(chunk.number + 1),
-                ));
+                self.out.facts.push(Fact::Staged { shard, replica, chunk: chunk.number });
+                self.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Has(chunk.number + 1)));
                 if chunk.is_last {
                     let receiving = self.receiving.by_shard.remove(&shard).expect("listed just now");
-                    self.check_and_install(receiving, batch, out)?;
+                    self.check_and_install(receiving, batch)?;
                     break;
                 }
             }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use crate::{
     engine::{EngineError, Table, View},
     raft::Outgoing,
-    store::{Send, Store, StoreReady, contained::contained_rows},
+    store::{Send, Store, contained::contained_rows},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
 };
@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// Reads and sends chunks: about the bytes of one in a turn.
-    pub(in crate::store) fn work_on_sending(&mut self, out: &mut StoreReady) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_sending(&mut self) -> Result<(), EngineError> {
         let (most, chunk_bytes) = (self.config.snapshot_chunks_max, self.config.snapshot_chunk_bytes);
         let mut left = self.sending.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
@@ -170,7 +170,7 @@ impl Store {
                 Ok(chunk) => {
                     bytes += chunk.bytes();
                     left -= 1;
-                    out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
+                    self.out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
                 }
                 Err(why) => broken.push((*shard, why)),
             }
