@@ -1,4 +1,4 @@
-//! Sends each request to the leader of its shard, and learns routes from the answers.
+//! Sends each request to its shard's leader, or a read to a voter on this node. Learns routes from the answers.
 
 mod cluster;
 mod health;
@@ -33,7 +33,7 @@ use crate::{
 
 /// A read waits at most this long for one store before it tries another.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
-/// One try takes at most the deadline divided by this.
+/// One try of a read takes at most the deadline divided by this.
 const READ_TRIES_MIN: u32 = 4;
 /// After a follower on this node could not answer a read, the shard's leader is asked for this time.
 const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
@@ -41,6 +41,8 @@ const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
 /// then doubled up to the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_DOUBLINGS: u32 = 5;
+/// Even with a new route, one try in this many is followed by a pause: two stores may each name the other as leader.
+const TRIES_PER_PAUSE: u32 = 4;
 
 /// The reason why a request was not done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -139,7 +141,7 @@ enum Next {
     Again(String),
     /// It did not happen. Try again after a pause.
     Later(String),
-    /// It may have happened, and a copy changes nothing then. Try again after a pause.
+    /// It may have happened, and it is idempotent. Try again after a pause.
     Unsure(String),
 }
 
@@ -202,7 +204,7 @@ impl<E: Env> Router<E> {
             match next {
                 Next::Done(value) => return Ok(value),
                 Next::Failed(failure) => return Err(failure),
-                Next::Again(reason) if tries.count % 4 != 3 => tries.why = reason,
+                Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason,
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) => {
                     tries.why = reason;
                     let pause = lock(&self.rng).jitter(PAUSE_MIN * (1 << PAUSE_DOUBLINGS.min(pauses)));
@@ -268,7 +270,7 @@ impl<E: Env> Router<E> {
     }
 
     async fn try_peer(&self, op: &Op, route: &ShardRoute, peer: Peer, address: &str, left: Duration) -> Next {
-        // The copy of a write would wait in the same log, so its first try gets all the time.
+        // A retried write would queue behind the original, so the first try gets all the time.
         let timeout = if op.is_read() { left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN) } else { left };
         let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
         let answer = self.rpc.call(Channel::Client, address, Request::Data(request), timeout).await;

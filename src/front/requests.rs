@@ -129,7 +129,7 @@ impl<E: Env> Front<E> {
 
     /// Takes the requests of a connection from `address`.
     pub fn for_client(&self, address: &str) -> Front<E> {
-        // Twice as many as the two ports have connections.
+        // The table of clients has two entries for each connection that the HTTP and the Redis port allow.
         Front { client: self.clients.at(address, 4 * self.limits.connections_max), ..self.clone() }
     }
 

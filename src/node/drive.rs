@@ -21,7 +21,7 @@ const BYTES_PER_TURN: usize = 4 << 20;
 /// that was paused, does not make all peers look silent.
 const LEAP_TICKS_MAX: u32 = 10;
 
-/// Turns on a slow disk. Timers are too coarse for shorter ones, and a longer one was a stall.
+/// A turn of this length shows a slow disk. Timers are too coarse for a shorter one, and a longer one is a stall.
 const SLOW_TURN: Range<Duration> = Duration::from_millis(2)..Duration::from_millis(50);
 
 /// A state machine: Store or Prophet.
@@ -120,9 +120,9 @@ pub(super) async fn drive<E: Env, M: Driven>(
 /// How long the driver waits for inputs.
 #[derive(Clone, Copy)]
 struct Until {
-    /// If the machine has no work.
+    /// The deadline while the machine has no work.
     next_tick: Instant,
-    /// If it has, and followers are about to acknowledge its entries.
+    /// The deadline while the machine has work, and followers are about to acknowledge its entries.
     acknowledged: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! Writes of one key, and the removal of what is due, as they are applied.
+//! Applies writes of one key, and the expiry of keys.
 
 use bytes::Bytes;
 

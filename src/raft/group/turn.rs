@@ -288,7 +288,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Whether this leader's messages reveal a committed membership change that is not durable here yet. They must wait
-    /// for the commit. Example: one of two replicas is removed, hears of it, and is destroyed. If the leader then
+    /// for the sync. Example: one of two replicas is removed, hears of it, and is destroyed. If the leader then
     /// restarted without the change, it would need the vote of the destroyed replica, and never lead again.
     fn has_unapplied_conf_change(&self) -> bool {
         let raft = &self.raft.raft;

@@ -11,8 +11,8 @@
 //! - a replica without data is created only over keys that no other replica holds. A replica of a new shard can be
 //!   asked for its vote before this store has applied the split. Then vote requests and the leader's first append wait,
 //!   and other messages are dropped;
-//! - a removal names one replica id, and counts only with a newer `conf_ver` than the last one that is known to have
-//!   the replica.
+//! - a removal names one replica id, and counts only with a newer `conf_ver` than the newest membership that is
+//!   known to include it.
 
 use raft::eraftpb::MessageType;
 
@@ -138,8 +138,8 @@ impl Store {
     pub(in crate::store) fn applied_removal(&mut self, shard: ShardId, removed: Peer) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
-            // The others may not know yet that the removal of their leader is committed. Until one of them leads and
-            // says so, or Prophet does, they may need the vote of this replica.
+            // A replica can be elected with its own removal in its log. The others may not know yet that the removal is
+            // committed, and may need its vote. So it stays until the next leader or Prophet reports the removal.
             if !group.leads() {
                 self.mark_removed(shard);
             }
@@ -153,8 +153,8 @@ impl Store {
         }
     }
 
-    /// Each replica asks Prophet now and then whether it is still a member. A removed learner, or a replica whose peers
-    /// have all moved, would never hear it otherwise.
+    /// Each follower asks Prophet now and then whether it is still a member. A removed learner, or a replica whose
+    /// peers have all moved, would never hear it otherwise.
     pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
         if now < self.due.membership_ask {
             return;

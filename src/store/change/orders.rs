@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Store {
-    /// Where Prophet has orders, more follow soon.
+    /// More orders are likely to follow, so for a while the store fetches them at every tick.
     pub(in crate::store) fn follow_orders(&mut self, orders: Vec<ShardOrder>) {
         if !orders.is_empty() {
             self.due.busy_until = self.now + self.shard_heartbeat_interval() * 2;

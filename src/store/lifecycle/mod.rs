@@ -4,17 +4,19 @@
 //! |---|---|---|---|
 //! | nothing | `Creating` | `write_creations` | Prophet orders it, or a peer sends it a message |
 //! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery leaves its rows here |
-//! | `Creating`, on disk | active, `Quarantined` | `open_replica` | the next turn, or the start of the store |
-//! | active | `Installing` | `begin_install` | all chunks of a snapshot are staged, and their sums match |
+//! | `Creating` | active, `Quarantined` | `open_replica` | the next turn; at a start, for each replica on disk |
+//! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_install` | a snapshot is staged, and its sums match |
+//! | active | `Installing` | `begin_install` | a start finds an interrupted installation |
 //! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion of its group fails |
 //! | active | `Removing` | `mark_removed` | a newer membership lacks it |
-//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the turn after that mark |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the first end of a turn after the mark |
 //! | `Removing` | as before the mark | `destroy_removed` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
 //!
 //! *Active* are `AwaitingSnapshot`, `Serving` and `Removing`: the group takes ticks and messages. *Open* are these and
 //! `Installing`. [`super::change::membership`] decides on creation and removal, and [`super::snapshot`] moves the rows.
+//! The membership itself changes in the shard's log, where the leader proposes Prophet's orders.
 //!
 //! Invariants:
 //! - a shard has one replica on a store, in one state;
@@ -37,13 +39,13 @@ use crate::{
 
 /// A replica that the next batch creates.
 pub(super) enum PendingCreation {
-    /// The first replica of a new shard: empty, with data from the start.
+    /// The first replica of a new shard: it has no rows, and needs no snapshot.
     First(Shard),
     /// A replica that waits for its first snapshot.
     AwaitingSnapshot {
         shard: ShardId,
         replica: ReplicaId,
-        /// `conf_ver` of the leader or candidate that counts on it.
+        /// `conf_ver` of the leader or candidate whose message created it.
         first_conf_ver: u64,
     },
 }

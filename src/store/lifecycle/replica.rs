@@ -29,7 +29,7 @@ pub enum Replica {
     Installing(Box<Open>, Installing),
     /// It is damaged, or contradicted itself. It does nothing until it is destroyed or the store restarts.
     Quarantined(Quarantined),
-    /// It was removed from its shard. It takes part in one more turn, at whose end it is destroyed.
+    /// It was removed from its shard. It takes part until a turn ends, and is destroyed then.
     Removing(Box<Open>),
 }
 

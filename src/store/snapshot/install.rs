@@ -132,7 +132,7 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the machine in the snapshot has the staged rows and the reserved keys, and the replica still needs it.
+    /// Whether the snapshot's sums match the staged rows, its range is the reserved one, and the replica needs it.
     fn may_install(&mut self, receiving: &Receiving, view: &View) -> Result<bool, EngineError> {
         let (head, shard) = (&receiving.head, receiving.head.shard);
         let counted = contained_rows(|| Group::<KvMachine>::machine_of(head, view))?;
