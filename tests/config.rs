@@ -200,7 +200,7 @@ fn heartbeats_are_lowered_to_a_fifth_of_the_shorter_down_time() {
 }
 
 #[test]
-fn what_does_nothing_is_a_warning_that_names_it() {
+fn an_ignored_key_is_named_in_a_warning() {
     let mut warnings = warned("colour = 1\n[raft]\ntick-intervall = \"1s\"\n[raft.more]\nx = 1\n");
     warnings.sort();
     assert_eq!(

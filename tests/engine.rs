@@ -58,16 +58,16 @@ fn keys(engine: &Engine) -> Vec<u8> {
 #[test]
 fn a_killed_process_leaves_all_that_it_committed() {
     let (mut disk, path) = (MemoryDisk::default(), Path::new(FILE));
-    // Within a round of the journal, over several, by bytes and by rows, and with batches that no round has room for.
-    let lives = [(20, 0), (20, 1_000), (20, 400_000), (20, 3_000_000), (5_000, 10)];
-    for (life, (commits, bytes)) in lives.into_iter().enumerate() {
+    // Within one journal segment, over several (by bytes and by rows), and with batches larger than a segment.
+    let incarnations = [(20, 0), (20, 1_000), (20, 400_000), (20, 3_000_000), (5_000, 10)];
+    for (incarnation, (commits, bytes)) in incarnations.into_iter().enumerate() {
         let engine = Engine::open(&disk, path).unwrap();
         let before = keys(&engine);
-        let key = |n: usize| (life * 50 + n % 20) as u8;
+        let key = |n: usize| (incarnation * 50 + n % 20) as u8;
         (0..commits).for_each(|n| commit(&engine, key(n), bytes, n % 3 == 0));
         disk = killed(&disk);
         let expected: Vec<_> = before.into_iter().chain((0..20).map(key)).collect();
-        assert_eq!(keys(&Engine::open(&killed(&disk), path).unwrap()), expected, "life {life}");
+        assert_eq!(keys(&Engine::open(&killed(&disk), path).unwrap()), expected, "incarnation {incarnation}");
     }
 }
 
@@ -76,7 +76,7 @@ fn a_journal_that_is_damaged_or_missing_is_refused() {
     let (disk, path, journal) = (MemoryDisk::default(), Path::new(FILE), Path::new("/data/store.journal"));
     let engine = Engine::open(&disk, path).unwrap();
     (0..9).for_each(|key| commit(&engine, key, 100, false));
-    let (mut refused, mut whole) = (0, 0);
+    let (mut refused, mut intact) = (0, 0);
     for place in (0..6000).step_by(7) {
         let disk = killed(&disk);
         let (file, mut byte) = (disk.open(journal).unwrap(), [0]);
@@ -85,7 +85,7 @@ fn a_journal_that_is_damaged_or_missing_is_refused() {
         match Engine::open(&disk, path) {
             Ok(engine) => {
                 assert_eq!(keys(&engine), (0..9).collect::<Vec<_>>(), "a bit at {place}");
-                whole += 1;
+                intact += 1;
             }
             Err(error) => {
                 let error = error.to_string();
@@ -95,8 +95,8 @@ fn a_journal_that_is_damaged_or_missing_is_refused() {
         }
     }
     // Of the head 16 bytes are in use; nine records of about 140 bytes lie behind it.
-    println!("{refused} refused, {whole} whole");
-    assert!(refused > 150 && whole > 400);
+    println!("{refused} refused, {intact} intact");
+    assert!(refused > 150 && intact > 400);
     for zeros in [16, 8192, JOURNAL_BYTES] {
         let disk = killed(&disk);
         disk.open(journal).unwrap().write_at(0, &vec![0; zeros]).unwrap();
@@ -115,7 +115,7 @@ fn a_file_that_does_not_go_with_its_journal_is_refused() {
     let engine = Engine::open(&disk, path).unwrap();
     commit(&engine, 0, 100, false);
     let old = killed(&disk);
-    // A batch that no round has room for is a checkpoint.
+    // A batch larger than a segment forces a checkpoint.
     (1..4).for_each(|key| commit(&engine, key, JOURNAL_BYTES, false));
     let disk = killed(&disk);
     let mut bytes = vec![0; old.open(path).unwrap().len().unwrap() as usize];
@@ -128,7 +128,7 @@ fn a_file_that_does_not_go_with_its_journal_is_refused() {
     disk.remove(path).unwrap();
     let error = Engine::open(&disk, path).err().expect("refused").to_string();
     assert!(error.contains("store.redb") && error.contains("missing"), "{error}");
-    assert_eq!(disk.list(Path::new("/data")).unwrap(), ["store.journal"], "what is left stays as it is");
+    assert_eq!(disk.list(Path::new("/data")).unwrap(), ["store.journal"], "the journal is left alone");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn another_format_is_refused() {
     let engine = Engine::open(&disk, path).unwrap();
     let mut batch = Batch::new(engine.view());
     batch.put(Table::Meta, b"format".to_vec(), Bytes::copy_from_slice(&(FORMAT_VERSION + 1).to_be_bytes()));
-    // A batch that no round has room for goes to the file at once.
+    // A batch larger than a segment goes to the file at once.
     batch.put(Table::Data, vec![0], Bytes::from(vec![0; JOURNAL_BYTES]));
     engine.commit(batch).unwrap();
     drop(engine);

@@ -216,11 +216,11 @@ fn the_first_shards_are_created_once_and_cut_as_configured() {
     assert_eq!(create[0].range.end, b"m");
     assert!(prophet.heartbeat(second, 20, 1).unwrap().create.is_empty());
     prophet.shard_heartbeat(&create[0], &[]);
-    assert_eq!(prophet.heartbeat(first, 10, 1).unwrap().create, create[1..], "what was reported is not ordered again");
+    assert_eq!(prophet.heartbeat(first, 10, 1).unwrap().create, create[1..], "a reported shard is not ordered again");
 }
 
 #[test]
-fn a_store_of_another_folder_or_an_earlier_life_is_refused() {
+fn a_store_of_another_folder_or_an_earlier_incarnation_is_refused() {
     let mut prophet = Member::found();
     let id = prophet.register(10);
     prophet.heartbeat(id, 10, 3).unwrap();
@@ -261,7 +261,7 @@ fn a_shard_is_brought_to_its_replicas_one_step_at_a_time() {
     let orders = prophet.shard_heartbeat(&shard, &[own]);
     assert_eq!(put(&orders), Peer { role: PeerRole::Voter, ..learner }, "its leader waits until it has caught up");
     assert_eq!(orders[0].conf_ver, shard.epoch.conf_ver);
-    // An account from before the change orders nothing and is not believed.
+    // A heartbeat from before the change orders nothing and is not believed.
     let old = Shard { peers: shard.peers[..1].to_vec(), epoch: matrixkv::types::Epoch::FIRST, ..shard.clone() };
     assert!(prophet.shard_heartbeat(&old, &[own]).is_empty());
 }
@@ -274,7 +274,7 @@ fn an_operator_ends_when_the_membership_changes_otherwise() {
     prophet.heartbeat(second, 20, 1).unwrap();
     prophet.shard_heartbeat(&other, &[own]);
     let learner = put(&prophet.shard_heartbeat(&shard, &[own]));
-    // Another Prophet had another idea, and added its own learner there.
+    // An earlier leader of Prophet has added its own learner on that store.
     let stranger = Peer { replica: ReplicaId(9999), ..learner };
     shard.peers.push(stranger);
     shard.epoch.conf_ver += 1;
@@ -295,10 +295,7 @@ fn a_new_leader_orders_nothing_before_it_heard_of_the_cluster() {
     assert!(prophet.shard_heartbeat(&shard, &[own]).is_empty());
     let drain = ProphetRequest::Admin(AdminRequest::Drain(first));
     let ProphetReply::Later(why) = prophet.ask(10, drain.clone()) else { panic!() };
-    assert!(
-        why.contains("new and waits for heartbeats"),
-        "nothing is refused for good for what it has not heard: {why}"
-    );
+    assert!(why.contains("new and waits for heartbeats"), "missing heartbeats only postpone a command: {why}");
     prophet.wait(31);
     let ProphetReply::Refused(why) = prophet.ask(10, drain) else { panic!() };
     assert!(why.contains("stores would be left in use"), "{why}");
@@ -368,16 +365,16 @@ fn ids_of_splits_are_given_once_and_grow() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_and_changes_nothing() {
+fn invalid_commands_are_refused_and_change_nothing() {
     let mut prophet = Member::found();
     let (first, second, shard, other) = two_stores(&mut prophet);
     prophet.heartbeat(second, 20, 1).unwrap();
     let own = shard.peers[0].replica;
     prophet.shard_heartbeat(&shard, &[own]);
     prophet.shard_heartbeat(&other, &[own]);
-    let (known, nobody) = (shard.id, matrixkv::types::ShardId(777));
+    let (known, missing) = (shard.id, matrixkv::types::ShardId(777));
     for (request, why) in [
-        (AdminRequest::TransferLeader(nobody, first), "there is no shard-777"),
+        (AdminRequest::TransferLeader(missing, first), "there is no shard-777"),
         (AdminRequest::TransferLeader(known, StoreId(777)), "there is no store-777"),
         (AdminRequest::TransferLeader(known, second), "has no replica on"),
         (AdminRequest::AddReplica(known, first), "has one"),
@@ -388,7 +385,7 @@ fn what_makes_no_sense_is_refused_and_changes_nothing() {
         (AdminRequest::RemoveStore(first), "holds 2 replicas; drain it first"),
     ] {
         match prophet.ask(10, ProphetRequest::Admin(request)) {
-            ProphetReply::Refused(said) => assert!(said.contains(why), "{request:?}: {said}"),
+            ProphetReply::Refused(reason) => assert!(reason.contains(why), "{request:?}: {reason}"),
             other => panic!("{request:?}: {other:?}"),
         }
     }
@@ -398,7 +395,7 @@ fn what_makes_no_sense_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_replica_that_asks_is_told_only_of_a_newer_membership_without_it() {
+fn a_replica_is_reported_removed_only_if_a_newer_membership_lacks_it() {
     let mut prophet = Member::found();
     let (_, _, mut shard, _) = two_stores(&mut prophet);
     let (own, gone) = (shard.peers[0].replica, ReplicaId(555));
@@ -453,7 +450,7 @@ fn three_stores(prophet: &mut Member) -> ([StoreId; 3], Shard, Shard) {
 
 fn explain(prophet: &mut Member, shard: &Shard) -> String {
     match prophet.ask(10, ProphetRequest::Explain(shard.id)) {
-        ProphetReply::Explained(said) => said.join("\n"),
+        ProphetReply::Explained(text) => text.join("\n"),
         other => panic!("{other:?}"),
     }
 }
@@ -465,8 +462,8 @@ fn each_kind_of_operator_has_its_limit() {
     prophet.shard_heartbeat(&left, &[]);
     assert_eq!(prophet.shard_heartbeat(&right, &[]).len(), 1, "both are heard of, and one is repaired");
     prophet.shard_heartbeat(&left, &[]);
-    let said = explain(&mut prophet, &left);
-    assert!(said.contains("2 of 3 voters; replica-schedule-limit operators are under way"), "{said}");
+    let text = explain(&mut prophet, &left);
+    assert!(text.contains("2 of 3 voters; replica-schedule-limit operators are under way"), "{text}");
     let ProphetReply::Operators { running, .. } = prophet.ask(10, ProphetRequest::Operators) else { panic!() };
     assert_eq!(running.len(), 1, "{running:?}");
 }
@@ -484,8 +481,8 @@ fn no_leadership_and_no_replica_moves_where_its_limit_is_zero() {
         let ProphetReply::Operators { running, .. } = prophet.ask(10, ProphetRequest::Operators) else { panic!() };
         assert_eq!(running.iter().map(|operator| &operator.kind[..]).collect::<Vec<_>>(), kinds, "{running:?}");
         if leader_limit == 0 {
-            let said = explain(&mut prophet, &left);
-            assert!(said.contains("leader-schedule-limit operators are under way"), "{said}");
+            let text = explain(&mut prophet, &left);
+            assert!(text.contains("leader-schedule-limit operators are under way"), "{text}");
         }
         assert_ne!(second, third);
     }
@@ -507,7 +504,7 @@ fn an_operator_ends_at_its_deadline() {
         prophet.heartbeat(store, node, 1).unwrap();
     }
     prophet.shard_heartbeat(&left, &[]);
-    assert_ne!(put(&prophet.shard_heartbeat(&left, &[])).replica, learner.replica, "it is thought of anew");
+    assert_ne!(put(&prophet.shard_heartbeat(&left, &[])).replica, learner.replica, "a new operator starts");
 }
 
 #[test]
@@ -539,7 +536,7 @@ fn an_operator_ends_when_its_new_replica_is_silent() {
 }
 
 #[test]
-fn nobody_waits_for_a_learner_whose_store_is_not_heard_of() {
+fn an_operator_ends_when_the_store_of_its_learner_is_silent() {
     let mut prophet = Member::found();
     let ([first, second, third], mut left, right) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
@@ -549,7 +546,7 @@ fn nobody_waits_for_a_learner_whose_store_is_not_heard_of() {
     left.peers.push(learner);
     left.epoch.conf_ver += 1;
     prophet.shard_heartbeat(&left, &[]);
-    // It misses three heartbeats; that is far from being held for Down.
+    // It misses three heartbeats; that is far from being marked Down.
     for _ in 0..4 {
         prophet.wait(8);
         prophet.heartbeat(first, 10, 1).unwrap();
@@ -567,26 +564,26 @@ fn why_a_shard_is_not_moved_is_explained() {
     let (_, mut left, right) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
     prophet.shard_heartbeat(&right, &[]);
-    let said = explain(&mut prophet, &left);
-    assert!(said.contains("not moved for balance or location: it has 2 voters and 0 learners"), "{said}");
+    let text = explain(&mut prophet, &left);
+    assert!(text.contains("not moved for balance or location: it has 2 voters and 0 learners"), "{text}");
     let third = put(&prophet.shard_heartbeat(&left, &[]));
     left.peers.push(Peer { role: PeerRole::Voter, ..third });
     left.epoch.conf_ver += 2;
     let all: Vec<_> = left.peers.iter().map(|peer| peer.replica).collect();
     prophet.shard_heartbeat(&left, &all);
-    let said = explain(&mut prophet, &left);
-    assert!(said.contains("its leadership, as far as balance goes: store-"), "{said}");
-    assert!(said.contains("leads 0 shards, and is next to lead this one unless another comes first"), "{said}");
-    assert!(said.contains("its replica, as far as balance goes: it has a replica on each store in use"), "{said}");
+    let text = explain(&mut prophet, &left);
+    assert!(text.contains("its leadership, as far as balance goes: store-"), "{text}");
+    assert!(text.contains("leads 0 shards, and is next to lead this one unless another comes first"), "{text}");
+    assert!(text.contains("its replica, as far as balance goes: it has a replica on each store in use"), "{text}");
     let mut right = right;
     right.peers.swap(0, 1);
     prophet.shard_heartbeat(&right, &[]);
-    let said = explain(&mut prophet, &left);
-    assert!(said.contains("leads 1 shards, store-") && said.contains("and they may differ by 1.0"), "{said}");
+    let text = explain(&mut prophet, &left);
+    assert!(text.contains("leads 1 shards, store-") && text.contains("and they may differ by 1.0"), "{text}");
 }
 
 #[test]
-fn a_quarantined_replica_that_was_told_of_is_replaced_by_the_next_order() {
+fn a_replica_reported_as_quarantined_is_replaced_by_the_next_order() {
     let mut prophet = Member::found_with(ClusterSettings { max_replicas: 2, ..settings() });
     let ([first, second, third], left, right) = three_stores(&mut prophet);
     let all: Vec<_> = left.peers.iter().chain(&right.peers).map(|peer| peer.replica).collect();
@@ -610,7 +607,7 @@ fn a_quarantined_replica_that_was_told_of_is_replaced_by_the_next_order() {
 }
 
 #[test]
-fn a_store_that_cannot_read_its_replica_is_told_when_it_is_to_have_none() {
+fn an_unreadable_replica_is_reported_removed_if_its_store_has_no_member() {
     let mut prophet = Member::found();
     let ([_, _, third], left, _) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
@@ -622,9 +619,9 @@ fn a_store_that_cannot_read_its_replica_is_told_when_it_is_to_have_none() {
         }
     };
     assert_eq!(ask(20), [], "it has one that is a member");
-    let told = ask(30);
-    assert_eq!((told.len(), told[0].shard), (1, left.id));
-    assert!(told[0].replica.0 >= third.0, "no later id was ever given");
+    let removed = ask(30);
+    assert_eq!((removed.len(), removed[0].shard), (1, left.id));
+    assert!(removed[0].replica.0 >= third.0, "no later id was ever given");
 }
 
 fn set(prophet: &mut Member, key: &str, value: &str) -> ProphetReply {
@@ -643,11 +640,11 @@ fn settings_are_the_clusters_and_outlive_their_leader() {
     let mut prophet = Member::found_with(ClusterSettings { max_replicas: 2, ..settings() });
     let (_, second, shard, other) = two_stores(&mut prophet);
     let orders = prophet.heartbeat(second, 20, 1).unwrap();
-    assert_eq!(orders.settings.max_replicas, 2, "stores are told");
+    assert_eq!(orders.settings.max_replicas, 2, "stores get the settings");
     assert_eq!(set(&mut prophet, "max-replicas", "1"), ProphetReply::Accepted);
     prophet.shard_heartbeat(&other, &[]);
-    assert!(prophet.shard_heartbeat(&shard, &[]).is_empty(), "one replica is what it has");
-    // The file of whoever leads next says 3, the default.
+    assert!(prophet.shard_heartbeat(&shard, &[]).is_empty(), "the shard has its one replica");
+    // The next leader's file has the default, 3.
     prophet.restart();
     assert_eq!(
         prophet.ask(10, ProphetRequest::Settings),
@@ -679,7 +676,7 @@ fn a_shorter_down_time_counts_once_a_store_reports_often_enough() {
     // Both stores promised their next heartbeat within ten seconds, and neither has heard of the change yet.
     prophet.wait(9);
     assert_eq!([first, second].map(|id| state(&mut prophet, id)), [StoreState::Up; 2]);
-    // The first one hears of it, and promises more.
+    // The first store learns of the change, and promises more frequent heartbeats.
     let soon = prophet.heartbeat(first, 10, 1).unwrap().settings.heartbeat(HEARTBEAT);
     assert_eq!(soon, Duration::from_millis(400));
     let info = StoreInfo { heartbeat_ms: soon.as_millis() as u64, ..store(first.0, 10, 1) };

@@ -137,7 +137,7 @@ impl Made {
         self.view.operators.start(ShardId(shard), operator, since);
     }
 
-    /// Does what is wished, as a shard's leader would have by its next heartbeat.
+    /// Applies the draft, as the shard's leader would have by its next heartbeat.
     fn carry_out(&mut self, shard: ShardId, draft: &OperatorDraft) {
         let mut heartbeat = self.view.shards[&shard].clone();
         let peers = &mut heartbeat.route.shard.peers;
@@ -174,8 +174,8 @@ fn a_missing_voter_is_added() {
     let heartbeat = made.shard(1, &[1, 2]);
     let draft = draft(made.check(&heartbeat));
     assert_eq!((draft.kind, draft.add, draft.remove), (Kind::Repair, Some(StoreId(3)), None));
-    let whole = made.shard(2, &[1, 2, 3]);
-    assert_eq!(made.check(&whole), Verdict::Fine);
+    let replicated = made.shard(2, &[1, 2, 3]);
+    assert_eq!(made.check(&replicated), Verdict::Fine);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn a_silent_replica_on_a_store_that_is_up_is_replaced() {
 }
 
 #[test]
-fn one_too_many_goes_one_in_trouble_first() {
+fn a_surplus_replica_is_removed_an_unhealthy_one_first() {
     let mut made = Made::new(4);
     for id in 2..5 {
         made.shard(id, &[3]);
@@ -204,7 +204,7 @@ fn one_too_many_goes_one_in_trouble_first() {
 }
 
 #[test]
-fn a_learner_left_over_is_made_use_of_or_goes() {
+fn a_leftover_learner_is_promoted_or_removed() {
     let mut made = Made::new(4);
     let heartbeat = made.shard(1, &[1, 2]);
     let lagging = made.learner(heartbeat.clone(), 3, false);
@@ -217,7 +217,7 @@ fn a_learner_left_over_is_made_use_of_or_goes() {
 }
 
 #[test]
-fn what_a_store_had_that_is_down_is_made_anew() {
+fn the_replicas_of_a_down_store_are_replaced() {
     let mut made = Made::new(4);
     let heartbeat = made.shard(1, &[1, 2, 3]);
     made.set_state(3, StoreState::Down);
@@ -290,7 +290,7 @@ fn a_store_over_high_space_ratio_is_the_last_choice() {
     made.shard(2, &[4]);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)), "it carries less");
     made.hear(StoreInfo { available: 29, ..info(3) }, vec![]);
-    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(4)), "it has more room");
+    assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(4)), "it has more free space");
     made.set_state(4, StoreState::Draining);
     assert_eq!(draft(made.check(&heartbeat)).add, Some(StoreId(3)));
 }
@@ -401,13 +401,13 @@ fn a_quarantined_replica_goes_first_where_no_other_store_is_left() {
     heartbeat.down = vec![];
     heartbeat.caught_up.retain(|id| *id != replica(1, 3));
     assert!(blocked(made.check(&heartbeat)).contains("no store takes a replica"));
-    // Nor where another store is only short of room for snapshots just now.
+    // Nor where another store is only at its limit of pending replicas for now.
     let heartbeat = made.shard(2, &[1, 2, 3]);
     made.hear(info(2), vec![(ShardId(2), replica(2, 2))]);
     made.hear(info(4), vec![]);
     made.settings.max_pending_peers = 0;
     assert!(blocked(made.check(&heartbeat)).contains("replicas that lag"));
-    // Once it has gone, a missing voter is what is wrong.
+    // Once the quarantined replica is removed, the shard simply lacks a voter.
     made.settings.max_pending_peers = 16;
     made.set_state(4, StoreState::Down);
     let heartbeat = made.shard(3, &[1, 3]);
@@ -417,7 +417,7 @@ fn a_quarantined_replica_goes_first_where_no_other_store_is_left() {
 }
 
 #[test]
-fn two_voters_of_which_one_is_quarantined_wait_for_people() {
+fn two_voters_of_which_one_is_quarantined_wait_for_an_administrator() {
     let mut made = Made::new(2);
     let heartbeat = made.shard(1, &[1, 2]);
     made.hear(info(2), vec![(ShardId(1), replica(1, 2))]);
@@ -458,29 +458,29 @@ fn nothing_moves_where_it_would_not_be_more_apart_or_the_shard_is_not_calm() {
     let crowded = made.shard(2, &[1, 4, 3]);
     assert!(matches!(location::check(&made.cluster(), &crowded), Verdict::Do(_)));
     let restless = ShardHeartbeat { down: vec![(replica(2, 3), Duration::from_secs(1))], ..crowded.clone() };
-    assert_eq!(location::check(&made.cluster(), &restless), Verdict::Fine, "somebody is silent");
+    assert_eq!(location::check(&made.cluster(), &restless), Verdict::Fine, "a replica is silent");
     made.hear(
         StoreInfo { labels: made.stores[&StoreId(3)].labels.clone(), ..info(3) },
         vec![(ShardId(2), replica(2, 3))],
     );
-    assert_eq!(location::check(&made.cluster(), &crowded), Verdict::Fine, "somebody is quarantined");
+    assert_eq!(location::check(&made.cluster(), &crowded), Verdict::Fine, "a replica is quarantined");
     made.settings.location_labels.clear();
     made.hear(StoreInfo { labels: vec![], ..info(3) }, vec![]);
-    assert_eq!(location::check(&made.cluster(), &crowded), Verdict::Fine, "nobody asked for it");
+    assert_eq!(location::check(&made.cluster(), &crowded), Verdict::Fine, "no location labels are set");
 }
 
 /// With any labels of the stores, moves for the sake of location and of balance come to an end together.
 #[test]
 fn location_and_balance_do_not_undo_each_other() {
     for seed in 0..40_u64 {
-        let mut dice = matrixkv::types::Rng::new(seed);
+        let mut rng = matrixkv::types::Rng::new(seed);
         let names = ["a", "b", "c", "d"];
-        let label = |dice: &mut matrixkv::types::Rng| names[dice.below(4) as usize];
-        let racks: Vec<_> = (0..8).map(|_| (label(&mut dice), label(&mut dice))).collect();
+        let label = |rng: &mut matrixkv::types::Rng| names[rng.below(4) as usize];
+        let racks: Vec<_> = (0..8).map(|_| (label(&mut rng), label(&mut rng))).collect();
         let mut made = Made::in_racks(&racks);
         for id in 1..=12 {
-            let first = 1 + dice.below(6);
-            made.sized(id, &[first, first + 1, first + 2], dice.below(4) * MB);
+            let first = 1 + rng.below(6);
+            made.sized(id, &[first, first + 1, first + 2], rng.below(4) * MB);
         }
         let mut moves = 0;
         while let Some((shard, draft)) = next_move(&made) {

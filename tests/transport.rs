@@ -1,4 +1,4 @@
-//! The network over real TCP, on the loopback: what arrives, what is given back, who is refused.
+//! The network over real TCP, on the loopback: delivery, dropped messages and refused peers.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
@@ -43,7 +43,7 @@ fn identity(node: u64, cluster: u64, incarnation: u64) -> Identity {
     }
 }
 
-/// An address that nobody listens on at this moment.
+/// An address that no socket listens on at this moment.
 fn free_address() -> String {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
@@ -191,7 +191,7 @@ async fn a_node_may_dial_itself() {
 }
 
 #[tokio::test]
-async fn nobody_listens() {
+async fn a_request_to_an_unreachable_address_is_dropped() {
     let mut a = Node::start(identity(1, 9, 1)).await;
     let nowhere = free_address();
     a.network.send(Channel::Client, &nowhere, question(1));
@@ -202,7 +202,7 @@ async fn nobody_listens() {
 }
 
 #[tokio::test]
-async fn a_lost_peer_comes_back_in_a_new_life() {
+async fn a_lost_peer_comes_back_in_a_new_incarnation() {
     let mut a = Node::start(identity(1, 9, 1)).await;
     let mut b = Node::start(identity(2, 9, 1)).await;
     a.network.send(Channel::Client, &b.address, question(1));
@@ -240,14 +240,14 @@ async fn a_node_without_a_cluster_hears_of_one() {
     b.message().await;
     b.network.send(Channel::Client, &a.address, question(2));
     assert_eq!(a.contact().await, identity(2, 9, 1));
-    // The node tells its new cluster on the connection that stands.
+    // The node announces its new cluster on the existing connection.
     a.identity.set_cluster(ClusterId(9));
     a.network.send(Channel::Client, &b.address, question(3));
     assert_eq!(b.message().await.0.cluster, ClusterId(9));
 }
 
 #[tokio::test]
-async fn two_that_found_clusters_of_their_own_part() {
+async fn nodes_that_found_different_clusters_disconnect() {
     let mut a = Node::start(identity(1, 0, 1)).await;
     let mut b = Node::start(identity(2, 0, 1)).await;
     a.network.send(Channel::Client, &b.address, question(1));
@@ -323,9 +323,9 @@ async fn talk(address: &str, bytes: Vec<u8>) -> Vec<u8> {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream.write_all(&bytes).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
-        let mut said = Vec::new();
-        let _ = stream.read_to_end(&mut said);
-        said
+        let mut received = Vec::new();
+        let _ = stream.read_to_end(&mut received);
+        received
     });
     talk.await.unwrap()
 }
@@ -337,10 +337,10 @@ fn hello(hello: Hello) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn strangers_and_cut_frames_harm_nobody() {
+async fn strangers_and_cut_frames_do_no_harm() {
     let mut b = Node::start(identity(2, 9, 1)).await;
-    let said = talk(&b.address, b"GET /status HTTP/1.1\r\nHost: b\r\n\r\n".to_vec()).await;
-    assert!(String::from_utf8_lossy(&said).contains("not from a MatrixKV peer"));
+    let received = talk(&b.address, b"GET /status HTTP/1.1\r\nHost: b\r\n\r\n".to_vec()).await;
+    assert!(String::from_utf8_lossy(&received).contains("not from a MatrixKV peer"));
     assert!(b.refused().await.1.contains("not from a MatrixKV peer"));
 
     let ours = identity(1, 9, 1);
@@ -363,11 +363,11 @@ async fn strangers_and_cut_frames_harm_nobody() {
 }
 
 #[tokio::test]
-async fn another_protocol_version_is_told_so() {
+async fn another_protocol_version_is_refused_with_the_reason() {
     let mut b = Node::start(identity(2, 9, 1)).await;
     let other = Hello { protocol: link::PROTOCOL + 1, ..Hello::new(identity(1, 9, 1), Channel::Client) };
-    let said = talk(&b.address, hello(other)).await;
-    assert!(String::from_utf8_lossy(&said).contains("different releases"));
+    let received = talk(&b.address, hello(other)).await;
+    assert!(String::from_utf8_lossy(&received).contains("different releases"));
     assert!(b.refused().await.1.contains("different releases"));
 }
 
@@ -377,13 +377,13 @@ async fn too_long_a_frame_is_refused_unread() {
     let mut bytes = hello(Hello::new(identity(1, 9, 1), Channel::Client));
     bytes.extend((FRAME_BYTES_MAX as u32 + 1).to_le_bytes());
     bytes.extend([0; 100]);
-    let said = talk(&b.address, bytes).await;
-    assert!(String::from_utf8_lossy(&said).contains("at most 67108864 are taken"));
+    let received = talk(&b.address, bytes).await;
+    assert!(String::from_utf8_lossy(&received).contains("at most 67108864 are taken"));
     assert!(b.refused().await.1.contains("a frame of 67108865 bytes"));
 }
 
 #[tokio::test]
-async fn what_no_frame_can_hold_is_given_back() {
+async fn a_body_too_large_for_a_frame_is_dropped() {
     let small = NetworkLimits { frame_bytes_max: 100, ..limits() };
     let mut a = Node::start_at(identity(1, 9, 1), free_address(), small).await;
     let key = Bytes::from(vec![0; 100]);
@@ -399,7 +399,7 @@ async fn what_no_frame_can_hold_is_given_back() {
 }
 
 #[tokio::test]
-async fn who_accepts_and_says_nothing_is_given_up() {
+async fn a_peer_that_accepts_and_stays_silent_times_out() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut a = Node::start(identity(1, 9, 1)).await;
     a.network.send(Channel::Client, &silent.local_addr().unwrap().to_string(), question(1));
@@ -423,7 +423,7 @@ async fn cutting_proxy(listener: tokio::net::TcpListener, to: String) {
 /// A dropped message never arrives, none arrives twice, and a message that did neither was on a connection that was
 /// lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_question_has_one_fate() {
+async fn a_request_is_delivered_or_dropped_at_most_once() {
     const QUESTIONS: u64 = 2000;
     let mut a = Node::start(identity(1, 9, 1)).await;
     let mut b = Node::start(identity(2, 9, 1)).await;
@@ -482,5 +482,5 @@ async fn the_tasks_end_with_the_last_handle() {
     while !matches!(events.recv().await, Some(NetworkEvent::Message { .. })) {}
     drop(other);
     timeout(PATIENCE, async { while events.recv().await.is_some() {} }).await.expect("all tasks end");
-    tokio::net::TcpStream::connect(&address).await.expect_err("nobody listens any more");
+    tokio::net::TcpStream::connect(&address).await.expect_err("the listener is closed");
 }

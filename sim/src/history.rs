@@ -47,7 +47,7 @@ pub enum Function {
     Add,
 }
 
-/// The value of an event: `null` (a missing key, or nothing to say), a string, or for cas a pair.
+/// The value of an event: `null` (a missing key, or no value), a string, or for cas a pair.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Value {
@@ -153,7 +153,7 @@ pub enum HistoryError {
     #[error("unknown format: the first line is neither a JSON event, a Jepsen log line, an EDN map nor a kv map event")]
     Format,
     /// There is nothing to check.
-    #[error("no client asks anything in this history (clients have numbers), so it shows nothing")]
+    #[error("nothing to check: this history has no invocation by a client (a process with a number)")]
     Empty,
 }
 
@@ -178,13 +178,19 @@ pub fn operations(history: &[Event]) -> Result<Vec<Operation>, HistoryError> {
             EventType::Invoke => {
                 let operation = invoked(index, event)?;
                 if open.insert(event.process, operations.len()).is_some() {
-                    return Err(HistoryError::at(index, format!("process {} asks twice at once", event.process)));
+                    return Err(HistoryError::at(
+                        index,
+                        format!("process {} already has a pending invocation", event.process),
+                    ));
                 }
                 operations.push(operation);
             }
             _ => {
                 let Some(place) = open.remove(&event.process) else {
-                    return Err(HistoryError::at(index, format!("process {} has asked nothing", event.process)));
+                    return Err(HistoryError::at(
+                        index,
+                        format!("process {} has no pending invocation", event.process),
+                    ));
                 };
                 answered(index, event, &mut operations[place])?;
             }
@@ -205,7 +211,7 @@ fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
     };
     if !fits {
         let why =
-            "delete is asked with null, set and append with a value, add with a whole number, cas with [expected, new]";
+            "delete is invoked with null, set and append with a value, add with an integer, cas with [expected, new]";
         return Err(HistoryError::at(index, why));
     }
     Ok(Operation {
@@ -226,7 +232,7 @@ fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
 fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<(), HistoryError> {
     if event.f != operation.f || event.key != operation.key {
         let (asked, key) = (operation.f, &operation.key);
-        return Err(HistoryError::at(index, format!("process {} had asked {asked:?} {key:?}", event.process)));
+        return Err(HistoryError::at(index, format!("process {} had invoked {asked:?} {key:?}", event.process)));
     }
     operation.outcome = match event.event_type {
         EventType::Ok => Outcome::Done,
@@ -241,22 +247,22 @@ fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<()
     match (&event.value, event.f, event.event_type) {
         (Value::Text(found), Function::Get, EventType::Ok) => {
             if found.is_none() && operation.value != event.value {
-                return Err(HistoryError::at(index, "a read was asked with a value, and found none"));
+                return Err(HistoryError::at(index, "a read was invoked with a value, and found none"));
             }
             operation.value = event.value.clone();
         }
         (Value::Text(Some(sum)), Function::Add, EventType::Ok) => {
             if sum.parse::<i64>().is_err() {
-                return Err(HistoryError::at(index, "the answer to an add is no whole number"));
+                return Err(HistoryError::at(index, "the answer to an add is not an integer"));
             }
             let Value::Text(by) = std::mem::replace(&mut operation.value, Value::Text(None)) else {
-                unreachable!("an add is asked with a number")
+                unreachable!("an add is invoked with a number")
             };
             operation.value = Value::Pair([by, Some(sum.clone())]);
         }
         (Value::Text(None), _, _) => {}
         (value, _, _) if *value == operation.value => {}
-        _ => return Err(HistoryError::at(index, "the answer repeats another value than was asked")),
+        _ => return Err(HistoryError::at(index, "the answer has a different value than its invocation")),
     }
     Ok(())
 }
@@ -277,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_meet_their_answers() {
+    fn invocations_are_paired_with_their_answers() {
         let found = read(LINES).unwrap();
         assert_eq!((found[0].outcome, found[0].return_index), (Outcome::Unknown, None));
         assert_eq!((found[1].outcome, found[1].return_index), (Outcome::Done, Some(3)));
@@ -290,14 +296,18 @@ mod tests {
     fn errors_name_the_line() {
         let cases = [
             (r#""f":"get","key":"k\n","value":null"#, r#""f":"got""#, "line 2: unknown variant `got`"),
-            (r#""process":2,"type":"invoke""#, r#""process":1,"type":"invoke""#, "line 2: process 1 asks twice"),
-            (r#""process":2,"type":"ok""#, r#""process":3,"type":"ok""#, "line 4: process 3 has asked"),
+            (
+                r#""process":2,"type":"invoke""#,
+                r#""process":1,"type":"invoke""#,
+                "line 2: process 1 already has a pending",
+            ),
+            (r#""process":2,"type":"ok""#, r#""process":3,"type":"ok""#, "line 4: process 3 has no pending"),
             (r#""time":9"#, r#""time":4"#, "line 4: time goes back"),
-            (r#"[null,"a"],"time":7"#, r#"[null,"b"],"time":7"#, "line 3: the answer repeats"),
+            (r#"[null,"a"],"time":7"#, r#"[null,"b"],"time":7"#, "line 3: the answer has a different value"),
             (
                 r#""f":"get","key":"k\n","value":"a""#,
                 r#""f":"get","key":"j","value":"a""#,
-                "line 4: process 2 had asked",
+                "line 4: process 2 had invoked",
             ),
         ];
         for (right, wrong, expected) in cases {

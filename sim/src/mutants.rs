@@ -35,7 +35,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::RetryUnknown => &[Linearizable],
         // A copy of a write overwrites a newer value, or brings a deleted key back.
         Bug::ForgetWriteIds | Bug::ForgetIdsOfDeleted => &[Linearizable, Durable],
-        // A write replaces another one than its condition says.
+        // A conditional write replaces a value that does not match its condition.
         Bug::JudgeTooSoon | Bug::LoseRevision => &[Linearizable],
         // Values go before their lifetime is over.
         Bug::OwnTime | Bug::ExpireNewer => &[Linearizable, Durable],
@@ -49,7 +49,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         // Two votes, or two leaders, in one term.
         Bug::LoseVoteOnSplit | Bug::ManyFirstLeaders => &[Election, LogMatching, Applied, Linearizable],
         Bug::GiveIdTwice => &[Ranges, Applied, Election, LogMatching, Panic],
-        // A replica's data are behind what it says to have applied, and it goes on from there.
+        // A replica's data are behind its applied index, and it goes on from there.
         Bug::AppliedAhead => &[Applied, Linearizable, Durable],
         Bug::ComeBack => &[Ranges, Election],
         Bug::OverlappedDestroy => &[Applied, Durable, Linearizable, Quarantined],

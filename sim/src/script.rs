@@ -116,7 +116,7 @@ impl FromStr for Step {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no request, such as \"rest 5ms, think 20ms, node1: set 3 to 24 bytes\"");
+        let wrong = || format!("{text:?} is not a request such as \"rest 5ms, think 20ms, node1: set 3 to 24 bytes\"");
         let (mut rest, mut think) = Default::default();
         let mut left = text;
         for (word, span) in [("rest ", &mut rest), ("think ", &mut think)] {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_asked_when_it_was() {
+    fn remaining_requests_keep_their_times() {
         let all = [asked(0, 25, 40), asked(0, 65, 70), asked(1, 25, 80), asked(0, 80, 90)];
         let rests = |scripts: &[Script]| -> Vec<Vec<u64>> {
             let of_one = |script: &Script| script.asks.iter().map(|step| step.rest.as_millis() as u64).collect();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_step_is_told() {
+    fn a_malformed_step_is_rejected() {
         for text in ["", "node1", "node1: get", "node1: set 3", "nodeX: get 3", "rest, node1: get 3", "node1: get 3 4"]
         {
             let reported = text.parse::<Step>().unwrap_err();

@@ -6,7 +6,7 @@ use humantime::{format_duration, parse_duration};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 fn parse(text: &str) -> Result<Duration, impl Display + use<>> {
-    parse_duration(text).map_err(|error| format!("{text:?} is no time, such as \"12s 500ms\": {error}"))
+    parse_duration(text).map_err(|error| format!("{text:?} is not a duration such as \"12s 500ms\": {error}"))
 }
 
 pub fn serialize<S: Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {

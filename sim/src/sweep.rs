@@ -23,7 +23,7 @@ use crate::{
 /// From how many seeds on every kind of fault must have happened.
 const SEEDS_TO_JUDGE: u64 = 100;
 
-/// How often a sweep without a terminal says how far it is.
+/// How often a sweep without a terminal prints its progress.
 const LINE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The options of a sweep.

@@ -115,7 +115,7 @@ impl How {
         if printed.trim().len() == 16 {
             return Ok(printed);
         }
-        Err(format!("{} ended with {} and said {printed}", binary.display(), output.status))
+        Err(format!("{} ended with {} and printed {printed}", binary.display(), output.status))
     }
 }
 

@@ -1,11 +1,11 @@
 //! The engine on a disk that loses power inside any of its operations, fails, or outlives a killed process.
 //!
 //! Whenever it opens again,
-//! - a batch whose commit was Ok is there, unless it may be lost and none that may not was committed after it;
-//! - of those that may be lost, and of the one whose commit erred, there are all up to some one of them, each as a
-//!   whole;
-//! - what an engine showed once stays, whatever dies next: the node above acts on what it reads;
-//! - it opens: also when it died while it made its file, or while it recovered.
+//! - a batch whose commit returned Ok is there, unless it skipped the sync and no synced batch followed it;
+//! - a prefix of the unsynced batches survives (a batch whose commit failed counts as the last of them), and no batch
+//!   survives in part;
+//! - rows that were visible after a recovery survive every later crash, since the node acts on them;
+//! - opening succeeds, even after a crash during the creation of the file or during recovery.
 
 use std::{
     collections::BTreeMap,
@@ -28,13 +28,13 @@ const KILLS: u64 = 180;
 /// Small enough that keys are written over and removed all the time.
 const KEYS: u64 = 60;
 
-/// Small ones lie in the journal when death comes; of big ones a few make a checkpoint.
+/// Small values are still in the journal at the crash; a few large ones force a checkpoint.
 const VALUE_BYTES_MAX: [u64; 2] = [3_000, 60_000];
 
-/// From a segment for a few batches to one for all of a life.
+/// From a segment that holds a few batches to one that holds all batches of an incarnation.
 const SEGMENT_BYTES: [usize; 3] = [32 << 10, 256 << 10, 1 << 20];
 
-/// Deaths come in the middle of opening as well as many commits later.
+/// Crashes come in the middle of opening as well as many commits later.
 const OPERATIONS_MAX: u64 = 90;
 
 type Rows = BTreeMap<Vec<u8>, Bytes>;
@@ -42,9 +42,9 @@ type Rows = BTreeMap<Vec<u8>, Bytes>;
 /// How a process dies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum KillKind {
-    /// Inside an operation, with the power.
+    /// The power fails inside a disk operation.
     Power,
-    /// By the first error of the disk; the operating system lives on, with what it was given.
+    /// The first disk error ends the process; the page cache survives.
     Error,
     /// Between two commits, killed; then the power goes.
     Kill,
@@ -58,14 +58,14 @@ struct Victim {
     sizes: Sizes,
     /// The states that it may have: the durable one, and that after each batch since.
     states: Vec<Rows>,
-    /// Whether the commit of the last one erred.
+    /// Whether the commit of the last batch failed, so that the batch may or may not be there.
     is_undecided: bool,
     kills: BTreeMap<KillKind, u64>,
     /// How undecided batches ended: absent, there.
     decided: (u64, u64),
-    /// Commits that may be lost and were.
+    /// Unsynced commits that were lost.
     lost: u64,
-    opened_dead: u64,
+    failed_opens: u64,
     compacted: u64,
 }
 
@@ -81,13 +81,13 @@ impl Victim {
             kills: BTreeMap::new(),
             decided: (0, 0),
             lost: 0,
-            opened_dead: 0,
+            failed_opens: 0,
             compacted: 0,
         }
     }
 
-    /// One life: opens, is checked, commits until it dies.
-    fn live(&mut self) {
+    /// One incarnation: opens the engine, checks its rows, and commits until it is killed.
+    fn run_incarnation(&mut self) {
         let kill_kind = [KillKind::Power, KillKind::Power, KillKind::Power, KillKind::Error, KillKind::Kill]
             [self.random.below(5) as usize];
         let operation = self.random.between(1, OPERATIONS_MAX);
@@ -111,13 +111,13 @@ impl Victim {
                 self.commit_until_killed(engine, kill_kind);
             }
             Err(error) => {
-                assert!(kill_kind != KillKind::Kill, "nothing stood in the way of opening: {error}");
-                self.opened_dead += 1;
+                assert!(kill_kind != KillKind::Kill, "opening failed without a fault: {error}");
+                self.failed_opens += 1;
             }
         }
         *self.kills.entry(kill_kind).or_default() += 1;
         if kill_kind == KillKind::Error && self.random.chance(0.5) {
-            // It ends in order, with whatever redb writes then.
+            // A clean shutdown, with whatever redb writes then.
             drop(engine);
             self.disk.fence();
             self.disk.power_loss();
@@ -133,7 +133,7 @@ impl Victim {
     }
 
     fn commit_until_killed(&mut self, engine: &Engine, kill_kind: KillKind) {
-        // Often none at all: what a life showed, and did not touch, stays too.
+        // Often no commit at all: recovered rows must survive the next crash even if nothing was written since.
         let commits = if kill_kind == KillKind::Kill { self.random.below(4) } else { OPERATIONS_MAX };
         let mut held = (engine.view(), self.states.last().expect("there is one").clone());
         for _ in 0..commits {
@@ -141,9 +141,9 @@ impl Victim {
             let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
             let ends_segment = self.random.chance(0.1);
             if ends_segment && engine.end_segment().is_err() || (0..parts).any(|_| engine.flush().is_err()) {
-                assert!(kill_kind != KillKind::Kill, "nothing stood in the way of this flush");
+                assert!(kill_kind != KillKind::Kill, "a flush failed without a fault");
                 let (next, _) = self.batch(engine);
-                assert!(engine.commit(next).is_err(), "it builds upon a flush that failed");
+                assert!(engine.commit(next).is_err(), "a commit succeeded after a failed flush");
                 return;
             }
             if self.random.chance(0.2) {
@@ -161,19 +161,19 @@ impl Victim {
                 Ok(()) if may_be_lost => self.states.push(after),
                 Ok(()) => self.states = vec![after],
                 Err(_) => {
-                    assert!(kill_kind != KillKind::Kill, "nothing stood in the way of this commit");
+                    assert!(kill_kind != KillKind::Kill, "a commit failed without a fault");
                     self.states.push(after);
                     self.is_undecided = true;
                     // A flush that was under way may go on.
                     let _ = (0..12).try_for_each(|_| engine.flush().map(drop));
                     let (next, _) = self.batch(engine);
-                    assert!(engine.commit(next).is_err(), "it builds upon a commit that failed");
+                    assert!(engine.commit(next).is_err(), "a commit succeeded after a failed commit");
                     return;
                 }
             }
         }
-        // An error in the shutdown that redb writes when a new file is put down is swallowed there; the sync after it
-        // made the file durable all the same.
+        // redb swallows an error that it meets while it closes a new file; the sync that follows has made the file
+        // durable all the same.
         assert!(kill_kind != KillKind::Power, "it commits without power");
     }
 
@@ -196,12 +196,12 @@ impl Victim {
         (batch, after)
     }
 
-    /// Decides what was undecided: from here on it may not change again.
+    /// Checks that the rows are one of the allowed states. From here on, only that state is allowed.
     fn check(&mut self, engine: &Engine) {
-        let found = rows(engine).expect("what opens can be read");
+        let found = rows(engine).expect("an open engine can be read");
         let states = std::mem::take(&mut self.states);
         let kept = states.iter().rposition(|state| *state == found);
-        let kept = kept.expect("the rows are those after no batch that may be the last one");
+        let kept = kept.expect("the rows match none of the allowed states");
         let mut lost = (states.len() - 1 - kept) as u64;
         if std::mem::take(&mut self.is_undecided) {
             let is_there = lost == 0;
@@ -232,8 +232,8 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
         plant(bug);
         let trace = Trace::new();
         let mut victim = Victim::new(seed, trace.clone());
-        (0..KILLS).for_each(|_| victim.live());
-        let engine = Engine::open(&victim.disk.mount(), &path()).expect("the last life is an easy one");
+        (0..KILLS).for_each(|_| victim.run_incarnation());
+        let engine = Engine::open(&victim.disk.mount(), &path()).expect("the last incarnation has no fault");
         victim.check(&engine);
         (victim, trace.hash())
     })
@@ -242,8 +242,8 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
 /// Seen to fail when a sync that failed is tried again and believed, and when the journal begins anew before a
 /// checkpoint is durable.
 #[test]
-fn a_commit_is_durable_as_a_whole_or_absent_as_a_whole() {
-    let (mut kills, mut decided, mut opened_dead, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
+fn a_commit_is_atomic_and_durable() {
+    let (mut kills, mut decided, mut failed_opens, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
     let mut compacted = 0;
     for seed in 0..SEEDS {
         let (victim, _) = run(seed, None);
@@ -251,17 +251,19 @@ fn a_commit_is_durable_as_a_whole_or_absent_as_a_whole() {
             *kills.entry(kill_kind).or_insert(0) += count;
         }
         decided = (decided.0 + victim.decided.0, decided.1 + victim.decided.1);
-        opened_dead += victim.opened_dead;
+        failed_opens += victim.failed_opens;
         compacted += victim.compacted;
         lost = (lost.0 + victim.lost, lost.1 + victim.disk.counters().bytes_lost);
     }
-    println!("{kills:?}; absent, there: {decided:?}; died while opening: {opened_dead}; commits, bytes lost: {lost:?}");
+    println!(
+        "{kills:?}; absent, there: {decided:?}; died while opening: {failed_opens}; commits, bytes lost: {lost:?}"
+    );
     println!("{compacted} compactions were survived");
-    // Without these the test would have asked nothing.
-    assert!(decided.0 > 50 && decided.1 > 50 && opened_dead > 50 && lost.0 > 50 && lost.1 > 100_000);
+    // Without these the test would have proved nothing.
+    assert!(decided.0 > 50 && decided.1 > 50 && failed_opens > 50 && lost.0 > 50 && lost.1 > 100_000);
 }
 
-/// Each rule of the flush is needed: without it rows are missing after a death, or are back.
+/// Each rule of the flush is needed: without it rows are missing after a crash, or deleted rows are back.
 #[test]
 fn a_bug_in_the_flush_is_found() {
     let bugs = [
@@ -308,7 +310,7 @@ fn an_engine_that_died_while_it_made_its_file_opens_again() {
 
 /// A file of about two megabytes that is mostly free, and its rows.
 fn mostly_free(disk: &SimDisk) -> Rows {
-    let engine = Engine::open(&disk.mount(), &path()).expect("nothing stands in the way");
+    let engine = Engine::open(&disk.mount(), &path()).expect("no fault is armed");
     let change = |keys: std::ops::Range<u64>, value: Option<&Bytes>| {
         let mut batch = Batch::new(engine.view());
         for key in keys.map(|key| key.to_be_bytes().to_vec()) {
@@ -317,7 +319,7 @@ fn mostly_free(disk: &SimDisk) -> Rows {
                 None => batch.delete(Table::Data, key),
             }
         }
-        engine.commit(batch).expect("nothing stands in the way");
+        engine.commit(batch).expect("no fault is armed");
     };
     change(0..500, Some(&Bytes::from(vec![7; 3_000])));
     change(0..470, None);
@@ -325,7 +327,7 @@ fn mostly_free(disk: &SimDisk) -> Rows {
 }
 
 /// Opens the file through a compaction with the power cut inside `operation`, then looks at what is left of `before`.
-/// Whether all was done before the power went.
+/// Returns whether the compaction finished before the power went.
 fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> bool {
     disk.arm_crash(operation);
     let opened = Engine::open_compact(&disk.mount(), &path(), 1, &Sizes::default(), |_| Ok(0));
@@ -374,9 +376,9 @@ fn commit_much(engine: &Engine) -> Result<(), EngineError> {
     })
 }
 
-/// An error of the disk ends a process, but not the operating system: the next process reads what was never written.
-/// All that this one commits is there when power goes after all. Seen to fail when a start trusts the rename of a
-/// compaction that nobody synced.
+/// A disk error ends the process but leaves the page cache, so the next process reads data that never reached the disk.
+/// Its commits must survive a later power cut. Seen to fail when a start trusts a compaction's rename that was never
+/// synced.
 #[test]
 fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
     let mut errors = 0;
@@ -409,23 +411,23 @@ fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
     assert!(errors > 4 * 100);
 }
 
-/// A batch of one row that may be lost.
-fn commit_lightly(engine: &Engine, key: &str, value: &Bytes) {
+/// Commits one row without a sync.
+fn commit_unsynced(engine: &Engine, key: &str, value: &Bytes) {
     let mut batch = Batch::new(engine.view());
     batch.put(Table::Data, key.into(), value.clone());
     batch.skip_sync();
-    engine.commit(batch).expect("nothing stands in the way");
+    engine.commit(batch).expect("no fault is armed");
 }
 
-/// Seen to fail when a life begins with the number and the seed that the one before began with.
+/// Seen to fail when an incarnation begins with the same record number and checksum seed as the previous one.
 #[test]
-fn lives_that_begin_alike_do_not_mix() {
+fn records_of_incarnations_that_begin_alike_do_not_mix() {
     begin_alike(false);
 }
 
 /// With a synced record in the journal, a start goes on behind it, without a checkpoint.
 #[test]
-fn starts_that_go_on_alike_do_not_mix() {
+fn records_of_incarnations_that_resume_alike_do_not_mix() {
     begin_alike(true);
 }
 
@@ -433,7 +435,7 @@ fn begin_alike(has_synced_record: bool) {
     let mut lost_the_first = 0;
     for seed in 0..400 {
         let disk = powered(seed, Trace::new());
-        let open = || Engine::open(&disk.mount(), &path()).expect("nothing stands in the way");
+        let open = || Engine::open(&disk.mount(), &path()).expect("no fault is armed");
         let die = |engine: Engine| {
             disk.fence();
             drop(engine);
@@ -442,31 +444,34 @@ fn begin_alike(has_synced_record: bool) {
         if has_synced_record {
             let mut batch = Batch::new(engine.view());
             batch.put(Table::Data, "synced".into(), Bytes::from_static(b"1"));
-            engine.commit(batch).expect("nothing stands in the way");
+            engine.commit(batch).expect("no fault is armed");
         }
         let synced = rows(&engine).expect("it can be read");
-        // Longer than a sector, so that a power cut may take where it begins and leave where the next ones are.
+        // Longer than a sector, so that a power cut may lose the start of this record and keep the next records.
         let alike = Bytes::from(vec![7; 700]);
-        commit_lightly(&engine, "alike", &alike);
-        (0..4).for_each(|n| commit_lightly(&engine, "of the first life", &Bytes::from(vec![n; 10])));
+        commit_unsynced(&engine, "alike", &alike);
+        (0..4).for_each(|n| commit_unsynced(&engine, "of the first life", &Bytes::from(vec![n; 10])));
         die(engine);
         disk.power_loss();
         disk.revive();
         let engine = open();
         let mut expected = rows(&engine).expect("it can be read");
         lost_the_first += u64::from(expected == synced);
-        commit_lightly(&engine, "alike", &alike);
+        commit_unsynced(&engine, "alike", &alike);
         expected.insert("alike".into(), alike);
         die(engine);
         disk.revive();
-        assert!(rows(&open()).expect("it can be read") == expected, "seed {seed}: rows of the first life are back");
+        assert!(
+            rows(&open()).expect("it can be read") == expected,
+            "seed {seed}: rows of the first incarnation are back"
+        );
     }
-    println!("{lost_the_first} times the first life left nothing");
+    println!("{lost_the_first} times the first incarnation left nothing");
     assert!(lost_the_first > 100);
 }
 
 #[test]
-fn the_same_seed_dies_the_same_deaths() {
+fn the_same_seed_gives_the_same_crashes() {
     assert_eq!(run(1, None).1, run(1, None).1);
     assert_ne!(run(1, None).1, run(2, None).1);
 }

@@ -1,4 +1,4 @@
-//! Requests that are wrong: each is told what is wrong, and changes nothing.
+//! Invalid requests: each gets an error that names the mistake, and changes nothing.
 
 use crate::support::{Answer, Folder, Line, single};
 
@@ -10,7 +10,7 @@ fn error(answer: &Answer) -> String {
 }
 
 #[test]
-fn wrong_requests_are_told_so_and_change_nothing() {
+fn invalid_requests_get_an_error_and_change_nothing() {
     let folder = Folder::new();
     let mut node = single(&folder, LIMITS);
     assert!(node.writes("k", "before"));
@@ -63,13 +63,13 @@ fn wrong_requests_are_told_so_and_change_nothing() {
 }
 
 #[test]
-fn what_is_not_http_is_refused() {
+fn malformed_http_is_refused() {
     let folder = Folder::new();
     let node = single(&folder, LIMITS);
     for (bytes, status) in [
         (&b"GET /get?key=k\r\n\r\n"[..], 400),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01", 400),
-        // Closed without a word, status 0: HTTP/2 is not spoken here, and whoever speaks it would not read HTTP/1.
+        // Closed without an answer (status 0): the node has no HTTP/2, and such a client would not read HTTP/1.
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 0),
         (b"GET /get?key=\x01 HTTP/1.1\r\nhost: x\r\n\r\n", 400),
         (b"POST /set HTTP/1.1\r\nhost: x\r\ncontent-length: -1\r\n\r\n", 400),
@@ -81,7 +81,7 @@ fn what_is_not_http_is_refused() {
         let answer = line.answer();
         assert_eq!(answer.status, status, "{:?}: {answer:?}", String::from_utf8_lossy(bytes));
     }
-    // The inner ports speak another language; whoever speaks HTTP there, or noise, is cut off.
+    // The internal ports use another protocol, and close a connection that sends HTTP or noise.
     for port in [20001, 20002, 10001, 2380] {
         let mut line = Line::open(&format!("{}:{port}", node.plan.host));
         line.send(b"GET /get?key=k HTTP/1.1\r\nhost: x\r\n\r\n");

@@ -21,7 +21,7 @@ fn tag(answer: &Answer) -> String {
 }
 
 #[test]
-fn a_write_may_ask_for_what_is_there() {
+fn a_write_may_have_a_condition() {
     let folder = Folder::new();
     let node = single(&folder, "");
     let missing = kv(&node, "GET", "a%2Fb/c", "", "");

@@ -8,7 +8,7 @@ use crate::skipped::skipped;
 use crate::support::{Folder, Plan, asked, next_host, single, within};
 
 #[test]
-fn a_store_says_what_it_is_labelled_and_how_large_it_is() {
+fn a_store_reports_its_labels_and_capacity() {
     let folder = Folder::new();
     let before = "capacity = \"3TB\"\nlabels = [[\"zone\", \"z1\"], [\"rack\", \"r2\"]]\n\
                   replication.store-heartbeat-duration = \"100ms\"\n";
@@ -30,7 +30,7 @@ fn a_store_says_what_it_is_labelled_and_how_large_it_is() {
 }
 
 #[test]
-fn what_is_advertised_is_what_others_dial() {
+fn other_nodes_dial_the_advertised_address() {
     let folder = Folder::new();
     let (first, outside) = (single(&folder, ""), next_host());
     // It binds every address and is known by one.

@@ -13,12 +13,12 @@ use crate::{
 fn a_missing_key_is_not_a_missing_node() {
     let folder = Folder::new();
     let mut node = single(&folder, "");
-    let (code, _, said) = ctl(&node, &["get", "nothing"]);
-    assert_eq!((code, said.as_str()), (4, "matrixkv: \"nothing\" is missing\n"));
+    let (code, _, stderr) = ctl(&node, &["get", "nothing"]);
+    assert_eq!((code, stderr.as_str()), (4, "matrixkv: \"nothing\" is missing\n"));
     node.ask_to_stop();
     node.ends_with(0);
-    let (code, _, said) = ctl(&node, &["get", "nothing"]);
-    assert!(code == 6 && said.contains("refused"), "{code}: {said}");
+    let (code, _, stderr) = ctl(&node, &["get", "nothing"]);
+    assert!(code == 6 && stderr.contains("refused"), "{code}: {stderr}");
 }
 
 /// As in `matrixkv ctl operators | head -n 0`.
@@ -33,8 +33,8 @@ fn a_reader_that_has_gone_ends_a_command_quietly() {
         let mut matrixkv = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
         matrixkv.args(["ctl", "--node", &node.plan.address()]).args(command.split(' ')).stdout(writer);
         let output = matrixkv.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && said.is_empty(), "{command}: {}, {said}", output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && stderr.is_empty(), "{command}: {}, {stderr}", output.status);
     }
     node.stop();
 }
@@ -68,7 +68,7 @@ fn numbers_are_exact_for_every_reader_of_json() {
     node.stop();
 }
 
-/// Two of three stores are gone, so nobody can lead any more.
+/// Two of three stores are gone, so no replica can lead any more.
 #[test]
 fn a_dead_store_is_not_shown_as_the_leader() {
     let folder = Folder::new();

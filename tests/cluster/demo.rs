@@ -28,9 +28,9 @@ fn start(folder: &Folder, options: &[&str]) -> Demo {
 
 /// The error of a demo that cannot start.
 fn complaint(mut demo: Demo) -> String {
-    let said = BufReader::new(demo.0.stderr.take().unwrap()).lines().map(Result::unwrap).collect();
+    let printed = BufReader::new(demo.0.stderr.take().unwrap()).lines().map(Result::unwrap).collect();
     assert_eq!(wait(&mut demo.0).code(), Some(1));
-    said
+    printed
 }
 
 fn ask(port: u16, request: &str) -> String {
@@ -72,25 +72,25 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     let output = complaint(start(&folder, &[]));
     assert!(output.contains("127.0.0.1:8080 is needed and cannot be had"), "{output}");
     if taken.is_err() {
-        // Past the test's own output, which nobody sees where it passes.
-        let said = "skipped: the demo's run; its ports are in use, by a demo or a cluster that is up";
-        writeln!(std::io::stderr(), "{said}").unwrap();
+        // Bypasses the harness, which hides the output of a test that passes.
+        let notice = "skipped: the demo's run; its ports are in use, by a demo or a cluster that is up";
+        writeln!(std::io::stderr(), "{notice}").unwrap();
         return;
     }
     drop(taken);
 
     let mut demo = start(&folder, &[]);
     let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let said: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C stops the cluster")).collect();
-    let pids: Vec<&str> = said.iter().filter_map(|line| line.split(" pid ").nth(1)).collect();
-    assert_eq!(pids.len(), PORTS.len(), "{said:?}");
-    // One may be killed from now on, this very moment.
+    let printed: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C stops the cluster")).collect();
+    let pids: Vec<&str> = printed.iter().filter_map(|line| line.split(" pid ").nth(1)).collect();
+    assert_eq!(pids.len(), PORTS.len(), "{printed:?}");
+    // From this moment on, the cluster must survive the loss of a node.
     let shards = ask(PORTS[0], "GET /shards HTTP/1.1\r\nhost: x\r\n\r\n");
     assert_eq!(shards.matches("\"learner\":false").count(), 3, "{shards}");
     follow_the_readme(pids[0]);
     let read = |port| ask(port, "GET /get?key=k1 HTTP/1.1\r\nhost: x\r\n\r\n").contains("\"value\":\"v1\"");
-    let told = lines.find(|line| line.contains("is gone")).unwrap();
-    assert!(told.contains("node0"), "{told}");
+    let report = lines.find(|line| line.contains("is gone")).unwrap();
+    assert!(report.contains("node0"), "{report}");
     within("the others read on", || PORTS[1..].iter().copied().all(read));
 
     signal("-INT", demo.0.id());

@@ -16,7 +16,7 @@ use crate::{
 
 const PAGE: &str = include_str!("../../docs/disasters.md");
 
-/// The commands below that heading. A test takes as many as it knows what to do with.
+/// The commands below that heading. Panics unless there are exactly `KNOWN` of them.
 fn commands<const KNOWN: usize>(heading: &str) -> [&'static str; KNOWN] {
     let section = PAGE.split("\n## ").find_map(|section| section.strip_prefix(heading)).expect(heading);
     let blocks = section.split("```").skip(1).step_by(2);
@@ -25,7 +25,7 @@ fn commands<const KNOWN: usize>(heading: &str) -> [&'static str; KNOWN] {
     commands.try_into().unwrap_or_else(|other| panic!("{heading}: the test does not know {other:?}"))
 }
 
-/// Runs a command of the page with `value` for its placeholder. Gives its output.
+/// Runs a command of the page with `value` for its placeholder. Returns its output.
 fn run(node: &Node, command: &str, value: &str) -> String {
     let words = command.strip_prefix("matrixkv ").expect(command).split(' ');
     let words = words.map(|word| if matches!(word, "STORE" | "NAME") { value } else { word });
@@ -165,22 +165,22 @@ fn shards_have_lost_their_majority() {
             command.strip_prefix("matrixkv ctl ").unwrap().replace("STORE1", &stores[0]).replace("STORE2", &stores[1]);
         ctl(node, &command.split(' ').collect::<Vec<_>>())
     };
-    let says = |(code, out, error): (i32, String, String), expected: i32, words: &str| {
+    let assert_output = |(code, out, error): (i32, String, String), expected: i32, words: &str| {
         assert!(code == expected && format!("{out}{error}").contains(words), "{code}: {out}{error}");
     };
-    says(ask_for(&nodes[0], recover), 1, "drain it if it lives");
+    assert_output(ask_for(&nodes[0], recover), 1, "drain it if it lives");
     within("it has written down where the others are", || knows(&lost[0], &nodes[0]) && knows(&lost[0], &nodes[1]));
     let [old, empty] = lost.map(Node::kill);
-    says(ask_for(&nodes[0], ask), 1, "go on with the data of one replica");
+    assert_output(ask_for(&nodes[0], ask), 1, "go on with the data of one replica");
     within("they count as silent", || crate::stores::silent(&nodes[0]) == 2);
-    says(ask_for(&nodes[0], recover), 0, "every shard can be read and written");
+    assert_output(ask_for(&nodes[0], recover), 0, "every shard can be read and written");
     for n in 0..40 {
         within("it is there", || nodes[n % 2].reads(&key(n), "v"));
     }
     within("it is written", || nodes[1].writes("new", "1"));
 
-    let said = old.start_in_vain();
-    assert!(said.contains("gave up as lost"), "{said}");
+    let log = old.start_expecting_failure();
+    assert!(log.contains("gave up as lost"), "{log}");
     fs::remove_dir_all(empty.data()).unwrap();
     let mut returned = empty.start();
     returned.wait_until_ready();
@@ -216,8 +216,8 @@ fn prophet_has_lost_its_majority_too() {
     within("it is there", || nodes[0].reads("k", "w"));
     within("it is written", || nodes[0].writes("k", "x"));
 
-    let said = lost[1].start_in_vain();
-    assert!(said.contains("gave up as lost"), "{said}");
+    let log = lost[1].start_expecting_failure();
+    assert!(log.contains("gave up as lost"), "{log}");
     let returned: Vec<Node> = lost
         .iter()
         .map(|plan| {
@@ -292,20 +292,20 @@ fn all_disks_are_lost_or_keys_were_deleted_by_mistake() {
         let command = command.strip_prefix("matrixkv ctl ").unwrap().replace("DIR", copy.to_str().unwrap());
         ctl(node, &command.split(' ').chain(more.iter().copied()).collect::<Vec<_>>())
     };
-    let says = |(code, out, error): (i32, String, String), expected: i32, words: &str| {
+    let assert_output = |(code, out, error): (i32, String, String), expected: i32, words: &str| {
         assert!(code == expected && format!("{out}{error}").contains(words), "{code}: {out}{error}");
     };
-    says(ask(&nodes[1], backup, &["--rate", "1"]), 0, "301 keys of 3 shards");
-    says(ask(&nodes[1], backup, &[]), 1, "complete backup already");
+    assert_output(ask(&nodes[1], backup, &["--rate", "1"]), 0, "301 keys of 3 shards");
+    assert_output(ask(&nodes[1], backup, &[]), 1, "complete backup already");
     // As if it had ended early.
     fs::rename(copy.join("000003.rows"), copy.join("unfinished")).unwrap();
-    says(ask(&nodes[1], restore, &[]), 1, "is not complete");
-    says(ask(&nodes[2], backup, &[]), 0, "301 keys of 3 shards");
-    says(ask(&nodes[2], restore, &[]), 1, "has keys");
+    assert_output(ask(&nodes[1], restore, &[]), 1, "is not complete");
+    assert_output(ask(&nodes[2], backup, &[]), 0, "301 keys of 3 shards");
+    assert_output(ask(&nodes[2], restore, &[]), 1, "has keys");
     nodes.into_iter().for_each(|node| fs::remove_dir_all(node.kill().data()).unwrap());
 
     let new = single(&folder, "");
-    says(ask(&new, restore, &[]), 0, "301 of 301 keys");
+    assert_output(ask(&new, restore, &[]), 0, "301 of 301 keys");
     for n in 0..300 {
         let (key, value) = pair(n);
         let found = asked(&new, &format!("/get?key={}", key.replace('#', "%23").replace('\t', "%09")));
@@ -317,11 +317,11 @@ fn all_disks_are_lost_or_keys_were_deleted_by_mistake() {
         (&"MDAwCSNc/w==".into(), &"/w==".into())
     );
     assert!(new.writes("new", "1"));
-    says(ask(&new, restore, &["--overwrite"]), 0, "301 of 301 keys");
+    assert_output(ask(&new, restore, &["--overwrite"]), 0, "301 of 301 keys");
     assert!(new.reads("new", "1"));
     let damaged = fs::read_to_string(copy.join("000002.rows")).unwrap().replace("a\\nb", "a\\nc");
     fs::write(copy.join("000002.rows"), damaged).unwrap();
-    says(ask(&new, restore, &["--overwrite"]), 1, "000002.rows is damaged");
+    assert_output(ask(&new, restore, &["--overwrite"]), 1, "000002.rows is damaged");
     new.stop();
 }
 
@@ -345,8 +345,8 @@ fn a_volume_is_restored_from_a_copy() {
     copy(&copies[2], &aside);
     restore(&plan, &aside);
     for _ in 0..2 {
-        let said = plan.start_in_vain();
-        assert!(said.contains("is an old copy"), "{said}");
+        let log = plan.start_expecting_failure();
+        assert!(log.contains("is an old copy"), "{log}");
     }
     fs::remove_dir_all(plan.data()).unwrap();
     let mut returned = plan.start();

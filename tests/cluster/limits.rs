@@ -33,7 +33,7 @@ fn headers_are_bounded_in_number_size_and_time() {
 }
 
 #[test]
-fn half_a_body_changes_nothing_and_holds_nobody_for_ever() {
+fn half_a_body_changes_nothing_and_times_out() {
     const HEAD: &[u8] = b"POST /set HTTP/1.1\r\nhost: x\r\ncontent-length: 27\r\n\r\n{\"key\":\"k\",\"va";
     let folder = Folder::new();
     let node = single(&folder, "[limits]\nrequest-deadline = \"1s\"\nbody-bytes-max = 4096\n");
@@ -127,9 +127,9 @@ fn clients_leave_file_descriptors_to_other_nodes() {
 }
 
 #[test]
-fn requests_over_the_limit_are_told_to_come_back() {
+fn requests_over_the_limit_are_refused() {
     let folder = Folder::new();
-    // The only other node is gone, and with it the majority: what this one is asked waits for its deadline.
+    // The only other node is gone, and with it the majority: a request to this node waits for its deadline.
     let other = single(&folder, "");
     let plan = Plan::store(&folder.0, &next_host(), &[&other.plan.host]);
     let limits = "\n[limits]\nrequests-in-flight-max = 1\nrequest-deadline = \"2s\"\n";
@@ -148,7 +148,7 @@ fn requests_over_the_limit_are_told_to_come_back() {
 }
 
 #[test]
-fn a_node_without_a_cluster_lives_and_serves_nobody() {
+fn a_node_without_a_cluster_is_live_but_not_ready() {
     let folder = Folder::new();
     let node = Plan::store(&folder.0, &next_host(), &[&next_host()]).start();
     within("it listens", || std::net::TcpStream::connect(node.plan.address()).is_ok());

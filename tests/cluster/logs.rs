@@ -1,4 +1,4 @@
-//! A node serves whatever becomes of its log or of one read, and ends where a part of it is gone.
+//! A node keeps serving when its log output is blocked or a read panics, and exits when one of its tasks panics.
 
 use std::{fs, io::Write};
 
@@ -21,7 +21,7 @@ fn serves(node: &Node) {
 
 /// Seen to fail when tasks write their lines to standard error themselves.
 #[test]
-fn a_log_that_cannot_be_written_stops_nobody() {
+fn an_unwritable_log_does_not_stop_the_node() {
     let folder = Folder::new();
     let full = fs::File::options().write(true).open("/dev/full").unwrap();
     let node = plan(&folder).start_with_log(full, "trace");
@@ -30,7 +30,7 @@ fn a_log_that_cannot_be_written_stops_nobody() {
 
 /// Seen to fail when tasks write their lines to standard error themselves.
 #[test]
-fn a_log_that_nobody_reads_stops_nobody() {
+fn a_blocked_log_does_not_stop_the_node() {
     let folder = Folder::new();
     let (reader, writer) = std::io::pipe().unwrap();
     // The pipe is full before the first line. This thread waits until the reader is dropped.
@@ -54,10 +54,10 @@ fn a_task_that_panics_ends_the_node() {
     let mut line = crate::support::Line::open(hook);
     line.send(b"POST /panic HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n");
     assert_eq!(node.exit_status(), Some(1), "a supervisor starts it again: {}", node.log());
-    let said = node.log();
-    let last = said.lines().last().unwrap_or_default();
-    assert!(last.contains("this node ends: the task \"on purpose\" has panicked"), "{said}");
-    assert!(said.contains("the fault hook was told to"), "{said}");
+    let log = node.log();
+    let last = log.lines().last().unwrap_or_default();
+    assert!(last.contains("this node ends: the task \"on purpose\" has panicked"), "{log}");
+    assert!(log.contains("the fault hook was told to"), "{log}");
 }
 
 /// The shard has one replica. If that were quarantined, no read would be answered after the scan.
@@ -85,10 +85,10 @@ fn slow_requests_are_logged_in_json() {
     node.wait_until_ready();
     let secret = "x".repeat(400_000);
     within("a slow write is logged", || node.writes("k", &secret) && node.log().contains("a slow request"));
-    let said = node.log();
-    assert!(!said.contains("xxxx"), "a value is in the log");
-    let lines: Vec<serde_json::Value> = said.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
-    assert!(lines.iter().all(|line| line["node"] == node.plan.host.as_str() || !line["lost"].is_null()), "{said}");
+    let log = node.log();
+    assert!(!log.contains("xxxx"), "a value is in the log");
+    let lines: Vec<serde_json::Value> = log.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+    assert!(lines.iter().all(|line| line["node"] == node.plan.host.as_str() || !line["lost"].is_null()), "{log}");
     let slow = lines.iter().find(|line| line["message"] == "a slow request").unwrap();
     assert!(["kind", "took", "last_try", "shard"].iter().all(|field| !slow[field].is_null()), "{slow}");
     node.stop();

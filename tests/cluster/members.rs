@@ -34,8 +34,8 @@ pub fn voters(node: &Node) -> BTreeMap<String, u64> {
 }
 
 fn refused(node: &Node, member: &str, status: i32, why: &str) {
-    let (code, _, said) = ctl(node, &["prophet", "remove", member]);
-    assert!(code == status && said.contains(why), "{code}: {said}");
+    let (code, _, stderr) = ctl(node, &["prophet", "remove", member]);
+    assert!(code == status && stderr.contains(why), "{code}: {stderr}");
 }
 
 #[test]
@@ -55,12 +55,12 @@ fn a_member_is_removed_and_its_store_goes_on() {
     // One of the two leads. After a removal one member is left, which stays.
     let number = voters(&nodes[0])[&names[0]].to_string();
     done(&nodes[1], &["prophet", "remove", &number]);
-    nodes[0].wait_until_it_says("removed from Prophet");
+    nodes[0].wait_for_log("removed from Prophet");
     refused(&nodes[0], &names[1], 1, "it would lose its quorum");
     within("its store goes on", || nodes[0].writes("k", "w"));
 
     nodes.push(dead.start());
-    nodes[2].wait_until_it_says("removed from Prophet");
+    nodes[2].wait_for_log("removed from Prophet");
     nodes[2].wait_until_ready();
     let removed = nodes.remove(0).stop();
     let mut node = removed.start();
@@ -80,17 +80,17 @@ fn a_second_cluster_ends_and_its_founder_returns_to_the_first() {
     fs::remove_dir_all(first.data()).unwrap();
     let mut founder = first.start();
     founder.wait_until_ready();
-    within("it knows no better", || founder.has_nothing_at("k"));
+    within("the founder serves an empty cluster", || founder.has_nothing_at("k"));
 
     let mut nodes: Vec<Node> = plans.iter().map(Plan::start).collect();
-    let said = founder.ends_with(1);
-    assert!(said.contains("holds a second cluster"), "{said}");
-    let said = first.start_in_vain();
-    assert!(said.contains("holds a second cluster"), "a supervisor does not bring it back: {said}");
+    let stderr = founder.ends_with(1);
+    assert!(stderr.contains("holds a second cluster"), "{stderr}");
+    let stderr = first.start_expecting_failure();
+    assert!(stderr.contains("holds a second cluster"), "a supervisor does not bring it back: {stderr}");
     nodes.iter_mut().for_each(Node::wait_until_ready);
     within("the key is there", || nodes[0].reads("k", "v"));
 
-    // Its wait is far too short for its cluster to call; but it is told that there is one.
+    // Its `founding-wait` is far too short for the cluster to call, but its configuration says that a cluster exists.
     fs::remove_dir_all(first.data()).unwrap();
     let join = "join = \"\"\n";
     let config = first.config.replace(join, &format!("{join}initial-cluster-state = \"existing\"\n"));
@@ -122,7 +122,7 @@ fn nodes_are_ready_while_prophet_has_no_majority() {
     }
 }
 
-/// The same node, where each of these hosts has become the other.
+/// The same node, with the first host of each pair replaced by the second.
 pub fn moved(plan: Plan, hosts: &[(String, String)]) -> Plan {
     hosts.iter().fold(plan, |plan, (from, to)| {
         let config = plan.config.replace(&format!("\"{from}:"), &format!("\"{to}:"));

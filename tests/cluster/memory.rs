@@ -41,7 +41,7 @@ fn bodies_that_never_end_take_bounded_memory() {
 /// Clients that ask for a long value and read nothing of the answers. Each asks ten times, since the system's buffers
 /// take up to 36 MB. Without the limit 20 of them took 175 MB.
 #[test]
-fn answers_that_nobody_reads_take_bounded_memory() {
+fn unread_answers_take_bounded_memory() {
     let folder = Folder::new();
     let node = single(&folder, "[limits]\nmemory-max = \"64MB\"\nrequest-deadline = \"50s\"\n");
     let value = "v".repeat(7 * MB);

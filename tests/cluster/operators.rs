@@ -31,7 +31,7 @@ fn decided(node: &Node) -> Value {
     json!({ "shards": shards, "stores": states, "operators": asked_for })
 }
 
-/// `ctl` ends with `code`, says `why`, and nothing is otherwise than before.
+/// `ctl` exits with `code`, prints `why`, and changes nothing.
 fn refused(node: &Node, arguments: &[&str], code: i32, why: &str) {
     let before = decided(node);
     let (found, out, error) = ctl(node, arguments);
@@ -44,14 +44,14 @@ fn refused_post(node: &Node, path: &str, body: &str, status: u16, why: &str) {
     let before = decided(node);
     let answer = node.request("POST", path, body.as_bytes());
     assert_eq!(answer.status, status, "{path} {body}: {answer:?}");
-    let said: Value = serde_json::from_str(&answer.body).unwrap();
-    let error = said["error"].as_str().unwrap_or_default();
+    let parsed: Value = serde_json::from_str(&answer.body).unwrap();
+    let error = parsed["error"].as_str().unwrap_or_default();
     assert!(error.contains(why), "{path} {body}: {error:?} does not say {why:?}");
     assert_eq!(decided(node), before, "{path} {body}");
 }
 
 #[test]
-fn each_command_is_waited_for_until_it_is_so() {
+fn ctl_waits_until_each_command_has_taken_effect() {
     let folder = Folder::new();
     let nodes = cluster(&folder, 4, 3);
     let node = &nodes[1];
@@ -66,17 +66,17 @@ fn each_command_is_waited_for_until_it_is_so() {
     let shard = id(&right).to_string();
     let follows = voters(&right).into_iter().find(|store| Some(*store) != leader(&right)).unwrap().to_string();
     done(node, &["transfer-leader", &shard, &follows]);
-    // A second time it is so already.
+    // The command is idempotent.
     done(node, &["transfer-leader", &shard, &follows]);
 
     let all: BTreeSet<u64> = nodes.iter().map(store_of).collect();
     let has_none = || *all.difference(&voters(&shard_at(node, "m"))).next().unwrap();
     done(node, &["add-replica", &shard, &has_none().to_string()]);
     let three = || voters(&shard_at(node, "m")).len() == 3;
-    within("one too many goes again", three);
+    within("the surplus replica is removed", three);
     let follows = voters(&shard_at(node, "m")).into_iter().next_back().unwrap().to_string();
     done(node, &["remove-replica", &shard, &follows]);
-    within("one too few is made again", three);
+    within("the missing replica is replaced", three);
 
     let drained = store_of(&nodes[3]);
     let name = &nodes[3].plan.host;
@@ -88,13 +88,13 @@ fn each_command_is_waited_for_until_it_is_so() {
     done(node, &["undrain", &drained.to_string()]);
     assert_eq!(state(node, drained), "up");
 
-    let said = done(node, &["operators"]);
+    let output = done(node, &["operators"]);
     for part in ["admin", "an operator wants it", "done"] {
-        assert!(said.contains(part), "{said} does not say {part:?}");
+        assert!(output.contains(part), "{output} does not say {part:?}");
     }
-    let said = done(node, &["shard", &shard, "--explain"]);
+    let output = done(node, &["shard", &shard, "--explain"]);
     for store in &all {
-        assert!(said.contains(&format!("store-{store} (score")), "{said}");
+        assert!(output.contains(&format!("store-{store} (score")), "{output}");
     }
     assert!(done(node, &["where", "n"]).contains("[m, )") && done(node, &["where", "a"]).contains("[, m)"));
     assert!(done(node, &["shard", &shard]).contains("[m, )"));
@@ -102,7 +102,7 @@ fn each_command_is_waited_for_until_it_is_so() {
 
     // A store that is drained for good may be removed for good, and its node then ends by itself.
     done(node, &["drain", &drained.to_string()]);
-    // Prophet may hear of the last replica's end a heartbeat later than whoever asked.
+    // Prophet may learn that the last replica is gone one heartbeat later than `ctl` does.
     within("it is taken out", || ctl(node, &["remove-store", &drained.to_string()]).0 == 0);
     assert_eq!(state(node, drained), "removed");
     let mut nodes = nodes;
@@ -124,16 +124,16 @@ fn a_drain_that_cannot_end_says_why() {
     let (gone, drained) = (store_of(&nodes[spare]), store_of(&nodes[drained]).to_string());
     drop(nodes.remove(spare));
     let node = &nodes[0];
-    let (code, _, said) = ctl(node, &["drain", &drained, "--wait", "8"]);
-    assert_eq!(code, 1, "{said}");
+    let (code, _, output) = ctl(node, &["drain", &drained, "--wait", "8"]);
+    assert_eq!(code, 1, "{output}");
     for why in [&format!("(store {drained}) holds 1 replicas"), "nothing can be done", &format!("store-{gone}")] {
-        assert!(said.contains(why), "{said} does not say {why:?}");
+        assert!(output.contains(why), "{output} does not say {why:?}");
     }
     done(node, &["undrain", &drained]);
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_changes_nothing() {
+fn impossible_commands_are_refused_and_change_nothing() {
     let folder = Folder::new();
     let nodes = cluster(&folder, 3, 3);
     let node = &nodes[2];
@@ -208,7 +208,7 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn the_last_one_stays_and_a_learner_does_not_lead() {
+fn the_last_voter_stays_and_a_learner_does_not_lead() {
     let folder = Folder::new();
     let mut nodes = cluster_that_heartbeats(SELDOM, &folder, 2, 1);
     let (last, other) = (store_of(&nodes[0]).to_string(), store_of(&nodes[1]).to_string());
@@ -227,7 +227,7 @@ fn the_last_one_stays_and_a_learner_does_not_lead() {
     refused(node, &["add-replica", &shard, &other], 1, "is draining");
     done(node, &["undrain", &other]);
 
-    // A replica that never catches up, since its node is gone and nobody has noticed: it stays a learner.
+    // A replica that never catches up, since its node is gone and Prophet has not noticed: it stays a learner.
     nodes.pop().unwrap().kill();
     let node = &nodes[0];
     let (code, _, error) = ctl(node, &["add-replica", &shard, &other, "--wait", "1"]);

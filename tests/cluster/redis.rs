@@ -97,8 +97,8 @@ fn commands_have_the_replies_of_redis() {
         ("GET k", "_\r\n"),
         ("QUIT", "+OK\r\n"),
     ] {
-        let told = line.ask(command);
-        assert!(told == reply || reply.is_empty(), "{command}: {told:?} instead of {reply:?}");
+        let actual = line.ask(command);
+        assert!(actual == reply || reply.is_empty(), "{command}: {actual:?} instead of {reply:?}");
     }
     assert!(line.is_closed());
     node.stop();
@@ -126,7 +126,7 @@ fn a_key_is_removed_after_its_lifetime() {
     node.stop();
 }
 
-/// Those on one key run in their order, and a watched key that was changed ends the transaction.
+/// Commands on one key run in their order, and a watched key that was changed ends the transaction.
 #[test]
 fn many_commands_arrive_at_once() {
     let folder = Folder::new();
@@ -150,7 +150,7 @@ fn many_commands_arrive_at_once() {
 }
 
 #[test]
-fn what_is_no_command_is_refused_and_takes_no_memory() {
+fn a_malformed_command_is_refused_and_takes_no_memory() {
     let folder = Folder::new();
     let node = start(&folder);
     for (bytes, part) in [
@@ -161,16 +161,16 @@ fn what_is_no_command_is_refused_and_takes_no_memory() {
     ] {
         let mut line = connect(&node);
         line.send(bytes);
-        let told = line.reply();
-        assert!(told.contains(part), "{told}");
+        let actual = line.reply();
+        assert!(actual.contains(part), "{actual}");
     }
     // Half a request, and then nothing: the others go on.
     let mut half = connect(&node);
     half.send(b"*2\r\n$3\r\nGET\r\n$100\r\nabc");
     sleep(Duration::from_millis(50));
     let mut line = connect(&node);
-    let told = line.ask("NOSUCH a b");
-    assert!(told.starts_with("-ERR unknown command 'NOSUCH'"), "{told}");
+    let actual = line.ask("NOSUCH a b");
+    assert!(actual.starts_with("-ERR unknown command 'NOSUCH'"), "{actual}");
     assert!(line.ask(&format!("SET {} v", "k".repeat(5000))).starts_with("-ERR key: 5000 bytes"));
     assert_eq!(line.ask("PING"), "+PONG\r\n");
     node.stop();

@@ -1,4 +1,4 @@
-//! TLS on every port, and ports that are open to everybody.
+//! TLS on every port, and ports that are open without authentication.
 
 use std::{
     fs,
@@ -72,15 +72,15 @@ fn every_port_wants_a_certificate() {
     let folder = Folder::new();
     let (member, store, dir) = cluster(&folder);
     assert!(ctl(&member, &dir, "alice", &["set", "k", "v"]).0);
-    let (is_done, said) = ctl(&store, &dir, "alice", &["get", "k"]);
-    assert!(is_done && said.contains('v'), "the nodes reach each other: {said}");
+    let (is_done, printed) = ctl(&store, &dir, "alice", &["get", "k"]);
+    assert!(is_done && printed.contains('v'), "the nodes reach each other: {printed}");
 
     let elsewhere = folder.0.join("elsewhere");
     cert(&elsewhere, &["ca"]);
     cert(&elsewhere, &["client", "alice"]);
     fs::copy(dir.join("ca.crt"), elsewhere.join("ca.crt")).unwrap();
-    let (is_done, said) = ctl(&member, &elsewhere, "alice", &["get", "k"]);
-    assert!(!is_done, "another authority has signed that certificate: {said}");
+    let (is_done, printed) = ctl(&member, &elsewhere, "alice", &["get", "k"]);
+    assert!(!is_done, "another authority has signed that certificate: {printed}");
 
     for port in [8080, 20001, 20002, 10001, 2379, 2380] {
         let address = format!("{}:{port}", member.plan.host);
@@ -113,12 +113,12 @@ fn handshake(address: &str, dir: &Path, name: Option<&str>) -> String {
         client.arg("-cert").arg(dir.join(format!("{name}.crt"))).arg("-key").arg(dir.join(format!("{name}.key")));
     }
     let output = client.stdin(Stdio::null()).output().unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(said.contains("Verify return code: 0 (ok)") || said.contains("alert"), "{said}");
-    said
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(printed.contains("Verify return code: 0 (ok)") || printed.contains("alert"), "{printed}");
+    printed
 }
 
-/// Such a certificate passes for one of a server with many programs.
+/// Many programs accept such a certificate as a server's.
 #[test]
 fn a_certificate_without_a_usage_opens_no_port_between_nodes() {
     if !has_openssl() {
@@ -186,8 +186,8 @@ fn a_certificate_is_replaced_while_clients_write() {
         let writing = scope.spawn(|| {
             let mut writes = 0;
             while !is_over.load(Ordering::Relaxed) && writes < 10_000 {
-                let (is_done, said) = ctl([&member, &store][writes % 2], &dir, "alice", &["set", "k", "v"]);
-                assert!(is_done, "after {writes} writes: {said}");
+                let (is_done, printed) = ctl([&member, &store][writes % 2], &dir, "alice", &["set", "k", "v"]);
+                assert!(is_done, "after {writes} writes: {printed}");
                 writes += 1;
             }
             writes
@@ -244,8 +244,8 @@ fn a_node_with_an_open_port_starts_only_if_it_may_be_insecure() {
     // Below the ports that systems give to outgoing connections.
     let port = 11_000 + std::process::id() % 8_000;
     let redis = format!("[redis]\naddr = \"0.0.0.0:{port}\"\n");
-    let said = Plan::member(&folder.0, &next_host(), "", &redis).start_in_vain();
-    assert!(said.contains("anyone who reaches its ports (redis.addr) can read and write all data"), "{said}");
+    let printed = Plan::member(&folder.0, &next_host(), "", &redis).start_expecting_failure();
+    assert!(printed.contains("anyone who reaches its ports (redis.addr) can read and write all data"), "{printed}");
     let insecure = format!("{redis}[security]\ninsecure = true\n");
     let mut node = Plan::member(&folder.0, &next_host(), "", &insecure).start();
     node.wait_until_ready();
@@ -259,9 +259,10 @@ fn a_file_that_is_no_certificate_is_named() {
     cert(&dir, &["ca"]);
     cert(&dir, &["node", &host]);
     fs::write(dir.join(format!("{host}.crt")), "rubbish").unwrap();
-    let said = Plan::member(&folder.0, &host, "", &section(&dir, &host, "")).start_in_vain();
-    assert!(said.contains(&format!("{host}.crt: there is no certificate in it")), "{said}");
-    let half = Plan::member(&folder.0, &next_host(), "", "[security]\nca-path = \"ca.crt\"\n").start_in_vain();
+    let printed = Plan::member(&folder.0, &host, "", &section(&dir, &host, "")).start_expecting_failure();
+    assert!(printed.contains(&format!("{host}.crt: there is no certificate in it")), "{printed}");
+    let half =
+        Plan::member(&folder.0, &next_host(), "", "[security]\nca-path = \"ca.crt\"\n").start_expecting_failure();
     assert!(half.contains("security.cert-path") && half.contains("because security.ca-path has one"), "{half}");
 }
 
@@ -275,5 +276,5 @@ fn a_node_does_not_trust_the_certificate_of_another_host() {
     let _impostor = Plan::member(&folder.0, &first, "", &section(&dir, "elsewhere", "")).start();
     let mut store = Plan::store(&folder.0, &second, &[&first]);
     store.config = format!("{}\n{}", store.config, section(&dir, &second, ""));
-    store.start().wait_until_it_says("not valid for name");
+    store.start().wait_for_log("not valid for name");
 }

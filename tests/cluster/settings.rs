@@ -1,5 +1,5 @@
-//! Settings of the cluster: the founder's file gives the first values, `ctl config set` changes them, and what the file
-//! of another node says is a warning.
+//! Settings of the cluster: the founder's file gives the first values, `ctl config set` changes them, and a different
+//! value in another node's file only causes a warning.
 
 use crate::support::{Folder, Node, Plan, asked, ctl, done, next_host, within};
 
@@ -36,17 +36,17 @@ fn settings_belong_to_the_cluster_whatever_a_file_says() {
         Plan { arguments: vec!["--shard-capacity=1000"], ..Plan::store(&folder.0, &next_host(), &[&founder.host]) };
     let first = ready(&with_replicas(founder.clone(), 2));
     let mut second = ready(&with_replicas(other, 1));
-    second.wait_until_it_says(
+    second.wait_for_log(
         "max-replicas = 1 in this node's configuration has no effect: the cluster has 2. To change it for all nodes: \
          matrixkv ctl config set max-replicas 1",
     );
-    second.wait_until_it_says("shard-capacity = \"1000B\" in this node's configuration has no effect");
+    second.wait_for_log("shard-capacity = \"1000B\" in this node's configuration has no effect");
     within("the shard has the founder's two replicas", || replicas(&first) == 2);
 
-    // Prophet is led by a file that says something else now.
+    // Prophet's leader restarts with another value in its file.
     first.stop();
     let mut first = ready(&with_replicas(founder, 1));
-    first.wait_until_it_says("max-replicas = 1 in this node's configuration has no effect: the cluster has 2");
+    first.wait_for_log("max-replicas = 1 in this node's configuration has no effect: the cluster has 2");
     assert_eq!((replicas(&first), value(&second, "max-replicas")), (2, "2".to_owned()));
 
     done(&second, &["config", "set", "max-replicas", "1"]);
@@ -61,7 +61,7 @@ fn settings_belong_to_the_cluster_whatever_a_file_says() {
 }
 
 #[test]
-fn what_is_no_setting_is_refused_with_what_would_be_valid() {
+fn an_invalid_setting_is_refused_with_the_valid_choices() {
     let folder = Folder::new();
     let node = ready(&with_replicas(Plan::member(&folder.0, &next_host(), "", ""), 1));
     let before = asked(&node, "/config");

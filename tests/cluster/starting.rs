@@ -1,12 +1,12 @@
-//! Starts that must not succeed: what is said, and that the folder is as it was.
+//! Starts that must fail: the error names the cause, and the data folder is unchanged.
 
 use std::{fs, net::TcpListener, process::Command};
 
 use crate::support::{Folder, Node, Plan, next_host, single};
 
-fn says(said: &str, parts: &[&str]) {
+fn assert_contains(output: &str, parts: &[&str]) {
     for part in parts {
-        assert!(said.contains(part), "{said:?} does not say {part:?}");
+        assert!(output.contains(part), "{output:?} does not say {part:?}");
     }
 }
 
@@ -17,7 +17,7 @@ fn a_port_in_use_is_named() {
     for port in [8080, 20001, 20002, 10001, 2379, 2380] {
         let address = format!("{}:{port}", plan.host);
         let taken = TcpListener::bind(&address).unwrap();
-        says(&plan.start_in_vain(), &[&address, "in use"]);
+        assert_contains(&plan.start_expecting_failure(), &[&address, "in use"]);
         drop(taken);
     }
     let mut node = plan.start();
@@ -33,7 +33,7 @@ fn a_folder_is_for_one_process() {
     let mut second = Plan::member(&folder.0, &next_host(), "", "");
     second.config =
         second.config.replace(&second.data().display().to_string(), &node.plan.data().display().to_string());
-    says(&second.start_in_vain(), &["dir-data", "is in use by another matrixkv process"]);
+    assert_contains(&second.start_expecting_failure(), &["dir-data", "is in use by another matrixkv process"]);
     assert!(node.reads("k", "v"));
     node.stop();
 }
@@ -44,17 +44,17 @@ fn a_folder_that_cannot_be_used_is_named() {
     let plan = Plan::member(&folder.0, &next_host(), "", "");
     // A file where the folder should be stops root as well, which permissions do not.
     fs::write(plan.data(), "a file").unwrap();
-    says(&plan.start_in_vain(), &["dir-data", "cannot be made"]);
+    assert_contains(&plan.start_expecting_failure(), &["dir-data", "cannot be made"]);
     fs::remove_file(plan.data()).unwrap();
 
     fs::create_dir_all(plan.data()).unwrap();
     fs::write(plan.data().join("store.redb"), vec![b'x'; 8192]).unwrap();
-    says(&plan.start_in_vain(), &["store.redb"]);
+    assert_contains(&plan.start_expecting_failure(), &["store.redb"]);
     assert_eq!(fs::read(plan.data().join("store.redb")).unwrap(), vec![b'x'; 8192], "it was changed");
     fs::remove_file(plan.data().join("store.redb")).unwrap();
 
     fs::write(plan.data().join("prophet.redb"), vec![b'x'; 8192]).unwrap();
-    says(&plan.start_in_vain(), &["prophet.redb"]);
+    assert_contains(&plan.start_expecting_failure(), &["prophet.redb"]);
     assert_eq!(fs::read(plan.data().join("prophet.redb")).unwrap(), vec![b'x'; 8192], "it was changed");
 }
 
@@ -68,10 +68,10 @@ fn a_folder_of_another_node_is_refused() {
         let config = plan.config.replace(&format!("name = {:?}", plan.host), &format!("name = {name:?}"));
         Plan { config, ..plan.clone() }
     };
-    says(&named("somebody").start_in_vain(), &["belongs to the node", &plan.host, "somebody"]);
+    assert_contains(&named("somebody").start_expecting_failure(), &["belongs to the node", &plan.host, "somebody"]);
     let member = plan.config.replace("prophet-node = true", "external-etcd = [\"http://127.0.0.1:1\"]");
     let left_out = Plan { config: member, ..plan.clone() };
-    says(&left_out.start_in_vain(), &["prophet.prophet-node = false", "holds a Prophet member"]);
+    assert_contains(&left_out.start_expecting_failure(), &["prophet.prophet-node = false", "holds a Prophet member"]);
 
     let mut node = plan.start();
     node.wait_until_ready();
@@ -93,7 +93,7 @@ fn a_store_of_another_cluster_is_refused() {
     let ours = ours.stop();
 
     let mut stray: Node = Plan::store(&folder.0, &host, &[&theirs.plan.host]).start();
-    stray.wait_until_it_says("another cluster");
+    stray.wait_for_log("another cluster");
     assert_eq!(stray.request("GET", "/ready", b"").status, 503);
     assert_eq!(stray.get("k").status, 503, "{}", stray.log());
     drop(stray);
@@ -112,33 +112,33 @@ fn a_wrong_configuration_starts_nothing() {
     let folder = Folder::new();
     let plan = Plan::member(&folder.0, &next_host(), "", "");
     let config = plan.config.replace("capacity = \"1GB\"\n", "");
-    let wrong = |line: &str| Plan { config: format!("{line}\n{config}"), ..plan.clone() }.start_in_vain();
-    says(&wrong("capacity = \"much\""), &["capacity", "much", "expected a size"]);
-    says(&wrong("capacity ="), &["cube.toml"]);
-    says(&wrong("raft.tick-interval = \"0s\""), &["raft.tick-interval", "expected a duration from"]);
+    let wrong = |line: &str| Plan { config: format!("{line}\n{config}"), ..plan.clone() }.start_expecting_failure();
+    assert_contains(&wrong("capacity = \"much\""), &["capacity", "much", "expected a size"]);
+    assert_contains(&wrong("capacity ="), &["cube.toml"]);
+    assert_contains(&wrong("raft.tick-interval = \"0s\""), &["raft.tick-interval", "expected a duration from"]);
     assert!(!plan.data().exists(), "a data folder was made");
 
     let matrixkv = |arguments: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_matrixkv")).args(arguments).output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    let (code, said) = matrixkv(&["--cfg", "/nowhere/cube.toml"]);
+    let (code, output) = matrixkv(&["--cfg", "/nowhere/cube.toml"]);
     assert_eq!(code, Some(1));
-    says(&said, &["/nowhere/cube.toml"]);
-    let (code, said) = matrixkv(&["--shard-capacity", "many"]);
+    assert_contains(&output, &["/nowhere/cube.toml"]);
+    let (code, output) = matrixkv(&["--shard-capacity", "many"]);
     assert_eq!(code, Some(2));
-    says(&said, &["--shard-capacity"]);
+    assert_contains(&output, &["--shard-capacity"]);
     let config = plan.folder.join("cube.toml");
     fs::write(&config, &plan.config).unwrap();
-    let (code, said) = matrixkv(&["--cfg", config.to_str().unwrap(), "--addr", "nowhere"]);
+    let (code, output) = matrixkv(&["--cfg", config.to_str().unwrap(), "--addr", "nowhere"]);
     assert_eq!(code, Some(2));
-    says(&said, &["--addr", "nowhere"]);
+    assert_contains(&output, &["--addr", "nowhere"]);
 }
 
 #[test]
 fn an_unknown_key_is_a_warning_and_the_node_starts() {
     let folder = Folder::new();
     let node = single(&folder, "raft.tick-intervall = \"1s\"");
-    says(&node.log(), &["raft.tick-intervall", "unknown"]);
+    assert_contains(&node.log(), &["raft.tick-intervall", "unknown"]);
     node.stop();
 }

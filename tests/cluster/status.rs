@@ -8,9 +8,9 @@ use crate::{
 };
 
 /// `ctl status` ends with `code`, and names all of `parts`.
-fn says(node: &Node, code: i32, parts: &[&str]) -> bool {
-    let (found, said, _) = ctl(node, &["status"]);
-    found == code && parts.iter().all(|part| said.contains(part))
+fn reports(node: &Node, code: i32, parts: &[&str]) -> bool {
+    let (found, output, _) = ctl(node, &["status"]);
+    found == code && parts.iter().all(|part| output.contains(part))
 }
 
 #[test]
@@ -18,23 +18,23 @@ fn status_names_the_cause_and_the_remedy() {
     let folder = Folder::new();
     let mut nodes = three(&folder);
     let names: Vec<String> = nodes.iter().map(|node| node.plan.host.clone()).collect();
-    within("all is well", || says(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
+    within("all is well", || reports(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
 
     let second = nodes.pop().unwrap().kill();
     let silent = format!("{}, a member of Prophet, does not answer", names[2]);
     let parts = ["have fewer than 3 replicas in service", &names[2], &silent, "start it again"];
-    within("the lost node is named", || says(&nodes[0], 5, &parts));
+    within("the lost node is named", || reports(&nodes[0], 5, &parts));
 
     let first = nodes.pop().unwrap().kill();
     let prophet = "Prophet does not answer: 2 of its 3 members do not answer: ";
     let parts = ["can be neither read nor written", prophet, &names[1], &names[2], "start these nodes again"];
-    within("the lost majority is named", || says(&nodes[0], 5, &parts));
-    let (code, said, _) = ctl(&nodes[0], &["status", "--output", "json"]);
-    let said: serde_json::Value = serde_json::from_str(&said).unwrap();
-    assert_eq!((code, &said["healthy"], &said["problems"][0]["severity"]), (5, &false.into(), &"outage".into()));
+    within("the lost majority is named", || reports(&nodes[0], 5, &parts));
+    let (code, output, _) = ctl(&nodes[0], &["status", "--output", "json"]);
+    let output: serde_json::Value = serde_json::from_str(&output).unwrap();
+    assert_eq!((code, &output["healthy"], &output["problems"][0]["severity"]), (5, &false.into(), &"outage".into()));
 
     nodes.extend([first.start(), second.start()]);
-    within("all is well again", || says(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
+    within("all is well again", || reports(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
     nodes.into_iter().for_each(|node| drop(node.stop()));
 }
 
@@ -49,6 +49,6 @@ fn a_node_that_came_back_empty_can_be_asked() {
     returned.wait_until_ready();
     within("it knows both of its stores", || asked(&returned, "/stores")["stores"].as_array().unwrap().len() == 4);
     nodes.into_iter().for_each(|node| drop(node.kill()));
-    within("the lost majority is named", || says(&returned, 5, &["Prophet does not answer"]));
+    within("the lost majority is named", || reports(&returned, 5, &["Prophet does not answer"]));
     assert!(returned.is_running(), "{}", returned.log());
 }

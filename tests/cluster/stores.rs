@@ -1,4 +1,4 @@
-//! A cluster of stores whose only member of Prophet is the first, and what a node says of its shards.
+//! A cluster of stores whose only member of Prophet is the first, and helpers that query a node about the shards.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::support::{Folder, Node, Plan, asked, next_host, within};
 /// Short heartbeats, so that what happens is seen soon.
 const HEARTBEATS: &str =
     "replication.shard-heartbeat-duration = \"200ms\"\nreplication.store-heartbeat-duration = \"200ms\"\n";
-/// A store that is gone is not missed while a test lasts.
+/// Heartbeats so rare that Prophet does not notice a dead store during a test.
 pub const SELDOM: &str =
     "replication.shard-heartbeat-duration = \"200ms\"\nreplication.store-heartbeat-duration = \"60s\"\n";
 
@@ -30,11 +30,12 @@ pub fn cluster_that_heartbeats(heartbeats: &str, folder: &Folder, stores: usize,
         node.wait_until_ready();
         nodes.push(node);
     }
-    within("every store is known and every shard is whole", || {
+    within("every store is known and every shard is fully replicated", || {
         let known = asked(&nodes[0], "/stores")["stores"].as_array().map_or(0, Vec::len);
-        let whole = shards(&nodes[0]).iter().all(|shard| voters(shard).len() == replicas && leader(shard).is_some());
-        let told = |shard| nodes[0].request("GET", &format!("/explain?shard={}", id(shard)), b"").status == 200;
-        known == stores && whole && !shards(&nodes[0]).is_empty() && shards(&nodes[0]).iter().all(told)
+        let is_replicated =
+            shards(&nodes[0]).iter().all(|shard| voters(shard).len() == replicas && leader(shard).is_some());
+        let is_explained = |shard| nodes[0].request("GET", &format!("/explain?shard={}", id(shard)), b"").status == 200;
+        known == stores && is_replicated && !shards(&nodes[0]).is_empty() && shards(&nodes[0]).iter().all(is_explained)
     });
     nodes
 }

@@ -61,7 +61,7 @@ fn nodes_are_stopped_and_killed_and_nothing_is_lost() {
     all_read(&nodes[3..], &[("k1", "v1"), ("k2", "v2")]);
 
     let mut leads = None;
-    within("somebody leads", || {
+    within("the shard has a leader", || {
         let store = leader(&nodes[0]);
         leads = nodes.iter().position(|node| store.is_some() && store_id(node) == store);
         leads.is_some()

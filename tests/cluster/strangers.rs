@@ -27,7 +27,7 @@ use matrixkv::{
 
 use crate::support::{Folder, Line, asked, single};
 
-/// A node that has just learnt to talk.
+/// A peer that has completed the handshake and nothing else.
 struct Stranger {
     line: Line,
     input: BytesMut,
@@ -131,10 +131,10 @@ fn a_refused_node_makes_few_lines() {
         line.0.read_to_end(&mut answer).unwrap();
         assert!(String::from_utf8_lossy(&answer).contains("do not mix"));
     }
-    node.wait_until_it_says("a connection was refused");
+    node.wait_for_log("a connection was refused");
     // The log writes the number of repetitions at the latest when the node ends.
     node.ask_to_stop();
-    let said = node.ends_with(0);
-    let refusals = said.lines().filter(|line| line.contains("a connection was refused")).count();
-    assert!(refusals < 5, "{said}");
+    let log = node.ends_with(0);
+    let refusals = log.lines().filter(|line| line.contains("a connection was refused")).count();
+    assert!(refusals < 5, "{log}");
 }

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long something may take that must come.
+/// The time-out for an event that must happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(30);
 
@@ -61,7 +61,7 @@ impl Plan {
         let folder = folder.join(host);
         fs::create_dir_all(&folder).unwrap();
         let data = folder.join("data").display().to_string();
-        // A disk that is mostly full takes no replicas; what fills the one of this machine decides no test.
+        // A disk that is mostly full takes no replicas; a fixed capacity keeps this machine's disk out of the tests.
         let capacity = if before.contains("capacity = ") { "" } else { "capacity = \"1GB\"\n" };
         let config = format!(
             "addr-raft = \"{host}:20001\"\naddr-client = \"{host}:20002\"\ndir-data = {data:?}\n{capacity}{before}\n\
@@ -118,8 +118,8 @@ impl Plan {
         Node { plan: self.clone(), child }
     }
 
-    /// Starts a node that must end on its own with exit status 1. Gives its output.
-    pub fn start_in_vain(&self) -> String {
+    /// Starts a node that must end on its own with exit status 1. Returns its output.
+    pub fn start_expecting_failure(&self) -> String {
         self.start().ends_with(1)
     }
 }
@@ -136,12 +136,12 @@ impl Node {
         fs::read_to_string(self.plan.folder.join("log")).unwrap()
     }
 
-    /// Waits until it says that, and shows what it said if it does not.
-    pub fn wait_until_it_says(&mut self, what: &str) {
+    /// Waits until the log contains `what`; panics with the log otherwise.
+    pub fn wait_for_log(&mut self, what: &str) {
         let began = Instant::now();
         while !self.log().contains(what) {
             let is_waiting = self.is_running() && began.elapsed() < PATIENCE;
-            assert!(is_waiting, "{what:?} was not said within {PATIENCE:?}:\n{}", self.log());
+            assert!(is_waiting, "{what:?} was not logged within {PATIENCE:?}:\n{}", self.log());
             sleep(POLL);
         }
     }
@@ -162,13 +162,13 @@ impl Node {
         self.plan.clone()
     }
 
-    /// It ends with exit status `code`, and never panicked. Gives its output.
+    /// It ends with exit status `code`, and never panicked. Returns its output.
     pub fn ends_with(&mut self, code: i32) -> String {
         let status = self.exit_status();
-        let said = self.log();
-        assert_eq!(status, Some(code), "{said}");
-        assert!(!said.contains("panicked"), "{said}");
-        said
+        let log = self.log();
+        assert_eq!(status, Some(code), "{log}");
+        assert!(!log.contains("panicked"), "{log}");
+        log
     }
 
     /// Waits until it ends. `None` if a signal ended it.
@@ -181,7 +181,7 @@ impl Node {
         signal("-TERM", self.child.id());
     }
 
-    /// Asks it to stop; it must end in order.
+    /// Asks it to stop; it must exit cleanly.
     pub fn stop(mut self) -> Plan {
         self.ask_to_stop();
         self.ends_with(0);
@@ -248,7 +248,7 @@ impl Answer {
     }
 }
 
-/// A connection that does as it is told.
+/// A raw TCP connection, on which a test can send any bytes.
 pub struct Line(pub TcpStream);
 
 impl Line {
@@ -300,7 +300,7 @@ impl Line {
     }
 }
 
-/// The answer of a node to a question, which must be done.
+/// The JSON body of a GET that must succeed.
 pub fn asked(node: &Node, path: &str) -> serde_json::Value {
     let answer = node.request("GET", path, b"");
     assert_eq!(answer.status, 200, "{path}: {answer:?}");
@@ -340,10 +340,10 @@ pub fn wait(child: &mut Child) -> ExitStatus {
     status.unwrap()
 }
 
-/// Looks until it is so.
-pub fn within(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Polls until the condition holds; panics after [`PATIENCE`].
+pub fn within(what: &str, mut condition: impl FnMut() -> bool) {
     let began = Instant::now();
-    while !is_so() {
+    while !condition() {
         assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
         sleep(POLL);
     }

@@ -61,8 +61,8 @@ fn each_task_is_done_with_the_commands_of_its_page() {
             within("the cluster is healthy", || shell.output().unwrap().status.success());
         }
         let output = shell.output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{text}: {}: {said}", output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{text}: {}: {stderr}", output.status);
         run.insert(command);
     }
     assert!(run.len() > 30, "{run:?}");

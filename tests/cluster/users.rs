@@ -18,11 +18,11 @@ fn by(token: &str, node: &Node, arguments: &[&str]) -> (bool, String) {
     (code == 0, format!("{out}{error}"))
 }
 
-/// Adds a user as an administrator. Gives its token.
+/// Adds a user as an administrator. Returns its token.
 fn add(admin: Option<&str>, node: &Node, arguments: &[&str]) -> String {
-    let (is_done, said) = by(admin.unwrap_or("nobody"), node, &[&["user", "add"], arguments].concat());
-    assert!(is_done, "{said}");
-    said.lines().last().unwrap().to_owned()
+    let (is_done, output) = by(admin.unwrap_or("nobody"), node, &[&["user", "add"], arguments].concat());
+    assert!(is_done, "{output}");
+    output.lines().last().unwrap().to_owned()
 }
 
 fn status(node: &Node, path: &str, header: &str) -> (u16, String) {
@@ -37,10 +37,10 @@ fn a_user_reaches_its_own_keys_alone() {
     let folder = Folder::new();
     let node = redis::start(&folder);
     for key in ["app/1", "app/own/1", "other"] {
-        assert!(node.writes(key, "v"), "without users everybody may write");
+        assert!(node.writes(key, "v"), "without users any client may write");
     }
-    let (is_done, said) = by("nobody", &node, &["user", "add", "alice", "--read", "app/"]);
-    assert!(!is_done && said.contains("no administrator would be left"), "{said}");
+    let (is_done, output) = by("nobody", &node, &["user", "add", "alice", "--read", "app/"]);
+    assert!(!is_done && output.contains("no administrator would be left"), "{output}");
     let admin = add(None, &node, &["root", "--role", "admin"]);
     let alice = add(Some(&admin), &node, &["alice", "--read", "app/", "--write", "app/own/"]);
 
@@ -95,8 +95,8 @@ fn a_user_reaches_its_own_keys_alone() {
 
     assert!(by(&admin, &node, &["user", "remove", "alice"]).0);
     assert!(line.ask("GET app/1").starts_with("-NOAUTH"), "an open connection ends too");
-    let (is_done, said) = by(&admin, &node, &["user", "remove", "bob"]);
-    assert!(!is_done && said.contains("there is no user"), "{said}");
+    let (is_done, output) = by(&admin, &node, &["user", "remove", "bob"]);
+    assert!(!is_done && output.contains("there is no user"), "{output}");
     assert!(by(&admin, &node, &["user", "list"]).1.contains("root"));
 }
 
@@ -157,7 +157,7 @@ fn every_node_knows_the_users_and_remembers_them() {
     let plan = second.kill();
     let first_plan = first.kill();
 
-    // Without Prophet, and on a node that is new, nobody gets in who is not known.
+    // A restarted node refuses unknown clients even while Prophet is down.
     let second = plan.start();
     within("it is there", || std::net::TcpStream::connect(second.plan.address()).is_ok());
     assert_eq!(second.get("k").status, 401);
@@ -167,7 +167,7 @@ fn every_node_knows_the_users_and_remembers_them() {
     within("an administrator without a token gets in where the configuration says so", || first.reads("k", "v"));
     let another = add(None, &first, &["root", "--role", "admin"]);
     within("the old token is replaced", || second.is_refusing(&admin) && by(&another, &second, &["get", "k"]).0);
-    remember_nothing(&second.plan.data(), &another);
+    assert_token_is_not_stored(&second.plan.data(), &another);
 }
 
 impl Node {
@@ -177,7 +177,7 @@ impl Node {
 }
 
 /// No file of a node has the token itself.
-fn remember_nothing(folder: &Path, token: &str) {
+fn assert_token_is_not_stored(folder: &Path, token: &str) {
     for file in fs::read_dir(folder).unwrap() {
         let bytes = fs::read(file.unwrap().path()).unwrap_or_default();
         assert!(!bytes.windows(token.len()).any(|part| part == token.as_bytes()));
@@ -202,6 +202,6 @@ fn wrong_tokens_at_a_high_rate_are_slowed_and_lock_no_user_out() {
         // Three periods at most, each with ten quick answers and a slow one for each thread.
         assert!(guesses <= 3 * (10 + 8), "{guesses} tokens were tried");
     }
-    node.wait_until_it_says("too many wrong tokens");
+    node.wait_for_log("too many wrong tokens");
     assert!(node.log().matches("too many wrong tokens").count() <= 8, "{}", node.log());
 }

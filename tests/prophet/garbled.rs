@@ -215,7 +215,7 @@ fn one_message_does_not_end_prophet() {
 }
 
 #[test]
-fn what_prophet_would_remember_for_ever_is_limited() {
+fn names_members_and_stores_are_limited() {
     let long = StoreInfo { name: "x".repeat(1 << 20), ..store(0, 30, 1) };
     assert!(!request(ProphetRequest::Register(long)).is_sound());
     let unnamed = MemberInfo { id: ReplicaId::NONE, ..member(5, "second") };

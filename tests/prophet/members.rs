@@ -59,10 +59,10 @@ impl Group {
         }
     }
 
-    /// The one that leads, as itself knows.
+    /// The member that considers itself the leader.
     fn leader(&mut self) -> &mut Member {
         let leads = |member: &&mut Member| member.prophet.status().leader == member.prophet.replica();
-        self.members.values_mut().find(leads).expect("somebody leads")
+        self.members.values_mut().find(leads).expect("there is a leader")
     }
 
     fn members(&mut self) -> Vec<MemberInfo> {
@@ -171,7 +171,7 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
     assert_eq!(group.remove(second), ProphetReply::Accepted);
 }
 
-/// Seen to fail when the leader does not count who is left.
+/// Seen to fail when the leader does not count the remaining members.
 #[test]
 fn a_member_is_removed_only_where_the_others_are_a_quorum() {
     let mut group = Group::of_three();
@@ -185,8 +185,8 @@ fn a_member_is_removed_only_where_the_others_are_a_quorum() {
     assert!(why.contains("has no member"), "{why}");
     assert_eq!(group.remove(third), ProphetReply::Accepted);
     group.run(1);
-    assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed), "it lives, and is told");
-    let ProphetReply::Refused(_) = group.remove(first) else { panic!("nobody is left") };
+    assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed), "a live member is notified");
+    let ProphetReply::Refused(_) = group.remove(first) else { panic!("the last member was removed") };
 }
 
 #[test]
@@ -201,9 +201,10 @@ fn a_leader_hands_over_before_it_is_removed() {
     assert_eq!(group.voters().len(), 2);
 }
 
-/// It was cut off when it was removed, and finds out when it asks for votes. Seen to fail when nobody answers that.
+/// The member was cut off when it was removed, and finds out when it asks for votes. Seen to fail when the other
+/// members ignore its request.
 #[test]
-fn a_removed_member_that_returns_is_told() {
+fn a_removed_member_that_returns_is_notified() {
     let mut group = Group::of_three();
     let third = group.id("third");
     let away = group.members.remove("third:1").unwrap();
@@ -211,14 +212,14 @@ fn a_removed_member_that_returns_is_told() {
     assert_eq!(group.remove(third), ProphetReply::Accepted);
     group.members.insert("third:1".into(), away);
     group.run(1);
-    assert_eq!(group.members["third:1"].prophet.ended(), None, "nobody has told it yet");
+    assert_eq!(group.members["third:1"].prophet.ended(), None, "it has not been notified yet");
     group.run(40);
     assert_eq!(group.members["third:1"].prophet.ended(), Some(Ended::Removed));
 }
 
-/// Seen to fail when a founder is never over, and when it is over whoever has come.
+/// Seen to fail when a founder never ends, and when it ends although another node has registered.
 #[test]
-fn a_founder_that_another_cluster_calls_is_over_unless_somebody_has_come() {
+fn a_founder_that_another_cluster_calls_ends_unless_another_node_has_registered() {
     let (own, other) = (1, 10);
     let mut founder = Member::found();
     founder.register(own);
@@ -235,7 +236,7 @@ fn a_founder_that_another_cluster_calls_is_over_unless_somebody_has_come() {
     assert_eq!(founder.prophet.ended(), None, "it is the cluster of another node too");
 }
 
-/// raft-rs believes the second one, and panics over the others.
+/// raft-rs would accept the second of these messages, and panic on the others.
 #[test]
 fn members_drop_messages_that_none_can_have_sent() {
     let (mut group, far) = (Group::of_three(), 1 << 40);
@@ -260,7 +261,7 @@ fn members_drop_messages_that_none_can_have_sent() {
     assert_eq!(group.voters().len(), 4);
 }
 
-/// Seen to fail when nobody calls the addresses of `join`, and when the leader writes nothing down.
+/// Seen to fail when no member calls the addresses of `join`, and when the leader does not persist the new addresses.
 #[test]
 fn members_that_moved_are_found() {
     let mut group = Group::of_three();
@@ -271,7 +272,7 @@ fn members_that_moved_are_found() {
         |group: &mut Group| group.members().into_iter().map(|member| member.peer_address).collect::<Vec<_>>();
     assert_eq!(addresses(&mut group), ["first:1", "second:1", "third:2"], "it knows where the others are");
 
-    // All at once: no member is where the others look, but for `join`. The member that is called need not come to lead.
+    // All members move at once, so only `join` has a valid address. The member there need not become the leader.
     for (place, called) in ["first", "second", "third"].into_iter().cycle().take(12).enumerate() {
         let at = |name: &str| format!("{name}:{}", place + 3);
         let before = std::mem::take(&mut group.members).into_values();

@@ -9,9 +9,9 @@ use super::*;
 
 impl Member {
     /// A store's heartbeat with its replicas that know no leader; then a second one, which says that it has no others.
-    /// Gives the recoveries that Prophet orders.
+    /// Returns the recoveries that Prophet orders.
     fn report(&mut self, id: StoreId, node: u64, leaderless: &[Leaderless]) -> Vec<Recovery> {
-        let mut tell = |without| {
+        let mut send = |without| {
             let info = store(id.0, node, 1);
             let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), without };
             match self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat))) {
@@ -19,9 +19,9 @@ impl Member {
                 other => panic!("{other:?}"),
             }
         };
-        let mut sought = tell(vec![]).seek;
+        let mut sought = send(vec![]).seek;
         sought.retain(|shard| leaderless.iter().all(|replica| replica.shard.id != *shard));
-        tell(sought).recover
+        send(sought).recover
     }
 
     fn give_up(&mut self, store: StoreId) -> ProphetReply {
@@ -80,8 +80,8 @@ fn a_shard_goes_on_with_the_longest_log() {
     assert_eq!(prophet.ask(50, ProphetRequest::Membership(vec![ask])), ProphetReply::Removed(vec![]));
     prophet.shard_heartbeat(recovered, &[]);
     assert!(prophet.report(stores[4], 50, &[]).iter().all(|recovery| recovery.shard != shard.id));
-    let told = prophet.ask(50, ProphetRequest::Membership(vec![ask]));
-    assert!(matches!(told, ProphetReply::Removed(removed) if removed.len() == 1));
+    let reply = prophet.ask(50, ProphetRequest::Membership(vec![ask]));
+    assert!(matches!(reply, ProphetReply::Removed(removed) if removed.len() == 1));
 }
 
 /// The last replica's log lacks the split that made the second shard, so its rows are those of both.
@@ -99,8 +99,8 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
     prophet.shard_heartbeat(&right, &[]);
     (1..3).for_each(|n| assert!(prophet.report(stores[n], 10 * (n as u64 + 1), &[]).is_empty()));
 
-    let whole = Shard { range: KeyRange::all(), epoch: Epoch { conf_ver: 5, version: 1 }, ..left.clone() };
-    let last = Leaderless { replica: left.peers[2].replica, shard: whole, log_end: (7, 100) };
+    let unsplit = Shard { range: KeyRange::all(), epoch: Epoch { conf_ver: 5, version: 1 }, ..left.clone() };
+    let last = Leaderless { replica: left.peers[2].replica, shard: unsplit, log_end: (7, 100) };
     let mut ordered = Vec::new();
     for second in 0..20 {
         prophet.wait(10);

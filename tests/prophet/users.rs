@@ -19,7 +19,7 @@ fn names(prophet: &mut Member) -> Vec<String> {
 fn users_outlive_their_leader_and_one_of_them_is_an_administrator() {
     let mut prophet = Member::found();
     let put = |prophet: &mut Member, user| prophet.ask(10, ProphetRequest::PutUser(user));
-    let refused = |reply, why: &str| matches!(reply, ProphetReply::Refused(said) if said.contains(why));
+    let refused = |reply, why: &str| matches!(reply, ProphetReply::Refused(reason) if reason.contains(why));
     assert!(refused(put(&mut prophet, user("root", Role::Admin)), "a build that knows no users"));
     let store = (prophet.register(10), 10);
     for folder in [ClusterVersion::FIRST, ClusterVersion::USERS] {

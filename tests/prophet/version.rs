@@ -6,7 +6,7 @@ const OLD: ClusterVersion = ClusterVersion::FIRST;
 const NEW: ClusterVersion = ClusterVersion(2);
 
 impl Member {
-    /// The heartbeat of a store whose node runs `build`, with `folder` in its data folder. Gives the version of the
+    /// The heartbeat of a store whose node runs `build`, with `folder` in its data folder. Returns the version of the
     /// cluster, and the one that the folder must get.
     pub fn report_version(
         &mut self,

@@ -4,10 +4,10 @@
 //! - `quiet N`: before the stores are made: groups go quiet after N ticks without anything to do; `appends N`: an
 //!   append carries N bytes of entries at the most, or one entry;
 //! - `stores N`: stores 1 to N, each with an engine of its own; `shard A B ...`: a shard of all keys with replicas on
-//!   those stores (replica 10 on store 1, and so on), `shard A B but C`: with one on store C that never was; `halves A
+//!   those stores (replica 10 on store 1, and so on), `shard A B but C`: with one on store C never created; `halves A
 //!   B ...`: two shards, cut at `m`;
 //! - `upgrade`: the cluster gets the version in which followers answer reads; before that it has the first one;
-//! - `tick N S ...`: N ticks of those stores; `deliver`: messages travel until nobody says anything;
+//! - `tick N S ...`: N ticks of those stores; `deliver`: messages travel until none is left;
 //! - `cut S`, `mend S`: nothing gets to or from that store; `restart S`: opened again from its engine; `die S`: it
 //!   makes a turn, and dies when its first messages have left and nothing of the turn is on its disk; then as `restart
 //!   S`;
@@ -27,8 +27,8 @@
 //!   more, and `hearing`: they do again; `overtake`: the next two chunks that travel together change places;
 //! - `edit S KEY put X`, `append X` or `add N`, and `for MS`: a write that depends on the old value; `fetch S KEY`: a
 //!   read with the lifetime; `wait MS`: time goes by, and nothing happens;
-//! - `compact S N`: how it came about is said by the story: N writes of the key `x` on store S;
-//! - `garble N`: from now on each message comes in garbled copies as well, by the dice N;
+//! - `compact S N`: N writes of the key `x` on store S, so that the log is compacted;
+//! - `garble N`: from now on each message comes in garbled copies as well, from an rng with seed N;
 //! - `learn S`: from now on requests name shards as store S knows them;
 //! - `hush`, `loud`: whether messages are written down.
 
@@ -85,7 +85,7 @@ pub struct Cluster {
     router: Option<u64>,
 }
 
-/// Not while a story lasts.
+/// Longer than any story lasts.
 const SELDOM: Duration = Duration::from_secs(1 << 20);
 
 /// Bytes that a store keeps free, once it knows what its disk has.
@@ -130,7 +130,7 @@ fn config(quiet_after_ticks: u64, appends: Option<u64>) -> StoreConfig {
     }
 }
 
-/// Prophet wants nothing.
+/// Empty orders from Prophet.
 fn orders(version: ClusterVersion) -> StoreOrders {
     StoreOrders {
         stores: vec![],
@@ -153,7 +153,7 @@ fn open(id: u64, incarnation: u64, config: StoreConfig, engine: &Engine) -> Stor
 }
 
 impl Cluster {
-    pub fn command(&mut self, line: &str, said: &mut String) {
+    pub fn command(&mut self, line: &str, out: &mut String) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let number = |i: usize| words[i].parse::<u64>().unwrap_or_else(|_| panic!("{line}: word {i} is no number"));
         match words[0] {
@@ -161,63 +161,63 @@ impl Cluster {
             "shard" => {
                 let but = words.iter().position(|word| *word == "but");
                 let absent = but.map_or(vec![], |but| (but + 1..words.len()).map(number).collect());
-                self.create((1..but.unwrap_or(words.len())).map(number).collect(), absent, said);
+                self.create((1..but.unwrap_or(words.len())).map(number).collect(), absent, out);
             }
-            "halves" => self.halve((1..words.len()).map(number).collect(), said),
+            "halves" => self.halve((1..words.len()).map(number).collect(), out),
             "upgrade" => {
                 let ids: Vec<u64> = self.nodes.keys().copied().collect();
                 ids.into_iter()
-                    .for_each(|id| self.input(id, Input::StoreOrders(orders(ClusterVersion::FOLLOWER_READS)), said));
+                    .for_each(|id| self.input(id, Input::StoreOrders(orders(ClusterVersion::FOLLOWER_READS)), out));
             }
             "damage" => self.damage(number(1), words[2]),
-            "left" => self.left(number(1), said),
-            "rows" => self.rows(number(1), said),
-            "recover" => self.recover(number(1), words[2], said),
+            "left" => self.left(number(1), out),
+            "rows" => self.rows(number(1), out),
+            "recover" => self.recover(number(1), words[2], out),
             "tick" => {
                 for _ in 0..number(1) {
-                    (2..words.len()).for_each(|i| self.input(number(i), Input::Tick, said));
+                    (2..words.len()).for_each(|i| self.input(number(i), Input::Tick, out));
                 }
             }
-            "deliver" => self.deliver(said),
-            "gone" => self.input(number(1), Input::Gone(StoreId(number(2))), said),
+            "deliver" => self.deliver(out),
+            "gone" => self.input(number(1), Input::Gone(StoreId(number(2))), out),
             "cut" => self.cut.push(number(1)),
             "mend" => self.cut.retain(|id| *id != number(1)),
             "slow" => self.slow.push(number(1)),
             "quick" => {
                 self.slow.retain(|id| *id != number(1));
-                self.turn(number(1), said);
+                self.turn(number(1), out);
             }
-            "turn" => (0..number(2)).for_each(|_| assert!(self.turn_once(number(1), said), "{line}: nothing to do")),
+            "turn" => (0..number(2)).for_each(|_| assert!(self.turn_once(number(1), out), "{line}: nothing to do")),
             "deaf" => self.deaf = Some(number(1) as u32),
             "hearing" => self.deaf = None,
             "overtake" => self.overtake = true,
             "lose" => self.lost = Some(number(1) as u32),
-            "restart" => self.restart(number(1), said),
-            "die" => self.die(number(1), said),
-            "set" => self.request(number(1), set(words[2], words[3]), said),
+            "restart" => self.restart(number(1), out),
+            "die" => self.die(number(1), out),
+            "set" => self.request(number(1), set(words[2], words[3]), out),
             "late" => {
                 let mut request = self.new_request(set(words[2], words[3]));
                 request.deduct_wait(Instant(self.now) + SELDOM);
-                self.input(number(1), request, said);
+                self.input(number(1), request, out);
             }
-            "split" => self.request(number(1), Op::Split { key: bytes(words[2]) }, said),
-            "get" => self.request(number(1), Op::Get { key: bytes(words[2]) }, said),
-            "delete" => self.request(number(1), Op::Delete { key: bytes(words[2]) }, said),
-            "read" => self.request(number(1), Op::Read { key: bytes(words[2]) }, said),
+            "split" => self.request(number(1), Op::Split { key: bytes(words[2]) }, out),
+            "get" => self.request(number(1), Op::Get { key: bytes(words[2]) }, out),
+            "delete" => self.request(number(1), Op::Delete { key: bytes(words[2]) }, out),
+            "read" => self.request(number(1), Op::Read { key: bytes(words[2]) }, out),
             "write" => {
                 let (key, change) = (bytes(words[2]), Change::Put(bytes(words[3])));
-                self.request(number(1), Op::Write { key, when: when(words[5]), change }, said);
+                self.request(number(1), Op::Write { key, when: when(words[5]), change }, out);
             }
             "remove" => {
                 let (key, change) = (bytes(words[2]), Change::Remove);
-                self.request(number(1), Op::Write { key, when: when(words[4]), change }, said);
+                self.request(number(1), Op::Write { key, when: when(words[4]), change }, out);
             }
             "once" => {
                 let change = if words[3] == "remove" { Change::Remove } else { Change::Put(bytes(words[3])) };
                 let (when, lifetime) = (When::Always, Lifetime::Forever);
                 let id = WriteId::of(words[5].as_bytes(), when, &change, lifetime);
                 let write = Op::WriteOnce { key: bytes(words[2]), when, change, lifetime, id };
-                self.request(number(1), write, said);
+                self.request(number(1), write, out);
             }
             "edit" => {
                 let edit = match words[3] {
@@ -231,14 +231,14 @@ impl Cluster {
                     None => Lifetime::Keep,
                 };
                 let update = Update { when: When::Always, edit, lifetime };
-                self.request(number(1), Op::Update { key: bytes(words[2]), update, wants_old: true }, said);
+                self.request(number(1), Op::Update { key: bytes(words[2]), update, wants_old: true }, out);
             }
-            "fetch" => self.request(number(1), Op::Fetch { key: bytes(words[2]) }, said),
+            "fetch" => self.request(number(1), Op::Fetch { key: bytes(words[2]) }, out),
             "wait" => self.now += number(1) * 1_000_000,
             "export" => {
                 let (store, incarnation) = (StoreId(number(1)), Incarnation(self.nodes[&number(1)].incarnation));
                 let view = (words.len() > 3).then(|| HeldView { store, incarnation, number: number(3) });
-                self.request(number(1), Op::Export { from: bytes(words[2]), view, bytes_max: 1 }, said);
+                self.request(number(1), Op::Export { from: bytes(words[2]), view, bytes_max: 1 }, out);
             }
             "order" => {
                 let on = number(3);
@@ -254,18 +254,18 @@ impl Cluster {
                     other => panic!("no such order: {other}"),
                 };
                 let conf_ver = words.get(4).map(|word| word.parse().unwrap());
-                self.order(number(1), step, conf_ver, said);
+                self.order(number(1), step, conf_ver, out);
             }
             "compact" => {
                 for i in 0..number(2) {
-                    self.request(number(1), set("x", &i.to_string()), said);
-                    self.deliver(said);
+                    self.request(number(1), set("x", &i.to_string()), out);
+                    self.deliver(out);
                 }
             }
             "quiet" => self.quiet = number(1),
             "appends" => self.appends = Some(number(1)),
             "garble" => self.garble = Some(Rng::new(number(1))),
-            "free" => self.input(number(1), Input::Space { capacity: 1 << 30, available: number(2) }, said),
+            "free" => self.input(number(1), Input::Space { capacity: 1 << 30, available: number(2) }, out),
             "learn" => self.router = Some(number(1)),
             "hush" => self.hush = true,
             "loud" => self.hush = false,
@@ -279,13 +279,13 @@ impl Cluster {
         self.nodes.insert(id, Node { engine, store, incarnation: 1 });
     }
 
-    fn halve(&mut self, on: Vec<u64>, said: &mut String) {
+    fn halve(&mut self, on: Vec<u64>, out: &mut String) {
         self.halves = true;
         let halves = KeyRange::all().cut(&[b"m".to_vec()]);
         let peers: Vec<_> = on.iter().map(|id| peer(*id, PeerRole::Voter)).collect();
         let right = peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 1), ..*peer }).collect();
-        self.create_shard(SHARD, halves[0].clone(), peers, &on, said);
-        self.create_shard(RIGHT, halves[1].clone(), right, &on, said);
+        self.create_shard(SHARD, halves[0].clone(), peers, &on, out);
+        self.create_shard(RIGHT, halves[1].clone(), right, &on, out);
     }
 
     fn damage(&mut self, id: u64, what: &str) {
@@ -316,30 +316,30 @@ impl Cluster {
         engine.commit(batch).unwrap();
     }
 
-    fn left(&self, id: u64, said: &mut String) {
+    fn left(&self, id: u64, out: &mut String) {
         let view = self.nodes[&id].engine.view();
         let count = |table| view.scan(table, &[], &[]).unwrap().count();
         let [replicas, log, installs, stages, data] =
             [Table::Group, Table::Log, Table::Install, Table::Stage, Table::Data].map(count);
-        writeln!(said, "  {id} has {replicas} replicas, {log} entries, {installs} installations").unwrap();
-        writeln!(said, "  {id} has {data} rows, and {stages} put aside").unwrap();
+        writeln!(out, "  {id} has {replicas} replicas, {log} entries, {installs} installations").unwrap();
+        writeln!(out, "  {id} has {data} rows, and {stages} put aside").unwrap();
     }
 
-    fn rows(&self, id: u64, said: &mut String) {
+    fn rows(&self, id: u64, out: &mut String) {
         for route in self.nodes[&id].store.status().routes {
-            writeln!(said, "  {id} has {} {:?} with {:?}", route.shard.id, route.shard.range, route.shard.peers)
+            writeln!(out, "  {id} has {} {:?} with {:?}", route.shard.id, route.shard.range, route.shard.peers)
                 .unwrap();
         }
-        let say = |row| match row {
+        let write_row = |row| match row {
             Rescued::Row(key, value) => {
-                writeln!(said, "  {id} has {}={}", key.escape_ascii(), value.escape_ascii()).unwrap();
+                writeln!(out, "  {id} has {}={}", key.escape_ascii(), value.escape_ascii()).unwrap();
             }
             other => panic!("{other:?}"),
         };
-        rescue(&self.nodes[&id].engine.view(), say).unwrap();
+        rescue(&self.nodes[&id].engine.view(), write_row).unwrap();
     }
 
-    fn recover(&mut self, id: u64, key: &str, said: &mut String) {
+    fn recover(&mut self, id: u64, key: &str, out: &mut String) {
         let ranges = KeyRange::all().cut(&[key.into()]);
         let epoch = Epoch::FIRST.after_loss();
         let into = ranges.into_iter().zip([SHARD, ShardId(9)]).map(|(range, shard)| {
@@ -348,42 +348,42 @@ impl Cluster {
         });
         let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), into: into.collect() };
         let orders = StoreOrders { recover: vec![recovery], ..orders(ClusterVersion::FIRST) };
-        self.input(id, Input::StoreOrders(orders), said);
+        self.input(id, Input::StoreOrders(orders), out);
     }
 
-    fn create(&mut self, on: Vec<u64>, absent: Vec<u64>, said: &mut String) {
+    fn create(&mut self, on: Vec<u64>, absent: Vec<u64>, out: &mut String) {
         let peers = on.iter().chain(&absent).map(|id| peer(*id, PeerRole::Voter)).collect();
-        self.create_shard(SHARD, KeyRange::all(), peers, &on, said);
+        self.create_shard(SHARD, KeyRange::all(), peers, &on, out);
     }
 
-    fn create_shard(&mut self, id: ShardId, range: KeyRange, peers: Vec<Peer>, on: &[u64], said: &mut String) {
+    fn create_shard(&mut self, id: ShardId, range: KeyRange, peers: Vec<Peer>, on: &[u64], out: &mut String) {
         let shard = Shard { id, range, epoch: Epoch::FIRST, peers };
         for &id in on {
             let orders = StoreOrders { create: vec![shard.clone()], ..orders(ClusterVersion::FIRST) };
-            self.input(id, Input::StoreOrders(orders), said);
+            self.input(id, Input::StoreOrders(orders), out);
         }
     }
 
-    fn restart(&mut self, id: u64, said: &mut String) {
+    fn restart(&mut self, id: u64, out: &mut String) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.incarnation += 1;
         node.store = open(id, node.incarnation, config(self.quiet, self.appends), &node.engine);
         if !self.slow.contains(&id) {
-            self.turn(id, said);
+            self.turn(id, out);
         }
     }
 
-    fn die(&mut self, id: u64, said: &mut String) {
+    fn die(&mut self, id: u64, out: &mut String) {
         let node = self.nodes.get_mut(&id).unwrap();
         let mut batch = Batch::new(node.engine.view());
         let ready = node.store.ready(&mut batch).unwrap();
-        ready.send_before_commit.into_iter().for_each(|send| self.say(id, send, said));
-        self.restart(id, said);
+        ready.send_before_commit.into_iter().for_each(|send| self.dispatch(id, send, out));
+        self.restart(id, out);
     }
 
-    fn request(&mut self, id: u64, op: Op, said: &mut String) {
+    fn request(&mut self, id: u64, op: Op, out: &mut String) {
         let request = self.new_request(op);
-        self.input(id, request, said);
+        self.input(id, request, out);
     }
 
     pub fn store(&self, id: u64) -> &Store {
@@ -400,25 +400,25 @@ impl Cluster {
         Input::Request { ticket: Ticket(self.tickets), arrived: Instant(self.now), request }
     }
 
-    fn order(&mut self, id: u64, step: ShardStep, conf_ver: Option<u64>, said: &mut String) {
+    fn order(&mut self, id: u64, step: ShardStep, conf_ver: Option<u64>, out: &mut String) {
         let shard = self.nodes[&id].store.status().routes.remove(0).shard;
         let conf_ver = conf_ver.unwrap_or(shard.epoch.conf_ver);
         let order = ShardOrder { shard: shard.id, conf_ver, step };
-        self.input(id, Input::ShardOrders(vec![order]), said);
+        self.input(id, Input::ShardOrders(vec![order]), out);
     }
 
-    pub fn input(&mut self, id: u64, input: Input, said: &mut String) {
+    pub fn input(&mut self, id: u64, input: Input, out: &mut String) {
         self.now += 1;
         self.nodes.get_mut(&id).unwrap().store.step(Instant(self.now), input);
         if !self.slow.contains(&id) {
-            self.turn(id, said);
+            self.turn(id, out);
         }
     }
 
     /// Turns a store until it has nothing to do.
-    fn turn(&mut self, id: u64, said: &mut String) {
+    fn turn(&mut self, id: u64, out: &mut String) {
         for _ in 0..TURNS_MAX {
-            if !self.turn_once(id, said) {
+            if !self.turn_once(id, out) {
                 return;
             }
         }
@@ -426,7 +426,7 @@ impl Cluster {
     }
 
     /// False if there is nothing to do.
-    fn turn_once(&mut self, id: u64, said: &mut String) -> bool {
+    fn turn_once(&mut self, id: u64, out: &mut String) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
         if !node.store.has_work() {
             return false;
@@ -439,43 +439,43 @@ impl Cluster {
         if self.garble.is_none() {
             assert_eq!(node.store.recount(&node.engine.view()).unwrap(), [], "counters of store {id}");
         }
-        ready.facts.iter().for_each(|fact| say_fact(id, fact, said));
+        ready.facts.iter().for_each(|fact| write_fact(id, fact, out));
         for send in ready.send_before_commit.into_iter().chain(ready.send_after_commit).chain(released) {
-            self.say(id, send, said);
+            self.dispatch(id, send, out);
         }
         true
     }
 
-    fn say(&mut self, id: u64, send: Send, said: &mut String) {
+    fn dispatch(&mut self, id: u64, send: Send, out: &mut String) {
         match send {
             Send::Raft { to, message, .. } => {
                 if !self.hush {
-                    writeln!(said, "  {id} -> {}: {}", to.0, describe(&message)).unwrap();
+                    writeln!(out, "  {id} -> {}: {}", to.0, describe(&message)).unwrap();
                 }
                 self.queue.push((id, to.0, Input::Raft(message)));
             }
             Send::Chunk { to, chunk } => {
                 let last = if chunk.is_last { ", the last one" } else { "" };
-                writeln!(said, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();
+                writeln!(out, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();
                 self.queue.push((id, to.0, Input::Chunk(chunk)));
             }
             Send::ChunkAck { to, ack } => {
-                writeln!(said, "  {id} -> {}: snapshot {:?}", to.0, ack.state).unwrap();
+                writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.state).unwrap();
                 self.queue.push((id, to.0, Input::ChunkAck(ack)));
             }
-            Send::Reply { ticket, reply } => writeln!(said, "  {id}: request {} {}", ticket.0, answer(&reply)).unwrap(),
+            Send::Reply { ticket, reply } => writeln!(out, "  {id}: request {} {}", ticket.0, answer(&reply)).unwrap(),
             Send::Removed { to, removal } => {
-                writeln!(said, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap();
+                writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap();
                 self.queue.push((id, to.0, Input::Removed(removal)));
             }
             Send::AskSplitIds { shard, replicas } => {
-                writeln!(said, "  {id} asks for ids to split {shard}").unwrap();
+                writeln!(out, "  {id} asks for ids to split {shard}").unwrap();
                 let ids = Some((ShardId(9), (1..=replicas.into()).map(|n| ReplicaId(10 * n + 1)).collect()));
                 self.queue.push((0, id, Input::SplitIds { shard, ids }));
             }
             Send::ShardHeartbeats(heartbeats) => {
                 for (replica, silent) in heartbeats.iter().flat_map(|heartbeat| &heartbeat.down) {
-                    writeln!(said, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
+                    writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
                 }
             }
             Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
@@ -497,7 +497,7 @@ impl Cluster {
         messages
     }
 
-    fn deliver(&mut self, said: &mut String) {
+    fn deliver(&mut self, out: &mut String) {
         for _ in 0..TURNS_MAX {
             let messages = std::mem::take(&mut self.queue);
             if messages.is_empty() {
@@ -506,14 +506,14 @@ impl Cluster {
             for (from, to, input) in self.overtaken(messages) {
                 if matches!(&input, Input::Chunk(chunk) if Some(chunk.number) == self.lost) {
                     self.lost = None;
-                    writeln!(said, "  the chunk is lost").unwrap();
+                    writeln!(out, "  the chunk is lost").unwrap();
                 } else if self.is_unheard(&input) {
-                    writeln!(said, "  the acknowledgement is lost").unwrap();
+                    writeln!(out, "  the acknowledgement is lost").unwrap();
                 } else if self.nodes.contains_key(&to) && !self.cut.contains(&from) && !self.cut.contains(&to) {
-                    // A replica that was removed does not know its own store any more: what answers it goes to nobody.
+                    // A replica that was removed does not know its own store any more: replies to it are dropped.
                     let garbled = self.garble.as_mut().map(|rng| garbled::copies(&input, rng)).unwrap_or_default();
-                    garbled.into_iter().for_each(|copy| self.input(to, copy, said));
-                    self.input(to, input, said);
+                    garbled.into_iter().for_each(|copy| self.input(to, copy, out));
+                    self.input(to, input, out);
                 }
             }
         }
@@ -550,17 +550,17 @@ fn describe(message: &RaftMessage) -> String {
     text
 }
 
-fn say_fact(id: u64, fact: &Fact, said: &mut String) {
+fn write_fact(id: u64, fact: &Fact, out: &mut String) {
     match fact {
-        Fact::Opened { index, .. } => writeln!(said, "  {id} opened at {index}").unwrap(),
-        Fact::BecameLeader { term, .. } => writeln!(said, "  {id} leads term {term}").unwrap(),
-        Fact::Applied { index, term, .. } => writeln!(said, "  {id} applied {index} of term {term}").unwrap(),
-        Fact::Installed { index, .. } => writeln!(said, "  {id} installed a snapshot at {index}").unwrap(),
+        Fact::Opened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
+        Fact::BecameLeader { term, .. } => writeln!(out, "  {id} leads term {term}").unwrap(),
+        Fact::Applied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
+        Fact::Installed { index, .. } => writeln!(out, "  {id} installed a snapshot at {index}").unwrap(),
         Fact::Split { left, right, .. } => {
-            writeln!(said, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
+            writeln!(out, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
         }
-        Fact::Destroyed { replica, .. } => writeln!(said, "  {id} destroys {replica}").unwrap(),
-        Fact::Quarantined { replica, why, .. } => writeln!(said, "  {id} quarantines {replica}: {why}").unwrap(),
+        Fact::Destroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
+        Fact::Quarantined { replica, why, .. } => writeln!(out, "  {id} quarantines {replica}: {why}").unwrap(),
         _ => {}
     }
 }

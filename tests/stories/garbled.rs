@@ -1,5 +1,5 @@
 //! A store receives anything that decodes: messages of strangers, and damaged ones. Each message to a store is repeated
-//! in copies in which some bytes are others. Garbled requests come alone.
+//! in copies in which some bytes are changed. Garbled requests come alone.
 
 use matrixkv::{
     config::Config,
@@ -22,10 +22,10 @@ use crate::{
 
 /// Copies of one message.
 const COPIES: u64 = 4;
-/// Bytes that are others in one copy at most.
+/// The most bytes that are changed in one copy.
 const BYTES_MAX: u64 = 3;
 
-/// Copies of a message in which bytes are others, as far as they decode and do not contradict themselves.
+/// Copies of a message with changed bytes; only those that decode and are sound.
 pub fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
     let body = match input {
         Input::Raft(message) => Body::Raft(message.clone()),
@@ -57,7 +57,7 @@ pub fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
 #[test]
 fn garbled_messages_end_no_store() {
     for seed in 0..200 {
-        let (mut cluster, mut said) = (Cluster::default(), String::new());
+        let (mut cluster, mut output) = (Cluster::default(), String::new());
         let garble = format!("garble {seed}");
         let story = [
             "stores 4",
@@ -78,7 +78,7 @@ fn garbled_messages_end_no_store() {
             "get 1 a",
             "deliver",
         ];
-        story.iter().for_each(|line| cluster.command(line, &mut said));
+        story.iter().for_each(|line| cluster.command(line, &mut output));
     }
 }
 
@@ -100,15 +100,15 @@ fn request(cluster: &mut Cluster, op: Op) -> DataRequest {
     }
 }
 
-/// Store 1 takes a request. Gives what it said.
+/// Store 1 takes a request. Returns the output.
 fn ask(cluster: &mut Cluster, asked: DataRequest) -> String {
-    let (mut input, mut said) = (cluster.new_request(asked.op.clone()), String::new());
+    let (mut input, mut output) = (cluster.new_request(asked.op.clone()), String::new());
     if let Input::Request { request, .. } = &mut input {
         *request = asked;
     }
-    cluster.input(1, input, &mut said);
-    cluster.command("deliver", &mut said);
-    said
+    cluster.input(1, input, &mut output);
+    cluster.command("deliver", &mut output);
+    output
 }
 
 /// Store 1 writes the second key of each of its shards, if the shard has one.
@@ -119,8 +119,8 @@ fn assert_serves(cluster: &mut Cluster) {
         let key = [&range.start[..], b"\0"].concat();
         if range.contains(&key) {
             let write = request(cluster, Op::Set { key: key.into(), value: "1".into() });
-            let said = ask(cluster, DataRequest { shard, epoch, ..write });
-            assert!(said.contains("is written"), "{shard} {range:?}: {said}");
+            let output = ask(cluster, DataRequest { shard, epoch, ..write });
+            assert!(output.contains("is written"), "{shard} {range:?}: {output}");
         }
     }
 }
@@ -214,9 +214,9 @@ fn a_snapshot_of_other_keys_than_it_names_is_refused() {
     let head = RaftMessage { shard: id, from: peer(2), to: peer(1), epoch, range: named, quiet: None, message };
     let snapshot = SnapshotId { incarnation: Incarnation(1), number: 1 };
     let chunk = Box::new(SnapshotChunk::new(snapshot, 0, true, head, &[]));
-    let mut said = String::new();
+    let mut output = String::new();
     // The first one creates the replica.
-    (0..2).for_each(|_| cluster.input(1, Input::Chunk(chunk.clone()), &mut said));
-    assert!(said.contains("snapshot Refused"), "{said}");
+    (0..2).for_each(|_| cluster.input(1, Input::Chunk(chunk.clone()), &mut output));
+    assert!(output.contains("snapshot Refused"), "{output}");
     assert_serves(&mut cluster);
 }

@@ -52,7 +52,7 @@ pub use trace::Trace;
 /// The wall clock when a run begins: in the year 2026.
 const EPOCH: Duration = Duration::from_secs(1_780_000_000);
 
-/// Hears every fact, as the machines of one node say it.
+/// Receives every fact that the state machines of one node report.
 pub type FactSink = Arc<dyn Fn(&Fact) + Send + Sync>;
 
 /// How envelopes travel.
@@ -83,7 +83,7 @@ pub struct SimEnvSetup {
 }
 
 /// The world of one incarnation of a node. Made on its madsim node, at the start of that incarnation: the machine is
-/// powered from then on, and earlier lives can use neither disk nor network any more.
+/// powered from then on, and earlier incarnations can use neither disk nor network any more.
 #[derive(Clone)]
 pub struct SimEnv(Arc<Inner>);
 
@@ -99,7 +99,7 @@ struct Inner {
 }
 
 impl SimEnv {
-    /// The world of a life that starts now.
+    /// The world of an incarnation that starts now.
     pub fn new(setup: SimEnvSetup) -> Self {
         let SimEnvSetup { node, seed, disk, net, trace, facts, kind } = setup;
         assert_eq!(seed, net.seed(), "one seed decides a world");

@@ -28,9 +28,9 @@ pub enum Payload {
 pub struct Flight {
     /// When it was sent, in nanoseconds.
     pub at: u64,
-    /// By whom.
+    /// The sender.
     pub from: usize,
-    /// To whom.
+    /// The receiver.
     pub to: usize,
     /// When it arrives, if it does.
     pub arrives: Option<u64>,
@@ -47,7 +47,7 @@ pub struct Piece {
     pub at: u64,
     /// Of which stream, and which of its ends wrote it.
     pub stream: (u64, usize),
-    /// By whom, to whom.
+    /// Sender and receiver.
     pub direction: (usize, usize),
     /// The step that the bytes took.
     pub moved: Moved,
@@ -101,7 +101,7 @@ impl Recording {
         keep(&mut self.pieces, PIECES_MAX, piece, &mut self.missing);
     }
 
-    /// A fact is said.
+    /// Records a fact.
     pub fn fact(&mut self, at: u64, node: usize, fact: &Fact) {
         keep(&mut self.facts, FACTS_MAX, (at, node, fact.clone()), &mut self.missing);
     }

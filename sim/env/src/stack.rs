@@ -48,7 +48,7 @@ impl Model {
         self.verify(&engine);
         for _ in 0..rng.between(1, 12) {
             let newest = self.later.last().map_or(&self.rows, |(rows, _)| rows).clone();
-            assert!(rows_equal(&newest, &engine), "a view shows something else than what is committed");
+            assert!(rows_equal(&newest, &engine), "a view differs from the committed rows");
             let (mut batch, mut after) = (Batch::new(engine.view()), newest);
             for _ in 0..rng.between(1, 8) {
                 let (key, value) = (rng.below(64) as u8, vec![rng.below(256) as u8; rng.below(3000) as usize]);
@@ -72,7 +72,7 @@ impl Model {
         Ok(())
     }
 
-    /// All of each batch that is durable is there, and of the later ones those up to some one of them, each as a whole.
+    /// Every durable batch is present, followed by a prefix of the later ones. No batch is partial.
     fn verify(&mut self, engine: &Engine) {
         let rows = engine.view().scan(Table::Data, &[], &[]).unwrap().map(|row| row.unwrap());
         let rows: Rows = rows.map(|(key, value)| (key[0], value.to_vec())).collect();
@@ -114,7 +114,7 @@ fn what_an_engine_committed_survives_every_crash() {
         lost += disk.counters().bytes_lost;
         commits = (commits.0 + model.lost, commits.1 + model.kept);
     }
-    assert!(commits.0 > 500 && commits.1 > 100, "{} commits were lost that may be, {} were kept", commits.0, commits.1);
+    assert!(commits.0 > 500 && commits.1 > 100, "{} non-durable commits were lost, {} were kept", commits.0, commits.1);
     assert!(crashes > 2000 && created > 30 && lost > 1 << 20, "{crashes} crashes, {created} early, {lost} bytes lost");
 }
 

@@ -1,7 +1,8 @@
-//! Virtual time. One clock is true: madsim's. Each life of a node sees it through a [`Clock`] of its own, which starts
-//! anywhere and may run fast, slow, or not at all, or jump ahead.
+//! Virtual time. One clock is true: madsim's. Each incarnation of a node sees it through its own [`Clock`], which
+//! starts anywhere and may run fast, slow, or not at all, or jump ahead.
 //!
-//! Said aloud: a timer that was set before its clock began to run wrong rings as if that ran right, and looks then.
+//! Limits of the model: a timer that was set before a clock fault wakes at its original time, and only then reads the
+//! faulty clock.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},

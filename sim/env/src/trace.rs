@@ -74,9 +74,9 @@ impl Trace {
     }
 
     /// Adds to the recording, where there is one.
-    pub fn recording(&self, shoot: impl FnOnce(&mut Recording)) {
+    pub fn recording(&self, update: impl FnOnce(&mut Recording)) {
         if let Some(recording) = &mut self.inner().recording {
-            shoot(recording);
+            update(recording);
         }
     }
 
@@ -110,7 +110,7 @@ impl Trace {
         inner.push(now, node, words, What::Numbers(words, all));
     }
 
-    /// At `now`, a machine on `node` said `fact`.
+    /// At `now`, a state machine on `node` reported `fact`.
     pub fn fact(&self, now: u64, node: usize, fact: &Fact) {
         let mut inner = self.inner();
         fact.hash(&mut inner.hash);
@@ -141,7 +141,7 @@ impl Trace {
     pub fn text(&self) -> String {
         let mut text = String::new();
         for entry in &self.inner().entries {
-            writeln!(text, "{entry}").expect("a string takes everything");
+            writeln!(text, "{entry}").expect("writing to a String cannot fail");
         }
         text
     }
@@ -176,7 +176,7 @@ impl Display for Entry {
                 let mut numbers = numbers.iter();
                 for (place, piece) in words.split("{}").enumerate() {
                     if place > 0 {
-                        write!(f, "{}", numbers.next().expect("as many numbers as places"))?;
+                        write!(f, "{}", numbers.next().expect("one number for each placeholder"))?;
                     }
                     f.write_str(piece)?;
                 }

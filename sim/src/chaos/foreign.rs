@@ -125,7 +125,7 @@ async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Res
     Ok(())
 }
 
-/// A history in which hardly anything was done is linearizable, and says nothing.
+/// A history in which hardly anything was done is linearizable, and proves nothing.
 fn demand(least: usize, history: &[Event], store: &ForeignStore) -> Result<(), String> {
     let done = |event: &&Event| event.event_type == EventType::Ok;
     let (reads, writes): (Vec<_>, Vec<_>) = history.iter().filter(done).partition(|event| event.f == Function::Get);
@@ -136,7 +136,7 @@ fn demand(least: usize, history: &[Event], store: &ForeignStore) -> Result<(), S
     let excuse = store.excuse().map_or(String::new(), |excuse| format!("; the last failure: {excuse}"));
     let writes = writes.len();
     Err(format!(
-        "only {writes} writes were done, and {found} reads found a value: too few to say anything of {}{excuse}",
+        "only {writes} writes were done, and {found} reads found a value: too few to judge {}{excuse}",
         store.file.name
     ))
 }

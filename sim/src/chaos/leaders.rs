@@ -54,9 +54,9 @@ impl ProcessCluster {
         }
     }
 
-    /// The nodes that lead a shard, by shard, as the nodes themselves say.
+    /// The nodes that lead a shard, by shard, as the nodes themselves report.
     async fn leaders(&self) -> Vec<usize> {
-        // Two may say so, one of them too late: the later term counts.
+        // A stale leader may still report that it leads: the higher term wins.
         let mut leaders: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
         for node in self.nodes_up() {
             let body = probe::get(self, node, "/shards?local=true").await.unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Chaos: a plan against real processes on loopback, each the server itself on the real disk and the real clock. The
 //! clients, the checkers and the page are those of the simulator; what is recorded is what clients saw, so of the
-//! invariants those are checked that a history or an operator's question can show: L, D, S, O, C, V, and that no node
+//! invariants only those are checked that a history or the admin API can show: L, D, S, O, C, V, and that no node
 //! stops or panics. [`foreign`] runs other stores in the same way.
 //!
 //! Invariants:
@@ -60,7 +60,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Runs it; what cannot be started at all is an error. It says what it does as it goes.
+/// Runs it; what cannot be started at all is an error. It prints its progress.
 pub fn run(options: &Options) -> Result<Report, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;

@@ -91,7 +91,10 @@ pub fn make_folder(folder: &Path) -> Result<(), String> {
     if folder.exists() {
         let is_empty = fs::read_dir(folder).map_err(with_path)?.next().is_none();
         if !is_empty && !mark.exists() {
-            return Err(format!("{}: is not empty, and not a chaos run's: name another one", folder.display()));
+            return Err(format!(
+                "{}: is not empty, and was not created by a chaos run: choose another folder",
+                folder.display()
+            ));
         }
         fs::remove_dir_all(folder).map_err(with_path)?;
     }
@@ -99,5 +102,5 @@ pub fn make_folder(folder: &Path) -> Result<(), String> {
     fs::write(mark, "Written by `matrixkv-sim chaos`; the next run with this folder removes it.\n").map_err(with_path)
 }
 
-/// Says whose folder it is.
+/// Marks the folder as created by a chaos run.
 const MARK: &str = "chaos-run";

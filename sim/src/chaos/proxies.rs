@@ -75,7 +75,7 @@ pub async fn begin(cluster: &ProcessCluster, has_peer_port: bool) -> Result<(), 
 
 /// Leads the connections that arrive at `listener` to `port`, where `node` listens.
 async fn serve(cluster: ProcessCluster, node: usize, listener: TcpListener, port: u16) {
-    let own_port = listener.local_addr().expect("it is bound").port();
+    let own_port = listener.local_addr().expect("the listener is bound").port();
     loop {
         let Ok((stream, address)) = listener.accept().await else {
             cluster.sleep(GLANCE).await;

@@ -65,10 +65,10 @@ impl<'a> KeyCheck<'a> {
             return Some(Finding::new("a value that no client wrote", [read]));
         };
         if write.outcome == Outcome::Failed {
-            return Some(Finding::new("a refused write is there", [write, read]));
+            return Some(Finding::new("a refused write is visible", [write, read]));
         }
         if is_over_before(read, write) {
-            return Some(Finding::new("a value is there before it was written", [read, write]));
+            return Some(Finding::new("a value is visible before it was written", [read, write]));
         }
         let (asked, place) = self.takers.before(read.invoke_index)?;
         // There is a moment by which it has acted: this read is over at the latest.
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stays_away_or_may_act_late_is_right() {
+    fn deleted_values_that_stay_away_and_late_writes_pass() {
         let good = [
             "2 get\n2 ok\n1 set a\n1 ok\n2 get\n2 ok a\n1 delete\n1 ok\n2 get\n2 ok\n1 set b\n1 ok\n2 get\n2 ok b",
             // The delete and the write are under way at once.
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_and_is_there_again_is_told() {
+    fn a_deleted_value_that_comes_back_is_reported() {
         let lines = "1 set a\n1 ok\n2 delete\n2 ok\n3 get\n3 ok\n4 get\n4 ok a";
         must_report(lines, &["\"churn/0\"", "a value came back", "node4 from 6 s", "a delete through node2 from 2 s"]);
     }
@@ -149,20 +149,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_replaced_and_is_there_again_is_told() {
+    fn an_overwritten_value_that_comes_back_is_reported() {
         must_report("1 set a\n1 ok\n2 set b\n2 ok\n3 get\n3 ok a", &["a value came back", "a write of \"b\""]);
     }
 
     #[test]
-    fn what_is_gone_without_a_delete_is_told() {
+    fn a_value_that_is_gone_without_a_delete_is_reported() {
         let lines = "2 delete\n2 ok\n1 set a\n1 ok\n3 get\n3 ok";
         must_report(lines, &["\"churn/0\"", "gone without a delete", "node3 from 4 s"]);
     }
 
     #[test]
-    fn what_nobody_wrote_or_was_refused_is_told() {
+    fn an_unwritten_or_refused_value_is_reported() {
         must_report("3 get\n3 ok a", &["no client wrote", "node3 from 0 s"]);
-        must_report("1 set a\n1 fail\n3 get\n3 ok a", &["a refused write is there", "node3"]);
+        must_report("1 set a\n1 fail\n3 get\n3 ok a", &["a refused write is visible", "node3"]);
         must_report("3 get\n3 ok a\n1 set a\n1 ok", &["before it was written"]);
     }
 }

@@ -88,7 +88,8 @@ struct ReplicaView {
 pub fn judge(demand: &Demand, bodies: &BTreeMap<usize, String>) -> Result<(), String> {
     let mut answers = BTreeMap::new();
     for (node, body) in bodies {
-        let answer: Answer = serde_json::from_str(body).map_err(|error| format!("node{node} says {body}: {error}"))?;
+        let answer: Answer =
+            serde_json::from_str(body).map_err(|error| format!("node{node} returned {body}: {error}"))?;
         answers.insert(*node, answer);
     }
     let live: Live = answers.iter().map(|(node, answer)| (answer.store_id, *node)).collect();
@@ -96,7 +97,7 @@ pub fn judge(demand: &Demand, bodies: &BTreeMap<usize, String>) -> Result<(), St
         return Err(format!("{} nodes have only {}", answers.len(), stores(&live, live.keys())));
     }
     answers.iter().take(demand.views).try_for_each(|(node, answer)| {
-        judge_answer(demand, &live, answer).map_err(|why| format!("node{node} says: {why}"))
+        judge_answer(demand, &live, answer).map_err(|why| format!("according to node{node}: {why}"))
     })
 }
 
@@ -184,7 +185,8 @@ pub fn prophet_voters(body: &str) -> Result<Vec<u64>, String> {
         #[serde(default = "yes")]
         voter: bool,
     }
-    let answer: Answer = serde_json::from_str(body).map_err(|error| format!("Prophet is {body}: {error}"))?;
+    let answer: Answer =
+        serde_json::from_str(body).map_err(|error| format!("cannot parse Prophet's members {body}: {error}"))?;
     Ok(answer.members.iter().filter(|member| member.voter).map(|member| member.id).collect())
 }
 
@@ -200,17 +202,18 @@ pub fn judge_operators(body: &str) -> Result<(), String> {
     struct Answer {
         running: Vec<serde_json::Value>,
     }
-    let answer: Answer = serde_json::from_str(body).map_err(|error| format!("the operators are {body}: {error}"))?;
+    let answer: Answer =
+        serde_json::from_str(body).map_err(|error| format!("cannot parse the operators {body}: {error}"))?;
     match answer.running.first() {
         None => Ok(()),
         Some(first) => Err(format!("{} operators are under way, such as {first}", answer.running.len())),
     }
 }
 
-/// Judges the body of `GET /status`: a cluster that is whole says so.
+/// Judges the body of `GET /status`: a converged cluster reports that it is healthy.
 pub fn judge_health(body: &str) -> Result<(), String> {
     let answer: serde_json::Value =
-        serde_json::from_str(body).map_err(|error| format!("the status is {body}: {error}"))?;
+        serde_json::from_str(body).map_err(|error| format!("cannot parse the status {body}: {error}"))?;
     if answer["healthy"] == true { Ok(()) } else { Err(format!("the cluster is not healthy: {}", answer["problems"])) }
 }
 
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn no_leader_or_two_voters_on_a_store_are_told() {
+    fn no_leader_or_two_voters_on_a_store_are_reported() {
         let leaderless = [replica(10, 1, "F"), replica(11, 2, "F"), replica(12, 3, "F")];
         assert!(judge_replicas(&leaderless, 4, false).unwrap_err().contains("0 leaders"));
         let crowded = [replica(10, 1, "L"), replica(11, 2, "F"), replica(12, 2, "F")];
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_that_could_be_further_apart_are_told() {
+    fn voters_that_could_be_further_apart_are_reported() {
         let full = [replica(10, 1, "F"), replica(11, 2, "L"), replica(12, 4, "F")].join(",");
         let judge = |nodes, zones| {
             judge(&Demand { replicas: 3, lost_store: false, views: usize::MAX, zones }, &bodies(&full, nodes))
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_knows_no_shard_is_told() {
+    fn a_node_that_knows_no_shard_is_reported() {
         let bodies = BTreeMap::from([(0, r#"{"store-id":1,"shards":null}"#.to_owned())]);
         let demand = Demand { replicas: 3, lost_store: false, views: usize::MAX, zones: 0 };
         assert!(judge(&demand, &bodies).unwrap_err().contains("do not cover"));

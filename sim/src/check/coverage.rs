@@ -100,7 +100,7 @@ mod tests {
             coverage.take()
         };
         let one = reached(&[(1, 0), (2, 7)], "kill: node1");
-        assert_eq!(one, reached(&[(0, 0), (3, 9)], "kill: node4"), "other names of the same");
+        assert_eq!(one, reached(&[(0, 0), (3, 9)], "kill: node4"), "the same pattern under other ids");
         for other in [
             reached(&[(1, 7), (2, 0)], "kill: node1"),
             reached(&[(1, 0), (1, 7)], "kill: node1"),

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_leader_holds_nobody_for_down() {
+    fn a_new_leader_declares_no_store_down() {
         let fact = |led_for| Fact::HeldDown { store: StoreId(3), led_for: Duration::from_millis(led_for) };
         assert!(judge(Duration::from_secs(2), &fact(1999)).is_some());
         assert!(judge(Duration::from_secs(2), &fact(2000)).is_none());

@@ -92,7 +92,7 @@ mod tests {
     use Function::{Get, Set};
 
     #[test]
-    fn an_acknowledged_write_that_is_gone_is_told() {
+    fn an_acknowledged_write_that_is_gone_is_reported() {
         let lines = [
             (1, Invoke, Set, Some("a")),
             (1, Done, Set, Some("a")),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_key_after_an_acknowledged_write_is_told() {
+    fn a_missing_key_after_an_acknowledged_write_is_reported() {
         let lines =
             [(1, Invoke, Set, Some("a")), (1, Done, Set, Some("a")), (2, Invoke, Get, None), (2, Done, Get, None)];
         assert_eq!(check(&history(&lines), 2).unwrap().len(), 1);

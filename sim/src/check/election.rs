@@ -34,14 +34,15 @@ struct Vote {
 }
 
 impl Elections {
-    /// `node` says `fact`. `is_calm`: the cluster is fully replicated, and no fault will come.
+    /// `node` reports `fact`. `is_calm`: the cluster is fully replicated, and no fault will come.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_calm: bool) -> Found {
         match *fact {
             Fact::BecameLeader { shard, term, .. } if is_calm => {
                 self.won_in_calm.insert((shard, term));
             }
             Fact::GaveUp { shard, replica, term } if is_calm && self.won_in_calm.contains(&(shard, term)) => {
-                let message = format!("{shard}: no majority answers {replica} on node{node}, while all is calm");
+                let message =
+                    format!("{shard}: no majority answers {replica} on node{node}, although no fault is active");
                 return Some((Invariant::Converged, message));
             }
             _ => {}
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_is_kept_over_lives_and_given_once_a_term() {
+    fn a_vote_is_kept_across_restarts_and_given_once_a_term() {
         let mut elections = Elections::default();
         for fact in [opened(5, 0), voted(6, 0), voted(6, 2), opened(6, 2), voted(7, 3), voted(9, 0)] {
             assert_eq!(elections.fact(0, &fact, false), None, "{fact:?}");

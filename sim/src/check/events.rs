@@ -40,7 +40,7 @@ pub(super) struct Fault {
 }
 
 impl Events {
-    /// `node` says `fact`.
+    /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
         match fact {
             Fact::Described { replica, shard, .. } => self.learn(node, at, *replica, [shard]),

@@ -22,7 +22,7 @@ impl Unfinished {
         }
     }
 
-    /// From now on each part of `nodes` has to say once that it has nothing.
+    /// From now on each part of `nodes` has to report once that it has no unfinished work.
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts = nodes.iter().flat_map(|node| [Part::Store, Part::Calls].map(|part| (*node, part)));
         self.0 = parts.map(|key| (key, None)).collect();
@@ -31,7 +31,9 @@ impl Unfinished {
     /// The first part that has not, in words.
     pub fn leak(&self) -> Option<String> {
         let ((node, part), last) = self.0.iter().find(|(_, last)| last.as_ref().is_none_or(|last| !last.is_empty()))?;
-        let Some(counts) = last else { return Some(format!("node{node} says nothing of its {part:?}")) };
+        let Some(counts) = last else {
+            return Some(format!("node{node} has not reported the unfinished work of its {part:?}"));
+        };
         let counts: Vec<_> = counts.iter().map(|(what, count)| format!("{what}: {count}")).collect();
         Some(format!("node{node} still has {}", counts.join(", ")))
     }
@@ -55,7 +57,7 @@ mod tests {
             unfinished.leak()
         };
         assert!(describe(Part::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
-        assert!(describe(Part::Store, &[]).unwrap().contains("says nothing of its Calls"));
+        assert!(describe(Part::Store, &[]).unwrap().contains("has not reported the unfinished work of its Calls"));
         assert_eq!(describe(Part::Calls, &[]), None);
         assert_eq!(describe(Part::Store, &[("splits", 1)]), None);
     }

@@ -17,7 +17,7 @@ use super::{Found, Invariant, ReplicaKey};
 /// The state of a group after an index, and its first reporter.
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// Known once a replica applied the entry; a snapshot does not say.
+    /// Known once a replica applied the entry; a snapshot does not carry it.
     term: Option<u64>,
     rolling: u64,
     /// Known once a replica applied the entry or installed a snapshot of it.
@@ -29,9 +29,9 @@ struct Step {
 #[derive(Default)]
 pub struct Logs {
     steps: BTreeMap<(ShardId, u64), Step>,
-    /// How far each replica got in its node's present life.
+    /// How far each replica got in its node's current incarnation.
     applied: BTreeMap<ReplicaKey, u64>,
-    /// The snapshot by which each replica's data are being replaced, as its disk says. It outlives a life.
+    /// The snapshot by which each replica's data are being replaced, as recorded on its disk. It survives a restart.
     installing: BTreeMap<ReplicaKey, u64>,
 }
 
@@ -46,7 +46,7 @@ impl Logs {
         self.installing.retain(|(survives, _, _), _| *survives != node);
     }
 
-    /// `node` says `fact`.
+    /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
         match *fact {
             Fact::Opened { shard, replica, index, rolling, .. } => {
@@ -61,14 +61,13 @@ impl Logs {
             Fact::Applied { shard, replica, index, term, rolling, data } => {
                 let key = (node, shard, replica);
                 let step = Step::new(Some(term), rolling, Some(data), key);
-                let found = self
-                    .is_fully_replicated(key, &format!("applied index {index}"))
-                    .or_else(|| self.advances(key, index));
+                let found =
+                    self.during_install(key, &format!("applied index {index}")).or_else(|| self.advances(key, index));
                 found.or_else(|| self.stands(key, index, step))
             }
             Fact::Installing { shard, replica, index } => {
                 let key = (node, shard, replica);
-                let found = self.is_fully_replicated(key, &format!("begins to install another one, at index {index},"));
+                let found = self.during_install(key, &format!("begins to install another snapshot, at index {index},"));
                 self.installing.insert(key, index);
                 found
             }
@@ -85,8 +84,8 @@ impl Logs {
         }
     }
 
-    /// Nothing but the end of it happens to a replica whose data are being replaced.
-    fn is_fully_replicated(&self, key: ReplicaKey, what: &str) -> Found {
+    /// A violation if the replica does `what` while it is still installing a snapshot.
+    fn during_install(&self, key: ReplicaKey, what: &str) -> Found {
         let index = self.installing.get(&key)?;
         let (node, shard, replica) = key;
         let message =
@@ -111,7 +110,7 @@ impl Logs {
         })
     }
 
-    /// A replica's index only grows within a life.
+    /// A replica's index only grows within an incarnation.
     fn advances(&mut self, key: ReplicaKey, index: u64) -> Found {
         let before = self.applied.insert(key, index)?;
         let (node, shard, replica) = key;
@@ -125,9 +124,9 @@ impl Logs {
     fn stands(&mut self, key: ReplicaKey, index: u64, now: Step) -> Found {
         let known = self.steps.entry((key.1, index)).or_insert(now);
         let found = known.contradiction(&now);
-        let who = |(node, _, replica): ReplicaKey| format!("{replica} on node{node}");
+        let name = |(node, _, replica): ReplicaKey| format!("{replica} on node{node}");
         let described = found.map(|(invariant, what)| {
-            let (shard, first, second) = (key.1, who(known.reported_by), who(key));
+            let (shard, first, second) = (key.1, name(known.reported_by), name(key));
             (invariant, format!("{shard}: {first} and {second} differ after index {index}: {what}"))
         });
         known.term = known.term.or(now.term);
@@ -150,11 +149,11 @@ impl Step {
             ));
         }
         if self.rolling != now.rolling {
-            let what = "they did not apply the same entries up to there: one twice, one missing, or another one";
+            let what = "they did not apply the same entries up to there: an entry was repeated, skipped or different";
             return Some((Invariant::Applied, what.into()));
         }
         differ(self.data, now.data)?;
-        Some((Invariant::Applied, "they applied the same entries, and have other data".into()))
+        Some((Invariant::Applied, "they applied the same entries, but their data differ".into()))
     }
 }
 
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn another_term_is_m_another_hash_is_a() {
+    fn a_different_term_breaks_log_matching_and_a_different_hash_breaks_applied() {
         let mut logs = Logs::default();
         logs.fact(0, &applied(1, 6, 1, 60, 600));
         assert_eq!(invariant(logs.fact(1, &applied(2, 6, 2, 60, 600))), Some(Invariant::LogMatching));
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_applied_once_in_a_life() {
+    fn an_index_is_applied_once_per_incarnation() {
         let mut logs = Logs::default();
         logs.fact(0, &opened(1, 5, 50));
         logs.fact(0, &applied(1, 6, 1, 60, 600));
@@ -227,7 +226,7 @@ mod tests {
         assert!(logs.fact(0, &applied(1, 6, 1, 6, 6)).is_some(), "it goes on with half its rows");
         assert!(logs.fact(0, &installing(12)).is_some(), "the earlier one is forgotten");
         logs.started(0);
-        assert_eq!(logs.fact(0, &opened(1, 12, 1)), None, "it ended, and its node died before it said so");
+        assert_eq!(logs.fact(0, &opened(1, 12, 1)), None, "the node died before reporting the finished install");
         assert_eq!(logs.fact(0, &applied(1, 13, 1, 13, 13)), None);
     }
 }

@@ -1,6 +1,6 @@
 //! R, what Prophet does to memberships: it adds before it removes. A shard that has had as many voters as it is to have
-//! never has fewer again, unless an operator asked for that, or one of its replicas is out of service: that one may
-//! have to go before its own store can take the next one.
+//! never has fewer again, unless an administrator asked for that, or one of its replicas is out of service: that one
+//! may have to go before its own store can take the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ impl Members {
         self.wanted = voters;
     }
 
-    /// An operator asks that a replica of this shard goes.
+    /// An administrator asks to remove a replica of this shard.
     pub(super) fn may_shrink(&mut self, shard: ShardId) {
         self.may_shrink.insert(shard);
     }
@@ -59,8 +59,9 @@ impl Members {
         let is_short =
             |(epoch, before): &(Epoch, usize)| *before >= self.wanted && voters < self.wanted && !is_recovered(*epoch);
         let (_, before) = before.filter(is_short)?;
-        let message =
-            || format!("{voters} voters are left of {before}, and no operator asked for that: {}", show::shard(shard));
+        let message = || {
+            format!("{voters} voters are left of {before}, and no administrator asked for that: {}", show::shard(shard))
+        };
         (!self.may_shrink.contains(&shard.id)).then(|| (Invariant::Ranges, message()))
     }
 }
@@ -80,16 +81,16 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_that_was_whole_stays_so() {
+    fn a_fully_replicated_shard_stays_so() {
         let mut members = Members::default();
         members.want(3);
         for (conf_ver, voters) in [(1, 1), (2, 2), (1, 1), (3, 3), (4, 4), (5, 3)] {
             assert_eq!(members.fact(&described(conf_ver, voters)), None);
         }
-        assert_eq!(members.fact(&described(2, 2)), None, "an old one is no news");
+        assert_eq!(members.fact(&described(2, 2)), None, "a stale descriptor is ignored");
         assert!(members.fact(&described(6, 2)).is_some());
         members.fact(&described(7, 3));
         members.may_shrink(ShardId(1));
-        assert_eq!(members.fact(&described(8, 2)), None, "an operator wanted it");
+        assert_eq!(members.fact(&described(8, 2)), None, "an administrator asked for it");
     }
 }

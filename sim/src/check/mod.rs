@@ -115,7 +115,7 @@ pub struct Tally {
     pub stale: BTreeMap<Stale, u64>,
 }
 
-/// A replica that leads, as its own facts say.
+/// A replica that leads, according to its own facts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// Its node.
@@ -155,7 +155,7 @@ impl Observer {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// `node` says `fact` at `at`.
+    /// `node` reports `fact` at `at`.
     pub fn fact(&self, node: usize, at: Duration, fact: &Fact) {
         let mut inner = self.lock();
         if at > inner.last_seen {
@@ -182,7 +182,7 @@ impl Observer {
         self.lock().members.want(voters);
     }
 
-    /// An operator is about to ask that a replica of `shard` goes.
+    /// An administrator is about to ask to remove a replica of `shard`.
     pub fn may_shrink(&self, shard: ShardId) {
         self.lock().members.may_shrink(shard);
     }
@@ -215,7 +215,7 @@ impl Observer {
         inner.coverage.healed();
     }
 
-    /// A node says that this store is its own.
+    /// A node reports that this store is its own.
     pub fn home(&self, store: StoreId, node: usize) {
         self.lock().events.homes.insert(store, node);
     }
@@ -250,7 +250,7 @@ impl Observer {
         violated
     }
 
-    /// From now on each of `nodes` has to say once that nothing is under way.
+    /// From now on each of `nodes` has to report once that nothing is under way.
     pub fn demand_nothing_under_way(&self, nodes: &[usize]) {
         self.lock().unfinished.ask(nodes);
     }

@@ -24,7 +24,10 @@ fn number(operation: &Operation) -> Option<u64> {
 }
 
 fn not_a_number(operations: &[Operation]) -> Option<Finding> {
-    operations.iter().find(|operation| number(operation).is_none()).map(|wrong| Finding::new("no number", [wrong]))
+    operations
+        .iter()
+        .find(|operation| number(operation).is_none())
+        .map(|wrong| Finding::new("a value is not a number", [wrong]))
 }
 
 fn misread(operations: &[Operation]) -> Option<Finding> {
@@ -54,7 +57,7 @@ fn misread(operations: &[Operation]) -> Option<Finding> {
             return Some(Finding::new("a read shows less than an earlier one", [earlier, read]));
         }
         if refused.contains(&found) {
-            return Some(Finding::new("a refused write is there", [read]));
+            return Some(Finding::new("a refused write is visible", [read]));
         }
         let most = tried.before(read.return_index?).map_or(0, |(most, _)| most);
         (found > most).then(|| Finding::new(&format!("a read shows more than was written, which is {most}"), [read]))
@@ -78,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ascends_is_right() {
+    fn monotonic_reads_pass() {
         let good = [
             "2 get\n2 ok\n1 set 1\n1 ok\n2 get\n2 ok 1",
             // Both are under way: either may be seen, in the order of the reads.
@@ -95,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn less_than_was_acknowledged_is_told() {
+    fn less_than_was_acknowledged_is_reported() {
         let lines = "1 set 1\n1 ok\n1 set 2\n1 ok\n2 get\n2 ok 1";
         must_report(
             lines,
@@ -105,19 +108,19 @@ mod tests {
     }
 
     #[test]
-    fn going_back_is_told_also_across_readers() {
+    fn going_back_is_reported_also_across_readers() {
         let lines = "1 set 1\n1 ok\n1 set 2\n2 get\n2 ok 2\n3 get\n3 ok 1\n1 ok";
         must_report(lines, &["less than an earlier one", "\"1\" through node3 from 5 s", "\"2\" through node2"]);
         must_report("1 set 1\n1 info\n2 get\n2 ok 1\n2 get\n2 ok", &["less than an earlier one", "a read of nothing"]);
     }
 
     #[test]
-    fn what_was_not_tried_or_refused_is_told() {
+    fn an_unwritten_or_refused_number_is_reported() {
         must_report(
             "1 set 1\n1 ok\n2 get\n2 ok 2\n1 set 2\n1 ok",
             &["more than was written, which is 1", "node2 from 2 s"],
         );
-        must_report("1 set 1\n1 ok\n1 set 2\n1 fail\n2 get\n2 ok 2", &["a refused write is there", "node2 from 4 s"]);
-        must_report("1 set 1\n1 ok\n2 get\n2 ok one", &["\"one\"", "no number"]);
+        must_report("1 set 1\n1 ok\n1 set 2\n1 fail\n2 get\n2 ok 2", &["a refused write is visible", "node2 from 4 s"]);
+        must_report("1 set 1\n1 ok\n2 get\n2 ok one", &["\"one\"", "a value is not a number"]);
     }
 }

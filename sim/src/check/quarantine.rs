@@ -34,7 +34,7 @@ impl Quarantine {
         !self.damaged.is_empty()
     }
 
-    /// `node` says `fact`.
+    /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
         match fact {
             Fact::Quarantined { shard, replica, why } if !self.damaged.contains(&(node, *shard)) => Some((

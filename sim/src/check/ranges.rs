@@ -38,7 +38,7 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// `node` says `fact`.
+    /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
         let found = match fact {
             Fact::Opened { shard, replica, .. } => self.opened((node, *shard, *replica)),
@@ -204,8 +204,9 @@ impl Ranges {
             let home = (shard.id, peer.store);
             let known = *self.homes.entry(peer.replica).or_insert(home);
             let describe = |(shard, store)| format!("{shard} on {store}");
-            (known != home)
-                .then(|| format!("{} is two replicas: of {} and of {}", peer.replica, describe(known), describe(home)))
+            (known != home).then(|| {
+                format!("the id of {} is used twice: for {} and for {}", peer.replica, describe(known), describe(home))
+            })
         })
     }
 
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_replica_that_is_a_member_again_and_a_phantom_voter_are_told() {
+    fn a_removed_replica_that_is_a_member_again_and_a_phantom_voter_are_reported() {
         let mut ranges = Ranges::default();
         for (conf_ver, replicas) in [(1, &[11, 12][..]), (2, &[12])] {
             assert_eq!(ranges.fact(0, &described(shard(1, "", "", conf_ver, 1, replicas))), None);
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_whose_end_was_not_told_any_more_does_not_linger() {
+    fn a_replica_whose_destruction_was_never_reported_does_not_linger() {
         let mut ranges = Ranges::default();
         let (shard_id, replica) = (ShardId(1), ReplicaId(11));
         ranges.fact(0, &opened(shard_id, replica));
@@ -316,14 +317,14 @@ mod tests {
         ranges.started(0);
         assert_eq!(ranges.lingering(), None, "it is not on the disk");
         ranges.fact(0, &opened(shard_id, replica));
-        assert!(ranges.lingering().is_some(), "it is");
+        assert!(ranges.lingering().is_some(), "it is on the disk");
         ranges.started(0);
         ranges.fact(0, &Fact::Quarantined { shard: shard_id, replica, why: String::new() });
-        assert!(ranges.lingering().is_some(), "it is, and does not read");
+        assert!(ranges.lingering().is_some(), "it is on the disk, but unreadable");
     }
 
     #[test]
-    fn overlaps_gaps_and_ghosts_are_told() {
+    fn overlaps_gaps_and_ghosts_are_reported() {
         let mut ranges = Ranges::default();
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         assert!(ranges.fact(0, &described(shard(2, "m", "", 1, 2, &[22]))).is_some(), "an overlap");
@@ -336,7 +337,7 @@ mod tests {
         for half in [shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 2, &[21])] {
             assert_eq!(ranges.fact(0, &described(half)), None);
         }
-        assert_eq!(ranges.time_passes(), None, "both halves were told");
+        assert_eq!(ranges.time_passes(), None, "both halves were reported");
         let mut ranges = Ranges::default();
         assert_eq!(ranges.fact(0, &described(shard(1, "", "", 1, 1, &[11]))), None);
         let (shard, replica) = (ShardId(1), ReplicaId(11));

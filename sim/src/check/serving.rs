@@ -69,7 +69,7 @@ mod tests {
     use crate::history::{EventType, Value};
 
     #[test]
-    fn a_key_that_is_only_read_is_told() {
+    fn a_key_that_is_only_read_is_reported() {
         let event = |event_type, time| Event {
             process: 1,
             event_type,

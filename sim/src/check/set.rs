@@ -26,17 +26,17 @@ pub fn check(history: &[Event], prefix: &str, reads_from: Option<Duration>) -> R
     Ok(wrong.collect())
 }
 
-/// A read that cannot be, whatever the others say.
+/// A read that is impossible, whatever the other reads return.
 fn misread(add: Option<&Operation>, read: &Operation) -> Option<Finding> {
     let Some(add) = add else {
         return text(read).map(|_| Finding::new("an element that no client added", [read]));
     };
     let why = match text(read) {
-        None if add.outcome == Outcome::Done && is_over_before(add, read) => "an added element is not there",
+        None if add.outcome == Outcome::Done && is_over_before(add, read) => "an added element is missing",
         None => return None,
-        Some(_) if add.outcome == Outcome::Failed => "a refused element is there",
-        Some(_) if is_over_before(read, add) => "an element is there before it was added",
-        found if found != text(add) => "an element is there as something else",
+        Some(_) if add.outcome == Outcome::Failed => "a refused element is visible",
+        Some(_) if is_over_before(read, add) => "an element is visible before it was added",
+        found if found != text(add) => "an element has the wrong value",
         Some(_) => return None,
     };
     Some(Finding::new(why, [add, read]))
@@ -58,7 +58,7 @@ fn differs(add: &Operation, operations: &[Operation], reads_from: Duration) -> O
     let finals = reads(operations).filter(|read| read.invoke_time >= reads_from);
     let (there, missing) =
         (finals.clone().find(|read| text(read).is_some())?, finals.clone().find(|read| text(read).is_none())?);
-    Some(Finding::new("an element is there through one node and not through another", [there, missing]))
+    Some(Finding::new("an element is visible through one node and not through another", [there, missing]))
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_added_is_there_and_an_unknown_one_may_be() {
+    fn an_added_element_is_there_and_an_unknown_one_may_be() {
         let good = [
             "1 set a\n1 ok\n2 get\n2 ok a\n3 get\n3 ok a",
             "1 set a\n2 get\n1 ok\n2 ok\n3 get\n3 ok a",
@@ -94,27 +94,27 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_one_that_one_node_lacks_is_told() {
+    fn an_acknowledged_element_that_one_node_lacks_is_reported() {
         let lines = "1 set a\n1 ok\n2 get\n2 ok a\n3 get\n3 ok";
-        must_report(lines, 2, &["\"set/0/007\"", "added element is not there", "node1 from 0 s", "node3 from 4 s"]);
+        must_report(lines, 2, &["\"set/0/007\"", "added element is missing", "node1 from 0 s", "node3 from 4 s"]);
     }
 
     #[test]
-    fn what_nobody_added_or_was_refused_is_told() {
+    fn a_never_added_or_refused_element_is_reported() {
         must_report("1 get\n1 ok a", 0, &["\"set/0/007\"", "node1 from 0 s", "no client added"]);
-        must_report("1 set a\n1 fail\n2 get\n2 ok a", 2, &["refused element is there", "node2 from 2 s"]);
+        must_report("1 set a\n1 fail\n2 get\n2 ok a", 2, &["refused element is visible", "node2 from 2 s"]);
         must_report("2 get\n2 ok a\n1 set a\n1 ok", 0, &["before it was added"]);
-        must_report("1 set a\n1 ok\n2 get\n2 ok b", 2, &["as something else", "a read of \"b\""]);
+        must_report("1 set a\n1 ok\n2 get\n2 ok b", 2, &["the wrong value", "a read of \"b\""]);
     }
 
     #[test]
-    fn what_was_there_and_is_gone_is_told() {
+    fn an_element_that_disappears_is_reported() {
         must_report("1 set a\n1 info\n2 get\n2 ok a\n3 get\n3 ok", 2, &["was there and is gone", "node3 from 4 s"]);
     }
 
     /// It turns up between two final reads: it may where it was asked just before, and not where that is long ago.
     #[test]
-    fn a_settled_one_is_the_same_through_every_node() {
+    fn a_settled_element_is_the_same_through_every_node() {
         let pause = "4 get\n4 fail\n".repeat(8);
         let lines = format!("1 set a\n1 info\n{pause}2 get\n2 ok\n3 get\n3 ok a");
         must_report(&lines, 18, &["through one node and not through another", "node3", "node2 from 18 s"]);

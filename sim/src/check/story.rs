@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happened_to_the_replica_that_is_wrong_is_told_with_its_fault() {
+    fn events_of_the_offending_replica_are_shown_with_its_fault() {
         let mut events = two_shards();
         let (shard, replica) = (ShardId(1), ReplicaId(77));
         for (at, text) in [(99, "kill: node1"), (101, "kill: node2")] {

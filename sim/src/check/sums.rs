@@ -69,7 +69,7 @@ fn miscounted(view: &View) -> Result<Vec<String>, EngineError> {
         if !machine.is_counted_right(view)? {
             let Shard { id, range, .. } = machine.shard();
             let (counted, rows) = (machine.sums(), Sums::count(view.scan(Table::Data, &range.start, &range.end)?)?);
-            wrong.push(format!("{} of {id} has counted {counted:?}, and its rows are {rows:?}", row.replica));
+            wrong.push(format!("{} of {id} has counted {counted:?}, but its rows add up to {rows:?}", row.replica));
         }
     }
     Ok(wrong)

@@ -1,4 +1,4 @@
-//! Facts in words, each change of a shard once: all its replicas say it, and the first one is news.
+//! Facts in words, each change of a shard once: all its replicas report it, and only the first report is shown.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl Known {
                 format!("opens {replica} of {shard}, applied up to index {index}")
             }
             Fact::Voted { shard, replica, term, vote } if vote.is_none() => {
-                format!("{replica} of {shard} comes to term {term}")
+                format!("{replica} of {shard} enters term {term}")
             }
             Fact::Voted { shard, replica, term, vote } => {
                 format!("{replica} of {shard} votes for {vote} in term {term}")

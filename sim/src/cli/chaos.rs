@@ -27,42 +27,42 @@ const SECONDS_MAX: u64 = 24 * 60 * 60;
 
 #[derive(Args)]
 pub struct Chaos {
-    /// The seed of knobs, faults and requests; a fresh one if not given. Real processes do not run alike twice
+    /// The seed of knobs, faults and requests; a fresh one if not given. Runs of real processes are not reproducible
     #[arg(long, conflicts_with = "plan")]
     seed: Option<u64>,
-    /// A plan, as `plan --seed` prints it. Faults that cannot be done to processes are left out, and counted
+    /// A plan, as `plan --seed` prints it. Faults that do not apply to real processes are skipped and counted
     #[arg(long)]
     plan: Option<PathBuf>,
     /// The store: matrixkv, etcd, etcd-serializable, redis, redis-replicas, or a file like those in
     /// cfg/targets/
     #[arg(long, conflicts_with_all = ["plan", "bug", "server", "old_server"])]
     target: Option<String>,
-    /// Seconds of faults and requests; the last checks come on top
+    /// Seconds of faults and requests; the final checks take extra time
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(SECONDS_MIN..=SECONDS_MAX))]
     seconds: u64,
     /// Which faults: chaos, target, all, calm, storm, disk, membership, or a file like those in cfg/profiles/. If not
-    /// given, target for another store, and else chaos
+    /// given: chaos for MatrixKV, target for other stores
     #[arg(long)]
     profile: Option<Profile>,
     /// A bug to plant in every node; needs --features planted
     #[arg(long)]
     bug: Option<String>,
-    /// The server's program, if it is not beside this one
+    /// The server binary, if it is not next to this one
     #[arg(long)]
     server: Option<PathBuf>,
-    /// An older build of it: each node runs that until its first restart, and the new one from then on
+    /// An older server binary: each node runs that until its first restart, and the new one from then on
     #[arg(long)]
     old_server: Option<PathBuf>,
-    /// Where configurations, logs and data go, and stay; else a fresh folder, which stays only if the run fails
+    /// Where to keep configurations, logs and data; by default a fresh folder that is kept only if the run fails
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Write each operation of the clients here, a JSON object a line, or Jepsen's EDN if it ends in .edn
+    /// Write each operation of the clients here, as JSON lines, or as Jepsen's EDN if the name ends in .edn
     #[arg(long)]
     history: Option<PathBuf>,
-    /// Draw the run as one page
+    /// Draw the run as an HTML page
     #[arg(long)]
     html: Option<PathBuf>,
-    /// Draw what a client saw that cannot be, if one did, as one picture
+    /// Draw the anomaly that a client saw, if any, as an SVG picture
     #[arg(long)]
     svg: Option<PathBuf>,
     #[command(flatten)]

@@ -24,25 +24,25 @@ const UNDECIDED: u8 = 3;
 #[derive(Args)]
 #[command(
     after_help = "Exit status: 0 linearizable or strictly serializable, 1 violation, 2 bad input or usage, 3 undecided. \
-                        Of several files the first of 1, 2 and 3 that is true of one."
+                        With several files, 1 takes precedence over 2, and 2 over 3."
 )]
 pub struct Check {
     /// The histories; - is standard input
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Print a JSON object for each file, one a line
+    /// Print a JSON object for each file, one per line
     #[arg(long)]
     json: bool,
-    /// Write the verdicts here as JUnit's XML, which build servers show
+    /// Write the verdicts here as JUnit XML, for CI
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
-    /// Draw the history as one page, what is wrong with it first
+    /// Draw the history as an HTML page, with any violation at the top
     #[arg(long, value_name = "PAGE")]
     html: Option<PathBuf>,
-    /// Draw what is wrong, if anything is, as one small picture
+    /// Draw the violation, if any, as a small SVG picture
     #[arg(long, value_name = "PICTURE")]
     svg: Option<PathBuf>,
-    /// Leave a file undecided after so long
+    /// Time limit per file, after which the file is reported as undecided
     #[arg(long, value_name = "SECONDS")]
     time_limit: Option<u64>,
 }
@@ -51,7 +51,7 @@ pub struct Check {
 pub struct Convert {
     /// The history, in any format that `check` reads; - is standard input
     from: PathBuf,
-    /// Where to: as Jepsen's EDN, a file for each key, if it ends in .edn; as history.jsonl elsewhere
+    /// The output: Jepsen's EDN (one file per key) if the name ends in .edn, otherwise the format of history.jsonl
     to: PathBuf,
 }
 
@@ -154,7 +154,7 @@ pub fn convert(options: &Convert) -> Result<bool, String> {
     let at = |error| format!("{}: {error}", name(from));
     let text = read_text(from).map_err(at)?;
     if transactions::is_history(&text) {
-        return Err(format!("{}: transactions are in no other format than Jepsen's", name(from)));
+        return Err(format!("{}: transactions cannot be converted: only Jepsen's format supports them", name(from)));
     }
     let history = History::parse(&text).map_err(at)?;
     let files = write_file(to, &history.records).map_err(|error| format!("{}: {error}", to.display()))?;

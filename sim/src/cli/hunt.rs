@@ -28,8 +28,8 @@ pub struct Hunt {
     /// How many seeds at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Which faults, several in turn: steered by what earlier runs reached; episodes, which is the same without
-    /// steering; all, calm, storm, disk, membership, or a file like those in cfg/profiles/
+    /// Fault profiles, used in turn: steered (guided by the coverage of earlier runs), episodes (the same without
+    /// steering), all, calm, storm, disk, membership, or a file like those in cfg/profiles/
     #[arg(long, value_delimiter = ',', default_values = ["steered"])]
     profile: Vec<Source>,
     /// Where failures are kept

@@ -46,11 +46,11 @@ enum Command {
     Run(Run),
     /// Print the plan of a seed: what `run --plan` reads
     Plan(plans::Print),
-    /// Draw a run as one page that needs nothing else
+    /// Draw a run as a self-contained HTML page
     Replay(plans::Replay),
     /// Run a plan against real processes on this machine, and check what the clients saw
     Chaos(Box<chaos::Chaos>),
-    /// Make a failing run as small as it still fails
+    /// Shrink a failing run to a small plan that still fails
     Shrink(plans::Shrink),
     /// Run many seeds; exit status 1 if one fails
     Sweep {
@@ -60,7 +60,7 @@ enum Command {
         /// How many at a time
         #[arg(long, default_value_t = cores())]
         jobs: usize,
-        /// Simulated seconds of each
+        /// Simulated seconds per seed
         #[arg(long, default_value_t = 60)]
         seconds: u64,
         /// Which faults: all, calm, storm, disk, membership, or a file like those in cfg/profiles/
@@ -69,7 +69,7 @@ enum Command {
         #[command(flatten)]
         output: Output,
     },
-    /// Run seeds that no run had before, and keep each that fails as a plan
+    /// Run fresh seeds, and save the plan of each one that fails
     Hunt(hunt::Hunt),
     /// Run seeds in two processes each and compare their traces
     Twice(Compare),
@@ -82,7 +82,7 @@ enum Command {
     Mutants(Mutants),
     /// Measure Prophet alone, with simulated stores and many shards; exit status 1 if some are not repaired or balanced
     Prophet(prophet::Prophet),
-    /// Say how many planted bugs are found in a minute of one processor
+    /// Measure how many planted bugs are found per CPU minute
     Rate(rate::Rate),
 }
 
@@ -90,7 +90,7 @@ enum Command {
 struct Run {
     #[command(flatten)]
     chosen: plans::Chosen,
-    /// Write each operation of the clients here, a JSON object a line, or Jepsen's EDN, a file a key, if it ends in
+    /// Write each operation of the clients here, as JSON lines, or as Jepsen's EDN (one file per key) if it ends in
     /// .edn
     #[arg(long)]
     history: Option<PathBuf>,
@@ -100,7 +100,7 @@ struct Run {
     /// Print nothing but the hash of the trace
     #[arg(long)]
     hash_only: bool,
-    /// Plant none, whatever the plan says
+    /// Plant no bug, even if the plan names one
     #[arg(long, conflicts_with = "bug")]
     without_bug: bool,
     #[command(flatten)]
@@ -115,13 +115,13 @@ struct Compare {
     /// Several, as A..B
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
-    /// Simulated seconds of each
+    /// Simulated seconds per seed
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// Another build of this program for the second run, such as one without optimisation
     #[arg(long)]
     other_binary: Option<PathBuf>,
-    /// Run all seeds in one process the second time, so many at a time
+    /// Run all seeds in one process the second time, this many at a time
     #[arg(long, conflicts_with = "other_binary")]
     together: Option<usize>,
     /// A bug to plant in both runs; needs --features planted
@@ -146,7 +146,7 @@ struct Mutants {
     /// How many at a time
     #[arg(long, default_value_t = cores())]
     jobs: usize,
-    /// Shrink what was found, and write what is left into this folder, a file a bug
+    /// Shrink each failing run, and write the plans into this folder, one file per bug
     #[arg(long)]
     shrink_to: Option<PathBuf>,
 }
@@ -229,7 +229,7 @@ fn sweep(sweep: &Sweep, output: &Output) -> Result<bool, String> {
 fn twice(compare: Compare) -> Result<bool, String> {
     let Compare { seed, seeds, seconds, other_binary, together, bug: name } = compare;
     let first = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
-    // One seed more than asked for: two seeds must differ, or the trace says nothing.
+    // One seed more than asked for: two seeds must differ, or equal traces prove nothing.
     let seeds = seeds.map_or_else(|| seed.map_or(0..=0, |seed| seed..=seed + 1), |seeds| seeds.start..=seeds.end);
     let how = How { seconds, bug: name.as_deref().map(bug).transpose()? };
     let second = match together {
@@ -271,7 +271,7 @@ fn bug(name: &str) -> Result<matrixkv::planted::Bug, String> {
 fn mutants(options: Mutants) -> Result<bool, String> {
     use matrixkv::planted::Bug;
     use matrixkv_sim::mutants::{Hunt, hunt, table};
-    // Says how to build one that can, also where no name was given.
+    // The error explains how to build with planted bugs, even if no bug was named.
     let one = options.bug.as_deref().unwrap_or(Bug::ALL[0].name());
     let one = bug(one)?;
     let bugs = match options.bug {

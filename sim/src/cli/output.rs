@@ -7,10 +7,10 @@ use matrixkv_sim::run::{RunResult, json_lines, junit};
 
 #[derive(Args)]
 pub struct Output {
-    /// Write the result here as JSON, one object for each run, one a line
+    /// Write the result here as JSON, one object for each run, one per line
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Write the result here as JUnit's XML, which build servers show
+    /// Write the result here as JUnit XML, for CI
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
 }

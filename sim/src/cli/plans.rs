@@ -23,10 +23,10 @@ use matrixkv_sim::{
 /// Where regressions are kept, seen from the root of the repository.
 pub const REGRESSIONS: &str = "sim/tests/regressions";
 
-/// Random numbers that each smaller run is tried with, unless said otherwise.
+/// How many random seeds are tried on each smaller plan, by default.
 const TRIES: u64 = 3;
 
-/// Runs after which nothing more is tried, unless said otherwise.
+/// The maximum number of runs, by default.
 const RUNS_MAX: u64 = 1500;
 
 /// Which run is meant.
@@ -101,13 +101,13 @@ pub struct Shrink {
     /// Runs at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Random numbers that each smaller run is tried with before it is given up
+    /// How many random seeds to try on each smaller plan before discarding it
     #[arg(long, default_value_t = TRIES, value_parser = clap::value_parser!(u64).range(1..=100))]
     tries: u64,
-    /// Runs after which nothing more is tried
+    /// The maximum number of runs
     #[arg(long, default_value_t = RUNS_MAX)]
     runs: u64,
-    /// Where to write what is left; a regression under sim/tests/regressions/ if not said
+    /// Where to write the shrunk plan; by default under sim/tests/regressions/
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -242,7 +242,7 @@ fn summary(shrunk: &Shrunk, out: &Path) -> String {
     let Plan { faults, end_at, .. } = &shrunk.smallest.case.plan;
     let requests = shrunk.smallest.case.plan.requests();
     let requests = requests.map_or("random requests".to_owned(), |requests| format!("{requests} requests"));
-    let enough = if shrunk.gave_up { " (as many as it was given)" } else { "" };
+    let enough = if shrunk.gave_up { " (the limit)" } else { "" };
     format!(
         "after {} runs{enough}: {} faults, {requests}, {} nodes, {}; still {}\nwritten to {}",
         shrunk.runs,

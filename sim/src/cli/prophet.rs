@@ -10,7 +10,7 @@ use matrixkv_sim::{
 
 #[derive(Args)]
 pub struct Prophet {
-    /// How many stores; Prophet takes 1,024, and one more comes later
+    /// How many stores; Prophet accepts at most 1,024, and the run adds one later
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(4..1024))]
     stores: u64,
     /// How many shards, with three replicas each

@@ -42,7 +42,7 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
     found.dedup();
     println!("found: {}", found.join(", "));
     println!(
-        "{} bugs found, in {times} of {} runs, in {minutes:.1} minutes of one processor: {:.1} finds a minute",
+        "{} bugs found, in {times} of {} runs, in {minutes:.1} CPU minutes: {:.1} finds per minute",
         found.len(),
         runs.len(),
         times as f64 / minutes

@@ -1,4 +1,4 @@
-//! Asks the nodes over HTTP what an operator would ask, from a machine of its own.
+//! Asks the nodes over HTTP what an administrator would ask, from a machine of its own.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -49,7 +49,7 @@ fn someone(cluster: &impl Cluster) -> Result<usize, String> {
 
 /// Whether every shard and Prophet's group have all that they should, right now; else the first thing that is wrong. A
 /// node that is asked for all shards learns all routes by that, and stale ones are never seen again; so in every second
-/// seed only one node is, and the others say who they are.
+/// seed only one node is, and the others only report their store id.
 pub async fn is_replicated(cluster: &impl Cluster) -> Result<(), String> {
     let mut bodies = BTreeMap::new();
     let views = if cluster.knobs().seed.is_multiple_of(2) { 1 } else { usize::MAX };

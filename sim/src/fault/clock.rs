@@ -1,4 +1,4 @@
-//! Faults of clocks. They touch the life that a node has now: the next one starts with a clock that runs right.
+//! Faults of clocks. They affect a node's current incarnation: the next one starts with a clock that runs right.
 
 use std::{ops::RangeInclusive, time::Duration};
 

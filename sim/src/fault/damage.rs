@@ -186,7 +186,7 @@ impl FaultType for BitFlip {
     }
 }
 
-/// Which bytes of the store's file hold the value of a row of `table`, whichever row the seed says.
+/// Which bytes of the store's file hold the value of a row of `table`, with the row chosen by the seed.
 fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<Range<u64>> {
     let disk = world.disk(node);
     disk.revive();

@@ -197,7 +197,7 @@ impl FaultType for DiskError {
             world.sleep(GLANCE).await;
         }
         if world.state(node) == State::Up && disk.failed() {
-            let message = format!("node{node} goes on although its disk erred");
+            let message = format!("node{node} keeps running after a disk error");
             world.record().violation(Invariant::Stopped, world.now(), message);
         }
         if world.state(node) != State::Down || !disk.failed() {

@@ -30,7 +30,7 @@ pub const EMPTY_PATIENCE: Duration = Duration::from_secs(3);
 /// The time for which a node runs on after its folder was copied, so that others hear of that incarnation.
 const OLD_INCARNATION: Duration = Duration::from_secs(4);
 
-/// How much later than a store a member of Prophet may come back: its leader, who may change, must miss the lost one
+/// How much later than a store a member of Prophet may come back: its leader, which may change, must miss the lost one
 /// first.
 const MEMBER_MARGIN: Duration = Duration::from_secs(10);
 
@@ -160,7 +160,7 @@ impl FaultType for EmptyFolder {
 
 /// The folder of a node is copied, and the node goes on. Then its power goes, and it comes back with the copy, twice.
 /// It must not serve, and it is taken away. Nodes with an odd number are copied while they run, the others between two
-/// lives.
+/// incarnations.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OldFolder {

@@ -66,7 +66,7 @@ impl FaultType for BadLinks {
     }
 
     fn draw(name: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let nth = Self::NAMES.iter().position(|known| *known == name).expect("it is drawn under its name");
+        let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
         let kind = Worse::ALL[nth];
         BadLinks { kind, links: kind.draw(knobs.links, rng), lasts }
     }

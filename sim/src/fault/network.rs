@@ -351,12 +351,12 @@ impl FaultType for Swizzle {
         let once = |nodes: &[usize]| nodes.iter().copied().collect::<BTreeSet<_>>();
         let (order, back) = (once(&self.order), once(&self.back));
         let is_sound = order == back && [self.order.len(), self.back.len()] == [order.len(); 2];
-        if is_sound { Ok(()) } else { Err("back: the nodes of order, each once".into()) }
+        if is_sound { Ok(()) } else { Err("back: must list the same nodes as order, each once".into()) }
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (order, back) = (show::nodes(&self.order), show::nodes(&self.back));
-        site.report(self.lasts(), &format!("{order} are cut off one by one, and come back as {back}"));
+        site.report(self.lasts(), &format!("{order} are cut off one by one, and come back in the order {back}"));
         for node in &self.order {
             site.cut(&site.around(*node));
             site.cluster.sleep(self.every).await;

@@ -20,7 +20,7 @@ use crate::{
 /// The pause before a command is repeated that was refused for now.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// How often an operator asks then.
+/// The maximum number of such attempts by the administrator.
 const NOT_NOW_MAX: u32 = 4;
 
 /// Drains that have not ended: the store, by the place of the fault in its plan. Drains of one store may overlap.
@@ -93,7 +93,7 @@ impl FaultType for SplitAt {
     }
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.key < knobs.keys { Ok(()) } else { Err("key: there are not so many".into()) }
+        if self.key < knobs.keys { Ok(()) } else { Err("key: must be below the number of keys".into()) }
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
@@ -143,7 +143,7 @@ impl FaultType for Move {
     }
 
     fn draw(name: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let nth = Self::NAMES.iter().position(|known| *known == name).expect("it is drawn under its name");
+        let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
         Move { what: Operator::ALL[nth], group: rng.below(64), node: draw_node(knobs, rng) }
     }
 

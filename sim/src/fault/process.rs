@@ -128,7 +128,7 @@ impl FaultType for KillLoop {
 
     fn words(&self) -> String {
         let lives = show::list(self.lives.iter().copied().map(show::time));
-        format!("{}, which lives {lives} each time", self.node.words())
+        format!("{}, after uptimes of {lives}", self.node.words())
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {

@@ -64,7 +64,7 @@ pub struct Stranger {
 }
 
 impl Stranger {
-    /// Connects and says the first words. The fault has happened if there was a node to hear them.
+    /// Connects and sends the first bytes. The fault counts as injected if a node was there to receive them.
     async fn enter<C: Breakable>(&self, site: &Site<C>, env: &C::Env) -> Option<<C::Env as Env>::Stream> {
         let address = site.cluster.peer_address(self.node);
         let stream = within(env, PATIENCE, send(env, &address, &words(self.who))).await.flatten()?;
@@ -103,7 +103,7 @@ impl Stranger {
             world.net().reset(own, node);
             return Injected::Yes;
         }
-        // Another life may have lost its folder, and is in no cluster.
+        // Another incarnation may have lost its folder, and is in no cluster.
         self.listen(site, &env, stream, || world.incarnation(node) == incarnation).await;
         Injected::Yes
     }

@@ -30,7 +30,7 @@ const TINY: u64 = 256;
 pub enum Workload {
     /// Elements are added, each once.
     Set,
-    /// Numbers that ascend, read by others than who writes them.
+    /// Numbers that ascend, written by one client and read by others.
     Monotonic,
     /// A few keys that are deleted and made again all the time.
     Churn,

@@ -30,7 +30,7 @@ impl fmt::Display for Verdict {
                 if shortest.iter().any(|operation| operation.return_index.is_none()) {
                     writeln!(f, "  ? no answer came: it may have acted at any later time, or never")?;
                 }
-                let rest = if *is_minimal { "" } else { "; the budget ended before they were the fewest" };
+                let rest = if *is_minimal { "" } else { "; the budget ran out, so fewer may suffice" };
                 write!(f, "  {} of {operations} operations on this key are enough to show it{rest}", shortest.len())
             }
         }

@@ -102,7 +102,8 @@ pub(crate) fn without_comments(text: &str) -> (usize, &str) {
     (skipped, &text[start..])
 }
 
-/// Whether a line before the first event says nothing. A `#` may begin an event as well: `#jepsen.history.Op{:index 0`.
+/// Whether a line before the first event can be skipped. A `#` may begin an event as well: `#jepsen.history.Op{:index
+/// 0`.
 fn is_comment(line: &str) -> bool {
     let line = line.trim_start();
     let is_tag = |tag: &str| !tag.is_empty() && tag.chars().all(|c| c.is_alphanumeric() || "._-/".contains(c));

@@ -5,7 +5,7 @@
 //! the cut is honest: had the larger history an order, the smaller one would have it too, with the cut operations
 //! struck out. A read does not see a write past another write that came wholly between the two.
 //!
-//! The result has no operation to spare: leave out any, with those who saw it, and the rest can be explained. Halves
+//! The result has no operation to spare: leave out any, with those that saw it, and the rest can be explained. Halves
 //! are tried, then quarters and so on, in four orders, and the smallest result is kept. Limit: this is not a search of
 //! all subsets, so a piece of another shape could in rare cases be smaller still.
 

@@ -106,7 +106,7 @@ pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
             let kind = classify::classify(&shortest, of_key);
             return Verdict::Violation { key: key.to_string(), kind, operations: of_key.len(), shortest, is_minimal };
         }
-        // Another key may still be a violation, which says more.
+        // Another key may still be a violation, which is more informative.
         undecided = undecided.or(answer.found.err().map(|why| Verdict::Undecided { key: key.to_string(), why }));
     }
     undecided.unwrap_or(Verdict::Linearizable { keys: keys.len(), operations: operations.len() })

@@ -146,7 +146,7 @@ impl Contents {
         let left = match made(operation) {
             None => None,
             Some(Made::Tail(tail)) => return Call::Append(self.intern(tail)),
-            Some(Made::Sum) => unreachable!("an add is told apart before"),
+            Some(Made::Sum) => unreachable!("adds are handled earlier"),
             Some(Made::Value(_)) if !visible => Some(UNSEEN),
             Some(Made::Value(value)) => Some(self.number(value)),
         };
@@ -156,7 +156,7 @@ impl Contents {
             // A cas that leaves what it found is a read. As a cas it would pass for a source of that content.
             (Some(found), Some(left)) if found == left => Call::Read(found),
             (Some(found), Some(left)) => Call::Cas(found, left),
-            (None, None) => unreachable!("every operation looks or leaves something"),
+            (None, None) => unreachable!("every operation reads or writes"),
         }
     }
 

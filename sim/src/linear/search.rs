@@ -410,13 +410,13 @@ fn assert_explains(operations: &[&Operation], order: &[&Operation]) {
         assert!(operation.return_index.is_none_or(|answer| answer > begun), "placed after one that came later");
         if let Some((number, sum)) = operation.addition() {
             content = plus(content.as_deref(), number);
-            assert!(content.is_some() && (sum.is_none() || sum == content.as_deref()), "the sum is another one");
+            assert!(content.is_some() && (sum.is_none() || sum == content.as_deref()), "the sum differs");
             continue;
         }
         assert!(seen(operation).is_none_or(|found| found == content.as_deref()), "found what was not there");
         match made(operation) {
             None => {}
-            Some(Made::Sum) => unreachable!("an add is told apart before"),
+            Some(Made::Sum) => unreachable!("adds are handled earlier"),
             Some(Made::Value(value)) => content = value.map(str::to_string),
             Some(Made::Tail(tail)) => content.get_or_insert_default().push_str(tail),
         }

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_minority_that_others_can_spare_falls_ill_and_nobody_was_lost_before() {
+    fn the_liveness_phase_fails_only_a_minority_and_no_voter_is_lost_before() {
         let mut phases = 0;
         for seed in 0..500 {
             let (knobs, plan) = plan(seed);

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_run_is_refused_with_the_field() {
+    fn an_invalid_plan_is_refused_with_the_field() {
         let good = file(1).text().unwrap();
         let changed = |from: &str, to: &str| {
             assert!(good.contains(from), "{good}");

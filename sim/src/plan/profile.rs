@@ -51,17 +51,17 @@ struct Written {
 impl Profile {
     /// The default profile.
     pub fn all() -> Self {
-        "all".parse().expect("our own profiles are sound")
+        "all".parse().expect("the built-in profiles are valid")
     }
 
     /// The default profile for real processes.
     pub fn chaos() -> Self {
-        "chaos".parse().expect("our own profiles are sound")
+        "chaos".parse().expect("the built-in profiles are valid")
     }
 
     /// The default profile for another store than MatrixKV.
     pub fn target() -> Self {
-        "target".parse().expect("our own profiles are sound")
+        "target".parse().expect("the built-in profiles are valid")
     }
 
     /// The names of those that come with the simulator.
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_with_the_field() {
+    fn an_invalid_profile_is_refused_with_the_field() {
         let reported = Profile::parse("x", "about = \"\"\nliveness = 2.0\n[faults]").unwrap_err();
         assert_eq!(reported, "x: liveness: 2, must be 0 to 1");
         let reported = |faults: &str| Profile::parse("x", &format!("about = \"\"\n[faults]\n{faults}")).unwrap_err();

@@ -12,7 +12,7 @@ impl fmt::Display for Plan {
         if let Some(Liveness { from, .. }) = &self.liveness {
             writeln!(
                 f,
-                "  {:>9.3} s  all is healed; once all shards are fully replicated, for good:",
+                "  {:>9.3} s  all is healed; once all shards are fully replicated, these faults are permanent:",
                 from.as_secs_f64()
             )?;
             for (_, Timed { at, fault }) in self.faults_of(true) {

@@ -70,7 +70,7 @@ pub fn measure<D: Disk>(disk: &D, options: Options) -> Result<Report, String> {
     let steady = run.until(|run| run.now().simulated >= end)?;
     let heartbeats = run.stores.heartbeats - sent;
 
-    let lost = *run.stores.living.keys().next_back().expect("there are several");
+    let lost = *run.stores.living.keys().next_back().expect("there are several stores");
     run.stores.lose(lost);
     let waits = run.until(|run| run.stores.is_repair_begun())?;
     let repair = run.until(|run| run.stores.unhealthy.is_empty())?;
@@ -94,7 +94,7 @@ impl Run {
             living.insert(register(&mut member, node)?, node);
         }
         // The first store is to create all shards.
-        let (first, node) = living.first_key_value().expect("there are several");
+        let (first, node) = living.first_key_value().expect("there are several stores");
         let ProphetReply::Store(orders) = member.ask(*node, heartbeat(*first, *node))? else {
             return Err(format!("Prophet refuses {first}"));
         };
@@ -161,7 +161,7 @@ impl Run {
     /// Checks the result by Prophet's own account.
     fn check(&mut self) -> Result<(), String> {
         let ProphetReply::Cluster { routes, .. } = self.member.ask(NodeToken(1), ProphetRequest::Cluster)? else {
-            return Err("Prophet does not say where the shards are".into());
+            return Err("Prophet does not return the routes of the shards".into());
         };
         if routes.len() as u64 != self.options.shards {
             return Err(format!("Prophet knows {} of {} shards", routes.len(), self.options.shards));
@@ -169,10 +169,10 @@ impl Run {
         let none: BTreeMap<StoreId, u64> = self.stores.living.keys().map(|store| (*store, 0)).collect();
         let (mut replicas, mut leaders) = (none.clone(), none);
         for ShardRoute { shard, leader, .. } in &routes {
-            let lives = |peer: &&Peer| self.stores.living.contains_key(&peer.store);
-            let leader = leader.as_ref().filter(lives);
-            if shard.peers.len() != 3 || shard.voters().filter(lives).count() != 3 || leader.is_none() {
-                return Err(format!("{shard:?} has not three voters and a leader on living stores"));
+            let is_live = |peer: &&Peer| self.stores.living.contains_key(&peer.store);
+            let leader = leader.as_ref().filter(is_live);
+            if shard.peers.len() != 3 || shard.voters().filter(is_live).count() != 3 || leader.is_none() {
+                return Err(format!("{shard:?} does not have three voters and a leader on live stores"));
             }
             shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
             leader.into_iter().for_each(|leader| *leaders.entry(leader.store).or_default() += 1);

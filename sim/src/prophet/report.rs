@@ -48,7 +48,7 @@ pub struct Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Options { stores, shards, heartbeat, .. } = self.options;
-        writeln!(f, "{stores} stores, {shards} shards, each reports itself every {heartbeat} s")?;
+        writeln!(f, "{stores} stores, {shards} shards, each sends a heartbeat every {heartbeat} s")?;
         let mut row = |name: &str, value: String| writeln!(f, "{name:<36} {value}");
         let busy = self.steady.busy.as_secs_f64();
         let load = busy / self.steady.simulated.as_secs_f64();
@@ -58,7 +58,7 @@ impl fmt::Display for Report {
         row("longest turn", format!("{:.1} ms", self.longest.as_secs_f64() * 1e3))?;
         row("a store is lost: first repair after", self.waits.to_string())?;
         row("all its shards repaired after", self.repair.to_string())?;
-        row("an empty store is added: even after", self.balance.to_string())?;
+        row("a store is added: balanced after", self.balance.to_string())?;
         row("answer with all routes", format!("{:.1} ms", self.routes.as_secs_f64() * 1e3))?;
         let (all, view) = (self.bytes >> 20, self.view_bytes >> 20);
         row("memory, with simulated stores", format!("{all} MiB; {view} MiB came with the first heartbeats"))

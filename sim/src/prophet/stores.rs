@@ -100,7 +100,7 @@ impl Stores {
     pub fn requests(&mut self, tick: u64, heartbeat_ticks: u64) -> Vec<Input> {
         let mut changed: BTreeMap<StoreId, Vec<ShardId>> = BTreeMap::new();
         for shard in std::mem::take(&mut self.changed) {
-            let leader = self.shards[&shard].route.leader.expect("a majority lives");
+            let leader = self.shards[&shard].route.leader.expect("a majority is up");
             changed.entry(leader.store).or_default().push(shard);
         }
         let mut inputs = Vec::new();

@@ -11,7 +11,7 @@ use crate::env::{NodeState, Recording};
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Away(pub u64, pub u64, pub usize, pub bool);
 
-/// From, until, who is not heard, by whom.
+/// A cut link: start, end, sender, receiver.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Cut(pub u64, pub u64, pub usize, pub usize);
 

@@ -12,7 +12,7 @@ use crate::env::recording::{Moved, Piece};
 pub struct Framed {
     /// When its first byte was written.
     pub at: u64,
-    /// By whom, to whom.
+    /// Sender and receiver.
     pub direction: (usize, usize),
     /// When its last byte arrived, if it did.
     pub arrives: Option<u64>,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_strangers_say_is_left_out() {
+    fn bytes_of_other_protocols_are_left_out() {
         let pieces = [written(1, b"GET /shards HTTP/1.1\r\n\r\n"), piece(2, Moved::Arrived(24))];
         assert!(frames(&pieces).is_empty());
     }

@@ -92,7 +92,7 @@ pub fn picture(report: &Report, from: Duration, until: Duration) -> String {
     svg::draw(&run(report, recorded, String::new()), from.as_micros() as u64, until.as_micros() as u64)
 }
 
-/// The page of a history alone, with what the check says of it; `name` is where it came from.
+/// The page of a history alone, with its verdict; `name` is where it came from.
 pub fn page_of_history(name: &str, mut history: Vec<Event>, verdict: &linear::Verdict, command: String) -> String {
     give_times(&mut history);
     let operations = operations(&history).expect("it was checked");
@@ -137,8 +137,9 @@ fn give_times(history: &mut [Event]) {
 impl Run<'_> {
     fn draw(&self) -> String {
         let mut packer = GzEncoder::new(Vec::new(), Compression::default());
-        serde_json::to_writer(&mut packer, self).expect("the run has no odd maps, and a vector grows");
-        let packed = packer.finish().expect("a vector grows");
+        serde_json::to_writer(&mut packer, self)
+            .expect("all map keys are valid in JSON, and writing to a Vec cannot fail");
+        let packed = packer.finish().expect("writing to a Vec cannot fail");
         PAGE.replacen(MARK, &BASE64_STANDARD.encode(packed), 1)
     }
 }
@@ -151,7 +152,7 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
     let mut events = lines::facts(recording, &mut words);
     events.extend(lines::faults(&recorded.faults, &mut words));
     events.sort_by_key(|event| event.0);
-    let operations = operations(&recorded.history).expect("our own history is sound");
+    let operations = operations(&recorded.history).expect("a recorded history is well-formed");
     let order = linear::check_operations(&operations, Budget::default());
     let asks = lines::asks(&recorded.history, &operations, &order, knobs.lanes(), &mut words);
     let wrong = |violation: &'a crate::check::Violation| Wrong {
@@ -229,7 +230,7 @@ mod tests {
     fn a_page_has_what_the_run_had() {
         let report = recorded(Transport::Datagrams);
         let page = page(&report, "run </script> & \"it\"".into());
-        assert_eq!(page.matches("</script>").count(), 2, "nothing that a run says ends a script");
+        assert_eq!(page.matches("</script>").count(), 2, "no text of a run can close a script element");
         let run = unpacked(&page);
         let words = |value: &Value| run["words"][value.as_u64().unwrap() as usize].as_str().unwrap().to_owned();
         let of = |list: &str| run[list].as_array().unwrap().clone();
@@ -276,7 +277,7 @@ mod tests {
         assert_eq!((&run["verdict"], &run["clients"]), (&"failed".into(), &2.into()));
         assert!(run["violations"][0]["text"].as_str().unwrap().contains("not linearizable: key \"k\""));
         let asks = run["asks"].as_array().unwrap();
-        assert!(asks.iter().all(|ask| ask[6] == true), "both are of the piece: {asks:?}");
+        assert!(asks.iter().all(|ask| ask[6] == true), "both are in the counterexample: {asks:?}");
         assert!(asks[0][2].as_u64() < asks[1][1].as_u64(), "they have times although the history has none");
         let card = run["card"].as_str().unwrap();
         for part in [">stale read<", ">key &quot;k&quot;<", "\"done\"", ">write &quot;&lt;new>&quot;<", "\"wrong\""] {
@@ -300,7 +301,7 @@ mod tests {
         let arrives = |message: &Value| message[3].is_null() || message[3].as_u64() > message[0].as_u64();
         assert!(of_kind("raft append").all(arrives));
         let nodes = |message: &Value| [1, 2].iter().all(|end| message[*end].as_u64() < Some(report.knobs.nodes as u64));
-        assert!(drawn.iter().all(nodes), "what nobody has a lane for is not drawn");
+        assert!(drawn.iter().all(nodes), "only messages between nodes are drawn");
         let while_away = |message: &Value, node: usize, second: u64| {
             message[2] == node && message[0].as_u64().is_some_and(|at| (second..second + 1).contains(&(at / 1_000_000)))
         };
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn filming_changes_nothing() {
+    fn recording_changes_nothing() {
         for transport in [Transport::Datagrams, Transport::Streams] {
             let report = recorded(transport);
             let plain = run(Options::of_plan(report.knobs.clone(), report.plan.clone()));

@@ -49,7 +49,7 @@ impl Sheet {
     }
 
     pub fn write(&mut self, text: impl Display) {
-        write!(self.out, "{text}").expect("a text grows");
+        write!(self.out, "{text}").expect("writing to a String cannot fail");
     }
 
     pub fn bar(&mut self, class: &str, x: f64, y: f64, width: f64, height: f64) {

@@ -1,4 +1,4 @@
-//! Texts by number: a run says the same few thousand things a hundred thousand times.
+//! Texts by number: a run repeats the same few thousand things a hundred thousand times.
 
 use std::collections::BTreeMap;
 

@@ -53,7 +53,7 @@ fn start_all<G: Cluster>(
     clients.into_iter().map(|(number, work)| cluster.spawn(number, work)).collect()
 }
 
-/// V, first part: every node says, within `bound`, that every shard has its voters and a leader.
+/// V, first part: every node reports, within `bound`, that every shard has its voters and a leader.
 pub(crate) async fn demand_full_replication(cluster: &impl Cluster, bound: Duration) -> bool {
     let healed = cluster.now();
     match probe::wait_until_fully_replicated(cluster, healed + bound).await {

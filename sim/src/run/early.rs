@@ -41,7 +41,7 @@ impl Looks {
             return Some((Invariant::Linearizable, finding));
         }
         self.workloads.iter().find_map(|workload| {
-            let wrong = workload.check(history, None).expect("our own history is sound");
+            let wrong = workload.check(history, None).expect("a recorded history is well-formed");
             Some((workload.invariant(), wrong.into_iter().next()?))
         })
     }

@@ -183,15 +183,15 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
         linear::Judgement::Undecided(message) => Some(message),
     };
     if let Some(from) = end.reads_from {
-        let lost = durable::check(history, from.as_nanos() as u64).expect("our own history is sound");
+        let lost = durable::check(history, from.as_nanos() as u64).expect("a recorded history is well-formed");
         lost.into_iter().for_each(|finding| record.observer.finding(Invariant::Durable, at, finding));
     }
     for workload in &knobs.workloads {
-        let wrong = workload.check(history, end.reads_from).expect("our own history is sound");
+        let wrong = workload.check(history, end.reads_from).expect("a recorded history is well-formed");
         wrong.into_iter().for_each(|finding| record.observer.finding(workload.invariant(), at, finding));
     }
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
-    let missing = serving::check(history, keys, &plan.serving).expect("our own history is sound");
+    let missing = serving::check(history, keys, &plan.serving).expect("a recorded history is well-formed");
     missing.into_iter().for_each(|finding| record.observer.finding(Invariant::Converged, at, finding));
     undecided
 }

@@ -55,7 +55,7 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<(T, Vec<String>), String> {
     let messages = MESSAGES.take();
     match result {
         Ok(value) => Ok((value, messages)),
-        Err(_) if messages.is_empty() => Err("a panic without a word".into()),
+        Err(_) if messages.is_empty() => Err("a panic without a message".into()),
         Err(_) => Err(messages.join("; then ")),
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_told_with_its_place() {
+    fn a_panic_is_reported_with_its_place() {
         install();
         let reported = catch(|| panic!("the {} broke", "log")).unwrap_err();
         assert!(reported.starts_with("the log broke (") && reported.contains("panic.rs:"), "{reported}");

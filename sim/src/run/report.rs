@@ -126,7 +126,7 @@ impl Report {
             return None;
         }
         let draws = |name: &&str| {
-            let profile: Profile = name.parse().expect("our own profiles are sound");
+            let profile: Profile = name.parse().expect("the built-in profiles are valid");
             Plan::draw(&knobs, length, &profile) == self.plan
         };
         let usual = if is_real { "chaos" } else { "all" };

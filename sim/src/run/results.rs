@@ -79,7 +79,7 @@ impl From<&Report> for RunResult {
 
 /// These results as JSON, one object a line.
 pub fn json_lines(results: &[RunResult]) -> String {
-    results.iter().map(|result| serde_json::to_string(result).expect("it has no map") + "\n").collect()
+    results.iter().map(|result| serde_json::to_string(result).expect("a result serializes to JSON") + "\n").collect()
 }
 
 /// These results as JUnit's XML: each run is a test case.

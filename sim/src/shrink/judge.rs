@@ -1,4 +1,4 @@
-//! Runs candidates, some at a time, and says which is the first that still fails.
+//! Runs candidates, some at a time, and returns the first that still fails.
 
 use std::sync::{
     Mutex,

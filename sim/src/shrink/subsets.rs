@@ -12,7 +12,7 @@ pub fn without_chunks<T: Clone>(items: &[T], size: usize) -> Vec<Vec<T>> {
     lists.collect()
 }
 
-/// Leaves out what can be. `try_all` says which of the lists, in their order, is the first that still fails.
+/// Leaves out what can be. `try_all` returns the first of the lists that still fails.
 pub fn minimise<T: Clone>(mut items: Vec<T>, mut try_all: impl FnMut(&[Vec<T>]) -> Option<usize>) -> Vec<T> {
     let mut size = items.len();
     while size > 0 && !items.is_empty() {

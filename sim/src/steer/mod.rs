@@ -44,7 +44,7 @@ impl Steering {
     fn choose(&self, seed: u64, length: Duration) -> (Options, Episodes) {
         let rng = &mut seeded_rng(seed, "steering");
         if rng.chance(ORDINARY) {
-            let profile = pick(rng, &PROFILES).parse().expect("our own profiles are sound");
+            let profile = pick(rng, &PROFILES).parse().expect("the built-in profiles are valid");
             return (Options::of_profile(seed, length, &profile), Vec::new());
         }
         let (knobs, mut plan) = (episode::knobs(seed), Plan::empty(length));

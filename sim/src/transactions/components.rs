@@ -33,7 +33,7 @@ pub fn components<I: Iterator<Item = usize>>(count: usize, next: impl Fn(usize) 
                 Some(next) if lowest[next] == NEW => entered = Some(next),
                 Some(next) => lowest[visit.node] = lowest[visit.node].min(lowest[next]),
                 None => {
-                    let visit = path.pop().expect("it was the last");
+                    let visit = path.pop().expect("the path is not empty");
                     if let Some(before) = path.last() {
                         lowest[before.node] = lowest[before.node].min(lowest[visit.node]);
                     }

@@ -87,12 +87,12 @@ impl Reader {
         if !self.has_invocations {
             self.invoke(event, process, [0, place[1]])?;
         }
-        let asked = self.open.remove(&process).ok_or_else(|| format!("process {process} has asked nothing"))?;
+        let asked = self.open.remove(&process).ok_or_else(|| format!("process {process} has no pending invocation"))?;
         let asked = &mut self.transactions[asked];
         if outcome == Outcome::Done {
             let done = operations(event)?;
             if !are_answers(&asked.operations, &done) {
-                return Err("the answer has other operations than were asked".into());
+                return Err("the answer has other operations than its invocation".into());
             }
             asked.operations = done;
         }
@@ -103,7 +103,7 @@ impl Reader {
 
     fn invoke(&mut self, event: &Fields, process: u64, [began, line]: [usize; 2]) -> Result<(), String> {
         if self.open.insert(process, self.transactions.len()).is_some() {
-            return Err(format!("process {process} asks twice at once"));
+            return Err(format!("process {process} already has a pending invocation"));
         }
         let operations = operations(event)?;
         self.transactions.push(Transaction {

@@ -56,7 +56,7 @@ fn aborted_read(history: &History, versions: &Versions<'_>) -> Option<Violation>
             read.elements.iter().filter_map(|element| Some((element, versions.appends.get(&[key, element])?)));
         let failed = |transaction: usize| history.transactions[transaction].outcome == Outcome::Failed;
         let (element, append) = writers.into_iter().find(|(_, append)| failed(append.transaction))?;
-        let why = format!("T2 read {element} in key {key}, but T1 failed, which had appended it");
+        let why = format!("T2 read {element} in key {key}, but T1, which had appended it, failed");
         Some(Violation::new(history, "G1a", Some(ReadUncommitted), &[append.transaction, read.transaction], why))
     })
 }

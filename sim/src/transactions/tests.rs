@@ -113,7 +113,7 @@ fn impossible_reads_have_their_names() {
             &["fail [[:append 3 17]]", "ok [[:r 3 [17]]]"],
             "G1a",
             uncommitted,
-            "T2 read 17 in key 3, but T1 failed, which had appended it",
+            "T2 read 17 in key 3, but T1, which had appended it, failed",
         ),
         (
             &["ok [[:append 3 17] [:append 3 18]]", "ok [[:r 3 [17]]]"],
@@ -176,7 +176,7 @@ fn impossible_reads_have_their_names() {
             &["ok [[:r 3 []] [:r 3 [1]]]", "ok [[:append 3 1]]", "fail [[:append 4 1]]", "ok [[:r 4 [1]]]"],
             "G1a",
             uncommitted,
-            "T2 read 1 in key 4, but T1 failed, which had appended it",
+            "T2 read 1 in key 4, but T1, which had appended it, failed",
         ),
     ];
     for (steps, anomaly, weaker, why) in cases {
@@ -255,8 +255,16 @@ fn errors_name_the_line() {
         ("[[:r 3 [17]]], :process 1}\n{", "nil, :process 1}\n{", "line 3: the :value of a transaction"),
         ("[[:r 3 [17]]], :process 1}\n{", "[[:r 3 17]], :process 1}\n{", "line 3: not a read of a list"),
         ("[[:r 3 [17]]], :process 1}\n{", "[[:append 3 17]], :process 1}\n{", "line 4: the answer has other"),
-        ("{:type :invoke, :f :txn, :value [[:r", "{:type :ok, :f :txn, :value [[:r", "line 3: process 1 has asked"),
-        ("{:type :ok, :f :txn, :value [[:r", "{:type :invoke, :f :txn, :value [[:r", "line 4: process 1 asks twice"),
+        (
+            "{:type :invoke, :f :txn, :value [[:r",
+            "{:type :ok, :f :txn, :value [[:r",
+            "line 3: process 1 has no pending",
+        ),
+        (
+            "{:type :ok, :f :txn, :value [[:r",
+            "{:type :invoke, :f :txn, :value [[:r",
+            "line 4: process 1 already has a pending",
+        ),
         ("[[:r 3 [17]]]", "[[:append 3 17]]", "line 3: 17 is appended to key 3 a second time"),
         ("{:type :ok, :f :txn, :value [[:r", "7 {:type :ok, :f :txn, :value [[:r", "line 4: not an event: 7"),
         ("[17]]], :process 1}\n{", "[17]]], :process 1}\n\n{{", "line 6: not EDN"),

@@ -1,4 +1,4 @@
-//! The clients of the workloads beside the registers: who turns an [`Asker`].
+//! The clients of the workloads beside the registers: each drives an [`Asker`].
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ struct Beside<G: Cluster> {
     client: Client<G>,
 }
 
-/// The clients of the knob `workloads`, by number, each as a task that works until the plan says that they stop.
+/// The clients of the knob `workloads`, by number, each as a task that works until the end of the plan.
 pub fn clients_beside<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl Future<Output = ()> + Send + use<G>)> {
     let (knobs, until) = (cluster.knobs(), plan.end_at);
     let askers = knobs.workloads.iter().flat_map(|workload| {

@@ -61,7 +61,7 @@ pub(super) struct Found {
     pub tag: Option<String>,
 }
 
-/// One who asks.
+/// A client of the cluster.
 pub(super) struct Client<G: Cluster> {
     pub cluster: G,
     pub env: G::Env,

@@ -52,7 +52,7 @@ pub(super) fn reply(ask: &Ask, answer: &Answer) -> Reply {
         return Reply::Error(error.unwrap_or_else(|| format!("{} {text}", answer.status)));
     }
     let Ok(body) = serde_json::from_str::<Body>(&text) else {
-        return Reply::Nonsense(format!("{text:?}, which is no reply of etcd"));
+        return Reply::Nonsense(format!("{text:?}, which is not an etcd reply"));
     };
     match (ask.f, body.kvs.first()) {
         (Function::Get, Some(row)) => match STANDARD.decode(&row.value).map(String::from_utf8) {

@@ -59,7 +59,7 @@ fn add(rows: &mut Rows, from: &str, lines: &str) -> Result<(), String> {
         let (key, value) = line.split_once('\t').ok_or_else(|| format!("has a line without a TAB: {line:?}"))?;
         let key = plain(key);
         if *key < *from || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
-            return Err(format!("has {key:?} at a wrong place"));
+            return Err(format!("returns {key:?} out of order or out of range"));
         }
         rows.insert(key, plain(value));
     }

@@ -98,7 +98,7 @@ fn http_reply(ask: &Ask, pointer: Option<&str>, answer: &Answer) -> Reply {
         (200..300, Function::Get, None) => Reply::Done(Some(text.into_owned())),
         (200..300, Function::Get, Some(pointer)) => match serde_json::from_str::<serde_json::Value>(&text) {
             Ok(json) => Reply::Done(json.pointer(pointer).and_then(|value| value.as_str()).map(str::to_owned)),
-            Err(_) => Reply::Nonsense(format!("{text:?}, which is no JSON")),
+            Err(_) => Reply::Nonsense(format!("{text:?}, which is not JSON")),
         },
         (200..300, ..) => Reply::Done(None),
         (404, Function::Get | Function::Delete, _) => Reply::Done(None),

@@ -45,7 +45,8 @@ pub(super) fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observe
             let grace = lifetime + lifetime / 4 + GRACE;
             if asked_at > written + grace && record.observer.is_calm_since(asked_at - grace) {
                 let (key, age) = (record.observer.key(&ask.key), show::time(asked_at - written));
-                let message = format!("{key} was written for {} and is still there after {age}", show::time(lifetime));
+                let message =
+                    format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));
                 record.violation(Invariant::Converged, now, message);
             }
         }

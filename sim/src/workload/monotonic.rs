@@ -24,13 +24,13 @@ use crate::{
 /// How the keys begin.
 pub const PREFIX: &str = "monotonic/";
 
-/// A writer, and those who read.
+/// A writer and the readers.
 const CLIENTS: usize = Workload::Monotonic.clients();
 
 /// How often a reader looks at a key that the writer has left, where a late write may show.
 const LEFT_KEYS: f64 = 0.25;
 
-/// The writer, and those who read.
+/// The writer and the readers.
 pub fn askers() -> Vec<Box<dyn Asker>> {
     let current = Arc::new(AtomicU64::new(0));
     let mut askers: Vec<Box<dyn Asker>> = vec![Box::new(Writer { current: current.clone(), number: 1 })];

@@ -29,7 +29,7 @@ enum Source {
     Script(VecDeque<Step>),
 }
 
-/// All clients, by number, each as a task that works until the plan says that they stop.
+/// All clients, by number, each as a task that works until the end of the plan.
 pub fn clients<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl Future<Output = ()> + Send + use<G>)> {
     let until = plan.end_at;
     let clients = (0..cluster.knobs().clients).map(|number| {

@@ -155,12 +155,14 @@ async fn page(
     let mut rows = Rows::new();
     for Row { key, value } in page.rows {
         if *key < *start || !is_before_end(&key) || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
-            return Err(format!("has {key:?} at a wrong place"));
+            return Err(format!("returns {key:?} out of order or out of range"));
         }
         rows.insert(key, value);
     }
     match page.next.filter(|next| is_before_end(next)) {
-        Some(next) if *next <= *start => Err(format!("goes on from {start:?} at {next:?}")),
+        Some(next) if *next <= *start => {
+            Err(format!("does not advance: the page from {start:?} continues at {next:?}"))
+        }
         next => Ok((rows, next)),
     }
 }

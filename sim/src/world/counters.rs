@@ -17,10 +17,10 @@ fn words_of(what: Stale) -> &'static str {
 }
 
 impl World {
-    /// Adds to the record how many stores were held for down so far. Asked before the run itself takes one away for
+    /// Adds to the record how many stores were declared down so far. Asked before the run itself takes one away for
     /// good.
     pub fn report_stores_down(&self) {
-        self.0.record.count("stores held for down", self.0.record.observer.tally().stores_down);
+        self.0.record.count("stores declared down", self.0.record.observer.tally().stores_down);
     }
 
     /// Adds what disks and network counted to the record.

@@ -179,7 +179,7 @@ impl World {
         }
     }
 
-    /// All clients that think have thought enough.
+    /// Wakes all clients that pause between requests.
     pub fn rush(&self) {
         self.0.rush.notify_waiters();
     }
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Whether one more folder may be lost, once everything has all its voters: what was on the last one is rebuilt
-    /// elsewhere only where its silence is ever held for death.
+    /// elsewhere only where a silent store is eventually declared down.
     pub fn may_lose_a_folder(&self) -> bool {
         !self.lost_a_folder() || !self.0.knobs.forgives_silence() && self.0.knobs.replicas <= self.0.knobs.nodes
     }

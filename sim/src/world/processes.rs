@@ -46,7 +46,7 @@ impl World {
         self.nodes()[node].machine = Some(machine.id());
     }
 
-    /// One life of `node`, from its start to its end.
+    /// One incarnation of `node`, from its start to its end.
     async fn live(self, node: usize) {
         self.0.record.observer.started(node);
         self.0.record.observer.event(self.now(), format!("node{node} starts"));
@@ -69,7 +69,7 @@ impl World {
         });
     }
 
-    /// Drops what a life that ended by itself left behind.
+    /// Drops what an incarnation that ended by itself left behind.
     fn reap(&self, node: usize, incarnation: u64) {
         let nodes = self.nodes();
         let slot = &nodes[node];
@@ -80,7 +80,7 @@ impl World {
         }
     }
 
-    /// A life ended by itself: with a good reason, or it is a violation.
+    /// An incarnation ended by itself: with a good reason, or it is a violation.
     fn end_incarnation(&self, node: usize, incarnation: u64, outcome: Result<(), NodeError>) {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
@@ -108,7 +108,7 @@ impl World {
             Err(NodeError::DiskStalled(_)) if stall.is_some() => {
                 slot.gave_up = true;
                 self.0.record.count("nodes that gave up their disk", 1);
-                self.0.record.observer.event(self.now(), format!("node{node} gives up its disk"));
+                self.0.record.observer.event(self.now(), format!("node{node} stops because its disk stalls"));
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
@@ -129,7 +129,7 @@ impl World {
         self.0.record.violation(Invariant::Stopped, self.now(), format!("node{node} {reported}"));
     }
 
-    /// Ends the life of `node` at once. False if it has none.
+    /// Ends the incarnation of `node` at once. False if it has none.
     pub async fn kill(&self, node: usize, kill_kind: KillKind) -> bool {
         if !self.end(node, kill_kind) {
             return false;

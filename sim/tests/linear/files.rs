@@ -39,7 +39,7 @@ fn sim(folder: &Path, arguments: &[&str], input: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// The converted history says the same of each key.
+/// Converting the history preserves the events and operations of each key.
 pub fn assert_survives(history: &History, name: &str) {
     let folder = folder(&name.replace('/', "-"));
     let of_key = |history: &History, key: &str| {
@@ -101,7 +101,7 @@ fn json_is_a_line_for_each_file() {
 }
 
 #[test]
-fn transactions_are_told_from_registers() {
+fn transactions_are_distinguished_from_registers() {
     let folder = folder("transactions");
     let good = "{:type :ok, :f :txn, :value [[:append 3 17]], :process 0}
 {:type :ok, :f :txn, :value [[:r 3 [17]]], :process 1}\n";

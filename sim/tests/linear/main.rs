@@ -40,7 +40,7 @@ struct Pending {
     is_lost: bool,
 }
 
-/// Runs `plan`: a random client asks, or has its question acted on, or gets its answer.
+/// Runs `plan`. In each step a random client invokes an operation, has it take effect, or gets its answer.
 fn simulate(plan: Plan, rng: &mut Rng) -> Vec<Event> {
     let (mut history, mut registers) = (Vec::new(), BTreeMap::new());
     let mut clients: Vec<Option<Pending>> = (0..plan.clients).map(|_| None).collect();
@@ -126,7 +126,7 @@ fn plus(content: &Option<String>, number: &str) -> Option<String> {
     Some((content + number.parse::<i64>().ok()?).to_string())
 }
 
-/// Whether there is an order, by trying them all; what is left is tried once with each content.
+/// Whether a valid order exists, by trying all orders; memoized on the remaining operations and the register's value.
 fn brute_force(operations: &[Operation]) -> bool {
     let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.outcome != Outcome::Failed) {
@@ -192,7 +192,8 @@ fn is_linearizable(verdict: &Verdict) -> bool {
     matches!(verdict, Verdict::Linearizable { .. })
 }
 
-/// A shortest piece must fail, and must not without any of its operations that no other one of the piece saw.
+/// The counterexample is not linearizable, and is minimal: removing any operation whose result no other one observed
+/// makes it linearizable.
 fn assert_shortest(verdict: &Verdict, of: &[Operation]) {
     let Verdict::Violation { shortest, is_minimal, .. } = verdict else { panic!("{verdict}") };
     assert!(is_minimal, "the budget is ample");
@@ -312,7 +313,7 @@ fn accepts_what_atomic_registers_did() {
 }
 
 #[test]
-fn flags_a_read_of_what_nobody_wrote() {
+fn flags_a_read_of_a_value_never_written() {
     for seed in 0..100 {
         let mut rng = Rng::with_seed(seed);
         let functions = if rng.bool() { ALL } else { REGISTER };
@@ -406,7 +407,7 @@ fn an_undecided_key_does_not_hide_a_violation() {
 }
 
 #[test]
-fn the_report_draws_who_overlapped_whom() {
+fn the_report_draws_overlapping_operations() {
     let text = |text: &str| Value::Text(Some(text.into()));
     let event = |process, event_type, f, value, time: u64| Event {
         process,

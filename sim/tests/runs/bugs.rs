@@ -1,5 +1,5 @@
-//! Each planted bug breaks a scenario that forces its moment. So what the simulator notices does not hang on the luck
-//! of seeds, which is another one after each change. `matrixkv-sim mutants` hunts all bugs with seeds.
+//! Each planted bug breaks a scenario that is built to trigger it. So detection does not depend on lucky seeds, which
+//! change with the code. `matrixkv-sim mutants` hunts all bugs with seeds.
 
 use std::sync::Mutex;
 
@@ -18,7 +18,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::AcknowledgeBeforeCommit => crashes::leader_killed_with_proposals_in_flight,
         Bug::ReadWithoutQuorum | Bug::ReadWithoutLeader => crashes::leader_cut_off_with_clients_on_its_side,
         Bug::ForgetVote => crashes::power_lost_right_after_a_vote,
-        Bug::ProposeDuplicate => crashes::a_storm_of_doubled_and_late_envelopes,
+        Bug::ProposeDuplicate => crashes::a_storm_of_duplicate_and_late_envelopes,
         Bug::FoundTwice => crashes::the_first_prophet_node_returns_empty,
         Bug::ApplyTwice | Bug::AppliedAhead => machines::crashes_between_data_and_applied_index,
         Bug::TrustCopies => machines::a_node_returns_with_an_old_copy,
@@ -41,14 +41,14 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::RefreshForEver => prophet::the_orders_of_an_old_prophet_come_late,
         Bug::ForgetUsers => prophet::strangers_stay_out,
         Bug::ForgetWriteIds | Bug::ForgetIdsOfDeleted => workloads::copies_of_a_write_change_nothing,
-        Bug::JudgeTooSoon => workloads::two_who_have_read_the_same_value_replace_it,
+        Bug::JudgeTooSoon => workloads::clients_race_to_replace_the_same_value,
         Bug::UseVersionEarly => upgrades::nodes_get_a_newer_build_one_after_the_other,
         Bug::SnapshotIndex | Bug::KeepOldRows => snapshots::the_receiver_of_a_snapshot_crashes_at_every_step,
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision => return None,
         Bug::OwnTime | Bug::ExpireNewer => return None,
-        // `engine_crash.rs` finds these, with many more deaths than a run has.
+        // `engine_crash.rs` finds these, with many more crashes than a run has.
         Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             return None;
         }

@@ -30,16 +30,16 @@ fn few_keys(seed: u64) -> Knobs {
     Knobs { keys: 6, shards: 3, key_shape: KeyShape::Short, ..crowd(patient(busy(seed))) }
 }
 
-/// 1, L, A: nothing applies twice, nothing acknowledged is lost. Seen to fail with the planted bugs
-/// `acknowledge-before-commit` and `apply-twice-after-restart`.
+/// Nothing applies twice, nothing acknowledged is lost. Aims at linearizability and identical replicas. Seen to fail
+/// with the planted bugs `acknowledge-before-commit` and `apply-twice-after-restart`.
 #[test]
 pub fn leader_killed_with_proposals_in_flight() {
     let kill = |n| Kill { node: Target::Leader(n as u64), down: millis(300) };
     must_hold(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
 }
 
-/// 2 and 27, D, E: a node loses power between any two of its disk operations, votes and appends among them. Seen to
-/// fail with the planted bug `skip-sync`.
+/// A node loses power between any two of its disk operations, votes and appends among them. Aims at durability and
+/// election safety. Seen to fail with the planted bug `skip-sync`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn power_lost_inside_disk_operations() {
@@ -47,7 +47,8 @@ pub fn power_lost_inside_disk_operations() {
     must_hold(busy(2), repeated(secs(6), millis(1500), 15, crash), "armed-crash", 8);
 }
 
-/// 4, E: a node loses power when its vote is durable and on its way. Seen to fail with the planted bug `forget-vote`.
+/// A node loses power when its vote is durable and on its way. Aims at election safety. Seen to fail with the planted
+/// bug `forget-vote`.
 #[test]
 pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
@@ -63,9 +64,9 @@ pub fn power_lost_right_after_a_vote() {
     }
 }
 
-/// 4, E: a node loses power while the vote that it gave is written: in the journal's record, its sync, or the head
-/// after it. The vote is there and counts, or it is not and was told to nobody. Seen to fail with the planted bugs
-/// `skip-sync` and `forget-vote`.
+/// A node loses power while it persists its vote: in the journal's record, its sync, or the head after it. Either the
+/// vote is durable and counts, or it is lost and was never sent. Aims at election safety. Seen to fail with the planted
+/// bugs `skip-sync` and `forget-vote`.
 #[test]
 fn power_lost_inside_the_commit_of_a_vote() {
     for seed in [304, 404] {
@@ -81,8 +82,9 @@ fn power_lost_inside_the_commit_of_a_vote() {
     }
 }
 
-/// 2, A, D: a node loses power inside a checkpoint, which takes over what the journal held. Seen to fail with the
-/// planted bug `skip-sync`, and when the journal begins anew before the checkpoint is durable.
+/// A node loses power inside a checkpoint, which takes over what the journal held. Aims at identical replicas and
+/// durability. Seen to fail with the planted bug `skip-sync`, and when the journal begins anew before the checkpoint is
+/// durable.
 #[test]
 fn power_lost_inside_a_checkpoint() {
     for seed in [302, 402] {
@@ -95,9 +97,9 @@ fn power_lost_inside_a_checkpoint() {
     }
 }
 
-/// 2, D, E: a sync fails, in each place of a start and of what comes after it. The next process on that disk reads what
-/// was never written, and works on; then the power goes, there or everywhere. Seen to fail when a sync that failed is
-/// tried again and believed.
+/// A sync fails, at each point during and after a start. The next process reads unwritten data from the page cache and
+/// goes on; then that node, or every node, loses power. Aims at durability and election safety. Seen to fail when a
+/// sync that failed is tried again and believed.
 #[test]
 fn power_lost_after_a_sync_that_failed_and_a_restart() {
     // Slow enough that a start has not got to its disk yet when the error is armed.
@@ -116,8 +118,8 @@ fn power_lost_after_a_sync_that_failed_and_a_restart() {
     must_hold(knobs, plan, "disk-error", 15);
 }
 
-/// 5, D, E: all nodes lose power at once, and what was acknowledged is there. Seen to fail with the planted bug
-/// `skip-sync`.
+/// All nodes lose power at once, and what was acknowledged is there. Aims at durability and election safety. Seen to
+/// fail with the planted bug `skip-sync`.
 #[test]
 pub fn all_nodes_lose_power_at_once() {
     let knobs = busy(5);
@@ -126,8 +128,8 @@ pub fn all_nodes_lose_power_at_once() {
     must_hold(knobs, plan, "power-loss-all", 4);
 }
 
-/// 7, A: nodes are restarted one after the other, sooner than any of them has caught up. Seen to fail with the planted
-/// bug `apply-twice-after-restart`.
+/// Nodes are restarted one after the other, sooner than any of them has caught up. Aims at identical replicas. Seen to
+/// fail with the planted bug `apply-twice-after-restart`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn rolling_restarts() {
@@ -135,7 +137,8 @@ pub fn rolling_restarts() {
     must_hold(splitting(7), repeated(secs(6), millis(500), 50, restart), "restart", 40);
 }
 
-/// 8, A: a node dies again and again while it starts. Seen to fail with the planted bug `apply-twice-after-restart`.
+/// A node dies again and again while it starts. Aims at identical replicas. Seen to fail with the planted bug
+/// `apply-twice-after-restart`.
 #[test]
 pub fn a_node_dies_at_every_moment_of_its_start() {
     let lives = (1..=12).map(|n| millis(n * n)).collect::<Vec<_>>();
@@ -143,8 +146,8 @@ pub fn a_node_dies_at_every_moment_of_its_start() {
     must_hold(busy(8), plan, "kill-loop", 20);
 }
 
-/// 8, E, D: a node loses power inside each of the first operations on its disk. Seen to fail with the planted bugs
-/// `skip-sync` and `forget-vote`.
+/// A node loses power inside each of the first operations on its disk. Aims at election safety and durability. Seen to
+/// fail with the planted bugs `skip-sync` and `forget-vote`.
 #[test]
 pub fn power_lost_at_every_durable_step_of_a_start() {
     let knobs = Knobs { disk_latency: (millis(1), millis(2)), ..busy(108) };
@@ -158,15 +161,16 @@ pub fn power_lost_at_every_durable_step_of_a_start() {
     must_hold(knobs, plan, "armed-crash", 20);
 }
 
-/// 9, L: a leader that is cut off with its clients acknowledges nothing and reads nothing stale. Seen to fail with the
-/// planted bug `read-without-quorum`.
+/// A leader that is cut off with its clients acknowledges nothing and reads nothing stale. Aims at linearizability.
+/// Seen to fail with the planted bug `read-without-quorum`.
 #[test]
 pub fn leader_cut_off_with_clients_on_its_side() {
     let cut = |n| Isolate { node: Target::Leader(n as u64), lasts: secs(3) };
     must_hold(few_keys(9), repeated(secs(6), secs(4), 6, cut), "cut-leader", 4);
 }
 
-/// 10, L: a majority and a minority, clients on both. Seen to fail with the planted bug `read-without-quorum`.
+/// A majority and a minority, clients on both. Aims at linearizability. Seen to fail with the planted bug
+/// `read-without-quorum`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn majority_and_minority_with_clients_on_both() {
@@ -176,27 +180,27 @@ pub fn majority_and_minority_with_clients_on_both() {
     }
 }
 
-/// 11 and 12, V: a node receives nothing, and the others receive its messages. It gives up its leaderships, so that
-/// others serve. Where it follows it asks for votes for ever, and the term stays. Seen to fail without pre-vote (12),
-/// and where a leader neither checks its quorum nor counts its rounds (11; one of the two is enough): others campaign
-/// only when they have lost their connections to it, after six seconds, and every key must be served before that.
+/// A node can send but not receive. It gives up its leaderships, so that other nodes serve. As a follower it asks for
+/// votes for ever without raising the term. Aims at liveness. Seen to fail without pre-vote, and when a leader neither
+/// checks its quorum nor counts its rounds (either is enough): followers then campaign only when they lose their
+/// connections to it, after six seconds, and every key must be served before that.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
-pub fn a_deaf_node_leads_nothing_and_disturbs_nobody() {
-    // One and the same run until then, so one of them leads the shard.
+pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
+    // The runs are identical until the fault, so in one of them the deaf node leads the shard.
     for node in 0..5 {
         let (tick, heartbeat_ticks, election_ticks) = (millis(50), 2, 10);
         let knobs = Knobs { shards: 1, tick, heartbeat_ticks, election_ticks, ..everywhere(11) };
         let plan = Plan::empty(LENGTH).fail_for_good(&knobs, node, Failing::Deaf, secs(8), secs(25));
-        // Two time-outs until who leads knows it, two until there is another leader.
+        // Two election time-outs until the leader notices, two more until there is a new leader.
         let plan = plan.must_serve(secs(10), secs(14)).must_serve(secs(14), secs(32));
         let report = must_hold(knobs, plan, "cut-one-way", 4);
         assert!(report.counters.get("elections") <= 6, "{report}");
     }
 }
 
-/// 11, L: a leader is deaf from the moment on at which it hands over, and does not hear that another one leads; its
-/// clients go on asking it. Seen to fail with the planted bug `read-without-quorum`.
+/// A leader stops receiving as it begins a leadership transfer, so it does not learn of the new leader; its clients go
+/// on asking it. Aims at linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
 fn a_leader_that_hands_over_is_deaf() {
     for seed in [311, 411] {
@@ -213,7 +217,8 @@ fn a_leader_that_hands_over_is_deaf() {
     }
 }
 
-/// 11, L: one link in one direction is gone. Seen to fail with the planted bug `acknowledge-before-commit`.
+/// One link in one direction is gone. Aims at linearizability. Seen to fail with the planted bug
+/// `acknowledge-before-commit`.
 #[test]
 pub fn one_way_cuts() {
     let cut = |n| CutOneWay { from: n as usize % 4, to: (n as usize + 1 + n as usize / 4) % 4, lasts: secs(2) };
@@ -222,10 +227,10 @@ pub fn one_way_cuts() {
     must_hold(few_keys(11), plan, "cut-one-way", 6);
 }
 
-/// 17 and 57, L, E: a third of all envelopes is lost, a third comes twice, and many come late, some over a restart of
-/// their receiver. Seen to fail with the planted bug `propose-doubled-envelope`.
+/// A third of all envelopes is lost, a third comes twice, and many come late, some over a restart of their receiver.
+/// Aims at linearizability and election safety. Seen to fail with the planted bug `propose-doubled-envelope`.
 #[test]
-pub fn a_storm_of_doubled_and_late_envelopes() {
+pub fn a_storm_of_duplicate_and_late_envelopes() {
     let knobs = Knobs { think_max: millis(200), ..few_keys(57) };
     let mut links = knobs.links;
     links.loss = 0.3;
@@ -240,9 +245,9 @@ pub fn a_storm_of_doubled_and_late_envelopes() {
     support::at_least(&report, "messages lost", 1500);
 }
 
-/// 22, L: a leader stands still for half an election time-out to five, and goes on with answers queued. Seen to fail
-/// with the planted bug `acknowledge-before-commit`; `read-without-quorum` alone does no harm here, since a leader that
-/// wakes gives up first.
+/// A leader stands still for half an election time-out to five, and goes on with answers queued. Aims at
+/// linearizability. Seen to fail with the planted bug `acknowledge-before-commit`; `read-without-quorum` alone does no
+/// harm here, since a leader that wakes gives up first.
 #[test]
 pub fn a_paused_leader_goes_on() {
     for seed in [22, 122] {
@@ -253,8 +258,8 @@ pub fn a_paused_leader_goes_on() {
     }
 }
 
-/// 26, V: the process of a leader dies. The others see that nothing listens at its address, and each key is read and
-/// written long before an election time-out is over. Seen to fail when followers wait for their time-out.
+/// The process of a leader dies. The others see that nothing listens at its address, and each key is read and written
+/// long before an election time-out is over. Aims at liveness. Seen to fail when followers wait for their time-out.
 #[test]
 pub fn a_dead_leader_is_replaced_before_the_time_out() {
     let (tick, heartbeat_ticks, election_ticks) = (millis(50), 2, 100);
@@ -268,8 +273,8 @@ pub fn a_dead_leader_is_replaced_before_the_time_out() {
     must_hold(knobs, plan, "kill-leader", 4);
 }
 
-/// 24, V: the disk of a leader stands still for half a minute: leadership moves, and every key is read and written
-/// meanwhile. Seen to fail with the planted bug `acknowledge-before-commit`.
+/// The disk of a leader stands still for half a minute: leadership moves, and every key is read and written meanwhile.
+/// Aims at liveness. Seen to fail with the planted bug `acknowledge-before-commit`.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 pub fn a_leaders_disk_stands_still() {
@@ -280,8 +285,8 @@ pub fn a_leaders_disk_stands_still() {
     }
 }
 
-/// 24, for longer than `disk-stall-max`: the node gives up, others lead at once, nothing is acknowledged by it
-/// meanwhile, and it is taken back when it is started again. Seen to fail when nobody watches the driver's commits.
+/// A disk stalls for longer than `disk-stall-max`: the node acknowledges nothing meanwhile and exits, other nodes lead
+/// at once, and it rejoins after a restart. Seen to fail without the watchdog on the driver's commits.
 #[test]
 pub fn a_disk_that_hangs_ends_its_node() {
     for seed in [124, 125] {
@@ -304,7 +309,7 @@ pub fn nodes_start_in_any_order() {
     }
 }
 
-/// A Prophet node and a store that come when everybody else has settled.
+/// A Prophet node and a store that come when the rest of the cluster has settled.
 #[test]
 pub fn late_joiners_are_taken_in() {
     let mut knobs = busy(61);
@@ -315,10 +320,10 @@ pub fn late_joiners_are_taken_in() {
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
 }
 
-/// 53, V: the connections between two nodes break, again and again, on datagrams and on streams; nobody loses a leader
-/// that lives. Prophet has no quorum meanwhile, so that it moves none either. Seen to fail when who loses a connection
-/// to its leader campaigns at once, without asking first whether it would get the votes; and when who misses a follower
-/// wakes although it follows itself, since its quiet leader says nothing then.
+/// The connections between two nodes break again and again, on datagrams and on streams; no live leader is deposed.
+/// Prophet has no quorum meanwhile, so it moves no leader either. Aims at liveness. Seen to fail when a follower that
+/// loses the connection to its leader campaigns at once, without a pre-vote; and when a follower wakes because it
+/// misses another follower, since its quiet leader sends no heartbeats.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn broken_connections_change_no_leader() {
@@ -336,18 +341,19 @@ pub fn broken_connections_change_no_leader() {
     }
 }
 
-/// A node returns with an empty folder, at the first moment that counts: when everything has all its voters.
+/// A node returns with an empty folder, as soon as every group has all its voters.
 fn returns_empty(seed: u64, node: usize) -> Report {
     let plan =
         repeated(secs(12), millis(3100), 4, |_| EmptyFolder { node, down: secs(1), ahead: secs(0), also: vec![] });
-    // Without splits and late stores, so that there is one.
+    // Without splits and late stores, so that such a moment comes.
     let mut knobs = Knobs { shard_capacity: 64 << 20, ..busy(seed) };
     knobs.starts.fill(Duration::ZERO);
     must_hold(knobs, plan, "empty-folder", 1)
 }
 
-/// 56, L, R, seen to fail with the planted bug `found-second-cluster`: the first Prophet node returns with an empty
-/// folder and an empty `join`; there is no second cluster, since it joins the one that calls it.
+/// The first Prophet node returns with an empty folder and an empty `join`. It founds no second cluster, but joins the
+/// one that calls it. Aims at linearizability, consistent ranges and members. Seen to fail with the planted bug
+/// `found-second-cluster`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_first_prophet_node_returns_empty() {
@@ -356,10 +362,10 @@ pub fn the_first_prophet_node_returns_empty() {
     }
 }
 
-/// 56, L, D, R: all nodes lose power, and the first Prophet node starts before the others, with an empty folder and an
-/// empty `join`. It serves nothing until they call it. In the first run they do so within `founding-wait`; in the
-/// second its configuration says that its cluster exists. A founder that did not wait would answer that all keys are
-/// missing, and acknowledge writes that exist nowhere else.
+/// All nodes lose power, and the first Prophet node starts before the others, with an empty folder and an empty `join`.
+/// It serves nothing until they call it. In the first run they do so within `founding-wait`; in the second its
+/// configuration says that its cluster exists. A founder that did not wait would answer that all keys are missing, and
+/// acknowledge writes that exist nowhere else. Aims at linearizability, durability, consistent ranges and members.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_first_prophet_node_returns_empty_and_alone() {
@@ -371,8 +377,9 @@ pub fn the_first_prophet_node_returns_empty_and_alone() {
     }
 }
 
-/// 30, E, R: another node returns empty. It is a new member of Prophet and a new store: nobody votes as the one that
-/// was lost. Seen to fail with the planted bug `revive-lost-member`, and when Prophet gives such a store its old id.
+/// Another node returns empty. It is a new member of Prophet and a new store: it never votes under its old id. Aims at
+/// election safety, consistent ranges and members. Seen to fail with the planted bug `revive-lost-member`, and when
+/// Prophet gives such a store its old id.
 #[test]
 pub fn a_known_node_returns_empty() {
     returns_empty(30, 1);
@@ -380,11 +387,11 @@ pub fn a_known_node_returns_empty() {
     support::at_least(&report, "stores that came back as another one", 1);
 }
 
-/// A route that was learnt when the shard had one replica names a node that is gone for good: the nodes that never had
-/// to ask anew find the other replicas. Every run ends with the loss of a leader; in these nothing before it taught
-/// anybody. Seen to fail when the router does not ask again for a route of which nobody answers.
+/// A route that was cached when the shard had one replica names a node that is gone for good; routers must still find
+/// the other replicas. Every run ends with the loss of a leader, and in these runs no earlier fault refreshes the
+/// routes. Seen to fail when the router does not refresh a route none of whose replicas answers.
 #[test]
-pub fn a_route_from_the_shards_youth_is_not_believed_for_ever() {
+pub fn a_stale_route_to_a_lost_node_is_refreshed() {
     for seed in 0..3 {
         let report = run(Options::of_plan(Knobs { replicas: 3, ..Knobs::draw(seed) }, Plan::empty(LENGTH)));
         assert_eq!(report.verdict(), Verdict::Passed, "{report}");

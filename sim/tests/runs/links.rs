@@ -1,5 +1,5 @@
-//! Named scenarios of links that are bad, and of clients who are told late or never. Each demands all invariants, and
-//! that what it is about did happen.
+//! Named scenarios of bad links, and of answers that reach clients late or never. Each demands all invariants, and that
+//! its fault did happen.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ fn served_without(pairs: &[(usize, usize)], from: Duration) -> Plan {
     plan.must_serve(from + secs(3), from + lasts)
 }
 
-/// 13, V: two nodes on either side do not hear the other side, and both hear the one in the middle. Seen to fail
-/// without pre-vote and check-quorum; without one of them leaders change hands, and keys are served in between.
+/// Two nodes on either side do not hear the other side, and both hear the one in the middle. Aims at liveness. Seen to
+/// fail without pre-vote and check-quorum; without one of them leaders change hands, and keys are served in between.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_bridge_between_two_sides() {
@@ -34,8 +34,8 @@ pub fn a_bridge_between_two_sides() {
     }
 }
 
-/// 14, V: five nodes in a ring, each hears its two neighbours alone: every three in a row are a majority, and no other
-/// three. Seen to fail without pre-vote.
+/// Five nodes in a ring, each hears its two neighbours alone: every three in a row are a majority, and no other three.
+/// Aims at liveness. Seen to fail without pre-vote.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_ring_of_overlapping_majorities() {
@@ -46,8 +46,8 @@ pub fn a_ring_of_overlapping_majorities() {
     }
 }
 
-/// 15, V: the links of a node come and go at the period of the election time-out; the others serve every key every two
-/// seconds. Seen to fail without pre-vote.
+/// The links of a node come and go at the period of the election time-out; the others serve every key every two
+/// seconds. Aims at liveness. Seen to fail without pre-vote.
 #[test]
 pub fn links_that_flap_at_the_period_of_elections() {
     for seed in [15, 115] {
@@ -61,8 +61,8 @@ pub fn links_that_flap_at_the_period_of_elections() {
     }
 }
 
-/// 16, L, V: nodes are cut off one by one and come back in another order, again and again. Seen to fail with the
-/// planted bugs `read-without-quorum` (L), `honour-any-destroy` (R) and `lingering-learner` (V).
+/// Nodes are cut off one by one and come back in another order, again and again. Aims at linearizability and liveness.
+/// Seen to fail with the planted bugs `read-without-quorum`, `honour-any-destroy` and `lingering-learner`.
 #[test]
 pub fn swizzles_over_subsets() {
     let orders: [(&[usize], &[usize]); 4] =
@@ -75,8 +75,8 @@ pub fn swizzles_over_subsets() {
     at_least(&report, "fault swizzle", 8);
 }
 
-/// 18, L: connections break in the midst of what they carry, and nothing half is taken for whole. Seen to fail when
-/// what has come of a frame is completed with zeros and taken in, and with the planted bug `retry-unknown-write`.
+/// Connections break in the middle of a frame, and no partial frame is accepted. Aims at linearizability. Seen to fail
+/// when a partial frame is padded with zeros and accepted, and with the planted bug `retry-unknown-write`.
 #[test]
 pub fn connections_break_in_mid_frame() {
     // Frames of many segments, so that most breaks are inside of one.
@@ -87,8 +87,8 @@ pub fn connections_break_in_mid_frame() {
     at_least(&report, "fault reset", 150);
 }
 
-/// 19, L: writes time out and commit late, while others come between; nothing acts twice. Seen to fail with the planted
-/// bug `retry-unknown-write`.
+/// Writes time out and commit late, while others come between; nothing acts twice. Aims at linearizability. Seen to
+/// fail with the planted bug `retry-unknown-write`.
 #[test]
 pub fn writes_that_time_out_commit_late() {
     let knobs = Knobs { keys: 5, request_deadline: millis(500), ..crowd(patient(splitting(19))) };
@@ -98,8 +98,8 @@ pub fn writes_that_time_out_commit_late() {
     at_least(&report, "operations unknown", 50);
 }
 
-/// 20, L: writes are on their way to a leader that hands over, again and again. Seen to fail with the planted bug
-/// `retry-unknown-write`.
+/// Writes are on their way to a leader that hands over, again and again. Aims at linearizability. Seen to fail with the
+/// planted bug `retry-unknown-write`.
 #[test]
 pub fn forwarded_writes_while_leaders_change() {
     let moves = |n: u32| Move { what: Operator::Leader, group: n as u64, node: n as usize % 5 };
@@ -109,8 +109,8 @@ pub fn forwarded_writes_while_leaders_change() {
     at_least(&report, "elections", 60);
 }
 
-/// 21, L: leaders die one after the other, on slow links: whoever takes over is asked before it has committed anything.
-/// Seen to fail with the planted bug `read-without-quorum`.
+/// Leaders die one after the other, on slow links: each new leader gets reads before it has committed anything. Aims at
+/// linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
 pub fn reads_on_a_leader_that_has_committed_nothing() {
     let kill = |n: u32| match n % 2 {
@@ -121,9 +121,9 @@ pub fn reads_on_a_leader_that_has_committed_nothing() {
     at_least(&report, "elections", 20);
 }
 
-/// 50, R: nodes of another cluster and of another protocol version connect all the time, and connections break in the
-/// middle of their first words: each is refused that can be, and nothing changes (L, E, V). Seen to fail when clusters
-/// are not compared, and when protocol versions are not.
+/// Nodes of another cluster and of another protocol version connect all the time, and connections break in the middle
+/// of the handshake: each complete handshake is refused, and the cluster is unaffected. Aims at consistent ranges and
+/// members. Seen to fail when clusters are not compared, and when protocol versions are not.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn strangers_are_refused_and_nothing_changes() {

@@ -11,31 +11,31 @@ use matrixkv_sim::{
     target::Target,
 };
 
-/// When it begins.
+/// When the faults begin.
 const FROM: Duration = Duration::from_secs(20);
 
-/// How long it lasts.
+/// How long they last.
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// In every stretch of this length each key must be read and written.
 const STRETCH: Duration = Duration::from_secs(30);
 
-/// The nodes that it befalls: one is of Prophet as well. Each shard has a replica on all five nodes.
+/// The faulty nodes; one is also a member of Prophet. Each shard has a replica on all five nodes.
 const MINORITY: [usize; 2] = [2, 4];
 
-/// 51, V: two of five nodes are deaf, mute or slow for an hour, each in turn and never well in between, and all the
-/// while every key is read and written, by clients that ask the faulty nodes as well. It is patient, and what it
-/// demands holds by more than one rule; the scenarios below, and that of the deaf node (11), ask for these sooner.
+/// Two of five nodes are deaf, mute and slow in turn, for an hour without a break. All the while every key is read and
+/// written, by clients that ask the faulty nodes as well. The deadlines are generous, and several mechanisms suffice to
+/// meet them; the scenarios below, and that of the deaf node in `crashes.rs`, have tighter ones. Aims at liveness.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
-fn two_of_five_are_ill_for_an_hour() {
+fn two_of_five_are_faulty_for_an_hour() {
     let knobs = Knobs { think_max: millis(500), ..everywhere(52) };
     let turns = [[Failing::Deaf, Failing::Mute], [Failing::Mute, Failing::Slow], [Failing::Slow, Failing::Deaf]];
     let turn = HOUR / turns.len() as u32;
     let heal_at = FROM + HOUR;
     let mut plan = Plan { heal_at, end_at: heal_at + secs(20), ..Plan::empty(HOUR) };
-    for (ills, n) in turns.iter().zip(0..) {
-        for (faulty, node) in ills.iter().zip(MINORITY) {
+    for (failures, n) in turns.iter().zip(0..) {
+        for (faulty, node) in failures.iter().zip(MINORITY) {
             plan = plan.fail_for_good(&knobs, node, *faulty, FROM + turn * n, turn);
         }
     }
@@ -48,10 +48,10 @@ fn two_of_five_are_ill_for_an_hour() {
     at_least(&report, "fault bad-link", 16);
 }
 
-/// V, L: requests come seldom, so that shards are quiet most of the time; a follower's store is cut off, and then one
-/// that leads. The other replicas go quiet all the same, miss their leader although no shard ticks, elect another one,
-/// and every key is read and written. The store that was cut off has all data in the end. Seen to fail when neither a
-/// lost store nor a request wakes a follower; one of the two is enough.
+/// Requests come seldom, so that shards are quiet most of the time; a follower's store is cut off, and then one that
+/// leads. The other replicas go quiet all the same, miss their leader although no shard ticks, elect another one, and
+/// every key is read and written. The store that was cut off has all data in the end. Aims at liveness and
+/// linearizability. Seen to fail when neither a lost store nor a request wakes a follower; one of the two is enough.
 #[test]
 fn quiet_shards_miss_their_leader() {
     for seed in [61, 161] {
@@ -67,9 +67,9 @@ fn quiet_shards_miss_their_leader() {
     }
 }
 
-/// 51: a node becomes slow that leads many shards, all of them quiet; nobody asks for anything then but one client, for
-/// one key now and then. Where one leader of the store gives up, all look, and give up with it. Seen to fail when each
-/// looks for itself, once it is asked.
+/// A node that leads many quiet shards becomes slow, and a single client sends an occasional request. When one leader
+/// on the store steps down, all the others check their quorums and step down too. Seen to fail when each leader checks
+/// only once it gets a request.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 fn quiet_leaders_of_a_slow_node_give_up_together() {
@@ -87,7 +87,7 @@ fn quiet_leaders_of_a_slow_node_give_up_together() {
         let is_shards = |fact: &Fact| matches!(fact, Fact::GaveUp { shard, .. } if *shard != ShardId::METADATA);
         let gave_up = recording.facts.iter().filter(|(_, node, fact)| *node == 2 && is_shards(fact));
         let gave_up: Vec<u64> = gave_up.map(|(at, ..)| *at).collect();
-        // A leader that gives up after the failing has another reason.
+        // A leader that gives up later than this has another reason.
         let Some(began) = gave_up.first().filter(|at| **at < 35_000_000_000) else { continue };
         first += 1;
         together += gave_up.iter().filter(|at| **at - began < 4_000_000_000).count() - 1;
@@ -95,10 +95,10 @@ fn quiet_leaders_of_a_slow_node_give_up_together() {
     assert!(first >= 3 && together >= 2 * first, "{together} of the others within 4 s, in {first} runs");
 }
 
-/// 51, V: a node that leads shards, and Prophet in one case, becomes slow: its answers take longer than an election,
-/// and yet somebody hears it all the time. It gives its shards up, is not asked to lead again, and every key is read
-/// and written meanwhile. (Where its first late message comes too late for a follower, that follower has campaigned by
-/// then: so it is counted over several runs.) Seen to fail when leaders do not count their rounds.
+/// A node that leads shards, and Prophet in one case, becomes slow: its messages take longer than an election time-out,
+/// but keep arriving. It steps down, is not asked to lead again, and every key is read and written meanwhile. (A
+/// follower may campaign before the first delayed message arrives, so step-downs are counted over several runs.) Aims
+/// at liveness. Seen to fail when leaders do not count their rounds.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 fn a_slow_leader_gives_up() {

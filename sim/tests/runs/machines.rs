@@ -1,5 +1,4 @@
-//! Named scenarios of machines that are bad: their disks, their clocks, and too much to do. Each demands all
-//! invariants, and that what it is about did happen.
+//! Named scenarios of bad disks, wrong clocks and overload. Each demands all invariants, and that its fault did happen.
 
 use crate::support::{
     LENGTH, at_least, busy, crowd, eager, everywhere, fair, millis, moving, must_hold, must_hold_recorded, patient,
@@ -20,8 +19,8 @@ use matrixkv_sim::{
 /// `[limits] disk-reserve` of the simulator's nodes.
 const RESERVE: u64 = matrixkv_sim::knobs::DISK_RESERVE;
 
-/// 3, A: nodes die at any moment, many times, between what they apply and what they write of that. Seen to fail with
-/// the planted bugs `applied-index-before-its-data` and `apply-twice-after-restart`.
+/// Nodes die at any moment, many times, between applying entries and persisting the result. Aims at identical replicas.
+/// Seen to fail with the planted bugs `applied-index-before-its-data` and `apply-twice-after-restart`.
 #[test]
 pub fn crashes_between_data_and_applied_index() {
     let lives = [300, 450, 600, 750].map(millis).to_vec();
@@ -34,7 +33,7 @@ pub fn crashes_between_data_and_applied_index() {
     at_least(&report, "fault kill-loop", 9);
 }
 
-/// 6, D: a group of one, and power is lost right after it answered. Seen to fail with the planted bugs
+/// A group of one, and power is lost right after it answered. Aims at durability. Seen to fail with the planted bugs
 /// `acknowledge-before-commit` and `skip-sync`.
 #[test]
 pub fn a_group_of_one_loses_power() {
@@ -45,8 +44,8 @@ pub fn a_group_of_one_loses_power() {
     at_least(&report, "fault power-loss", 20);
 }
 
-/// 23, L, V: one clock jumps by an hour, runs 10 % wrong, stands still, and every key is served all the while. Seen to
-/// fail when a clock that leaps is taken for silence.
+/// One clock jumps by an hour, runs 10 % wrong, stands still, and every key is served all the while. Aims at
+/// linearizability and liveness. Seen to fail when a clock that leaps is taken for silence.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 pub fn one_clock_is_wrong() {
@@ -64,12 +63,12 @@ pub fn one_clock_is_wrong() {
         for kind in ["clock-jump", "clock-drift", "clock-freeze"] {
             at_least(&report, &format!("fault {kind}"), 1);
         }
-        assert_eq!(report.counters.get("stores held for down"), 0, "{report}");
+        assert_eq!(report.counters.get("stores declared down"), 0, "{report}");
     }
 }
 
-/// 25, D: a write or a sync fails once, at any place; the node stops at once, and what it had acknowledged is there.
-/// Seen to fail when an error of a commit is passed over.
+/// A write or a sync fails once, at any place; the node stops at once, and what it had acknowledged is there. Aims at
+/// durability. Seen to fail when an error of a commit is passed over.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_sync_fails_once() {
@@ -83,8 +82,9 @@ pub fn a_sync_fails_once() {
     at_least(&report, "fault disk-error", 12);
 }
 
-/// V: disks err just before all is healed, and some nodes have not heard of it by then: who heals ends their lives and
-/// starts them again. Seen to fail when it looks only for nodes that are down already (seed 1798400202505 of `disk`).
+/// Disks fail just before the faults are healed, and some nodes have not noticed yet: healing must kill and restart
+/// them. Aims at liveness. Seen to fail when it restarts only nodes that are down already (seed 1798400202505 of
+/// `disk`).
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn disks_err_as_all_is_healed() {
@@ -101,9 +101,10 @@ pub fn disks_err_as_all_is_healed() {
     assert!(errors >= 6, "{errors}");
 }
 
-/// 26, L, V: the disks of nodes are nearly full, two at a time, and then all at once: writes are refused before one
-/// fails, and done again when there is room; reads go on all the while, and so do removals. Seen to fail with the
-/// planted bug `look-for-occupied-once`, and when a store refuses removals as early as writes.
+/// The disks of nodes are nearly full, two at a time, and then all at once: writes are refused before one fails, and
+/// accepted again when there is free space; reads go on all the while, and so do removals. Aims at linearizability and
+/// liveness. Seen to fail with the planted bug `look-for-room-once`, and when a store refuses removals as early as
+/// writes.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn disks_are_full() {
@@ -112,8 +113,8 @@ pub fn disks_are_full() {
             let left = RESERVE / 2 * (n as u64 % 2 + 1);
             DiskFull { node: Target::Node(n as usize % 4), left, lasts: secs(5) }
         };
-        // First so that removals are still taken, then so that nothing is written at all: then only a look at the disk
-        // tells of room.
+        // At first deletes are still accepted. Later nothing is written at all, so only polling the disk shows that
+        // space is free again.
         let all_full = |plan: Plan, node| {
             let full = |left| DiskFull { node: Target::Node(node), left, lasts: secs(5) };
             plan.with(secs(18), full(RESERVE * 3 / 4)).with(secs(24), full(RESERVE * 3 / 8))
@@ -133,11 +134,11 @@ pub fn disks_are_full() {
     }
 }
 
-/// 26, V: all disks are full, and nobody starts a node again. Rows are deleted, and what is written then takes their
-/// place in the data files. Seen to fail when only what the disk has counts as free, and when the free pages count only
-/// while the disk has three quarters of the reserve: the flush of the rows that waited in memory takes more.
+/// All disks are full, and no node is restarted. Rows are deleted, and new rows take their place in the data files.
+/// Aims at liveness. Seen to fail when only the disk's own free space counts, and when the free pages count only while
+/// the disk has three quarters of the reserve: the flush of the rows that waited in memory takes more.
 #[test]
-pub fn deleted_rows_make_room_on_full_disks() {
+pub fn deleted_rows_free_space_on_full_disks() {
     const LARGE: usize = 300_000;
     let full = |plan: Plan, node| {
         plan.with(secs(12), DiskFull { node: Target::Node(node), left: RESERVE * 7 / 8, lasts: secs(17) })
@@ -163,8 +164,9 @@ pub fn deleted_rows_make_room_on_full_disks() {
     assert!(asked >= 40 && done * 10 >= asked * 9, "{done} of {asked} sets were done after deletes\n{report}");
 }
 
-/// 26, V: all nodes die, and start again on disks without a free byte. They serve reads, and no write. Seen to fail
-/// when they keep no room for a start, and when followers take no entry at all from the leader of a new term.
+/// All nodes die, and start again on disks without a free byte. They serve reads, and no write. Aims at liveness. Seen
+/// to fail when they reserve no space for a start, and when followers take no entry at all from the leader of a new
+/// term.
 #[test]
 pub fn nodes_start_on_full_disks() {
     let full = |plan: Plan, node| {
@@ -188,16 +190,17 @@ pub fn nodes_start_on_full_disks() {
     assert!(asked > 200 && done * 100 >= asked * 98, "{done} of {asked} gets were done on full disks\n{report}");
 }
 
-/// 28 and 29, L, D, E: a bit of a node's files flips while it is down, in an entry of a log, among the data, in
-/// Prophet's journal, or anywhere. The node notices it when it reads the block, never serves it, and the others go on.
-/// Seen to fail when blocks are read without their checksum, and when a journal that lacks what was durable is opened.
+/// A bit of a node's files flips while it is down, in an entry of a log, among the data, in Prophet's journal, or
+/// anywhere. The node notices it when it reads the block, never serves it, and the others go on. Aims at
+/// linearizability, durability, election safety. Seen to fail when blocks are read without their checksum, and when a
+/// journal that lacks what was durable is opened.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_bit_flips_at_rest() {
     let noticed = |part, seeds: std::ops::Range<u64>| -> u64 {
         let noticed = seeds.map(|seed| {
             let fault = BitFlip { node: Target::Node(seed as usize % 4), part };
-            // It strikes once: the second is for runs in which shards were on the move at the time of the first.
+            // Only one bit flips: the second fault is for runs in which shards were moving at the time of the first.
             let plan = Plan::empty(LENGTH).with(secs(12), fault.clone()).with(secs(18), fault);
             let report = must_hold(Knobs { key_shape: KeyShape::Short, ..patient(eager(moving(280 + seed))) }, plan);
             at_least(&report, "fault bit-flip", 1);
@@ -205,14 +208,14 @@ pub fn a_bit_flips_at_rest() {
         });
         noticed.sum()
     };
-    assert!(noticed(Part::Any, 16..22) > 0, "no bit was where anybody looked");
+    assert!(noticed(Part::Any, 16..22) > 0, "no flipped bit was in a block that was read");
     assert_eq!(noticed(Part::Log, 4..6), 2, "a node reads all of its logs when it starts");
     assert!(noticed(Part::Data, 8..10) > 0, "no key was read on the node whose row it was");
     assert!(noticed(Part::ProphetJournal, 12..15) > 0, "no member of Prophet's reads its journal when it starts");
 }
 
-/// 31, D, E, R: a node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started
-/// twice. The planted bug lets it take part.
+/// A node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice. The
+/// planted bug lets it take part. Aims at durability, election safety, consistent ranges and members.
 #[test]
 pub fn a_node_returns_with_an_old_copy() {
     // In the last case the node dies once before it has written down where the others are, and starts without
@@ -229,8 +232,9 @@ pub fn a_node_returns_with_an_old_copy() {
     }
 }
 
-/// D, L, R, V: two nodes lose their disks for good, and with them most replicas of some shards. An administrator gives
-/// up their stores, and each shard goes on with all its keys.
+/// Two nodes lose their disks for good, and with them most replicas of some shards. An administrator gives up their
+/// stores, and each shard goes on with all its keys. Aims at durability, linearizability, consistent ranges and
+/// members, liveness.
 #[test]
 pub fn most_replicas_are_lost_for_good() {
     // A write that was acknowledged just before may stand on lost disks only, so the clients are quiet then.
@@ -251,8 +255,8 @@ pub fn most_replicas_are_lost_for_good() {
     }
 }
 
-/// 52, L, V: ten times the clients on slow disks: a node that has enough to do refuses more at once, and all is as it
-/// was when they go. Seen to fail when everything is taken in.
+/// A tenfold load of clients on slow disks: an overloaded node refuses further requests at once, and recovers when the
+/// load ends. Aims at linearizability and liveness. Seen to fail when every request is admitted.
 #[test]
 pub fn ten_times_the_clients_on_slow_disks() {
     let knobs = Knobs { clients: 80, requests_max: 6, ..crowd(patient(splitting(52))) };

@@ -1,6 +1,6 @@
-//! Whole clusters, run under faults: the named scenarios, plans written by hand for what random search seldom composes,
-//! whose numbers are those of the list of scenarios in the project's plan of faults; fixed seeds; runs that failed
-//! once; workloads.
+//! Simulated clusters under faults: named scenarios (hand-written plans that random search seldom finds), fixed seeds,
+//! regressions and workloads. Every scenario checks all invariants. In its comment, "aims at" names those that it puts
+//! at risk, and "seen to fail" names a deliberate bug that it has caught.
 //!
 //! One binary, so that the last long run of one file does not leave a core idle before the next begins.
 

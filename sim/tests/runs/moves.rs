@@ -1,6 +1,4 @@
-//! Named scenarios of replicas that come and go. The numbers are those of the list of scenarios in the project's plan
-//! of faults. Each demands all invariants, and that what it is about did happen; and each was seen to fail with the
-//! rule taken out that its first lines name.
+//! Named scenarios of replicas that are added and removed. Each demands all invariants, and that its fault did happen.
 
 use std::time::Duration;
 
@@ -21,9 +19,9 @@ fn learners_come_to_node_4(at: u64) -> Plan {
     Plan::empty(LENGTH).with(secs(at - 6), Drain { node: 4, lasts: secs(6) })
 }
 
-/// 40, V: learners come to a store that dies when it has a part of the first snapshot, and then another store dies:
-/// what is left of each shard is a majority of those that voted, so every key is read and written on. Seen to fail when
-/// a learner is promoted before it has caught up.
+/// Learners come to a store that dies when it has a part of the first snapshot, and then another store dies: each shard
+/// still has a majority of its voters, so every key is still read and written. Aims at liveness. Seen to fail when a
+/// learner is promoted before it has caught up.
 #[test]
 pub fn a_learner_dies_before_it_has_caught_up() {
     let (moment, harm) = (Moment::Receiving, Harm::Kill);
@@ -33,16 +31,16 @@ pub fn a_learner_dies_before_it_has_caught_up() {
             .with(secs(13), dies.clone())
             .with(secs(16), Kill { node: Target::Node(3), down: secs(11) })
             .must_serve(secs(18), secs(27));
-        // Several keys a shard, each a part of its own: with the first part alone nobody is complete.
+        // Several keys per shard, each in a chunk of its own, so that the first chunk completes no snapshot.
         let knobs = Knobs { shards: 3, chunk_bytes: 64, value_bytes_max: 200, ..fair(patient(moving(seed))) };
         let report = must_hold(knobs, plan);
         at_least(&report, "learners killed", 1);
     }
 }
 
-/// 41, E, V: all replicas of a shard but the last one are removed in quick succession, its leaders among them. Seen to
-/// fail with the planted bug `honour-any-destroy`. (That a leader hands over before it goes was not seen to matter
-/// here: the news that its removal is committed leaves before it does.)
+/// All replicas of a shard but the last one are removed in quick succession, its leaders among them. Aims at election
+/// safety and liveness. Seen to fail with the planted bug `honour-any-destroy`. (That a leader hands over before it
+/// goes was not seen to matter here: the news that its removal is committed leaves before it does.)
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn leaders_are_removed() {
@@ -57,8 +55,9 @@ pub fn leaders_are_removed() {
     }
 }
 
-/// 41, second part, and 43, E, D, V: replicas are taken from a store and given back to it while it is cut off from the
-/// others: none that was removed comes back, votes, or stays. Seen to fail with the planted bug `honour-any-destroy`.
+/// Replicas are taken from a store and given back to it while it is cut off from the others: none that was removed
+/// comes back, votes, or stays. Aims at election safety, durability, liveness. Seen to fail with the planted bug
+/// `honour-any-destroy`.
 #[test]
 pub fn removed_replicas_are_gone_whatever_they_heard() {
     let mut plan = Plan::empty(LENGTH);
@@ -80,8 +79,8 @@ pub fn removed_replicas_are_gone_whatever_they_heard() {
     }
 }
 
-/// 42, E, D: two of the three replicas of every shard are replaced, and all nodes lose power in between, again and
-/// again. Seen to fail when a replica forgets at a restart which membership it had applied.
+/// Two of the three replicas of every shard are replaced, and all nodes lose power in between, again and again. Aims at
+/// election safety and durability. Seen to fail when a replica forgets at a restart which membership it had applied.
 #[test]
 pub fn two_of_three_replicas_are_replaced() {
     for seed in [42, 142] {
@@ -98,9 +97,9 @@ pub fn two_of_three_replicas_are_replaced() {
     }
 }
 
-/// 44, V: a store is cut off while learners come to it, until it is Down and they are removed. They never vote, and
-/// nobody elects anybody; when the store is back they are destroyed all the same. Seen to fail with the planted bug
-/// `lingering-learner`.
+/// A store is cut off while learners come to it, until it is Down and they are removed. They never vote, and there is
+/// no election; when the store is back they are destroyed all the same. Aims at liveness. Seen to fail with the planted
+/// bug `lingering-learner`.
 #[test]
 pub fn a_learner_is_removed_while_it_is_away() {
     for seed in [44, 144] {
@@ -114,8 +113,9 @@ pub fn a_learner_is_removed_while_it_is_away() {
     }
 }
 
-/// The loss of a zone, V, L: stores stand in three zones, and both stores of one die: each shard has two voters in the
-/// other zones, so every key is read and written on. Seen to fail when stores are held to be equally far apart.
+/// Stores stand in three zones, and both stores of one die: each shard has two voters in the other zones, so every key
+/// is still read and written. Aims at liveness and linearizability. Seen to fail when stores are held to be equally far
+/// apart.
 #[test]
 pub fn a_zone_dies() {
     for seed in [401, 402] {
@@ -128,9 +128,9 @@ pub fn a_zone_dies() {
     }
 }
 
-/// 45, V, R: a store is down past its time, is rebuilt elsewhere, and returns: what was replaced is destroyed there,
-/// without any election, and the store is used again. The same with its power cut. Seen to fail when neither peers nor
-/// Prophet tell a removed replica so.
+/// A store is down past its time, is rebuilt elsewhere, and returns: its replaced replicas are destroyed, without any
+/// election, and the store is used again. The same with its power cut. Aims at liveness, consistent ranges and members.
+/// Seen to fail when neither peers nor Prophet notify a removed replica.
 #[test]
 pub fn a_store_returns_after_it_was_replaced() {
     for (seed, node) in [(45, 4), (46, 3), (47, 0)] {
@@ -140,30 +140,30 @@ pub fn a_store_returns_after_it_was_replaced() {
             _ => Kill { node: Target::Node(node), down }.into(),
         };
         let report = must_hold(moving(seed), Plan::empty(LENGTH).with(secs(8), fault));
-        at_least(&report, "stores held for down", 1);
+        at_least(&report, "stores declared down", 1);
         at_least(&report, "replicas destroyed", 2);
     }
 }
 
-/// 45, V, R, without Prophet's help: no replica asks whether it is still a member, so that its peers alone tell one
-/// that was replaced. (That Prophet alone tells a learner is `a_learner_is_removed_while_it_is_away`.) Seen to fail
-/// when peers tell nobody.
+/// No replica asks Prophet whether it is still a member, so a replaced replica learns of its removal from its peers
+/// alone. (In `a_learner_is_removed_while_it_is_away` it learns from Prophet alone.) Aims at liveness, consistent
+/// ranges and members. Seen to fail when peers do not report the removal.
 #[test]
-pub fn peers_tell_a_replica_that_was_replaced() {
+pub fn peers_notify_a_replica_that_was_replaced() {
     for (seed, node) in [(245, 4), (246, 3)] {
         let knobs = Knobs { membership_check: LONG_DOWN_TIME, ..moving(seed) };
-        // A node asks when it starts; this one lives.
+        // A node asks Prophet when it starts, so this one is cut off instead of killed.
         let away = Isolate { node: Target::Node(node), lasts: secs(12) };
         let report = must_hold(knobs, Plan::empty(LENGTH).with(secs(8), away));
-        at_least(&report, "stores held for down", 1);
+        at_least(&report, "stores declared down", 1);
         at_least(&report, "replicas destroyed", 2);
-        // Long before anybody asks.
+        // Long before the first membership check.
         assert!(report.counters.get("convergence in ms") < 60_000, "{report}");
     }
 }
 
-/// 49, all: splits, moves of replicas and leaders, a drain, kills and a late store, all at once. Seen to fail with the
-/// planted bug `give-id-twice`.
+/// Splits, moves of replicas and leaders, a drain, kills and a late store, all at once. Seen to fail with the planted
+/// bug `give-id-twice`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn everything_moves_at_once() {
@@ -185,8 +185,8 @@ pub fn everything_moves_at_once() {
     assert!(report.counters.faults("transfer-leader") > 3, "{report}");
 }
 
-/// L: half of the clients export a shard again and again, page by page, and the others write to it, while its replicas
-/// and its leadership move and it splits. Seen to fail with the planted bug `export-from-newest`.
+/// Half of the clients export a shard again and again, page by page, and the others write to it, while its replicas and
+/// its leadership move and it splits. Aims at linearizability. Seen to fail with the planted bug `export-from-newest`.
 #[test]
 pub fn exports_go_on_while_replicas_move() {
     let what = [Operator::Leader, Operator::Add, Operator::Remove];
@@ -207,10 +207,10 @@ pub fn exports_go_on_while_replicas_move() {
     at_least(&report, "later pages of exports", 100);
 }
 
-/// 55, D, V: two stores are down and back; nobody could replace what they had, so it resumes. Seen to fail when Prophet
-/// tells the replicas of a store that is Down that they are removed.
+/// Two stores are down and back; their replicas could not be replaced, so they resume. Aims at durability and liveness.
+/// Seen to fail when Prophet tells the replicas of a store that is Down that they are removed.
 #[test]
-pub fn replicas_that_nobody_replaced_resume() {
+pub fn replicas_that_were_not_replaced_resume() {
     let mut knobs = Knobs { nodes: 4, ..moving(55) };
     knobs.starts.truncate(4);
     let mut plan = Plan::empty(LENGTH);
@@ -218,5 +218,5 @@ pub fn replicas_that_nobody_replaced_resume() {
         plan = plan.with(secs(10), Kill { node: Target::Node(node), down: secs(8) });
     }
     let report = must_hold(knobs, plan);
-    at_least(&report, "stores held for down", 2);
+    at_least(&report, "stores declared down", 2);
 }

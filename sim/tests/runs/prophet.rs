@@ -1,6 +1,5 @@
-//! Named scenarios of Prophet: without a quorum, changing hands, coming back. The numbers are those of the list of
-//! scenarios in the project's plan of faults. Each demands all invariants, and each was seen to fail with the rule
-//! taken out that its first lines name.
+//! Named scenarios of Prophet: loss of its quorum, changes of its leader, members that return. Each demands all
+//! invariants.
 
 use crate::support::*;
 use matrixkv_sim::{
@@ -10,10 +9,10 @@ use matrixkv_sim::{
     target::Target,
 };
 
-/// 46, R, V: Prophet's leader is cut off again and again while it moves replicas, and a tenth of all envelopes come
-/// late: the orders of the old leader reach shards that obey the new one already. Seen to fail with the planted bug
-/// `give-id-twice`. (That an order is void on another membership than the one that it was decided on is the story
-/// `a_stale_order_is_void`: an order that is not harms nothing that lasts, since ids are given once.)
+/// Prophet's leader is cut off again and again while it moves replicas, and a tenth of all envelopes come late: the
+/// orders of the old leader reach shards that obey the new one already. Aims at consistent ranges and members,
+/// liveness. Seen to fail with the planted bug `give-id-twice`. (The story `a_stale_order_is_void` checks that an order
+/// for an older membership is ignored. Obeying one would do no lasting harm here, since ids are never reused.)
 #[test]
 pub fn the_orders_of_an_old_prophet_come_late() {
     let mut void = 0;
@@ -38,9 +37,9 @@ pub fn the_orders_of_an_old_prophet_come_late() {
     assert!(void >= 2, "{void} void orders in all of them");
 }
 
-/// 47, L, V: the stores of two of three Prophet members are emptied, and both members die, or are cut off and silent:
-/// without a quorum of Prophet's, every key is read and written on. Seen to fail when a router asks Prophet before it
-/// believes its routes.
+/// The stores of two of three Prophet members are emptied, and both members die, or are cut off and silent: without a
+/// quorum of Prophet's, every key is still read and written. Aims at linearizability and liveness. Seen to fail when a
+/// router asks Prophet before it believes its routes.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_data_path_goes_on_without_prophet() {
@@ -59,8 +58,9 @@ pub fn the_data_path_goes_on_without_prophet() {
     }
 }
 
-/// 48, R, V: Prophet's leader dies or is cut off again and again: no id is given twice, and no store looks down for it.
-/// Seen to fail with the planted bugs `give-id-twice` and `down-from-saved-heartbeats`.
+/// Prophet's leader dies or is cut off again and again: no id is given twice, and no store looks down for it. Aims at
+/// consistent ranges and members, liveness. Seen to fail with the planted bugs `give-id-twice` and
+/// `down-from-saved-heartbeats`.
 #[test]
 pub fn prophet_changes_hands() {
     let kill = |n: u32| match n % 2 {
@@ -69,12 +69,13 @@ pub fn prophet_changes_hands() {
     };
     let knobs = Knobs { store_down_time: secs(6), ..splitting(48) };
     let report = must_hold(knobs, repeated(secs(4), secs(2), 10, kill));
-    assert_eq!(report.counters.get("stores held for down"), 0, "{report}");
+    assert_eq!(report.counters.get("stores declared down"), 0, "{report}");
     at_least(&report, "splits applied", 20);
 }
 
-/// Access, V: the cluster has a user, and all nodes lose power. Two of them start three seconds before Prophet does:
-/// they still refuse requests without a token. Seen to fail with the planted bug `forget-users`.
+/// The cluster has a user, and all nodes lose power. Two of them start three seconds before Prophet does: they still
+/// refuse requests without a token. Aims at access control and liveness. Seen to fail with the planted bug
+/// `forget-users`.
 #[test]
 pub fn strangers_stay_out() {
     let down = vec![secs(3), secs(3), secs(3), millis(100), millis(100)];
@@ -83,9 +84,9 @@ pub fn strangers_stay_out() {
     at_least(&report, "users added", 1);
 }
 
-/// R, V: every Prophet member but the founder has a file that says `max-replicas = 1`, and one of them comes to lead:
-/// no shard loses a replica, since the settings belong to the cluster. Seen to fail when the leader of Prophet follows
-/// its own file, as it did before Prophet's group held the settings.
+/// Every Prophet member but the founder has a file that says `max-replicas = 1`, and one of them comes to lead: no
+/// shard loses a replica, since the settings belong to the cluster. Aims at consistent ranges and members, liveness.
+/// Seen to fail when the leader of Prophet follows its own file, as it did before Prophet's group held the settings.
 #[test]
 pub fn a_member_whose_file_says_one_replica_leads_prophet() {
     for seed in [61, 161] {
@@ -96,9 +97,9 @@ pub fn a_member_whose_file_says_one_replica_leads_prophet() {
     }
 }
 
-/// V: the down-times become shorter than the interval at which stores report themselves, and shards get more replicas
-/// and fewer again, while Prophet's leader is cut off or dies again and again: no store is held for Down. Seen to fail
-/// when a down-time counts before the stores have heard of it.
+/// The down-times become shorter than the interval at which stores report themselves, and shards get more replicas and
+/// fewer again, while Prophet's leader is cut off or dies again and again: no store is marked Down. Aims at liveness.
+/// Seen to fail when a down-time counts before the stores have heard of it.
 #[test]
 pub fn settings_change_while_prophet_changes_hands() {
     for seed in [62, 162] {
@@ -107,7 +108,7 @@ pub fn settings_change_while_prophet_changes_hands() {
             0 => Fault::from(Isolate { node: Target::ProphetLeader, lasts: millis(1200) }),
             _ => Kill { node: Target::ProphetLeader, down: millis(400) }.into(),
         };
-        // At the end of the run a node is gone for good, and nobody is to miss it.
+        // At the end of the run a node is gone for good, and must not be marked Down.
         let plan = repeated(secs(7), secs(6), 4, task)
             .set(secs(8), "max-container-down-time", "3s")
             .set(secs(10), "max-replicas", "5")
@@ -117,12 +118,12 @@ pub fn settings_change_while_prophet_changes_hands() {
             .set(secs(29), "max-container-down-time", "30m");
         let report = must_hold(knobs, plan);
         at_least(&report, "settings changed", 6);
-        assert_eq!(report.counters.get("stores held for down"), 0, "{report}");
+        assert_eq!(report.counters.get("stores declared down"), 0, "{report}");
     }
 }
 
-/// 54, V: the whole cluster is without power for longer than every down-time, and no store is held for Down because of
-/// it. Seen to fail when Prophet's new leader counts silence from before its election (the planted bug
+/// The whole cluster is without power for longer than every down-time, and no store is marked Down because of it. Aims
+/// at liveness. Seen to fail when Prophet's new leader counts silence from before its election (the planted bug
 /// `down-from-saved-heartbeats`).
 #[test]
 pub fn a_long_power_cut_makes_no_store_down() {
@@ -130,20 +131,21 @@ pub fn a_long_power_cut_makes_no_store_down() {
         let down = vec![secs(14); 5];
         let knobs = Knobs { peer_down_time: secs(6), store_down_time: secs(6), ..moving(seed) };
         let report = must_hold(knobs, Plan::empty(LENGTH).with(secs(10), PowerLossAll { down }));
-        assert_eq!(report.counters.get("stores held for down"), 0, "{report}");
+        assert_eq!(report.counters.get("stores declared down"), 0, "{report}");
     }
 }
 
-/// R, V: members of Prophet lose their data folders one after the other, the first one too, and return under their
-/// names, while Prophet's leader dies again and again. Each takes its old place with a new replica id. Seen to fail
-/// when Prophet refuses a member that lost its data folder, and with the planted bug `revive-lost-member`.
+/// Members of Prophet lose their data folders one after the other, the first one too, and return under their names,
+/// while Prophet's leader dies again and again. Each takes its old place with a new replica id. Aims at consistent
+/// ranges and members, liveness. Seen to fail when Prophet refuses a member that lost its data folder, and with the
+/// planted bug `revive-lost-member`.
 #[test]
 pub fn members_return_empty_again_and_again() {
     let knobs = Knobs { starts: vec![secs(0); 5], shards: 2, ..moving(62) };
     let mut plan = Plan::empty(secs(80));
     for n in 0..4 {
         let (node, at) = (n as usize % 3, secs(8 + 13 * n));
-        // The first one may find something missing still.
+        // The first attempt may come before the cluster is fully replicated.
         for at in [at, at + secs(4)] {
             plan = plan.with(at, EmptyFolder { node, down: secs(1), ahead: secs(0), also: vec![] });
         }
@@ -153,9 +155,10 @@ pub fn members_return_empty_again_and_again() {
     at_least(&report, "members that came back as another one", 3);
 }
 
-/// L, V: nodes die and come back at other ports, one after the other, and then all at once. Members of Prophet send
-/// their addresses with each message, and call those of `join` while they know no leader. Without that, members that
-/// have all moved would never elect a leader again, and no store would hear where the others are.
+/// Nodes die and come back at other ports, one after the other, and then all at once. Members of Prophet send their
+/// addresses with each message, and call those of `join` while they know no leader. Without that, members that have all
+/// moved would never elect a leader again, and no store would hear where the others are. Aims at linearizability and
+/// liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn nodes_come_back_at_other_ports() {

@@ -14,7 +14,7 @@ use matrixkv_sim::{
 
 const LENGTH: Duration = Duration::from_secs(40);
 
-/// No shard splits, nobody is missed for being silent, and clients leave hardly any pause.
+/// No shard splits, no silent store or replica counts as down, and clients leave hardly any pause.
 fn calm(seed: u64, nodes: usize) -> Knobs {
     Knobs {
         nodes,
@@ -73,9 +73,9 @@ fn a_damaged_replica_is_made_anew_on_its_own_store() {
     }
 }
 
-/// The other replicas of a quiet shard do not know at once that one is out of service: all looks whole while it is not.
-/// Nothing else is damaged before it is replaced, so that no shard loses two replicas. Seen to fail (panicked) when
-/// only what the nodes say is asked.
+/// The other replicas of a quiet shard do not know at once that one is out of service: the shard only seems fully
+/// replicated. Nothing else is damaged before it is replaced, so that no shard loses two replicas. Seen to fail
+/// (panicked) when the simulator relies on the nodes' reports alone.
 #[test]
 fn nothing_is_damaged_while_a_damaged_replica_is_not_replaced() {
     for seed in 87..90 {

@@ -1,5 +1,5 @@
-//! Runs that failed once, whole or as shrinking left them, from `sim/tests/regressions/*.toml`, and the plans of
-//! `cfg/plans`. Each must pass.
+//! Runs that failed once, shrunk or not, from `sim/tests/regressions/*.toml`, and the plans of `cfg/plans`. Each must
+//! pass.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -10,7 +10,7 @@ use matrixkv_sim::{
 
 use crate::support::share;
 
-/// All of a folder by name.
+/// The plans in a folder, by file name.
 fn plans(folder: &str) -> BTreeMap<String, PlanFile> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     let entries = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));

@@ -37,7 +37,7 @@ fn must_pass(seeds: &Seeds) {
     });
 }
 
-/// P, within one process; `matrixkv-sim twice` compares processes and builds.
+/// Determinism within one process; `matrixkv-sim twice` compares processes and builds.
 #[test]
 fn the_same_seed_leaves_the_same_trace() {
     let length = Duration::from_secs(20);

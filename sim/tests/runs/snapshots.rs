@@ -1,5 +1,4 @@
-//! Named scenarios of snapshots on their way. The numbers are those of the list of scenarios in the project's plan of
-//! faults.
+//! Named scenarios of snapshots in transit.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use matrixkv_sim::{
 
 use crate::support::{LENGTH, at_least, eager, millis, moving, must_hold, patient, secs};
 
-/// A shard of many chunks on three nodes, and logs that are soon compacted: whoever was away needs a snapshot.
+/// A shard of many chunks on three nodes, and logs that are soon compacted: a replica that was away needs a snapshot.
 fn chunky(seed: u64) -> Knobs {
     let starts = vec![Duration::ZERO; 3];
     let knobs =
@@ -21,9 +20,10 @@ fn chunky(seed: u64) -> Knobs {
     patient(knobs)
 }
 
-/// 32: the receiver of a snapshot loses power inside any of its disk operations: while it puts chunks aside, while the
-/// old rows go and the new ones come, and when raft's state follows (A, D). Seen to fail when an installation that was
-/// interrupted is forgotten at the next start, and when it clears the range again after rows had been moved into it.
+/// The receiver of a snapshot loses power inside any of its disk operations: while it stages chunks, while the old rows
+/// go and the new ones come, and when raft's state follows. Aims at identical replicas and durability. Seen to fail
+/// when an installation that was interrupted is forgotten at the next start, and when it clears the range again after
+/// rows had been moved into it.
 #[test]
 pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
     for (seed, chunks_max) in [(32, 8), (132, 1)] {
@@ -47,11 +47,11 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
     }
 }
 
-/// 33: a snapshot is overtaken while it travels: by the log of a new leader, by compaction, by another snapshot, by
-/// chunks of an earlier one; and it comes once more when it is long installed, in one chunk (M, A). How far one seed's
-/// snapshots get is luck, so what happened is counted over several; many chunks are under way at once, so that those of
-/// two snapshots meet. Seen to fail when a chunk is taken whatever snapshot it is of (V), and when every snapshot is
-/// held to be needed (A).
+/// A snapshot is overtaken while it travels: by the log of a new leader, by compaction, by another snapshot, by chunks
+/// of an earlier one; and it comes once more when it is long installed, in one chunk. How far one seed's snapshots get
+/// is luck, so what happened is counted over several; many chunks are under way at once, so that those of two snapshots
+/// meet. Aims at log matching and identical replicas. Seen to fail when a chunk of another snapshot is accepted (no
+/// convergence), and when a stale snapshot is installed (replicas differ).
 #[test]
 pub fn a_snapshot_is_overtaken() {
     for (seeds, chunk_bytes, chunks_min) in [(133..136, 64, 150), (233..235, 1 << 20, 3)] {
@@ -68,8 +68,9 @@ pub fn a_snapshot_is_overtaken() {
     }
 }
 
-/// 34, V, A: three replicas, of which each is away in turn, and entries are few and long: bytes bound what is kept for
-/// whoever is away, not the number of entries. Seen to fail when bytes are not counted: then there are four.
+/// Three replicas, of which each is away in turn, and entries are few and long: bytes bound the log that is kept for an
+/// absent replica, not the number of entries. Aims at liveness and identical replicas. Seen to fail when bytes are not
+/// counted: then only four snapshots are installed.
 #[test]
 pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
     let knobs = Knobs { compact_threshold: 1 << 20, compact_bytes: 4 << 10, value_bytes_max: 4000, ..chunky(134) };
@@ -81,7 +82,7 @@ pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
     at_least(&report, "snapshots installed", 7);
 }
 
-/// Messages come late and twice, each node is away in turn, and whoever leads then is cut off.
+/// Messages come late and twice, each node is away in turn, and then the leader is cut off.
 fn overtaking() -> Plan {
     let links = Links { latency: (millis(1), millis(20)), loss: 0.05, duplicate: 0.3, late: 0.3, late_by: millis(700) };
     let storm = BadLinks { kind: Worse::Reorder, links, lasts: secs(29) };

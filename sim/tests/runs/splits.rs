@@ -1,6 +1,4 @@
-//! Named scenarios of shards that split, and of logs that are cut short. The numbers are those of the list of scenarios
-//! in the project's plan of faults. Each demands all invariants, and that what it is about did happen; and each was
-//! seen to fail with the rule taken out that its first lines name.
+//! Named scenarios of splits and of log compaction. Each demands all invariants, and that its fault did happen.
 
 use std::time::Duration;
 
@@ -16,8 +14,8 @@ fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> At
     AtMoment { moment, delay, victim: None, harm, lasts }
 }
 
-/// 34, V: the log is compacted below a follower that was away, on links that lose every fifth envelope, and every
-/// replica has everything in the end. Seen to fail when a snapshot that was lost is not sent again.
+/// The log is compacted below a follower that was away, on links that lose every fifth envelope, and every replica has
+/// everything in the end. Aims at liveness. Seen to fail when a snapshot that was lost is not sent again.
 #[test]
 pub fn a_follower_that_the_log_has_left_behind() {
     let knobs = Knobs { compact_threshold: 4, ..patient(moving(34)) };
@@ -28,8 +26,9 @@ pub fn a_follower_that_the_log_has_left_behind() {
     at_least(&report, "snapshots installed", 20);
 }
 
-/// 35, R, L, D: a leader is killed when it has proposed a split, while that is committed, and when it has applied it;
-/// again and again, under load. Seen to fail with the planted bug `drop-epoch-check`.
+/// A leader is killed when it has proposed a split, while that is committed, and when it has applied it; again and
+/// again, under load. Aims at consistent ranges and members, linearizability, durability. Seen to fail with the planted
+/// bug `drop-epoch-check`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn leaders_die_while_their_shards_split() {
@@ -45,9 +44,9 @@ pub fn leaders_die_while_their_shards_split() {
     }
 }
 
-/// 36, R, A: followers are away again and again while their shards split, and a third of all envelopes come late:
-/// parents that have grown small and children that nobody here has seen reach them as entries and as snapshots, in any
-/// order. Seen to fail when a replica is born where another one still holds its keys.
+/// Followers are away again and again while their shards split, and a third of all envelopes come late: shrunken parent
+/// shards and unknown child shards reach them as entries and as snapshots, in any order. Aims at consistent ranges and
+/// members, identical replicas. Seen to fail when a replica is created where another one still holds its keys.
 #[test]
 pub fn shards_split_while_a_follower_is_away() {
     for seed in [36, 136] {
@@ -65,9 +64,9 @@ pub fn shards_split_while_a_follower_is_away() {
     }
 }
 
-/// 37, L: every node learnt its routes before all splits; then leaders change, and pairs of nodes do not hear each
-/// other. So old routes name who still leads the old shard and hears nothing of what is written to the new one. Seen to
-/// fail with the planted bug `drop-range-check-of-reads`.
+/// Every node learnt its routes before all splits; then leaders change, and pairs of nodes do not hear each other. So
+/// old routes name the leader of the old shard, which sees none of the writes to the new one. Aims at linearizability.
+/// Seen to fail with the planted bug `drop-range-check-of-reads`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn stale_routes_everywhere() {
@@ -85,8 +84,8 @@ pub fn stale_routes_everywhere() {
     }
 }
 
-/// 38, R: splits in quick succession while replicas of the same shards come and go, and what was said about them comes
-/// late and twice. Seen to fail when a destroyed replica leaves no tombstone.
+/// Splits in quick succession while replicas of the same shards come and go, and messages about them come late and
+/// twice. Aims at consistent ranges and members. Seen to fail when a destroyed replica leaves no tombstone.
 #[test]
 pub fn splits_in_quick_succession_while_replicas_move() {
     let what = [Operator::Add, Operator::Remove];
@@ -106,9 +105,9 @@ pub fn splits_in_quick_succession_while_replicas_move() {
     at_least(&report, "replicas destroyed", 10);
 }
 
-/// 39, L: a leader takes in reads and has a split under way, and its disk stands still while it applies that. Another
-/// replica leads the new shard meanwhile and writes to it, while the old one has no new leader yet; then the reads are
-/// due. Seen to fail with the planted bug `drop-range-check-of-reads`.
+/// A leader takes in reads and has a split under way, and its disk stands still while it applies that. Another replica
+/// leads the new shard meanwhile and writes to it, while the old one has no new leader yet; then the reads are due.
+/// Aims at linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_read_waits_while_its_shard_is_split() {
@@ -125,9 +124,10 @@ pub fn a_read_waits_while_its_shard_is_split() {
     }
 }
 
-/// R, A, L: keys that are equal in their first kilobyte, odd keys, and values from nothing to 60 KB, in shards that may
-/// hold 16 bytes: each key ends in a shard of its own, and leaders die on the way. (What decides where to split is
-/// tested on real processes, in `tests/cluster/splits.rs`.) Seen to fail with the planted bug `drop-epoch-check`.
+/// Keys that are equal in their first kilobyte, odd keys, and values from nothing to 60 KB, in shards that may hold 16
+/// bytes: each key ends in a shard of its own, and leaders die on the way. (What decides where to split is tested on
+/// real processes, in `tests/cluster/splits.rs`.) Aims at consistent ranges and members, identical replicas,
+/// linearizability. Seen to fail with the planted bug `drop-epoch-check`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn shards_of_sixteen_bytes_with_keys_and_values_of_any_kind() {

@@ -45,7 +45,7 @@ pub fn splitting(seed: u64) -> Knobs {
     Knobs { nodes: 5, starts, keys: 20, shards: 1, shard_capacity: 64, value_bytes_max: 200, ..busy(seed) }
 }
 
-/// No shard splits, and stores and replicas are missed after two seconds.
+/// No shard splits, and stores and replicas count as down after two seconds.
 pub fn moving(seed: u64) -> Knobs {
     let short = millis(2000);
     Knobs { shards: 6, shard_capacity: 64 << 20, peer_down_time: short, store_down_time: short, ..splitting(seed) }
@@ -61,8 +61,8 @@ pub fn fair(knobs: Knobs) -> Knobs {
     Knobs { skew: 1, request_deadline: secs(1), think_max: millis(40), ..knobs }
 }
 
-/// Five replicas of each shard on five nodes, so that any three nodes are a majority of each; few keys, no splits,
-/// nobody is missed.
+/// Five replicas of each shard on five nodes, so that any three nodes are a majority of each; few keys, no splits, and
+/// no store counts as down.
 pub fn everywhere(seed: u64) -> Knobs {
     let knobs = fair(patient(splitting(seed)));
     let shape = KeyShape::Short;
@@ -102,8 +102,7 @@ pub fn breaks(bug: Bug, scenario: fn()) -> bool {
 }
 
 /// The bug that is planted: by [`breaks`], or by the environment, to see a scenario fail: `MATRIXKV_PLANT=give-id-twice
-/// cargo test
-/// --test runs prophet`.
+/// cargo test --test runs prophet`.
 fn planted() -> Option<Bug> {
     if let Some(bug) = PLANTED.get() {
         return Some(bug);

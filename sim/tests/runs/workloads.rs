@@ -1,5 +1,5 @@
-//! Workloads beside the registers, each under the faults that it is about, with everything checked as ever; and each of
-//! its checkers mutants.
+//! Workloads that run beside the registers, under faults and with all invariants checked; and a mutation test of their
+//! checkers.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ const CHURN: u64 = 213;
 const SEEDS_MAX: u64 = 80;
 
 /// `workloads` beside the busy clients of registers. Shards split where there is a set; else one has all keys, so that
-/// whoever leads it is the leader that the faults are about.
+/// the faults hit its leader.
 fn beside(seed: u64, workloads: &[Workload]) -> Knobs {
     let shard_capacity = if workloads.contains(&Workload::Set) { 1024 } else { 64 << 20 };
     let knobs = Knobs { shard_capacity, think_max: millis(40), ..splitting(seed) };
@@ -48,7 +48,7 @@ fn faults(knobs: &Knobs) -> Plan {
     })
 }
 
-/// Under them all invariants hold, and so many operations of each workload are done.
+/// Under [`faults`] all invariants hold, and so many operations of each workload are done.
 fn must_hold_beside(seed: u64, workloads: &[(Workload, u64)]) -> Report {
     let knobs = beside(seed, &workloads.iter().map(|(workload, _)| *workload).collect::<Vec<_>>());
     let plan = faults(&knobs);
@@ -63,26 +63,26 @@ fn must_hold_beside(seed: u64, workloads: &[(Workload, u64)]) -> Report {
     report
 }
 
-/// S: seen to fail with the planted bug `acknowledge-before-commit`.
+/// Aims at the set's contents. Seen to fail with the planted bug `acknowledge-before-commit`.
 #[test]
 fn a_set_that_is_added_to_through_all_faults() {
     must_hold_beside(SET, &[(Workload::Set, 15)]);
 }
 
-/// O: seen to fail with the planted bug `acknowledge-before-commit`. (Stale reads are rarer here than a checker needs:
-/// none of 80 seeds showed it `read-without-quorum`, which the registers do see.)
+/// Aims at monotonic reads. Seen to fail with the planted bug `acknowledge-before-commit`. (Stale reads are rarer here
+/// than a checker needs: none of 80 seeds showed it `read-without-quorum`, which the registers do see.)
 #[test]
 fn numbers_ascend_through_all_faults() {
     must_hold_beside(MONOTONIC, &[(Workload::Monotonic, 150)]);
 }
 
-/// C: seen to fail with the planted bug `retry-unknown-write`.
+/// Aims at deleted values that come back. Seen to fail with the planted bug `retry-unknown-write`.
 #[test]
 fn keys_deleted_and_made_again_through_all_faults() {
     must_hold_beside(CHURN, &[(Workload::Churn, 150)]);
 }
 
-/// L: no add is lost, and none is done twice.
+/// No add is lost, and none is done twice. Aims at linearizability.
 #[test]
 fn a_number_is_added_to_through_all_faults() {
     must_hold_beside(210, &[(Workload::Counter, 150)]);
@@ -94,7 +94,7 @@ fn all_workloads_at_once() {
     must_hold_beside(204, &[&[(Workload::Set, 15)], &endless[..]].concat());
 }
 
-/// The same seed with and without: what the registers' clients ask comes from a generator of their own.
+/// The register clients have an rng of their own, so a seed gives the same requests with and without other workloads.
 #[test]
 fn a_run_without_other_workloads_has_none_of_their_counters() {
     let knobs = beside(205, &[]);
@@ -105,7 +105,7 @@ fn a_run_without_other_workloads_has_none_of_their_counters() {
 /// Clients read a value and replace it if it is still the same, all at once and on two keys. Seen to fail with the
 /// planted bug `judge-before-proposal`.
 #[test]
-pub fn two_who_have_read_the_same_value_replace_it() {
+pub fn clients_race_to_replace_the_same_value() {
     let knobs = eager(Knobs { keys: 2, shards: 1, shard_capacity: 64 << 20, ..busy(206) });
     let plan = Plan::empty(secs(16));
     let swap =
@@ -118,8 +118,8 @@ pub fn two_who_have_read_the_same_value_replace_it() {
     must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..plan });
 }
 
-/// L: writes come in several copies. Meanwhile others write to the same keys and delete them, shards split, and leaders
-/// die.
+/// Writes come in several copies. Meanwhile others write to the same keys and delete them, shards split, and leaders
+/// die. Aims at linearizability.
 #[test]
 pub fn copies_of_a_write_change_nothing() {
     let knobs = Knobs { keys: 4, shard_capacity: 256, ..splitting(209) };
@@ -133,8 +133,8 @@ pub fn copies_of_a_write_change_nothing() {
     must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..faults(&knobs) });
 }
 
-/// L, V: many values have a lifetime, while shards split and their leaders die, are cut off and hand over. None is
-/// removed too early, and each is gone soon when the cluster is calm.
+/// Many values have a lifetime, while shards split and their leaders die, are cut off and hand over. None is removed
+/// too early, and each is gone soon when the cluster is calm. Aims at linearizability and liveness.
 #[test]
 fn lifetimes_end_through_all_faults() {
     for seed in [207, 208] {
@@ -155,8 +155,8 @@ fn lifetimes_end_through_all_faults() {
     }
 }
 
-/// Each checker sees what it is there for, in the runs that pass without the bug, or in one of the next: which one is
-/// luck, and other luck whenever the code changes.
+/// Each checker finds its planted bug, with the seed that passes without the bug or with one of the next seeds. The
+/// seed that finds it changes with the code.
 #[test]
 #[ignore = "which seed it takes is luck: run by `just soak`"]
 fn each_checker_finds_a_planted_bug() {

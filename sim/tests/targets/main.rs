@@ -22,12 +22,12 @@ use rustix::process::{Pid, Signal, kill_process};
 /// How long a process may take to start, or to go.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL: Duration = Duration::from_millis(20);
 
 /// A node that does nothing: clients speak with a program instead.
 const IDLE: &str = "nodes = 1\nstart = 'echo $$ >{folder}/pid; exec sleep 600'\nclient.protocol = 'program'\n";
 
-/// Says that each read found nothing, and refuses all else.
+/// A client script that answers each read with "not found" and refuses all other requests.
 const REFUSES: &str = r#"while read -r line; do
     case $line in *'"get"'*) echo '{"done":true}' ;; *) echo '{"done":false}' ;; esac
 done"#;
@@ -49,7 +49,7 @@ fn chaos(target: &Path, folder: &Path) -> Command {
 const TUTORIAL: &str = include_str!("../../../docs/testing-your-store.md");
 
 /// Runs the tutorial's command that begins so, in a folder like the unpacked archive, and demands this exit status.
-/// Gives the folder; `None` if this machine has no Python.
+/// Returns the folder; `None` if this machine has no Python.
 fn follow_tutorial(start: &str, status: i32) -> Option<PathBuf> {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
         skipped::skipped("there is no python3");
@@ -140,7 +140,7 @@ fn pid(path: &Path) -> i32 {
             Ok(pid) => return pid,
             Err(_) => assert!(Instant::now() < until, "there is no {}", path.display()),
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL);
     }
 }
 
@@ -157,12 +157,12 @@ fn no_process_survives_a_run_that_is_killed() {
     kill_process(Pid::from_raw(pid).unwrap(), Signal::STOP).unwrap();
     run.kill().unwrap();
     run.wait().unwrap();
-    // A process that was killed has no command line, also before somebody has waited for it.
+    // A process that was killed has no command line, even before it is reaped.
     let is_there = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
     let until = Instant::now() + PATIENCE;
     while is_there() {
         assert!(Instant::now() < until, "the node is still there");
-        thread::sleep(GLANCE);
+        thread::sleep(POLL);
     }
     fs::remove_dir_all(folder).unwrap();
 }

@@ -12,10 +12,10 @@ use matrixkv::types::Rng;
 use super::{Among, DiskCounters, names::Names};
 use crate::{Trace, time};
 
-/// Bytes of a disk, unless said otherwise.
+/// Bytes of a disk, by default.
 pub(super) const CAPACITY: u64 = 1 << 40;
 
-/// How long an operation takes, unless said otherwise.
+/// How long an operation takes, by default.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(2));
 
 /// An operation of a disk. Power may be lost inside each of them except a read.
@@ -186,7 +186,7 @@ impl Machine {
             Operation::Create => self.trace.note(now, self.node, "disk create", []),
             Operation::Rename => self.trace.note(now, self.node, "disk rename", []),
             Operation::Remove => self.trace.note(now, self.node, "disk remove", []),
-            Operation::Read => unreachable!("what is read changes nothing"),
+            Operation::Read => unreachable!("a read changes nothing"),
         }
     }
 

@@ -13,8 +13,8 @@
 //!   operation fails and so does everything after it, [`Disk::offload`] never resolves, and the network is notified at
 //!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
-//! Said aloud: reads and single writes take no time, what is done inside [`Disk::offload`] takes time by its syncs;
-//! there is no bandwidth.
+//! Limits of the model: reads and single writes take no time, what is done inside [`Disk::offload`] takes time by its
+//! syncs; there is no bandwidth.
 
 mod content;
 mod file;
@@ -47,7 +47,7 @@ const GLANCE: Duration = Duration::from_millis(20);
 
 /// The operations and faults of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct DiskCounters {
     pub operations: u64,
     pub bytes_written: u64,
@@ -98,7 +98,7 @@ impl SimDisk {
         self.machine.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The machine, if this handle's process lives.
+    /// The machine, if this handle's process is still running.
     fn admitted(&self) -> io::Result<MutexGuard<'_, Machine>> {
         let machine = self.machine();
         machine.admit(self.generation)?;
@@ -128,7 +128,7 @@ impl SimDisk {
         machine.alarm = None;
     }
 
-    /// Power is back, and no earlier process lives.
+    /// Power is back, and all earlier processes are dead.
     pub fn revive(&self) {
         self.fence();
         self.disarm();
@@ -310,11 +310,11 @@ impl SimDisk {
             let Ok(stalled_until) = self.admitted().map(|machine| machine.stalled_until) else {
                 return std::future::pending().await;
             };
-            if stalled_until <= time::now().expect("still inside") {
+            if stalled_until <= time::now().expect("still inside the runtime") {
                 return;
             }
             // The stall may be ended early.
-            at = stalled_until.min(time::now().expect("still inside") + GLANCE.as_nanos() as u64);
+            at = stalled_until.min(time::now().expect("still inside the runtime") + GLANCE.as_nanos() as u64);
         }
     }
 }

@@ -140,7 +140,7 @@ fn what_a_sync_failed_to_write_counts_as_written_until_power_is_lost() {
 }
 
 #[test]
-fn a_lock_is_held_by_one_process_while_it_lives() {
+fn a_lock_is_held_by_one_process_until_it_dies() {
     let disk = disk(1);
     let mounted = disk.mount();
     let held = mounted.lock(&path("lock")).unwrap();

@@ -27,7 +27,7 @@ const NOTICE_MAX: Duration = Duration::from_secs(1);
 
 /// The numbers of a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct NetCounters {
     pub sent: u64,
     pub bytes: u64,
@@ -38,7 +38,7 @@ pub struct NetCounters {
     pub late: u64,
     /// Envelopes that found the receiver's queue of events full.
     pub overflowed: u64,
-    /// Envelopes for a life or a session that was over.
+    /// Envelopes for an incarnation or a session that was over.
     pub stray: u64,
     pub refused: u64,
     pub streams: u64,
@@ -68,7 +68,7 @@ pub(super) enum Event {
 pub(super) struct Host {
     /// It has no power.
     pub(super) off: bool,
-    /// How many random numbers it was given, over all its lives.
+    /// How many random numbers it was given, over all its incarnations.
     random: u64,
     pub(super) clock: Option<Clock>,
 }
@@ -245,7 +245,7 @@ impl Fabric {
         }
     }
 
-    /// Sessions and streams that still wait for the life that `node` had give up: no machine answers their probes, or
+    /// Sessions and streams that still wait for `node`'s last incarnation give up: no machine answers their probes, or
     /// the node's next incarnation does.
     fn host_is_silent(&mut self, now: u64, node: usize) {
         self.give_up_dead(now, node);

@@ -7,8 +7,8 @@
 //!   its machine, and peers of a machine without power notice only its silence;
 //! - the machine of a node that was never started is up, and refuses.
 //!
-//! Said aloud: a paused process takes nothing, but its machine still does, until its buffers are full. A cut stops what
-//! is sent after it, not what is under way.
+//! Limits of the model: a paused process takes nothing, but its machine still does, until its buffers are full. A cut
+//! stops what is sent after it, not what is under way.
 
 mod address;
 mod connection;
@@ -41,9 +41,9 @@ use super::{Clock, Trace, recording::NodeState};
 /// How a node dies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KillKind {
-    /// Its process is killed; its machine lives and says so.
+    /// Its process is killed; its machine stays up and resets the connections.
     Process,
-    /// Its machine loses power, and says nothing.
+    /// Its machine loses power, and sends nothing.
     Power,
 }
 
@@ -119,7 +119,7 @@ impl Net {
         self.with(|fabric, now| fabric.kill_node(now, node, kill_kind));
     }
 
-    /// The clock of `node`'s present life; `None` if it was never started.
+    /// The clock of `node`'s current incarnation; `None` if it was never started.
     pub fn clock(&self, node: usize) -> Option<Clock> {
         self.with(|fabric, _| fabric.host(node).clock.clone())
     }

@@ -275,7 +275,7 @@ impl Fabric {
         ends.into_iter().for_each(|end| self.close_end(now, end));
     }
 
-    /// The machine lost power: it says nothing any more.
+    /// The machine lost power: it sends nothing any more.
     pub(super) fn let_die(&mut self, node: usize) {
         let ends: Vec<_> = self.ends(|from, _| from == node).collect();
         for (connection, end) in ends {

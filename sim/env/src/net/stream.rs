@@ -81,7 +81,7 @@ impl Listener for SimListener {
         match self.accepted.recv().await {
             Some(stream) => {
                 let from = self.net.with(|fabric, _| fabric.other_node(stream.end));
-                Ok((stream, from.map_or_else(|| "somebody who left".into(), name)))
+                Ok((stream, from.map_or_else(|| "a disconnected peer".into(), name)))
             }
             // The process is being killed.
             None => std::future::pending().await,

@@ -135,7 +135,7 @@ impl TestNode {
             NetworkEvent::PeerLost { .. } => "lost".into(),
             NetworkEvent::PeerGone { .. } => "gone".into(),
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => format!("dropped {}", call.0),
-            NetworkEvent::Dropped { .. } => "dropped something nobody waits for".into(),
+            NetworkEvent::Dropped { .. } => "dropped a message that expects no answer".into(),
             NetworkEvent::Contact { peer } => format!("contact {}", peer.cluster),
             NetworkEvent::Refused { why, .. } => format!("refused: {why}"),
         }
@@ -156,7 +156,7 @@ fn story<F: Future<Output = ()>>(nodes: usize, report: impl Fn(World) -> F + Sen
 }
 
 #[test]
-fn a_question_is_answered_by_another_node_and_by_itself() {
+fn a_request_is_answered_by_another_node_and_by_itself() {
     story(2, |world| async move {
         let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
         a.ask(1, 5);
@@ -168,7 +168,7 @@ fn a_question_is_answered_by_another_node_and_by_itself() {
 }
 
 #[test]
-fn a_killed_process_is_noticed_at_once_and_its_next_life_is_another() {
+fn a_killed_process_is_noticed_at_once_and_restarts_as_a_new_incarnation() {
     story(2, |world| async move {
         let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
         a.ask(1, 1);
@@ -191,7 +191,7 @@ fn a_killed_process_is_noticed_at_once_and_its_next_life_is_another() {
 }
 
 #[test]
-fn a_power_cut_is_noticed_after_a_while_or_by_the_next_life() {
+fn a_power_cut_is_noticed_after_a_while_or_by_the_next_incarnation() {
     story(2, |world| async move {
         let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
         a.ask(1, 1);
@@ -220,7 +220,7 @@ fn a_power_cut_is_noticed_after_a_while_or_by_the_next_life() {
 }
 
 #[test]
-fn a_cut_swallows_calls_until_patience_is_over() {
+fn dialling_over_a_cut_link_times_out() {
     story(2, |world| async move {
         let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
         world.net.cut(1, 0);
@@ -272,7 +272,7 @@ fn strangers_and_old_copies_are_refused_by_name() {
 }
 
 #[test]
-fn an_address_is_bound_once_and_only_at_home() {
+fn an_address_is_bound_once_and_only_on_its_own_node() {
     run_seed(SEED, || async {
         let world = World::new(NetworkKind::Datagrams, 2);
         let env = world.env(0);
@@ -319,14 +319,14 @@ fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
         });
         let mut received = Vec::new();
         stream.read_to_end(&mut received).await.unwrap();
-        assert!(received == expected, "{} bytes came, other ones", received.len());
+        assert!(received == expected, "the {} bytes received differ from those sent", received.len());
         drop(stream);
         writer.await.unwrap();
     });
 }
 
 #[test]
-fn a_writer_waits_while_nobody_reads() {
+fn a_writer_blocks_while_the_peer_does_not_read() {
     run_seed(SEED, || async {
         let world = World::new(NetworkKind::Datagrams, 2);
         let (here, there) = (world.env(0), world.env(1));

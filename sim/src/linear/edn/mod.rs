@@ -1,7 +1,7 @@
 //! Jepsen's own histories, `history.edn`: a map for each event, one after the other or in one vector, as
 //! `{:type :invoke, :process 3, :f :write, :value 7, :time 12}`.
 //!
-//! Here are values, which JSON says as it can; `read` and `write` are about events.
+//! This module converts values to and from JSON; `read` and `write` are about events.
 
 mod read;
 #[cfg(test)]
@@ -17,7 +17,7 @@ pub(super) use write::write_files;
 
 use super::record::EDN;
 
-/// JSON where it can say the same, `{"edn": ":timeout"}` elsewhere.
+/// Plain JSON where there is an equivalent, `{"edn": ":timeout"}` elsewhere.
 fn to_json(edn: &Edn) -> Json {
     match edn {
         Edn::Nil => Json::Null,

@@ -88,7 +88,7 @@ fn has_key(event: &Record) -> bool {
     event.key.is_null() && both.len() == 2 && (event.f != "cas" || both[1].is_array())
 }
 
-/// Puts an answer into our words. It may leave out what its question said, and have an error where the value would
+/// Converts an answer to our format. It may omit fields of its invocation, and have an error where the value would
 /// stand.
 fn answer(event: &mut Record, question: Option<&Record>) {
     let is_word = event.value.get(EDN).and_then(Json::as_str).is_some_and(|text| text.starts_with(':'));
@@ -102,7 +102,7 @@ fn answer(event: &mut Record, question: Option<&Record>) {
     event.f = function(event, question);
 }
 
-/// Our word for what a client asks. An answer to a write that says `nil` repeats no value, and makes no delete of it.
+/// Our name for the invoked function. `nil` in the answer to a write is an omitted value, not a delete.
 fn function(event: &Record, question: Option<&Record>) -> String {
     let writes_nothing = event.value.is_null() && question.is_none_or(|question| question.f != "set");
     match &event.f[..] {

@@ -123,11 +123,11 @@ fn independent_keys_are_taken_apart() {
     assert_eq!(events[5].value, Value::Text(Some("4".into())));
     let plain = history.replace("[\"k\" nil]", "nil").replace("[\"k\" 4]", "4");
     let events = History::parse(&plain).unwrap().events;
-    assert!(events.iter().all(|event| event.key == "register"), "a question without a key: the others are lists");
+    assert!(events.iter().all(|event| event.key == "register"), "an invocation without a key: the others are lists");
 }
 
 #[test]
-fn what_is_no_history_is_told_with_its_place() {
+fn a_malformed_history_is_rejected_with_its_position() {
     let reported = |text: &str| History::parse(text).unwrap_err().to_string();
     assert!(reported("{:type :invoke").contains("not EDN"));
     let late = reported("{:type :invoke, :process 1, :f :read}\n{:type :soon, :process 1, :f :read}");

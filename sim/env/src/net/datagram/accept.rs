@@ -1,4 +1,4 @@
-//! The side that is called: guests, and what they say.
+//! The accepting side: inbound sessions (guests) and their packets.
 
 use matrixkv::{
     env::{
@@ -31,7 +31,9 @@ impl Fabric {
             Payload::Hello(hello) => self.greeted(now, endpoint, &channels, *hello, &packet),
             Payload::Envelope(hello, bytes) => self.receive(now, endpoint, &channels, *hello, bytes, &packet),
             Payload::Farewell => self.guest_leaves(endpoint, packet.session),
-            Payload::Welcome(..) | Payload::Refusal(_) | Payload::Reset => unreachable!("said to callers only"),
+            Payload::Welcome(..) | Payload::Refusal(_) | Payload::Reset => {
+                unreachable!("sent only to the dialling side")
+            }
         }
     }
 
@@ -53,7 +55,7 @@ impl Fabric {
     }
 
     fn greeted(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, packet: &Packet) {
-        let own = self.endpoints.get_mut(&endpoint).expect("it is bound");
+        let own = self.endpoints.get_mut(&endpoint).expect("the endpoint is bound");
         let (ours, node) = (own.identity.get(), own.node);
         if let Err(refusal) = judge(&ours, &hello, channels, &mut own.incarnations) {
             return self.refuse_guest(now, (endpoint, channels), hello, refusal, packet);
@@ -66,7 +68,7 @@ impl Fabric {
             let number = self.id();
             let guest =
                 Guest { node: packet.from, session: packet.session, channel: hello.channel, identity: hello.identity };
-            self.endpoints.get_mut(&endpoint).expect("it is bound").admit(number, guest);
+            self.endpoints.get_mut(&endpoint).expect("the endpoint is bound").admit(number, guest);
             self.report_contact(endpoint, hello.identity);
         }
         let welcome = Payload::Welcome(Hello::new(ours, hello.channel), endpoint);
@@ -88,9 +90,9 @@ impl Fabric {
         self.send_back(now, node, packet.from, packet.session, Payload::Refusal(refusal.to_string()));
     }
 
-    /// A guest says something.
+    /// Handles an envelope from a guest.
     fn receive(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, bytes: &[u8], packet: &Packet) {
-        let own = self.endpoints.get_mut(&endpoint).expect("it is bound");
+        let own = self.endpoints.get_mut(&endpoint).expect("the endpoint is bound");
         let node = own.node;
         let Some(number) = own.guest_of.get(&packet.session).copied() else {
             return self.reset(now, node, packet);

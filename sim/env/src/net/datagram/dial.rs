@@ -39,7 +39,7 @@ impl Fabric {
         let session = own.sessions.entry(key).or_insert(Session { number: 0, state: State::Idle, failures: 0 });
         let limits = own.limits;
         match &mut session.state {
-            State::Sulking => self.give_back(endpoint, channel, address, body),
+            State::BackingOff => self.give_back(endpoint, channel, address, body),
             State::Up { .. } => self.send_up(now, endpoint, channel, address, body),
             State::Calling { waiting, bytes: waits, .. } => {
                 let full = waiting.len() >= limits.queue_messages_max || *waits + bytes > limits.queue_bytes_max;
@@ -82,21 +82,23 @@ impl Fabric {
     /// Opens a session.
     fn call(&mut self, now: u64, endpoint: u64, channel: Channel, address: &str, first: (u64, Body)) {
         let number = self.id();
-        let own = self.endpoints.get_mut(&endpoint).expect("it calls");
+        let own = self.endpoints.get_mut(&endpoint).expect("the dialling endpoint exists");
         let key = (channel, address.to_owned());
-        let session = own.sessions.get_mut(&key).expect("it was made for this");
+        let session = own.sessions.get_mut(&key).expect("the session was created before dialling");
         let (until, bytes, waiting) = (now + PATIENCE.as_nanos() as u64, first.0, Waiting::from([first]));
         (session.number, session.state) = (number, State::Calling { until, hellos: 0, waiting, bytes });
         own.called.insert(number, key);
         self.call_again(now, endpoint, number);
     }
 
-    /// Says hello, again where the last one was not answered.
+    /// Sends a hello, or resends it if the last one was not answered.
     pub(in super::super) fn call_again(&mut self, now: u64, endpoint: u64, number: u64) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
         let identity = own.identity.get();
         let node = own.node;
-        let State::Calling { until, hellos, .. } = &mut own.sessions.get_mut(&key).expect("it was called").state else {
+        let State::Calling { until, hellos, .. } =
+            &mut own.sessions.get_mut(&key).expect("a dialled session exists").state
+        else {
             return;
         };
         let (over, pause) = (now >= *until, PAUSE_MIN * (1 << (*hellos).min(10)));
@@ -121,8 +123,8 @@ impl Fabric {
     pub(super) fn arrives_at_caller(&mut self, now: u64, node: usize, packet: Packet) {
         let (endpoint, number) = packet.session;
         let Some((own, (channel, address))) = self.called(endpoint, number) else { return };
-        assert_eq!(own.node, node, "an answer went astray");
-        if matches!(own.sessions[&(channel, address.clone())].state, State::Sulking) {
+        assert_eq!(own.node, node, "an answer reached the wrong node");
+        if matches!(own.sessions[&(channel, address.clone())].state, State::BackingOff) {
             // It comes too late: this session has given up.
             return;
         }
@@ -135,7 +137,7 @@ impl Fabric {
                 self.fail(now, endpoint, number);
             }
             Payload::Reset => self.fail(now, endpoint, number),
-            Payload::Hello(_) | Payload::Farewell => unreachable!("said by callers only, over {channel:?}"),
+            Payload::Hello(_) | Payload::Farewell => unreachable!("sent only by the dialling side, over {channel:?}"),
         }
     }
 
@@ -158,7 +160,7 @@ impl Fabric {
             return self.refuse_answer(now, endpoint, number, hello, refusal);
         }
         let peer = hello.identity;
-        let session = own.sessions.get_mut(&key).expect("it was called");
+        let session = own.sessions.get_mut(&key).expect("a dialled session exists");
         session.failures = 0;
         let before = std::mem::replace(&mut session.state, State::Up { peer, host, node });
         self.report(endpoint, NetworkEvent::PeerUp { channel, address: address.clone(), peer });
@@ -170,7 +172,9 @@ impl Fabric {
     /// An envelope came back over a session.
     fn answered(&mut self, now: u64, endpoint: u64, number: u64, hello: Hello, bytes: &[u8]) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
-        let State::Up { peer, .. } = &mut own.sessions.get_mut(&key).expect("it was called").state else { return };
+        let State::Up { peer, .. } = &mut own.sessions.get_mut(&key).expect("a dialled session exists").state else {
+            return;
+        };
         let envelope: Envelope = wire::decode(bytes).expect("our own envelopes decode");
         let ours = own.identity.get();
         let checked = judge(&ours, &hello, &[key.0], &mut own.incarnations)
@@ -201,8 +205,8 @@ impl Fabric {
     /// A session is over. It gives back what waited, and rests before the next attempt.
     fn fail(&mut self, now: u64, endpoint: u64, number: u64) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
-        let session = own.sessions.get_mut(&key).expect("it was called");
-        let before = std::mem::replace(&mut session.state, State::Sulking);
+        let session = own.sessions.get_mut(&key).expect("a dialled session exists");
+        let before = std::mem::replace(&mut session.state, State::BackingOff);
         let up = matches!(before, State::Up { .. });
         session.failures = if up { 0 } else { session.failures + 1 };
         let pause = PAUSE_MIN * (1 << session.failures.saturating_sub(1).min(10));
@@ -221,7 +225,7 @@ impl Fabric {
     pub(in super::super) fn calm_down(&mut self, endpoint: u64, number: u64) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
         own.called.remove(&number);
-        let session = own.sessions.get_mut(&key).expect("it was called");
+        let session = own.sessions.get_mut(&key).expect("a dialled session exists");
         if session.failures == 0 {
             // Forgotten until the node sends there again: addresses come and go.
             own.sessions.remove(&key);
@@ -239,7 +243,7 @@ impl Fabric {
 
     /// Notifies the other side that a caller is gone.
     pub(super) fn end_session(&mut self, now: u64, endpoint: u64, node: usize, session: &Session, address: &str) {
-        if !matches!(session.state, State::Idle | State::Sulking) {
+        if !matches!(session.state, State::Idle | State::BackingOff) {
             self.speak(now, endpoint, node, session.number, address, Payload::Farewell);
         }
     }
@@ -255,7 +259,7 @@ impl Fabric {
         self.lose_sessions(now, |_, to, alive| to == node && !alive);
     }
 
-    /// `concerned` gets both nodes, and whether the life that answered is still there.
+    /// `concerned` gets both nodes, and whether the incarnation that answered is still there.
     fn lose_sessions(&mut self, now: u64, concerned: impl Fn(usize, usize, bool) -> bool) {
         let alive = |host: &u64| self.endpoints.contains_key(host);
         let mut lost = Vec::new();

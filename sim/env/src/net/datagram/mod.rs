@@ -2,17 +2,17 @@
 //! same promises (see `matrixkv::env::stream_network`) and the same checks (`matrixkv::env::link`), and breaks more of
 //! the rest: envelopes are lost, doubled and overtaken one by one.
 //!
-//! A node that sends to an address opens a session: it says hello until it is welcomed, refused or out of patience.
+//! A node that sends to an address opens a session: it sends hellos until it is welcomed, is refused or times out.
 //!
 //! A body is
 //! - queued while its peer is being called; when that fails it is given back as `Dropped`;
 //! - given back at once while the back-off after a failure lasts, or when the queue is full or no frame can hold it;
-//! - otherwise sent, and the link may lose it; `PeerLost` says that nothing more comes over that session.
+//! - otherwise sent, and the link may lose it; `PeerLost` means that nothing more comes over that session.
 //!
 //! Invariants:
 //! - every envelope is encoded when it is sent and decoded when it arrives, and goes with the identity that its sender
 //!   has at that moment, which is judged as the hello was;
-//! - an envelope for a session or a life that is over is never handed up: it is answered with a reset;
+//! - an envelope for a session or an incarnation that is over is never handed up: it is answered with a reset;
 //! - `Dropped` gives back what was never sent; `PeerLost` comes after all `Dropped` of its session.
 
 mod accept;

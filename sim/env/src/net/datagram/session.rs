@@ -54,7 +54,7 @@ pub(in crate::net) enum Destination {
 #[derive(Clone)]
 pub(in crate::net) enum Payload {
     Hello(Hello),
-    /// The hello of who took the call, and its endpoint.
+    /// The hello of the accepting node, and its endpoint.
     Welcome(Hello, u64),
     /// The sender's identity as of then, and the envelope's encoding.
     Envelope(Hello, Bytes),
@@ -132,7 +132,7 @@ pub(in crate::net) enum State {
         node: usize,
     },
     /// Waits before it calls again.
-    Sulking,
+    BackingOff,
 }
 
 impl Endpoint {
@@ -152,7 +152,7 @@ impl Endpoint {
         }
     }
 
-    /// `body` for the life `to` of a peer, as it goes out.
+    /// `body` for the incarnation `to` of a peer, as it goes out.
     pub fn envelope(&self, channel: Channel, to: Incarnation, body: Body) -> Payload {
         let ours = self.identity.get();
         let envelope: Envelope = self.stamp.envelope(&ours, self.identity.durable(), to, body);
