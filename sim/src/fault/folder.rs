@@ -7,8 +7,9 @@ use matrixkv::types::{ReplicaId, Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Drawn, FaultType, GLANCE, Injected, Site, draw_node,
-    operator::{post, store_of},
+    Drawn, FaultType, GLANCE, Injected, Site,
+    admin::{post, store_of},
+    draw_node,
     power::lose_power_everywhere,
 };
 use crate::{

@@ -4,6 +4,7 @@
 //! A fault acts on any [`Breakable`] cluster. Faults of power, disks and clocks act on the simulated [`World`] alone:
 //! they cannot be done to a machine that is in use.
 
+mod admin;
 mod breakable;
 mod clock;
 mod damage;
@@ -12,7 +13,6 @@ mod folder;
 mod links;
 mod moment;
 mod network;
-mod operator;
 mod ports;
 mod power;
 mod process;
@@ -24,6 +24,7 @@ use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    admin::{Drain, Drained, Move, MoveKind, SplitAt, post},
     breakable::Breakable,
     clock::{ClockDrift, ClockFreeze, ClockJump},
     damage::{BitFlip, Broken, Damage, Part},
@@ -32,7 +33,6 @@ pub use self::{
     links::{BadLink, BadLinks, Worse},
     moment::{AtMoment, Harm, Rush},
     network::{CutOneWay, CutPair, Flapping, Isolate, Network, Reset, Split, Swizzle},
-    operator::{Drain, Drained, Move, Operator, SplitAt, post},
     ports::NewPorts,
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},

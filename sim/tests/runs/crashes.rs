@@ -8,7 +8,7 @@ use matrixkv_sim::{
     check::Moment,
     fault::{
         Access, ArmedCrash, AtMoment, BadLinks, CheckpointCrash, CutOneWay, DiskError, DiskStall, Drain, EmptyFolder,
-        Fault, Harm, Isolate, Kill, KillLoop, Move, Operator, Pause, PowerLoss, PowerLossAll, Reset, Restart, Split,
+        Fault, Harm, Isolate, Kill, KillLoop, Move, MoveKind, Pause, PowerLoss, PowerLossAll, Reset, Restart, Split,
         Worse,
     },
     knobs::{KeyShape, Knobs, Transport},
@@ -211,7 +211,7 @@ fn a_leader_that_hands_over_is_deaf() {
         let mut plan = repeated(secs(6), millis(2500), 9, deaf);
         for n in 0..60 {
             let (group, node) = (n, n as usize * 7 % 4);
-            plan = plan.with(millis(6100 + 380 * n), Move { what: Operator::Leader, group, node });
+            plan = plan.with(millis(6100 + 380 * n), Move { what: MoveKind::Leader, group, node });
         }
         must_hold(few_keys(seed), plan, "at-transfer", 7);
     }

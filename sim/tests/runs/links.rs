@@ -7,7 +7,7 @@ use crate::support::{
     LENGTH, at_least, busy, crowd, everywhere, millis, must_hold, patient, repeated, secs, splitting,
 };
 use matrixkv_sim::{
-    fault::{BadLinks, CutPair, Fault, Flapping, Isolate, Kill, Move, Operator, Reset, Stranger, Swizzle, Who, Worse},
+    fault::{BadLinks, CutPair, Fault, Flapping, Isolate, Kill, Move, MoveKind, Reset, Stranger, Swizzle, Who, Worse},
     knobs::{Knobs, Transport},
     plan::Plan,
     target::Target,
@@ -102,7 +102,7 @@ pub fn writes_that_time_out_commit_late() {
 /// planted bug `retry-unknown-write`.
 #[test]
 pub fn forwarded_writes_while_leaders_change() {
-    let moves = |n: u32| Move { what: Operator::Leader, group: n as u64, node: n as usize % 5 };
+    let moves = |n: u32| Move { what: MoveKind::Leader, group: n as u64, node: n as usize % 5 };
     let knobs = Knobs { shards: 2, shard_capacity: 64 << 20, ..crowd(patient(splitting(20))) };
     let report = must_hold(knobs, repeated(secs(6), millis(100), 230, moves));
     at_least(&report, "fault transfer-leader", 60);

@@ -103,7 +103,7 @@ pub fn disks_err_as_all_is_healed() {
 
 /// The disks of nodes are nearly full, two at a time, and then all at once: writes are refused before one fails, and
 /// accepted again when there is free space; reads go on all the while, and so do removals. Aims at linearizability and
-/// liveness. Seen to fail with the planted bug `look-for-room-once`, and when a store refuses removals as early as
+/// liveness. Seen to fail with the planted bug `check-space-once`, and when a store refuses removals as early as
 /// writes.
 #[test]
 #[ignore = "long: run by `.ci/run`"]

@@ -6,7 +6,7 @@ use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
     fault::{
-        AtMoment, BadLinks, Drain, Fault, Harm, Isolate, Kill, Move, Operator, PowerLoss, PowerLossAll, SplitAt, Worse,
+        AtMoment, BadLinks, Drain, Fault, Harm, Isolate, Kill, Move, MoveKind, PowerLoss, PowerLossAll, SplitAt, Worse,
     },
     knobs::{Knobs, LONG_DOWN_TIME, Links},
     plan::Plan,
@@ -47,7 +47,7 @@ pub fn leaders_are_removed() {
     let mut plan = Plan::empty(LENGTH);
     for n in 0..60 {
         let (group, node) = (n / 5, n as usize % 5);
-        plan = plan.with(secs(8) + millis(250) * n as u32, Move { what: Operator::Remove, group, node });
+        plan = plan.with(secs(8) + millis(250) * n as u32, Move { what: MoveKind::Remove, group, node });
     }
     for seed in [41, 141] {
         let report = must_hold(moving(seed), plan.clone());
@@ -63,9 +63,9 @@ pub fn removed_replicas_are_gone_whatever_they_heard() {
     let mut plan = Plan::empty(LENGTH);
     for n in 0..8 {
         let (node, group) = (n as usize % 5, n);
-        plan = plan.with(secs(6 + 2 * n), Move { what: Operator::Remove, group, node });
+        plan = plan.with(secs(6 + 2 * n), Move { what: MoveKind::Remove, group, node });
         plan = plan.with(millis(6050 + 2000 * n), Isolate { node: Target::Node(node), lasts: millis(1500) });
-        plan = plan.with(millis(7700 + 2000 * n), Move { what: Operator::Add, group, node });
+        plan = plan.with(millis(7700 + 2000 * n), Move { what: MoveKind::Add, group, node });
     }
     for seed in [43, 143] {
         let knobs = moving(seed);
@@ -167,7 +167,7 @@ pub fn peers_notify_a_replica_that_was_replaced() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn everything_moves_at_once() {
-    let what = [Operator::Leader, Operator::Add, Operator::Remove];
+    let what = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
     let mut plan = repeated(secs(4), millis(400), 40, |n| Move {
         what: what[n as usize % 3],
         group: n as u64 * 7,
@@ -189,7 +189,7 @@ pub fn everything_moves_at_once() {
 /// its leadership move and it splits. Aims at linearizability. Seen to fail with the planted bug `export-from-newest`.
 #[test]
 pub fn exports_go_on_while_replicas_move() {
-    let what = [Operator::Leader, Operator::Add, Operator::Remove];
+    let what = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
     let plan =
         repeated(secs(5), millis(400), 30, |n| Move { what: what[n as usize % 3], group: 0, node: n as usize % 5 });
     let asks = |client: usize| {

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use matrixkv_sim::{
-    fault::{BadLinks, Drain, EmptyFolder, Fault, Isolate, Kill, Move, NewPorts, Operator, PowerLossAll, Split, Worse},
+    fault::{BadLinks, Drain, EmptyFolder, Fault, Isolate, Kill, Move, MoveKind, NewPorts, PowerLossAll, Split, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -20,7 +20,7 @@ pub fn the_orders_of_an_old_prophet_come_late() {
         let knobs = patient(moving(seed));
         let links = Links { late: 0.1, late_by: millis(1500), ..knobs.links };
         let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };
-        let what = [Operator::Add, Operator::Remove];
+        let what = [MoveKind::Add, MoveKind::Remove];
         let mut plan = repeated(secs(6), millis(250), 80, |n| Move {
             what: what[n as usize % 2],
             group: n as u64 * 5,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, Operator, Rush, SplitAt, Worse},
+    fault::{AtMoment, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, MoveKind, Rush, SplitAt, Worse},
     knobs::{KeyShape, Knobs, Links},
     target::Target,
 };
@@ -71,7 +71,7 @@ pub fn shards_split_while_a_follower_is_away() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn stale_routes_everywhere() {
     for seed in [37, 137] {
-        let transfer = |n: u32| Move { what: Operator::Leader, group: 3 * n as u64, node: n as usize % 5 };
+        let transfer = |n: u32| Move { what: MoveKind::Leader, group: 3 * n as u64, node: n as usize % 5 };
         let mut plan = repeated(millis(2500), millis(250), 60, transfer);
         for n in 0..24 {
             let (a, b) = (n % 5, (n + 1 + n / 5 % 4) % 5);
@@ -88,7 +88,7 @@ pub fn stale_routes_everywhere() {
 /// twice. Aims at consistent ranges and members. Seen to fail when a destroyed replica leaves no tombstone.
 #[test]
 pub fn splits_in_quick_succession_while_replicas_move() {
-    let what = [Operator::Add, Operator::Remove];
+    let what = [MoveKind::Add, MoveKind::Remove];
     let knobs = splitting(38);
     let links = Links { late: 0.2, late_by: millis(1500), duplicate: 0.3, ..knobs.links };
     let late = BadLinks { kind: Worse::Reorder, links, lasts: secs(24) };

@@ -109,7 +109,7 @@ impl FaultType for SplitAt {
 /// The change that an administrator asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
-pub enum Operator {
+pub enum MoveKind {
     /// The leadership moves to a store.
     Leader,
     /// A replica comes to a store.
@@ -118,8 +118,8 @@ pub enum Operator {
     Remove,
 }
 
-impl Operator {
-    const ALL: &[Operator] = <Self as strum::VariantArray>::VARIANTS;
+impl MoveKind {
+    const ALL: &[MoveKind] = <Self as strum::VariantArray>::VARIANTS;
 }
 
 /// A leadership or a replica moves.
@@ -127,7 +127,7 @@ impl Operator {
 #[serde(deny_unknown_fields)]
 pub struct Move {
     /// The change.
-    pub what: Operator,
+    pub what: MoveKind,
     /// The number picks the shard.
     pub group: u64,
     /// To, or from, the store of this node.
@@ -144,7 +144,7 @@ impl FaultType for Move {
 
     fn draw(name: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
-        Move { what: Operator::ALL[nth], group: rng.below(64), node: draw_node(knobs, rng) }
+        Move { what: MoveKind::ALL[nth], group: rng.below(64), node: draw_node(knobs, rng) }
     }
 
     fn nodes(&self) -> Vec<usize> {
@@ -162,7 +162,7 @@ impl FaultType for Move {
         let all = shards(cluster, asked).await.and_then(|shards| shards.shards).unwrap_or_default();
         let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped };
         let shard = all[index as usize].shard_id;
-        if self.what == Operator::Remove {
+        if self.what == MoveKind::Remove {
             cluster.record().observer.may_shrink(ShardId(shard));
         }
         let body = format!("{{\"command\":\"{}\",\"shard\":{shard},\"store\":{store}}}", self.name());
@@ -171,9 +171,9 @@ impl FaultType for Move {
         }
         let (shard, store) = (ShardId(shard), StoreId(store));
         let what = match self.what {
-            Operator::Leader => format!("an administrator moves the leadership of {shard} to {store}"),
-            Operator::Add => format!("an administrator adds a replica of {shard} on {store}"),
-            Operator::Remove => format!("an administrator removes the replica of {shard} from {store}"),
+            MoveKind::Leader => format!("an administrator moves the leadership of {shard} to {store}"),
+            MoveKind::Add => format!("an administrator adds a replica of {shard} on {store}"),
+            MoveKind::Remove => format!("an administrator removes the replica of {shard} from {store}"),
         };
         site.report(Duration::ZERO, &what);
         Injected::Yes
