@@ -17,7 +17,7 @@ status_has() {
 }
 writes() { [ "$(ask "$1" /set -d "{\"key\":\"$2\",\"value\":\"$3\"}")" = "{\"key\":\"$2\",\"error\":\"\"}" ]; }
 reads() { [ "$(ask "$1" "/get?key=$2")" = "{\"key\":\"$2\",\"value\":\"$3\",\"error\":\"\",\"found\":true}" ]; }
-# curl says 7 where nobody listens.
+# curl exits with 7 if the port is closed.
 refuses() {
     local status=0
     ask "$1" /health || status=$?

@@ -161,7 +161,7 @@ impl Observed {
             // The last store that went took the majority along.
             since_ms: self.silences(missing).min(),
             under_way: "they are served again as soon as most of their replicas are back".into(),
-            remedy: "start these nodes again, or mend their connections; docs/disasters.md has what to do if their \
+            remedy: "start these nodes again, or repair their connections; docs/disasters.md has what to do if their \
                      disks are lost"
                 .into(),
         })
@@ -184,9 +184,9 @@ impl Observed {
             Leader::Waits => {
                 return Some(Problem {
                     severity: Severity::Notice,
-                    what: "Prophet's leader is new, and has not heard of all stores and shards yet".into(),
+                    what: "Prophet's leader is new, and still lacks heartbeats of some stores and shards".into(),
                     since_ms: None,
-                    under_way: "it repairs and moves nothing before".into(),
+                    under_way: "until then it repairs and moves nothing".into(),
                     remedy: String::new(),
                 });
             }
@@ -290,7 +290,7 @@ impl Observed {
             severity: Severity::Notice,
             what: format!("the upgrade to a newer build waits for {behind}"),
             since_ms: None,
-            under_way: "all is served but the additions of the newer build".into(),
+            under_way: "all requests are served, but the newer build's features are off".into(),
             remedy: "start these nodes with the newer build, or `matrixkv ctl remove-store` those that are gone".into(),
         })
     }

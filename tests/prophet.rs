@@ -553,7 +553,7 @@ fn an_operator_ends_when_the_store_of_its_learner_is_silent() {
         prophet.heartbeat(second, 20, 1).unwrap();
     }
     let ProphetReply::Operators { recent, .. } = prophet.ask(10, ProphetRequest::Operators) else { panic!() };
-    let is_given_up = |outcome: &str| outcome == "cancelled: the store that it fills is not heard of";
+    let is_given_up = |outcome: &str| outcome == "cancelled: the target store is silent";
     assert!(recent.iter().any(|ended| is_given_up(&ended.outcome)), "{recent:?}");
     assert_eq!(prophet.shard_heartbeat(&left, &[])[0].step, ShardStep::Remove(learner));
 }

@@ -19,6 +19,9 @@ const RIDDLES: [&str; 8] = ["Whoever", "Whatever", "What ", "Who ", "Nobody", "S
 /// The field has other words for these, see docs/glossary.md.
 const BANNED: [&str; 9] = ["tomb", "tombs", "bury", "entomb", "heir", "heirs", "untimely", "dice", "births"];
 
+/// Comments, names and messages name the client, node or replica that acts.
+const VAGUE: [&str; 5] = ["whoever", "nobody", "somebody", "anybody", "everybody"];
+
 /// These are plain English in a sentence, but no part of a name.
 const BANNED_NAMES: [&str; 14] = [
     "wish", "tell", "told", "say", "said", "life", "death", "dying", "born", "unborn", "strike", "struck", "room",
@@ -92,7 +95,8 @@ fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
 /// The lines of all these files for which `is_wrong`, with their places.
 fn wrong_lines(folders: &[&str], is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
     let mut wrong = Vec::new();
-    for path in folders.iter().flat_map(|folder| files(folder, "rs")) {
+    // This file lists the wrong words.
+    for path in folders.iter().flat_map(|folder| files(folder, "rs")).filter(|path| !path.ends_with(file!())) {
         let text = fs::read_to_string(&path).unwrap();
         let lines = text.lines().enumerate().filter(|(_, line)| is_wrong(line));
         let name = path.strip_prefix(ROOT).unwrap().display();
@@ -128,21 +132,12 @@ fn comments_name_what_they_speak_of() {
 }
 
 #[test]
-fn comments_name_who_acts() {
-    let is_vague = |word: &str| ["whoever", "nobody", "somebody", "anybody", "everybody"].contains(&word);
-    let wrong = wrong_lines(&["src", "sim/src", "sim/env/src"], |line| {
-        comment(line).is_some_and(|text| words(text).any(is_vague))
-    });
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
 fn the_words_are_those_of_the_field() {
     let has = |text: &str, banned: &[&str]| words(text).flat_map(parts).any(|part| banned.contains(&part.as_str()));
-    let wrong = wrong_lines(&["src", "sim/src", "sim/env/src"], |line| {
+    let wrong = wrong_lines(&["src", "sim", "tests"], |line| {
         // The name of a test is a sentence.
         let is_prose = comment(line).is_some() || line.contains('"') || line.ends_with("() {");
-        has(line, &BANNED) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
+        has(line, &BANNED) || has(line, &VAGUE) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

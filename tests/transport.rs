@@ -340,8 +340,8 @@ fn hello(hello: Hello) -> Vec<u8> {
 async fn strangers_and_cut_frames_do_no_harm() {
     let mut b = Node::start(identity(2, 9, 1)).await;
     let received = talk(&b.address, b"GET /status HTTP/1.1\r\nHost: b\r\n\r\n".to_vec()).await;
-    assert!(String::from_utf8_lossy(&received).contains("not from a MatrixKV peer"));
-    assert!(b.refused().await.1.contains("not from a MatrixKV peer"));
+    assert!(String::from_utf8_lossy(&received).contains("not a MatrixKV peer"));
+    assert!(b.refused().await.1.contains("not a MatrixKV peer"));
 
     let ours = identity(1, 9, 1);
     let mut frames = hello(Hello::new(ours, Channel::Client));

@@ -66,7 +66,7 @@ pub async fn open(env: RealEnv, links: Links, address: SocketAddr, config: &Conf
 }
 
 async fn panic(State(env): State<RealEnv>) {
-    env.spawn("on purpose", async { panic!("the fault hook was told to") });
+    env.spawn("on purpose", async { panic!("a panic that the fault hook ordered") });
 }
 
 async fn reported(State(hook): State<Hook>) -> String {

@@ -22,7 +22,7 @@ use crate::{
 
 /// The options of `inspect`.
 #[derive(Debug, Args)]
-#[command(after_help = "Exit codes: 0 it adds up, 1 it does not or cannot be read, 2 usage.\n\n\
+#[command(after_help = "Exit codes: 0 the data are consistent, 1 they are not or cannot be read, 2 usage.\n\n\
     The node must be stopped. Nothing in the folder is changed.")]
 pub struct InspectArgs {
     /// The folder: a configuration's dir-data
@@ -50,7 +50,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
     let Inspection { replicas, waiting, tombstones, rows, bytes, garbage_ranges, garbage_rows, orphans, .. } = found;
     let Inspection { installing, installing_rows, .. } = found;
     println!("replicas  {replicas} with data, {waiting} that wait for a snapshot; {tombstones} tombstones");
-    println!("rows      {rows} of replicas ({}), {orphans} of nobody", BinaryBytes(bytes));
+    println!("rows      {rows} of replicas ({}), {orphans} without an owner", BinaryBytes(bytes));
     if installing > 0 {
         println!("snapshots {installing} replicas are being replaced, and have {installing_rows} rows meanwhile");
     }
@@ -60,7 +60,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         println!("FAULT     and {} more", found.faults_untold);
     }
     if args.swept && garbage_ranges > 0 {
-        println!("FAULT     not all is swept");
+        println!("FAULT     some garbage is not swept");
         return ExitCode::FAILURE;
     }
     if found.faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

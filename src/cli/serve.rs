@@ -55,9 +55,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         tracing::warn!("this node is insecure: {exposure}");
     }
     if !config.security.token_auth {
-        tracing::warn!(
-            "security.token-auth = false: this node asks nobody for a token, and everybody may do everything"
-        );
+        tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
     }
     if let Some(Err(error)) = args.fault_hook.map(hook::check) {
         eprintln!("matrixkv: {error}");

@@ -52,7 +52,7 @@ impl Answer {
 /// A connection for several requests.
 pub struct Connection {
     host: String,
-    /// The header that says who asks.
+    /// The header with the user's token.
     authorization: Option<String>,
     sender: SendRequest<Full<Bytes>>,
 }

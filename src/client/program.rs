@@ -159,7 +159,7 @@ impl<E: Env> Client<E> {
         if answer.status != 200 {
             return Err(failure(&answer));
         }
-        page(&answer.body).ok_or_else(|| Failure::NotNow("a scan was answered with something else".into()))
+        page(&answer.body).ok_or_else(|| Failure::NotNow("a scan got a reply of an unexpected type".into()))
     }
 
     /// Sends a request to the first node that can be reached: for paths that have no function here.

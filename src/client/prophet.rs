@@ -126,7 +126,7 @@ impl<E: Env> ProphetClient<E> {
                 }
                 Ok(found) => {
                     why = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
-                    tracing::warn!(why, "a configured client URL is not believed");
+                    tracing::warn!(why, "the answer of a configured client URL is ignored");
                     if !is_ours {
                         return Err(why);
                     }

@@ -228,7 +228,7 @@ impl<E: Env> Router<E> {
             let rows_left = (rows_max - rows.len()) as u32;
             let op = Op::Scan { range: part, rows_max: rows_left, bytes_max: bytes_left };
             let Answer::Rows { rows: more, next } = self.execute(op).await? else {
-                return Err(Failure::NotNow("a scan was answered with something else".into()));
+                return Err(Failure::NotNow("a scan got a reply of an unexpected type".into()));
             };
             bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             rows.extend(more);

@@ -55,6 +55,7 @@ pub(super) fn put_mark(transaction: &WriteTransaction, mark: Mark) -> Result<(),
 /// The mark in the file.
 pub(super) fn mark(transaction: &ReadTransaction) -> Result<Mark, EngineError> {
     let row = transaction.open_table(MARK).map_err(EngineError::disk)?.get(()).map_err(EngineError::disk)?;
-    let (number, sum) = row.ok_or_else(|| EngineError::Damaged("the file says not how far it goes".into()))?.value();
+    let (number, sum) =
+        row.ok_or_else(|| EngineError::Damaged("the file lacks the number of its last batch".into()))?.value();
     Ok(Mark { number, sum })
 }

@@ -113,12 +113,12 @@ impl Journal {
     pub fn open<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>), EngineError> {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
-            io::ErrorKind::NotFound => error("it is missing, and with it what was committed last"),
+            io::ErrorKind::NotFound => error("it is missing, and the latest commits with it"),
             _ => EngineError::disk(found),
         })?;
         let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
         file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
-        let lacks = || error("it does not hold all that was made durable: the disk is damaged");
+        let lacks = || error("it lacks batches that were synced: the disk is damaged");
         let (head, segments) =
             bytes.split_at_checked(HEAD_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(lacks)?;
         let segment_bytes = segments.len() / 2;
@@ -131,10 +131,7 @@ impl Journal {
             let (mut rows, mut synced) = (Layer::new(), 0);
             (journal.segment, journal.at) = (segment, 0);
             for record in records {
-                layers::add(
-                    &mut rows,
-                    record.decode().ok_or_else(|| error("a record holds what this build cannot read"))?,
-                );
+                layers::add(&mut rows, record.decode().ok_or_else(|| error("this build cannot decode a record"))?);
                 journal.last = Mark { number: record.number, sum: record.sum };
                 journal.at += record.bytes();
                 if record.number <= durable {

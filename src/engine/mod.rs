@@ -168,7 +168,7 @@ impl Engine {
         let is_there = |path: &Path| path.file_name().is_some_and(|name| names.iter().any(|other| *name == **other));
         if !is_there(path) {
             if is_there(&beside(path)) && Journal::was_used(disk, &beside(path))? {
-                let why = "it is missing; the journal beside it holds what was committed last";
+                let why = "it is missing; the journal beside it has the latest commits";
                 return Err(EngineError::Disk(format!("{}: {why}", path.display())));
             }
             Self::create(disk, path, sizes.segment_bytes)?;

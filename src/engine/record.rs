@@ -63,7 +63,7 @@ pub(super) fn encode(seed: u64, number: u64, changes: &AllChanges) -> (Vec<u8>, 
             record.put_slice(value.as_deref().unwrap_or_default());
         }
     }
-    assert_eq!(record.len(), length, "a record is as long as was said");
+    assert_eq!(record.len(), length, "a record has its computed length");
     let sum = sum(seed, &record[8..]);
     record[..8].copy_from_slice(&sum.to_le_bytes());
     (record, sum)

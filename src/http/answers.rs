@@ -215,7 +215,7 @@ struct StoreView {
     shard_count: u64,
     leader_count: u64,
     state: &'static str,
-    /// `null` if Prophet's leader has not heard of it since it leads.
+    /// `null` if Prophet's leader has had no heartbeat of it since it leads.
     last_heartbeat_ms_ago: Option<u64>,
     /// Whether it has missed several heartbeats.
     silent: bool,

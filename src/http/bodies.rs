@@ -67,7 +67,7 @@ pub(super) async fn read_body<E: Env>(front: &Front<E>, body: Body) -> Result<Re
             let why = format!("the body is larger than {max} bytes (limits.body-bytes-max)");
             Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why))
         }
-        Err(error) => Err(ApiError::bad("", format!("the body did not arrive whole: {error}"))),
+        Err(error) => Err(ApiError::bad("", format!("the body is incomplete: {error}"))),
     }
 }
 

@@ -75,7 +75,7 @@ pub(super) async fn export<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -
             let answer = json(StatusCode::OK, &Page::from(page));
             hold(&front.memory, answer).await.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
         }
-        Ok(_) => refused(&Failure::NotNow("an export was answered with something else".into())),
+        Ok(_) => refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }

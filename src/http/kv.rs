@@ -197,7 +197,7 @@ fn condition(headers: &HeaderMap) -> Result<When, ApiError> {
 fn version(tag: &HeaderValue) -> Result<u64, ApiError> {
     let text = tag.to_str().ok().and_then(|text| text.strip_prefix('"')?.strip_suffix('"'));
     let number = text.and_then(|text| text.parse().ok());
-    let why = || format!("if-match: {tag:?} is none; the ETag of a read with its quotes, or * are valid");
+    let why = || format!("if-match: {tag:?} is not an ETag; the ETag of a read with its quotes, or * are valid");
     number.ok_or_else(|| ApiError::bad("", why()))
 }
 

@@ -66,7 +66,7 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
             let answer = json(StatusCode::OK, &Scanned { rows, next, next_base64, error: String::new() });
             hold(&front.memory, answer).await.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
         }
-        Ok(_) => refused(&Failure::NotNow("a scan was answered with something else".into())),
+        Ok(_) => refused(&Failure::NotNow("a scan got a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }
@@ -138,13 +138,13 @@ pub(super) async fn admin<E: Env>(front: Front<E>, body: Body) -> Response {
     };
     let admin: Admin = match serde_json::from_slice(&body) {
         Ok(admin) => admin,
-        Err(error) => return plain_error(&ApiError::bad("", format!("the body is no command: {error}"))),
+        Err(error) => return plain_error(&ApiError::bad("", format!("the body is not a command: {error}"))),
     };
     let request = AdminRequest::from(admin);
     front.audit(&request);
     match front.router.ask_prophet_for(ProphetRequest::Admin(request)).await {
         Ok(ProphetReply::Accepted) => json(StatusCode::OK, &Done::default()),
-        Ok(_) => refused(&Failure::NotNow("Prophet answered something else".into())),
+        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }
@@ -195,7 +195,7 @@ pub(super) async fn known_operators<E: Env>(front: &Front<E>) -> Result<Operator
         ProphetReply::Operators { running, recent, decisions, total } => {
             Ok(Operators { running, recent, decisions, total })
         }
-        _ => Err(Failure::NotNow("Prophet answered something else".into())),
+        _ => Err(Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
     }
 }
 
@@ -215,7 +215,7 @@ pub(super) async fn explain<E: Env>(Authorized(front): Authorized<E>, uri: Uri) 
         Ok(ProphetReply::Explained(explanation)) => {
             json(StatusCode::OK, &Explained { explanation, error: String::new() })
         }
-        Ok(_) => refused(&Failure::NotNow("Prophet answered something else".into())),
+        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }

@@ -28,7 +28,7 @@ pub(super) async fn show<E: Env>(front: Front<E>) -> Response {
         Ok(ProphetReply::Settings(settings)) => {
             json(StatusCode::OK, &Shown { settings: settings.describe(), error: String::new() })
         }
-        Ok(_) => refused(&Failure::NotNow("Prophet answered something else".into())),
+        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }
@@ -48,12 +48,12 @@ pub(super) async fn set<E: Env>(front: Front<E>, body: Body) -> Response {
     };
     let Change { key, value } = match serde_json::from_slice(&body) {
         Ok(change) => change,
-        Err(error) => return plain_error(&ApiError::bad("", format!("the body is no key with its value: {error}"))),
+        Err(error) => return plain_error(&ApiError::bad("", format!("the body is not a key with its value: {error}"))),
     };
     front.audit(&format!("set {key} to {value}"));
     match front.router.ask_prophet_for(ProphetRequest::SetSetting { key, value }).await {
         Ok(ProphetReply::Accepted) => json(StatusCode::OK, &Done::default()),
-        Ok(_) => refused(&Failure::NotNow("Prophet answered something else".into())),
+        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }

@@ -85,7 +85,7 @@ async fn show<E: Env>(front: &Front<E>) -> Response {
             let users = users.unwrap_or_default().iter().map(View::from).collect();
             json(StatusCode::OK, &Users { users, error: String::new() })
         }
-        Ok(_) => refused(&Failure::NotNow("Prophet answered something else".into())),
+        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }
@@ -96,7 +96,7 @@ async fn change<E: Env>(front: &Front<E>, body: Body) -> Response {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };
-    let change = serde_json::from_slice(&body).map_err(|error| format!("the body is no command: {error}"));
+    let change = serde_json::from_slice(&body).map_err(|error| format!("the body is not a command: {error}"));
     let (name, user) = match change.and_then(asked) {
         Ok(change) => change,
         Err(why) => return plain_error(&ApiError::bad("", why)),
@@ -114,7 +114,7 @@ async fn change<E: Env>(front: &Front<E>, body: Body) -> Response {
             within(&front.env, front.limits.request_deadline, known).await;
             json(StatusCode::OK, &Done::default())
         }
-        Ok(_) => refused(&Failure::NotNow("Prophet answered something else".into())),
+        Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }

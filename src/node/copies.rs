@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn a_folder_forgets_its_oldest_lives() {
         let versions: Vec<_> = (0..VERSIONS_MAX as u64).map(|n| version(Incarnation(100 + n), n)).collect();
-        assert!(holds(&versions, version(Incarnation(99), 5)), "nobody can tell any more");
+        assert!(holds(&versions, version(Incarnation(99), 5)), "the version is too old to be judged");
         assert!(!holds(&versions, version(Incarnation(1 << 32 | 101), 0)));
         assert!(
             !holds(&versions[1..], version(Incarnation(99), 0)),

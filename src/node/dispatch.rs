@@ -209,7 +209,7 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Member, Request::Join(request)) => {
                 let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
                 if !self.parts.inboxes.to_prophet(prophet::Input::Join { ticket, request }) {
-                    let reply = Response::Join(JoinReply::Later("Prophet is not up here yet".into()));
+                    let reply = Response::Join(JoinReply::Later("Prophet has not started on this node yet".into()));
                     self.parts.prophet_tickets.answer(&self.parts.network, ticket.0, reply);
                 }
             }
@@ -241,7 +241,7 @@ impl<E: Env> Dispatcher<E> {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Routes => drop(reply.send(self.routes())),
-            Request::Prophet(_) | Request::Join(_) => unreachable!("those go to Prophet's addresses"),
+            Request::Prophet(_) | Request::Join(_) => unreachable!("requests for Prophet go to Prophet's addresses"),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }
     }

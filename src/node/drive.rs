@@ -276,7 +276,7 @@ mod tests {
         let driver = drive(env.clone(), engine, Hangs(held), inbox, pace, |_, _| {});
         env.spawn("driver", async move { end.send(driver.await.map(drop)).unwrap() });
         let reported = within(&env, limit * 50, watch.watch(env.clone(), limit)).await;
-        assert!(reported.is_some(), "nobody noticed");
+        assert!(reported.is_some(), "the watchdog did not notice");
         drop((release, input));
         ended.await.unwrap().unwrap();
         let files = env.disk().list(&folder).unwrap();

@@ -39,7 +39,7 @@ impl<E: Env> ProphetTask<E> {
         }
         match self.listen(inbox).await? {
             Some(member) => {
-                tracing::info!(member, "a living cluster counts this node as a member: it joins instead of founding");
+                tracing::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
                 self.join(engine, inbox, vec![member]).await
             }
             None => self.found(engine).await,
@@ -109,7 +109,7 @@ impl<E: Env> ProphetTask<E> {
             Input::Raft { from, .. } => return from.map(|member| member.peer_address),
             Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),
             Input::Join { ticket, .. } => {
-                (ticket, Response::Join(JoinReply::Later("Prophet is not up here yet".into())))
+                (ticket, Response::Join(JoinReply::Later("Prophet has not started on this node yet".into())))
             }
             _ => return None,
         };
@@ -141,7 +141,7 @@ impl<E: Env> ProphetTask<E> {
                         let mut batch = Batch::new(engine.view());
                         Prophet::write_joined(id, &mut batch);
                         self.commit(engine, batch).await?;
-                        tracing::info!(%cluster, %id, "taken in by Prophet");
+                        tracing::info!(%cluster, %id, "joined Prophet");
                         return self.become_member(cluster, id).await;
                     }
                     Some(JoinReply::Refused(why)) => {
@@ -149,7 +149,7 @@ impl<E: Env> ProphetTask<E> {
                     }
                     Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
                     Some(JoinReply::Later(why)) if why != logged => {
-                        tracing::info!(address, why, "not taken in yet");
+                        tracing::info!(address, why, "not a member of Prophet yet");
                         logged = why;
                     }
                     Some(JoinReply::NotLeader(_) | JoinReply::Later(_)) | None => {}
@@ -184,7 +184,7 @@ impl<E: Env> ProphetTask<E> {
 
 fn refuse_to_found(peer: &Identity) -> NodeError {
     NodeError::Identity(format!(
-        "this data folder is empty and `join` is empty, but {} of the living {} knows this address: founding a second cluster \
+        "this data folder is empty and `join` is empty, but {} of the running {} knows this address: founding a second cluster \
          beside it is refused. Name a member of that cluster in `join`; if a new cluster is wanted, give it other addresses",
         peer.node, peer.cluster
     ))

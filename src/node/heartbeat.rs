@@ -68,7 +68,7 @@ impl<E: Env> HeartbeatClient<E> {
                     return Ok((cluster, store));
                 }
                 Ok(ProphetReply::Refused(why)) => return Err(NodeError::Identity(format!("Prophet refuses: {why}"))),
-                Ok(other) => tracing::warn!(?other, "Prophet answered something else"),
+                Ok(other) => tracing::warn!(?other, "Prophet sent a reply of an unexpected type"),
                 Err(why) if self.parts.env.now() >= warn_at => {
                     tracing::warn!(why, "this node cannot register with Prophet yet, and keeps trying");
                     warn_at = self.parts.env.now() + WARNING_PAUSE;

@@ -43,7 +43,7 @@ pub struct NodeOptions {
 /// The reason why a node ended by itself.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NodeError {
-    /// It cannot start with this configuration. The text says how to mend it.
+    /// It cannot start with this configuration. The text has the remedy.
     #[error("{0}")]
     Start(String),
     /// The disk failed.

@@ -37,12 +37,12 @@ impl Prophet {
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
             AdminRequest::GiveUp(store) if self.is_gone(store) => Ok(None),
             AdminRequest::GiveUp(store) => self.check_loss(store).map(|()| Some((store, StoreState::Lost))),
-            AdminRequest::RemoveMember(_) => unreachable!("it is no matter of stores"),
+            AdminRequest::RemoveMember(_) => unreachable!("it was handled above"),
         };
         match done {
             Ok(None) => Some(ProphetReply::Accepted),
             Ok(Some((store, state))) => {
-                self.decide(format!("an operator sets {} to {}", self.name_of(store), state.name()));
+                self.decide(format!("an administrator sets {} to {}", self.name_of(store), state.name()));
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
             Err(why) => Some(ProphetReply::Refused(why)),
@@ -53,7 +53,7 @@ impl Prophet {
         let known = self.meta().is_some_and(|meta| meta.shards().contains_key(&shard));
         match self.view.shards.get(&shard) {
             Some(heartbeat) => Ok(heartbeat),
-            None if known => Err(format!("{shard} has no leader that Prophet has heard of")),
+            None if known => Err(format!("{shard} has no leader that Prophet knows of")),
             None => Err(format!("there is no {shard}")),
         }
     }
@@ -73,8 +73,10 @@ impl Prophet {
         if heartbeat.route.leader.is_some_and(|leader| leader.replica == peer.replica) {
             return Ok(None);
         }
-        let draft =
-            OperatorDraft { lead: Some(peer.replica), ..OperatorDraft::new(Kind::Admin, "an operator wants it") };
+        let draft = OperatorDraft {
+            lead: Some(peer.replica),
+            ..OperatorDraft::new(Kind::Admin, "an administrator asked for it")
+        };
         self.start(shard, draft).map(|()| None)
     }
 
@@ -85,7 +87,8 @@ impl Prophet {
         if let Some(why) = cluster.unfit(&heartbeat.route.shard, store) {
             return Err(format!("{store} takes no replica of {shard}: {why}"));
         }
-        let draft = OperatorDraft { add: Some(store), ..OperatorDraft::new(Kind::Admin, "an operator wants it") };
+        let draft =
+            OperatorDraft { add: Some(store), ..OperatorDraft::new(Kind::Admin, "an administrator asked for it") };
         self.start(shard, draft).map(|()| None)
     }
 
@@ -100,8 +103,10 @@ impl Prophet {
         if peer.role == PeerRole::Voter && !self.leaves_a_majority(heartbeat, peer) {
             return Err(format!("without the replica on {store}, too few voters of {shard} are in service"));
         }
-        let draft =
-            OperatorDraft { remove: Some(peer.replica), ..OperatorDraft::new(Kind::Admin, "an operator wants it") };
+        let draft = OperatorDraft {
+            remove: Some(peer.replica),
+            ..OperatorDraft::new(Kind::Admin, "an administrator asked for it")
+        };
         self.start(shard, draft).map(|()| None)
     }
 
@@ -162,7 +167,7 @@ impl Prophet {
         }
     }
 
-    /// A new leader of Prophet waits for a store that it has not heard of.
+    /// A new leader of Prophet waits for the first heartbeat of a store.
     fn may_live(&self, store: StoreId) -> Option<String> {
         let is_new = !self.view.stores.contains_key(&store) && self.contact(store) == Contact::Answers;
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.name_of(store)))
@@ -175,7 +180,9 @@ impl Prophet {
             return Ok(());
         }
         let (name, silence) = (self.name_of(store), self.view.silence(store, self.now));
-        Err(format!("{name} was heard of {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"))
+        Err(format!(
+            "{name} sent a heartbeat {silence:.1?} ago: drain it if it lives, or wait until it counts as silent"
+        ))
     }
 
     /// The reason why the shard is not moved to a better place.

@@ -35,7 +35,7 @@ impl Cluster<'_> {
         self.stores.get(&store).map_or(StoreState::Removed, |store| store.state)
     }
 
-    /// Whether the store was heard of lately.
+    /// Whether the store has sent a heartbeat lately.
     pub fn is_alive(&self, store: StoreId) -> bool {
         self.view.is_alive(store, self.now)
     }

@@ -104,12 +104,12 @@ impl Prophet {
 
     /// Starts an operator, if the shard is known and there are ids for its replicas.
     pub(super) fn start(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
-        let heartbeat = self.view.shards.get(&shard).ok_or_else(|| format!("{shard} has not been heard of"))?;
+        let heartbeat = self.view.shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
         let known = heartbeat.route.shard.clone();
         let reason = draft.reason.clone();
         let new = match draft.add {
             Some(store) => {
-                let replica = ReplicaId(self.ids.next().ok_or("ids are being taken")?);
+                let replica = ReplicaId(self.ids.next().ok_or("Prophet is allocating ids")?);
                 Some(Peer { replica, store, role: PeerRole::Learner })
             }
             None => None,
@@ -171,13 +171,11 @@ impl Prophet {
         let mut operators = std::mem::take(&mut self.view.operators);
         let catch_up = CATCH_UP_DEADLINE.max(self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE);
         operators.expire(self.now, catch_up, |shard, peer| match peer {
-            peer if !in_use(peer.store) => Some("cancelled: the store that it fills is not in use any more"),
+            peer if !in_use(peer.store) => Some("cancelled: the target store is not in use any more"),
             // The store cannot tell the quarantined replica from the new one until the old one is gone.
             peer if self.view.is_quarantined_known(shard, peer) => Some("cancelled: its new replica is quarantined"),
             // The new replica carries nothing yet. Another store is quicker than waiting for this one.
-            peer if !self.view.is_alive(peer.store, self.now) => {
-                Some("cancelled: the store that it fills is not heard of")
-            }
+            peer if !self.view.is_alive(peer.store, self.now) => Some("cancelled: the target store is silent"),
             // A checker may remove it then, and the shard is free for another operator.
             peer if self.is_silent(shard, peer.replica) => Some("cancelled: its new replica is silent"),
             _ => None,

@@ -55,7 +55,7 @@ impl Prophet {
                 let is_overdue = self.now.since(heard) > LEADER_SILENCE.max(self.shard_heartbeat_interval() * 24);
                 heartbeat.route.leader.as_ref().is_some_and(answers) && !is_overdue
             }
-            // A new leader of Prophet has not heard of all shards.
+            // A new leader of Prophet lacks the heartbeats of some shards.
             None => self.now.since(self.view.since) <= self.patience(),
         };
         shards.add(shard, has_leader, |peer| answers(peer) && !self.view.is_quarantined(known.id, peer));

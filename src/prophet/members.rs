@@ -74,7 +74,7 @@ impl Prophet {
     fn propose_member(&mut self, ticket: Ticket, member: MemberInfo) -> Result<(), String> {
         if self.ids.is_empty() {
             self.refill_ids();
-            return Err("ids are being taken".into());
+            return Err("Prophet is allocating ids".into());
         }
         let member = MemberInfo { id: ReplicaId(self.ids.start), voter: false, ..member };
         self.next_token += 1;

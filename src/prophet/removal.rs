@@ -14,7 +14,7 @@ use crate::{
 
 /// After this many silent election time-outs a new data folder may take the place of a member with its name.
 const LOST_AFTER: u32 = 3;
-/// After this many election time-outs a leader has heard of every running member.
+/// After this many election time-outs a leader has heard from every running member.
 const ACQUAINTED_AFTER: u32 = 2;
 
 impl Prophet {
@@ -36,7 +36,7 @@ impl Prophet {
                 member.name
             )));
         }
-        let reason = format!("{} is to leave Prophet: an operator wants it", member.name);
+        let reason = format!("{} is to leave Prophet: an administrator asked for it", member.name);
         self.propose_removal(Some(ticket), member, reason).err().map(ProphetReply::Later)
     }
 
@@ -46,7 +46,7 @@ impl Prophet {
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);
         if silence < self.election_timeout() * LOST_AFTER || !self.has_majority_without(known.id) {
             return JoinReply::Later(format!(
-                "the member {} has another data folder and was heard of lately; names are unique, and a new folder takes \
+                "the member {} has another data folder and answered lately; names are unique, and a new folder takes \
                  its place only once it is silent",
                 known.name
             ));

@@ -153,13 +153,13 @@ impl Prophet {
             .map_or(known.incarnation, |heard| heard.info.incarnation.max(known.incarnation));
         if !info.incarnation.may_follow(heard) {
             return ProphetReply::Refused(format!(
-                "{} was heard of in {heard}; this is {}, an old copy of its data folder",
+                "{} has sent heartbeats as {heard}; this is {}, an old copy of its data folder",
                 info.id, info.incarnation
             ));
         }
         match known.state {
             StoreState::Removed => {
-                return ProphetReply::Refused(format!("{} was removed from the cluster by an operator", info.id));
+                return ProphetReply::Refused(format!("{} was removed from the cluster by an administrator", info.id));
             }
             StoreState::Lost => return ProphetReply::Refused(given_up(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}
@@ -235,7 +235,7 @@ impl Prophet {
         }
         if self.ids.end - self.ids.start < wanted {
             self.refill_ids();
-            return ProphetReply::Later("ids are being taken".into());
+            return ProphetReply::Later("Prophet is allocating ids".into());
         }
         let first = self.ids.start;
         self.ids.start += wanted;

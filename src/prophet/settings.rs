@@ -5,7 +5,7 @@
 //! that it had promised, however short the down-time has become.
 //!
 //! Invariant: while a down-time gets shorter, the leader knows the last promise of every store. Promises are replicated
-//! when they change, and a leader that has not heard of every store refuses to shorten a down-time.
+//! when they change, and a leader that has not heard from every store refuses to shorten a down-time.
 
 use std::time::Duration;
 
@@ -29,11 +29,11 @@ impl Prophet {
             let why = format!("Prophet's leader is new and waits for a heartbeat of {store}");
             return Some(ProphetReply::Later(why));
         }
-        self.decide(format!("{key} is to be {value}: an administrator wants it"));
+        self.decide(format!("{key} is to be {value}: an administrator asked for it"));
         self.propose_for_admin(ticket, &Command::SetSetting { key, value })
     }
 
-    /// A store that may be alive although this leader has not heard of it yet.
+    /// A store that may be alive although this leader has not heard from it yet.
     fn unheard_store(&self) -> Option<StoreId> {
         let meta = self.meta().filter(|_| self.now.since(self.view.since) <= self.patience())?;
         let mut used = meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_gone());

@@ -54,7 +54,7 @@ pub struct ClusterView {
     pub shards_heard: BTreeMap<ShardId, Instant>,
     /// The operators.
     pub operators: Operators,
-    /// Shards that something is wrong with and that cannot be mended now, with the reason.
+    /// Shards that something is wrong with and that cannot be repaired now, with the reason.
     pub blocked: BTreeMap<ShardId, String>,
     /// Decisions about stores with their times, the latest first.
     pub decisions: VecDeque<(Instant, String)>,

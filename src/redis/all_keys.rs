@@ -29,7 +29,7 @@ pub(super) async fn page<E: Env>(
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
     match front.scan(range, rows_max.clamp(1, ROWS), BYTES).await? {
         Answer::Rows { rows, next } => Ok((rows.into_iter().map(|(key, _)| key).collect(), next)),
-        _ => Err(Failure::NotNow("a scan was answered with something else".into())),
+        _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
     }
 }
 

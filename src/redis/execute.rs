@@ -236,6 +236,6 @@ fn update(before: Option<State>, after: Option<State>) -> Update {
 pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Option<Fetched>, Failure> {
     match front.execute(Op::Fetch { key: key.clone() }).await? {
         Answer::Fetched(found) => Ok(found),
-        _ => Err(Failure::NotNow("the cluster answered something else".into())),
+        _ => Err(Failure::NotNow("the cluster sent a reply of an unexpected type".into())),
     }
 }

@@ -89,7 +89,7 @@ fn error(why: &str) -> Reply {
 }
 
 impl Expiry {
-    /// How the store writes it. A life that is over removes the key.
+    /// How the store writes it. A lifetime that is over removes the key.
     fn of(self, edit: Edit) -> (Edit, Lifetime) {
         match self {
             Expiry::Keep => (edit, Lifetime::Keep),
@@ -183,7 +183,7 @@ impl OnKey {
             (OnKey::Remove, Answer::Judged(judged)) => done(judged.is_done),
             (OnKey::Add(_) | OnKey::Append(_), Answer::Updated(updated)) => Reply::Number(updated.number),
             (_, Answer::Updated(updated)) => Reply::text_or_nil(updated.old),
-            _ => error("the cluster answered something else"),
+            _ => error("the cluster sent a reply of an unexpected type"),
         }
     }
 

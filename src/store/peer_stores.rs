@@ -47,7 +47,7 @@ impl Store {
     pub(super) fn hear_store(&mut self, store: StoreId) {
         self.peers.heard_at.insert(store, self.peers.ticks);
         if self.peers.lost.remove(&store) {
-            tracing::info!(store = self.peers.name_of(store), "a store is heard of again");
+            tracing::info!(store = self.peers.name_of(store), "a store answers again");
             self.with_each_group(|group| wake(group, store, Why::Back));
         }
     }

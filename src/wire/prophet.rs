@@ -49,7 +49,7 @@ pub struct StoreInfo {
     pub heartbeat_ms: u64,
     /// Prophet's decision about it. The store itself does not know it.
     pub state: StoreState,
-    /// Milliseconds since Prophet's leader heard of it; `None` if it has not since it leads.
+    /// Milliseconds since Prophet's leader heard from it; `None` if it has not since it leads.
     pub heard_ms_ago: Option<u64>,
 }
 
@@ -69,7 +69,7 @@ impl StoreInfo {
         self.heartbeat().saturating_mul(HEARTBEATS_MISSED)
     }
 
-    /// Whether Prophet's leader has not heard of it for [`Self::silence_max`].
+    /// Whether Prophet's leader has had no heartbeat of it for [`Self::silence_max`].
     pub fn is_silent(&self) -> bool {
         let silence = self.heard_ms_ago.map(Duration::from_millis);
         self.state == StoreState::Down || silence.is_some_and(|silence| silence > self.silence_max())

@@ -70,7 +70,7 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     let folder = Folder::new();
     let taken = TcpListener::bind(("127.0.0.1", PORTS[0]));
     let output = complaint(start(&folder, &[]));
-    assert!(output.contains("127.0.0.1:8080 is needed and cannot be had"), "{output}");
+    assert!(output.contains("127.0.0.1:8080 cannot be bound"), "{output}");
     if taken.is_err() {
         // Bypasses the harness, which hides the output of a test that passes.
         let notice = "skipped: the demo's run; its ports are in use, by a demo or a cluster that is up";

@@ -31,7 +31,7 @@ fn a_failover_takes_a_few_lines() {
     let plan = failing.kill();
     within("the failure is logged", || failure.iter().all(|(what, name)| count(what, name) > 0));
     let _returned = plan.start();
-    let back = ("a store is heard of again", name.as_str());
+    let back = ("a store answers again", name.as_str());
     within("the return is logged", || count(back.0, back.1) > 0);
 
     for (what, name) in failure.into_iter().chain([back]) {

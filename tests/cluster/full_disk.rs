@@ -21,7 +21,7 @@ impl Mounted {
 
     /// Another program takes every byte that is left.
     fn fill(&self) {
-        let mut file = fs::File::create(self.0.join("somebody's")).unwrap();
+        let mut file = fs::File::create(self.0.join("filler")).unwrap();
         for piece in [MB, 4096] {
             while file.write_all(&vec![1; piece]).is_ok() {}
         }

@@ -57,7 +57,7 @@ fn a_task_that_panics_ends_the_node() {
     let log = node.log();
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("this node ends: the task \"on purpose\" has panicked"), "{log}");
-    assert!(log.contains("the fault hook was told to"), "{log}");
+    assert!(log.contains("a panic that the fault hook ordered"), "{log}");
 }
 
 /// The shard has one replica. If that were quarantined, no read would be answered after the scan.

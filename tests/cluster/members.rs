@@ -44,7 +44,7 @@ fn a_member_is_removed_and_its_store_goes_on() {
     let folder = Folder::new();
     let mut nodes = three(&folder);
     let names: Vec<String> = nodes.iter().map(|node| node.plan.host.clone()).collect();
-    refused(&nodes[0], "nobody", 4, "Prophet has no member");
+    refused(&nodes[0], "unknown", 4, "Prophet has no member");
     let dead = nodes.pop().unwrap().kill();
     // Until its leader misses it.
     sleep(Duration::from_secs(3));

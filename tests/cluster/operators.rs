@@ -89,7 +89,7 @@ fn ctl_waits_until_each_command_has_taken_effect() {
     assert_eq!(state(node, drained), "up");
 
     let output = done(node, &["operators"]);
-    for part in ["admin", "an operator wants it", "done"] {
+    for part in ["admin", "an administrator asked for it", "done"] {
         assert!(output.contains(part), "{output} does not say {part:?}");
     }
     let output = done(node, &["shard", &shard, "--explain"]);
@@ -178,10 +178,10 @@ fn impossible_commands_are_refused_and_change_nothing() {
         refused_post(node, "/split", body, 400, why);
     }
     for (body, why) in [
-        ("", "the body is no command"),
+        ("", "the body is not a command"),
         ("{\"command\":", "EOF"),
-        ("[]", "the body is no command"),
-        ("7", "the body is no command"),
+        ("[]", "the body is not a command"),
+        ("7", "the body is not a command"),
         ("{}", "missing field `command`"),
         ("{\"store\":1}", "missing field `command`"),
         ("{\"command\":\"explode\",\"store\":1}", "unknown variant `explode`"),

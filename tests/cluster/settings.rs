@@ -76,7 +76,7 @@ fn an_invalid_setting_is_refused_with_the_valid_choices() {
     for body in ["", "[]", "{\"key\":\"max-replicas\"}", "{\"key\":\"max-replicas\",\"value\":1}"] {
         let answer = node.request("POST", "/config", body.as_bytes());
         assert!(
-            answer.status == 400 && answer.body.contains("the body is no key with its value"),
+            answer.status == 400 && answer.body.contains("the body is not a key with its value"),
             "{body}: {answer:?}"
         );
     }

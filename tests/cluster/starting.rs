@@ -68,7 +68,7 @@ fn a_folder_of_another_node_is_refused() {
         let config = plan.config.replace(&format!("name = {:?}", plan.host), &format!("name = {name:?}"));
         Plan { config, ..plan.clone() }
     };
-    assert_contains(&named("somebody").start_expecting_failure(), &["belongs to the node", &plan.host, "somebody"]);
+    assert_contains(&named("other-name").start_expecting_failure(), &["belongs to the node", &plan.host, "other-name"]);
     let member = plan.config.replace("prophet-node = true", "external-etcd = [\"http://127.0.0.1:1\"]");
     let left_out = Plan { config: member, ..plan.clone() };
     assert_contains(&left_out.start_expecting_failure(), &["prophet.prophet-node = false", "holds a Prophet member"]);

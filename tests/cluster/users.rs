@@ -20,7 +20,7 @@ fn by(token: &str, node: &Node, arguments: &[&str]) -> (bool, String) {
 
 /// Adds a user as an administrator. Returns its token.
 fn add(admin: Option<&str>, node: &Node, arguments: &[&str]) -> String {
-    let (is_done, output) = by(admin.unwrap_or("nobody"), node, &[&["user", "add"], arguments].concat());
+    let (is_done, output) = by(admin.unwrap_or("no-token"), node, &[&["user", "add"], arguments].concat());
     assert!(is_done, "{output}");
     output.lines().last().unwrap().to_owned()
 }
@@ -39,7 +39,7 @@ fn a_user_reaches_its_own_keys_alone() {
     for key in ["app/1", "app/own/1", "other"] {
         assert!(node.writes(key, "v"), "without users any client may write");
     }
-    let (is_done, output) = by("nobody", &node, &["user", "add", "alice", "--read", "app/"]);
+    let (is_done, output) = by("no-token", &node, &["user", "add", "alice", "--read", "app/"]);
     assert!(!is_done && output.contains("no administrator would be left"), "{output}");
     let admin = add(None, &node, &["root", "--role", "admin"]);
     let alice = add(Some(&admin), &node, &["alice", "--read", "app/", "--write", "app/own/"]);

@@ -156,7 +156,7 @@ fn a_lost_member_is_removed_before_its_successor_votes() {
     let (first, second, third) = (group.id("first"), group.id("second"), group.id("third"));
     for _ in 0..10 {
         let JoinReply::Later(why) = group.ask_to_join(33, "third") else { panic!("a living member is replaced") };
-        assert!(why.contains("was heard of lately"), "{why}");
+        assert!(why.contains("answered lately"), "{why}");
         group.run(10);
     }
     group.members.remove("third:1");

@@ -21,7 +21,7 @@ use crate::{
     world::{State, World},
 };
 
-/// By when a living cluster must have contacted a node with an empty folder, beyond the time that the node itself
+/// By when a running cluster must have contacted a node with an empty folder, beyond the time that the node itself
 /// waits: the slowest reconnect, doubled.
 pub const CONTACT_MARGIN: Duration = Duration::from_secs(6);
 

@@ -319,7 +319,7 @@ fn flags_a_read_of_a_value_never_written() {
         let functions = if rng.bool() { ALL } else { REGISTER };
         let plan = Plan { clients: 8, operations: 200, keys: 2, functions, unknown_percent: 5, alphabet: None };
         let mut history = simulate(plan, &mut rng);
-        assert!(mutate(&mut history, &mut rng, |_| Some("nobody wrote this".into())));
+        assert!(mutate(&mut history, &mut rng, |_| Some("never written".into())));
         let verdict = check(&history, Budget::default());
         let Verdict::Violation { shortest, .. } = &verdict else { panic!("seed {seed}: {verdict}") };
         assert_eq!(shortest.len(), 1, "{verdict}");

@@ -158,7 +158,7 @@ impl<E: Env> Asker<'_, E> {
         let info = self.info(store).await?;
         let is_heard = !info["last-heartbeat-ms-ago"].is_null() && info["state"] != "down";
         let own = if is_heard { info["shard-count"].as_u64().unwrap_or_default() } else { 0 };
-        Ok((own > 0).then(|| format!("{store} still has {own} replicas by its own last word")))
+        Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
     }
 
     /// The first shard without a leader.

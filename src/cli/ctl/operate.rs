@@ -103,16 +103,16 @@ impl<E: Env> Asker<'_, E> {
                 }
                 // The effect will show whether it was decided.
                 Ok(Answer { status: 504, body, .. }) => {
-                    eprintln!("matrixkv: {}; looking whether it was decided", reason(504, &body));
+                    eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
                 }
                 Ok(Answer { status, body, .. }) => return refused(&reason(status, &body)),
-                Err(error) => eprintln!("matrixkv: {error}; looking whether it was decided"),
+                Err(error) => eprintln!("matrixkv: {error}; checking whether the command took effect"),
             }
             match self.look_on(&goal, began, deadline, is_decided).await {
                 Looked::End(end) => return end,
                 // The command was decided on an older state of the shard, so it is given again.
                 Looked::Overtaken if self.env.now() < deadline => self.env.sleep(PAUSE).await,
-                Looked::Overtaken => return refused("not so: the shard changes all the time"),
+                Looked::Overtaken => return refused("not done: the shard keeps changing"),
             }
         }
     }
@@ -122,7 +122,7 @@ impl<E: Env> Asker<'_, E> {
         let began = self.env.now();
         match self.look_on(&goal, began, began + self.patience, true).await {
             Looked::End(end) => end,
-            Looked::Overtaken => unreachable!("no operator of Prophet's does it"),
+            Looked::Overtaken => unreachable!("Prophet runs no operator for it"),
         }
     }
 
@@ -185,12 +185,12 @@ impl<E: Env> Asker<'_, E> {
                             && self.env.now().since(began) > ASK_AGAIN
                             && !self.is_under_way(goal).await =>
                         {
-                            eprintln!("matrixkv: {why}; whether it was decided is not known");
+                            eprintln!("matrixkv: {why}; the command may have taken effect");
                             return Looked::End(End::Unknown);
                         }
                         None | Some(NONE) => why,
                         Some("done") => {
-                            print_line!("done; Prophet has gone on since: {why}");
+                            print_line!("done; Prophet has changed the shard again since: {why}");
                             return Looked::End(End::Done);
                         }
                         Some(OVERTAKEN) => return Looked::Overtaken,
@@ -203,7 +203,7 @@ impl<E: Env> Asker<'_, E> {
                 }
             };
             if self.env.now() >= deadline || failures > FAILURES_MAX {
-                eprintln!("matrixkv: not so after {:?}: {why}", self.patience);
+                eprintln!("matrixkv: not done after {:?}: {why}", self.patience);
                 self.print_reason(goal).await;
                 return Looked::End(End::NotDone);
             }

@@ -89,7 +89,7 @@ pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -
                     true if now.since(from) >= demand.calm => {
                         let took = from.since(began);
                         print_line!(
-                            "{shards} shards on {stores} stores, whole and even after {took:.1?} and {begun} operators; \
+                            "{shards} shards on {stores} stores, fully replicated and balanced after {took:.1?} and {begun} operators; \
                              then nothing moved for {:.0?}",
                             now.since(from)
                         );
@@ -169,7 +169,7 @@ fn judge_shares(shards: &[Shard], up: &BTreeSet<u64>, even: f64) -> Option<Strin
     let is_off = |count: f64, all: f64| (count - all / stores).abs() > (all / stores * even / 100.0).max(1.0);
     let off = counts.iter().find(|(_, count)| is_off(count.0, held) || is_off(count.1, led))?;
     Some(format!(
-        "store {} has {} replicas and leads {}; even is {:.0} and {:.0}",
+        "store {} has {} replicas and leads {}; the averages are {:.0} and {:.0}",
         off.0,
         off.1.0,
         off.1.1,

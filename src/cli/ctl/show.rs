@@ -192,7 +192,7 @@ pub(super) fn stores(body: &[u8]) -> Shown {
             store["shard-count"].to_string(),
             store["leader-count"].to_string(),
             indicatif::HumanBytes(store["available"].as_u64().unwrap_or_default()).to_string(),
-            if heard.is_null() { "not heard of".into() } else { format!("{:.1} s ago", seconds(heard)) },
+            if heard.is_null() { "no heartbeat".into() } else { format!("{:.1} s ago", seconds(heard)) },
         ]);
     }
     format!("{table}{}", freshness(&answer)).into()

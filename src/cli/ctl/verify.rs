@@ -106,7 +106,7 @@ async fn read_back<E: Env>(
                 return match text {
                     Some((key, value)) => compare(key, value, &body),
                     None if body == value => Ok(()),
-                    None => Err(format!("{name:?}: is another value than in the file")),
+                    None => Err(format!("{name:?}: differs from the value in the file")),
                 };
             }
             Ok(Answer { status, body, .. }) if status != 503 => {

@@ -79,7 +79,7 @@ fn check_ports() -> Result<(), String> {
     let inner = (0..NODES).flat_map(|number| (1..=REDIS_PORT).map(move |port| INNER_PORT + 10 * number + port));
     for port in http.chain(inner) {
         std::net::TcpListener::bind(("127.0.0.1", port))
-            .map_err(|error| format!("127.0.0.1:{port} is needed and cannot be had: {error}"))?;
+            .map_err(|error| format!("127.0.0.1:{port} cannot be bound: {error}"))?;
     }
     Ok(())
 }

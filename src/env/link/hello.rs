@@ -52,7 +52,7 @@ impl Hello {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum Refusal {
-    #[error("what came in is not from a MatrixKV peer")]
+    #[error("the sender is not a MatrixKV peer")]
     NotAPeer,
     #[error("protocol versions {theirs:#x} and {PROTOCOL:#x} do not mix: the nodes run different releases")]
     Protocol { theirs: u32 },
@@ -64,7 +64,7 @@ pub enum Refusal {
         "{node} came as {incarnation} after {highest} was seen: an old copy of its data folder, or a late connection"
     )]
     OldIncarnation { node: NodeToken, incarnation: Incarnation, highest: Incarnation },
-    #[error("{node} called on itself as {newer} and {incarnation}: the lower one is an old copy of the data folder")]
+    #[error("{node} connected to itself as {newer} and {incarnation}: the lower one is an old copy of the data folder")]
     Superseded { node: NodeToken, incarnation: Incarnation, newer: Incarnation },
     #[error("this socket does not serve {0:?} connections: an address and its use do not match")]
     Channel(Channel),
@@ -74,7 +74,9 @@ pub enum Refusal {
     NoHello,
     #[error("a later hello contradicts the first one")]
     Changed,
-    #[error("an envelope from {from} {from_incarnation} to {to_incarnation} came over a connection of others")]
+    #[error(
+        "an envelope from {from} {from_incarnation} to {to_incarnation} came over a connection between other incarnations"
+    )]
     Stray { from: NodeToken, from_incarnation: Incarnation, to_incarnation: Incarnation },
     #[error("a frame of {bytes} bytes; at most {bytes_max} are taken")]
     TooLong { bytes: u64, bytes_max: u64 },

@@ -171,7 +171,7 @@ impl<E: Env> Shared<E> {
         if let Some(event) = dropped(channel, address, body)
             && self.dropped.try_send(event).is_err()
         {
-            tracing::warn!(?channel, address, "a request is dropped, and the node is too slow to hear of it");
+            tracing::warn!(?channel, address, "a request is dropped, and the node's inbox has no space for the report");
         }
     }
 

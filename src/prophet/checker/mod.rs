@@ -13,7 +13,7 @@ pub enum Verdict {
     Fine,
     /// An operator is needed.
     Do(OperatorDraft),
-    /// Something is wrong and cannot be mended now, for this reason.
+    /// Something is wrong and cannot be repaired now, for this reason.
     Blocked(String),
 }
 

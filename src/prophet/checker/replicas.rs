@@ -43,7 +43,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
 
 fn left_over(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> Verdict {
     let (replica, store) = (learner.replica, learner.store);
-    let unheard = || format!("the learner {replica} is on {store}, which is not heard of");
+    let unheard = || format!("the learner {replica} is on {store}, which is silent");
     let lost = cluster.trouble(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));
     match (lost, is_wanted) {
         (None, true) if heartbeat.caught_up.contains(&replica) => {

@@ -90,7 +90,7 @@ fn gap(counts: &BTreeMap<StoreId, f64>) -> f64 {
 pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let counts = counts(cluster);
     let gap = gap(&counts);
-    let Some(leader) = heartbeat.route.leader else { return "nobody leads it".into() };
+    let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
     let Some(many) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
     let reasons = others.map(|peer| match counts.get(&peer.store) {

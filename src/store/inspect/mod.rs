@@ -93,7 +93,7 @@ pub(super) fn owners(view: &View, found: &mut Inspection) -> Result<Vec<(KeyRang
         let (key, row) = row?;
         let shard = shard_of(&key)?;
         let Ok(installing) = view.get(Table::Install, &key)?.map(|row| decode::<Installing>(&row)).transpose() else {
-            found.fault(format!("what is being installed of {shard} cannot be read"));
+            found.fault(format!("the installation record of {shard} cannot be decoded"));
             continue;
         };
         let (range, owner) = match (replica(shard, &row), installing) {

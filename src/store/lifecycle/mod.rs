@@ -177,7 +177,7 @@ impl Store {
         if replica.is_none() {
             tracing::error!(
                 %shard,
-                "which replica it is cannot be read: this store takes no other one of its shard until it hears that the \
+                "the replica's id cannot be read: this store takes no other one of its shard until it hears that the \
                  one here was removed"
             );
         }

@@ -88,7 +88,7 @@ impl Store {
             let read = decode(&row).ok().filter(|installing: &Installing| installing.head.shard == shard);
             let Some(mut installing) = read else {
                 // It is not known which of its rows are gone.
-                self.quarantine(shard, "what was being installed does not read".into());
+                self.quarantine(shard, "the installation record cannot be decoded".into());
                 continue;
             };
             stages.insert(installing.stage);
@@ -142,7 +142,7 @@ impl Store {
         };
         if !counted.as_ref().is_ok_and(is_same) {
             let error = counted.err();
-            tracing::error!(%shard, error, "the rows of a snapshot are not those that its sender counted");
+            tracing::error!(%shard, error, "the rows of a snapshot do not match its sender's sums");
             return Ok(false);
         }
         let found = self.with_group(shard, |group| group.judge_snapshot(head));
