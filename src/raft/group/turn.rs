@@ -96,7 +96,10 @@ impl<M: Machine> Group<M> {
         for state in ready.take_read_states() {
             self.reads.confirm(&state.request_ctx, state.index);
         }
-        out.reads.extend(self.reads.due(applied_in_view));
+        // The store has begun to replace the rows by a snapshot's, so only the next turn's view is consistent.
+        if ready.snapshot().is_empty() {
+            out.reads.extend(self.reads.due(applied_in_view));
+        }
         // raft-rs lets a leader's messages leave before the commit. But the only voter of a group leads before its own
         // vote is durable, and after a crash it could lead the same term again. So its first messages wait too.
         let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().vote().0);

@@ -125,6 +125,8 @@ impl Store {
         let token = self.new_token();
         let command = self.command_of(shard, epoch_version, &op);
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
+        // The read would wait until the installation ends.
+        let may_ask_leader = may_ask_leader && self.replicas.active(shard).is_some();
         let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
         let taken = self.with_group(shard, |group| match command {
             Some(command) => group.propose(token, &command),
