@@ -20,7 +20,7 @@
 //!   store S, as two shards that are cut at KEY;
 //! - `damage S row|entry|applied|install|snapshot`: on the disk of store S, the first shard's row does not decode, or
 //!   an entry of its log, or its applied index is one that cannot be, or its installation does not decode, or what raft
-//!   is to take at the end of it; to be seen after a restart;
+//!   is to take at the end of it; to be seen after a restart; `damage S value`: the row of the key `z`;
 //! - `left S`: what there is on the disk of store S; `rows S`: its shards and the rows of all;
 //! - `slow S`: that store turns no more by itself; `turn S N`: it makes N turns; `quick S`: by itself again;
 //! - `lose N`: the next chunk N of a snapshot is lost; `deaf N`: no acknowledgement of N chunks or more arrives any
@@ -82,6 +82,8 @@ pub struct Cluster {
     quiet: u64,
     appends: Option<u64>,
     halves: bool,
+    /// The store whose rows were damaged, so that they differ from its counters.
+    damaged: Option<u64>,
     router: Option<u64>,
 }
 
@@ -301,6 +303,10 @@ impl Cluster {
                 let row = GroupRow { applied: row.truncated - 1, ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
+            "value" => {
+                self.damaged = Some(id);
+                batch.put(Table::Data, b"z".to_vec(), rubbish);
+            }
             "install" => batch.put(Table::Install, group_key(SHARD), rubbish),
             "snapshot" => {
                 let row = batch.get(Table::Install, &group_key(SHARD)).unwrap().expect("it is being installed");
@@ -436,7 +442,7 @@ impl Cluster {
         node.engine.commit(batch).unwrap();
         let released = node.store.advance();
         // A garbled entry may split with any counters.
-        if self.garble.is_none() {
+        if self.garble.is_none() && self.damaged != Some(id) {
             assert_eq!(node.store.recount(&node.engine.view()).unwrap(), [], "counters of store {id}");
         }
         ready.facts.iter().for_each(|fact| write_fact(id, fact, out));

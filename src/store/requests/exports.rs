@@ -114,7 +114,8 @@ impl Store {
             if self.answered_bytes >= self.config.answers_bytes_max {
                 break;
             }
-            let mut export = self.exports.under_way.remove(&number).expect("listed just now");
+            // An earlier export may have found a damaged row, which ends all exports of its shard.
+            let Some(mut export) = self.exports.under_way.remove(&number) else { continue };
             let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
             let view = &export.view;
             let view = if planted(Bug::ExportFromNewest) { newest } else { view };
