@@ -236,6 +236,8 @@ impl Store {
     fn end_split(&mut self, shard: ShardId, refusal: Refusal) {
         let Some(job) = self.splits.jobs.remove(&shard) else { return };
         self.splits.not_before.insert(shard, self.now + PAUSE);
+        // A late outcome of its proposal must not advance the shard's next job.
+        self.splits.tokens.retain(|_, of| *of != shard);
         // The proposed split may still be applied.
         let reply = match job.stage {
             Stage::Splitting(_) => DataReply::Unknown("the split was not decided in time".into()),
@@ -351,8 +353,6 @@ impl Store {
     /// The replica of `shard` is gone.
     pub(in crate::store) fn forget_split(&mut self, shard: ShardId) {
         self.splits.single.remove(&shard);
-        // Its proposals get no outcome any more.
-        self.splits.tokens.retain(|_, of| *of != shard);
         self.end_split(shard, Refusal::Unavailable(format!("the replica of {shard} is gone")));
     }
 }
