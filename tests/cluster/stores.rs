@@ -6,9 +6,10 @@ use serde_json::Value;
 
 use crate::support::{Folder, Node, Plan, asked, next_host, within};
 
-/// Short heartbeats, so that what happens is seen soon.
+/// Short heartbeats, so that changes are seen soon. Prophet cancels operators for a store that misses three of its
+/// heartbeats, so these must outlast a slow sync on a busy machine.
 const HEARTBEATS: &str =
-    "replication.shard-heartbeat-duration = \"200ms\"\nreplication.store-heartbeat-duration = \"200ms\"\n";
+    "replication.shard-heartbeat-duration = \"200ms\"\nreplication.store-heartbeat-duration = \"1s\"\n";
 /// Heartbeats so rare that Prophet does not notice a dead store during a test.
 pub const SELDOM: &str =
     "replication.shard-heartbeat-duration = \"200ms\"\nreplication.store-heartbeat-duration = \"60s\"\n";
