@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::{Outcome, Refused};
 use crate::types::Instant;
 
@@ -84,6 +86,18 @@ impl Reads {
         let context = [replica, incarnation, self.counter, now.0].map(u64::to_be_bytes).concat();
         self.asked.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
+    }
+
+    /// The context of the round that a leader starts for a follower's context. The network may duplicate the follower's
+    /// request. Under the same context, late answers to its first round would confirm all reads that have come since.
+    pub fn round_for_follower(&mut self, context: &[u8]) -> Bytes {
+        self.counter += 1;
+        [context, &self.counter.to_be_bytes()].concat().into()
+    }
+
+    /// The follower's context within one of [`Self::round_for_follower`].
+    pub fn follower_context(round: &Bytes) -> Bytes {
+        round.slice(..round.len() - size_of::<u64>())
     }
 
     /// When the round of `context` began, if this incarnation began it.

@@ -29,6 +29,7 @@
 //!   read with the lifetime; `wait MS`: time goes by, and nothing happens;
 //! - `compact S N`: N writes of the key `x` on store S, so that the log is compacted;
 //! - `garble N`: from now on each message comes in garbled copies as well, from an rng with seed N;
+//! - `duplicate S`: the raft messages that store S got since `record` arrive once more, even over a cut;
 //! - `learn S`: from now on requests name shards as store S knows them;
 //! - `hush`, `loud`: whether messages are written down.
 
@@ -70,6 +71,8 @@ struct Node {
 pub struct Cluster {
     nodes: BTreeMap<u64, Node>,
     queue: Vec<(u64, u64, Input)>,
+    /// The raft messages that have arrived since `record`.
+    recorded: Option<Vec<RaftMessage>>,
     cut: Vec<u64>,
     slow: Vec<u64>,
     lost: Option<u32>,
@@ -181,6 +184,13 @@ impl Cluster {
                 }
             }
             "deliver" => self.deliver(out),
+            "record" => self.recorded = Some(Vec::new()),
+            "duplicate" => {
+                let recorded = self.recorded.take().expect("`record` comes first");
+                for message in recorded.into_iter().filter(|message| message.to.store.0 == number(1)) {
+                    self.input(number(1), Input::Raft(message), out);
+                }
+            }
             "gone" => self.input(number(1), Input::Gone(StoreId(number(2))), out),
             "cut" => self.cut.push(number(1)),
             "mend" => self.cut.retain(|id| *id != number(1)),
@@ -519,6 +529,9 @@ impl Cluster {
                     // A replica that was removed does not know its own store any more: replies to it are dropped.
                     let garbled = self.garble.as_mut().map(|rng| garbled::copies(&input, rng)).unwrap_or_default();
                     garbled.into_iter().for_each(|copy| self.input(to, copy, out));
+                    if let (Some(recorded), Input::Raft(message)) = (&mut self.recorded, &input) {
+                        recorded.push(message.clone());
+                    }
                     self.input(to, input, out);
                 }
             }

@@ -11,7 +11,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// As [`Self::step`], for a caller that has decoded raft-rs's part of the message already.
-    pub fn step_decoded(&mut self, message: &RaftMessage, inner: Message) {
+    pub fn step_decoded(&mut self, message: &RaftMessage, mut inner: Message) {
         if inner.to != self.row.replica.0 || inner.from != message.from.replica.0 || self.is_harmful(&inner) {
             return;
         }
@@ -27,6 +27,9 @@ impl<M: Machine> Group<M> {
         self.measure_round(&inner);
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
+        }
+        if kind == MessageType::MsgReadIndex {
+            inner.entries[0].data = self.reads.round_for_follower(&inner.entries[0].data);
         }
         let log = &self.raft.raft.raft_log;
         match kind {
@@ -99,13 +102,17 @@ impl<M: Machine> Group<M> {
 
     pub(super) fn collect_messages(&mut self, messages: Vec<Message>, to: &mut Vec<Outgoing>) {
         for mut message in messages {
-            if message.get_msg_type() == MessageType::MsgAppend {
+            match message.get_msg_type() {
                 // raft-rs does not use this field of an append, and neither do older builds.
-                message.reject_hint = self.replicated();
-            }
-            if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.snapshots.unfilled.push(message);
-                continue;
+                MessageType::MsgAppend => message.reject_hint = self.replicated(),
+                MessageType::MsgReadIndexResp => {
+                    message.entries[0].data = Reads::follower_context(&message.entries[0].data);
+                }
+                MessageType::MsgSnapshot => {
+                    self.snapshots.unfilled.push(message);
+                    continue;
+                }
+                _ => {}
             }
             to.extend(self.to_outgoing(&message));
         }
