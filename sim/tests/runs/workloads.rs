@@ -52,9 +52,8 @@ fn faults(knobs: &Knobs) -> Plan {
 fn must_hold_beside(seed: u64, workloads: &[(Workload, u64)]) -> Report {
     let knobs = beside(seed, &workloads.iter().map(|(workload, _)| *workload).collect::<Vec<_>>());
     let plan = faults(&knobs);
-    // Several workloads get more time, so that each of them does enough.
-    let more = secs(2) * (workloads.len() as u32 - 1);
-    let report = must_hold(knobs, Plan { end_at: plan.end_at + more, ..plan });
+    // The faults leave little time with a leader, so the clients go on until each workload has done enough.
+    let report = must_hold(knobs, Plan { end_at: plan.end_at + secs(6), ..plan });
     for (workload, done) in workloads {
         at_least(&report, &format!("{workload} done"), *done);
         // Through each of five nodes, and through those that are left when a leader is gone.
