@@ -106,7 +106,7 @@ impl Engine {
         Ok(engine)
     }
 
-    fn opened(&mut self) -> &mut Inner {
+    pub(super) fn opened(&mut self) -> &mut Inner {
         Arc::get_mut(&mut self.0).expect("it was opened just now")
     }
 

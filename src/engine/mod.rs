@@ -53,7 +53,7 @@ use self::{
     record::AllChanges,
 };
 use crate::{
-    env::Disk,
+    env::{Disk, SharedLock},
     planted::{Bug, planted},
 };
 
@@ -154,6 +154,8 @@ struct Inner {
     free_pages: u64,
     /// The number of the last batch that is durable.
     durable: Arc<AtomicU64>,
+    /// The lock of the folder. It is the last field, since `database` writes when it is dropped.
+    lock: Option<SharedLock>,
 }
 
 impl Engine {
@@ -212,7 +214,15 @@ impl Engine {
             found,
             free_pages,
             durable,
+            lock: None,
         })))
+    }
+
+    /// Makes an engine that was just opened hold `lock` until its files are closed. A commit or a flush on another
+    /// thread may outlast the node that began it.
+    pub fn with_lock(mut self, lock: SharedLock) -> Engine {
+        self.opened().lock = Some(lock);
+        self
     }
 
     /// Creates the journal first, so that a redb file always has one.

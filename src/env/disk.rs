@@ -1,10 +1,23 @@
 //! Folders and files. These calls block. A real node makes them on a thread for that (see [`Disk::offload`]); in the
 //! simulator they take no real time.
 
-use std::{fmt::Debug, future::Future, io, path::Path};
+use std::{fmt::Debug, future::Future, io, path::Path, sync::Arc};
 
 /// Holds a lock until it is dropped.
 pub trait Lock: Send + Sync + 'static {}
+
+/// Holds a lock until its last clone is dropped.
+#[derive(Clone)]
+pub struct SharedLock {
+    _lock: Arc<dyn Lock>,
+}
+
+impl SharedLock {
+    /// Shares `lock`.
+    pub fn new(lock: Box<dyn Lock>) -> Self {
+        SharedLock { _lock: lock.into() }
+    }
+}
 
 /// The size of a disk in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use tokio::{
     sync::mpsc,
 };
 
-pub use disk::{Disk, File, Lock, Space};
+pub use disk::{Disk, File, Lock, SharedLock, Space};
 pub use network::{
     Channel, Identity, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, Sender, SharedIdentity, Via,
 };

@@ -1,9 +1,6 @@
 //! A node's data folder: its lock, its engine and the node's record.
 
-use std::{
-    path::Path,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{path::Path, sync::atomic::Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +9,7 @@ use crate::{
     client::AddressBook,
     config::Config,
     engine::{Batch, Compaction, Engine, EngineError, Sizes, Table, View},
-    env::{Disk, Env, Identity, Lock, SharedIdentity},
+    env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
     planted::{Bug, planted},
     store,
     types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
@@ -63,7 +60,7 @@ pub(super) enum Membership {
     SecondCluster(ClusterId),
 }
 
-/// An open data folder.
+/// An open data folder. Its engines hold its lock.
 pub(super) struct Folder {
     pub engine: Engine,
     /// Prophet's file, on a Prophet node or a former one.
@@ -71,7 +68,6 @@ pub(super) struct Folder {
     pub record: Record,
     pub address_book: AddressBook,
     users: Option<Vec<User>>,
-    _lock: Arc<Box<dyn Lock>>,
 }
 
 impl Folder {
@@ -79,13 +75,13 @@ impl Folder {
     pub async fn open<E: Env>(env: &E, config: &Config, build: ClusterVersion) -> Result<Folder, NodeError> {
         let disk = env.disk().clone();
         let folder = config.dir_data.clone();
-        let lock = lock(&disk, &folder)?;
+        let lock = SharedLock::new(lock(&disk, &folder)?);
         ballast::give_up(&disk, &folder, config.limits.disk_reserve)
             .map_err(|error| NodeError::Disk(error.to_string()))?;
-        let engine = open_engine(env, config, STORE_FILE).await?;
+        let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
         let names = disk.list(&folder).map_err(|error| NodeError::Disk(error.to_string()))?;
         let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
-            true => Some(open_engine(env, config, PROPHET_FILE).await?),
+            true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
             false => None,
         };
         let (record, address_book, users) = read(&engine)?;
@@ -95,7 +91,7 @@ impl Folder {
         let of_prophet = if is_member { found } else { found.max(record.prophet_batches) };
         record.versions.push(FolderVersion { incarnation: record.incarnation, batch: engine.found() + of_prophet });
         record.versions.drain(..record.versions.len().saturating_sub(VERSIONS_MAX));
-        let mut folder = Folder { engine, prophet, record, address_book, users, _lock: Arc::new(lock) };
+        let mut folder = Folder { engine, prophet, record, address_book, users };
         folder.save(env).await?;
         Ok(folder)
     }
@@ -125,7 +121,12 @@ impl Folder {
 }
 
 /// Opens an engine of the folder, or creates it. Compacts it first if most of the file is free.
-async fn open_engine<E: Env>(env: &E, config: &Config, name: &'static str) -> Result<Engine, EngineError> {
+async fn open_engine<E: Env>(
+    env: &E,
+    config: &Config,
+    name: &'static str,
+    lock: SharedLock,
+) -> Result<Engine, EngineError> {
     let (opener, path, slack_max) = (env.disk().clone(), config.dir_data.join(name), config.limits.file_slack_max);
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
@@ -150,8 +151,11 @@ async fn open_engine<E: Env>(env: &E, config: &Config, name: &'static str) -> Re
     // On a disk that is nearly full the store has to know how much of the file is free.
     let may_skip_count = name == STORE_FILE && !is_disk_short;
     let used_min = move |view: &View| if may_skip_count { store::bytes_held(view) } else { Ok(0) };
-    let (engine, compaction) =
-        env.disk().offload(move || Engine::open_compact(&opener, &path, slack_max, &sizes, used_min)).await?;
+    let open = move || {
+        let opened = Engine::open_compact(&opener, &path, slack_max, &sizes, used_min);
+        opened.map(|(engine, compaction)| (engine.with_lock(lock), compaction))
+    };
+    let (engine, compaction) = env.disk().offload(open).await?;
     if let Some(Compaction { before, after }) = compaction {
         tracing::info!(name, before, after, took = ?env.now().since(began), "compacted a file that was mostly free");
     }
@@ -291,6 +295,20 @@ mod tests {
         let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
         assert!(folder.record.versions.last().unwrap().batch >= heard);
         drop(folder);
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+
+    /// A flush runs on a thread of its own, and may outlast the node's tasks.
+    #[tokio::test]
+    async fn the_folder_is_locked_until_its_engine_is_closed() {
+        let env = RealEnv::new();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-locked-{}", std::process::id()));
+        let config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        let engine = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap().engine;
+        assert!(lock(env.disk(), &dir_data).is_err(), "a second node could write the same files");
+        drop(engine);
+        assert!(lock(env.disk(), &dir_data).is_ok());
         let files = env.disk().list(&dir_data).unwrap();
         files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
     }
