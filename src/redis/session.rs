@@ -191,6 +191,9 @@ impl<E: Env> Session<E> {
             }
             ("DBSIZE", []) => all_keys::count(front).await?,
             ("KEYS", [pattern]) => all_keys::keys(front, pattern).await?,
+            ("FLUSHDB" | "FLUSHALL", [_]) if !is(0, "SYNC") && !is(0, "ASYNC") => {
+                Reply::Error("ERR syntax error".into())
+            }
             ("FLUSHDB" | "FLUSHALL", [] | [_]) => all_keys::flush(front).await?,
             ("SCAN", [cursor, options @ ..]) => self.scan(front, cursor, options).await?,
             ("MULTI", []) if self.is_queueing() => self.refuse("ERR MULTI calls can not be nested".into()),

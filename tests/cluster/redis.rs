@@ -90,6 +90,8 @@ fn commands_have_the_replies_of_redis() {
         ("EXEC", "-ERR nothing is done: a transaction takes one key, since others may be in other shards\r\n"),
         ("MGET a b", "*2\r\n$1\r\n6\r\n$1\r\n2\r\n"),
         ("DEL a b c", ":2\r\n"),
+        ("FLUSHALL help", "-ERR syntax error\r\n"),
+        ("FLUSHDB async", "+OK\r\n"),
         ("FLUSHDB", "+OK\r\n"),
         ("KEYS *", "*0\r\n"),
         ("SELECT 1", "-ERR DB index is out of range\r\n"),
