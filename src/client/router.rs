@@ -262,8 +262,8 @@ impl<E: Env> Router<E> {
             self.pass_over_follower(route.shard.id, peer);
         }
         let all_tried = (tries as usize + 1).is_multiple_of(route.shard.peers.len());
-        let is_guess = !route.shard.range.contains(op.key());
-        if matches!(next, Next::Later(_) | Next::Unsure(_)) && (all_tried || is_guess) {
+        let is_outside_range = !route.shard.range.contains(op.key());
+        if matches!(next, Next::Later(_) | Next::Unsure(_)) && (all_tried || is_outside_range) {
             self.refresh();
         }
         next

@@ -58,7 +58,7 @@ pub(super) struct Turn<S> {
 }
 
 /// The settings of a driver.
-pub(super) struct Pace {
+pub(super) struct DriverSetup {
     pub tick_interval: Duration,
     /// The watchdog for turns that do not end.
     pub watch: Watch,
@@ -79,18 +79,18 @@ pub(super) async fn drive<E: Env, M: Driven>(
     engine: Engine,
     mut machine: M,
     mut inbox: Inbox<M::Input>,
-    pace: Pace,
+    setup: DriverSetup,
     mut deliver: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
-    let tick_interval = pace.tick_interval;
+    let tick_interval = setup.tick_interval;
     let mut next_tick = env.now() + tick_interval;
     let mut steady = Steady::new(env.now(), tick_interval * LEAP_TICKS_MAX);
     let mut view = None;
     let mut acknowledgements_due = Instant::default();
     // The start may have left a full segment.
-    pace.flush.begin(&env, &engine);
+    setup.flush.begin(&env, &engine);
     while !machine.is_over() {
-        let until = Until { next_tick, acknowledged: acknowledgements_due };
+        let until = Until { next_tick, acknowledgements_due };
         if !take_inputs(&env, &mut machine, &mut inbox, &mut steady, until).await {
             return Ok(machine);
         }
@@ -106,7 +106,7 @@ pub(super) async fn drive<E: Env, M: Driven>(
             machine.step(now, M::tick());
         }
         if machine.has_work() {
-            if let Some(input) = turn(&env, &engine, &mut view, &mut machine, &pace, &mut deliver).await? {
+            if let Some(input) = turn(&env, &engine, &mut view, &mut machine, &setup, &mut deliver).await? {
                 machine.step(now, input);
             }
             acknowledgements_due = env.now() + patience_for_followers(env.now().since(clock));
@@ -123,7 +123,7 @@ struct Until {
     /// The deadline while the machine has no work.
     next_tick: Instant,
     /// The deadline while the machine has work, and followers are about to acknowledge its entries.
-    acknowledged: Instant,
+    acknowledgements_due: Instant,
 }
 
 /// Followers sync beside their leader, so their acknowledgements come just after its commit has ended. If the next
@@ -148,7 +148,9 @@ async fn take_inputs<E: Env, M: Driven>(
             Err(mpsc::error::TryRecvError::Empty) => {
                 let end = match machine.has_work() {
                     false if count == 0 => until.next_tick,
-                    true if env.now() < until.acknowledged && machine.awaits_followers() => until.acknowledged,
+                    true if env.now() < until.acknowledgements_due && machine.awaits_followers() => {
+                        until.acknowledgements_due
+                    }
                     _ => break,
                 };
                 let Some(next) = within(env, end.since(env.now()), inbox.recv()).await else { break };
@@ -172,11 +174,11 @@ async fn turn<E: Env, M: Driven>(
     engine: &Engine,
     view: &mut Option<View>,
     machine: &mut M,
-    pace: &Pace,
+    setup: &DriverSetup,
     deliver: &mut (impl FnMut(&M, Vec<M::Send>) + Send),
 ) -> Result<Option<M::Input>, EngineError> {
     // The machine reads rows on this thread, where a disk can hang as well as in a commit.
-    let _underway = pace.watch.begin();
+    let _underway = setup.watch.begin();
     let mut batch = Batch::new(view.take().unwrap_or_else(|| engine.view()));
     let turn = machine.ready(&mut batch)?;
     deliver(machine, turn.send_before_commit);
@@ -186,31 +188,36 @@ async fn turn<E: Env, M: Driven>(
     } else {
         let bytes = batch.bytes();
         turn.facts.iter().filter_map(Fact::before_commit).for_each(|fact| env.observe(&fact));
-        space = commit(env, engine, batch, pace).await.inspect_err(|error| failed(env, error))?;
-        pace.flush.begin(env, engine);
-        report(env, pace, &Fact::Disk(DiskFact::Committed { bytes }));
+        space = commit(env, engine, batch, setup).await.inspect_err(|error| failed(env, error))?;
+        setup.flush.begin(env, engine);
+        report(env, setup, &Fact::Disk(DiskFact::Committed { bytes }));
     }
-    turn.facts.iter().for_each(|fact| report(env, pace, fact));
+    turn.facts.iter().for_each(|fact| report(env, setup, fact));
     deliver(machine, turn.send_after_commit);
     let released = machine.advance();
     deliver(machine, released);
     Ok(space.and_then(M::space))
 }
 
-fn report<E: Env>(env: &E, pace: &Pace, fact: &Fact) {
-    pace.metrics.count(fact);
+fn report<E: Env>(env: &E, setup: &DriverSetup, fact: &Fact) {
+    setup.metrics.count(fact);
     env.observe(fact);
 }
 
 /// Commits `batch` and measures the disk's free space.
-async fn commit<E: Env>(env: &E, engine: &Engine, batch: Batch, pace: &Pace) -> Result<Option<Space>, EngineError> {
+async fn commit<E: Env>(
+    env: &E,
+    engine: &Engine,
+    batch: Batch,
+    setup: &DriverSetup,
+) -> Result<Option<Space>, EngineError> {
     let began = env.now();
     let is_brief = engine.is_brief(&batch);
-    let (committer, disk, folder) = (engine.clone(), env.disk().clone(), pace.folder.clone());
+    let (committer, disk, folder) = (engine.clone(), env.disk().clone(), setup.folder.clone());
     let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
     let space = if is_brief { env.disk().run_briefly(work).await? } else { env.disk().offload(work).await? };
-    pace.metrics.commit(env.now().since(began));
-    let reserve = pace.disk_reserve;
+    setup.metrics.commit(env.now().since(began));
+    let reserve = setup.disk_reserve;
     // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
     // flush. Below half of the reserve the store refuses deletions too, so a flush would free nothing and use up pages.
     if space.is_some_and(|space| (reserve / 2..reserve).contains(&space.available)) && !engine.must_flush() {
@@ -263,7 +270,7 @@ mod tests {
         let engine = Engine::open(env.disk(), &folder.join("hangs.redb")).unwrap();
         let (release, held): (Sender<()>, _) = channel();
         let (input, inbox) = inbox(1, 1);
-        let pace = Pace {
+        let setup = DriverSetup {
             tick_interval: limit,
             watch: Watch::default(),
             folder: folder.clone(),
@@ -271,9 +278,9 @@ mod tests {
             flush: Flusher::default(),
             metrics: Arc::default(),
         };
-        let watch = pace.watch.clone();
+        let watch = setup.watch.clone();
         let (end, ended) = tokio::sync::oneshot::channel();
-        let driver = drive(env.clone(), engine, Hangs(held), inbox, pace, |_, _| {});
+        let driver = drive(env.clone(), engine, Hangs(held), inbox, setup, |_, _| {});
         env.spawn("driver", async move { end.send(driver.await.map(drop)).unwrap() });
         let reported = within(&env, limit * 50, watch.watch(env.clone(), limit)).await;
         assert!(reported.is_some(), "the watchdog did not notice");

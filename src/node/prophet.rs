@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::{
     NodeError,
     discovery::publish,
-    drive::{Driven, Pace, Turn, drive},
+    drive::{Driven, DriverSetup, Turn, drive},
     flusher::Flusher,
     folder::{Membership, second_cluster},
     inboxes::Inbox,
@@ -89,7 +89,7 @@ impl<E: Env> ProphetTask<E> {
             self.publish_others(&prophet);
             return Ok(());
         }
-        let pace = Pace {
+        let setup = DriverSetup {
             tick_interval: self.parts.config.raft.tick_interval,
             watch: self.watch.clone(),
             folder: self.parts.config.dir_data.clone(),
@@ -107,7 +107,7 @@ impl<E: Env> ProphetTask<E> {
                 self.parts.metrics.cluster(prophet.survey().as_ref());
             }
         };
-        let prophet = drive(self.parts.env.clone(), engine, prophet, inbox, pace, deliver).await?;
+        let prophet = drive(self.parts.env.clone(), engine, prophet, inbox, setup, deliver).await?;
         match prophet.ended() {
             Some(ended) => self.leave(prophet, ended).await,
             None => Ok(()),

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use super::{
     NodeError,
     dispatch::Outbox,
-    drive::{Driven, Pace, Turn, drive},
+    drive::{Driven, DriverSetup, Turn, drive},
     elections::Elections,
     flusher::Flusher,
     heartbeat::HeartbeatClient,
@@ -48,7 +48,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     parts.spawn("watch disk space", client.clone().watch_disk_space());
     parts.spawn("users", client.clone().keep_users());
     parts.spawn("keep house", client.keep_house());
-    let pace = Pace {
+    let setup = DriverSetup {
         tick_interval: parts.config.raft.tick_interval,
         watch: parts.watched("the store's disk"),
         folder: parts.config.dir_data.clone(),
@@ -57,7 +57,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
         metrics: parts.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
-    drive(parts.env.clone(), parts.engine.clone(), store, inbox, pace, deliver).await?;
+    drive(parts.env.clone(), parts.engine.clone(), store, inbox, setup, deliver).await?;
     Ok(())
 }
 

@@ -39,7 +39,7 @@ impl Store {
         self.tick_receiving();
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
-        self.with_each_group(|group| {
+        self.with_each_active_group(|group| {
             let was_quiet = group.is_quiet();
             group.tick(now, ticks, &lost);
             one_gave_up |= group.take_gave_up();

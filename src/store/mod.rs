@@ -171,7 +171,7 @@ impl Store {
 
     /// Runs `work` on each active group, and quarantines those that fail. `work` returns whether the group needs a
     /// turn.
-    fn with_each_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
+    fn with_each_active_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
         let mut broken = Vec::new();
         for (shard, open) in self.replicas.all_active() {
             match contained(|| work(&mut open.group)) {

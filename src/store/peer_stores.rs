@@ -48,7 +48,7 @@ impl Store {
         self.peers.heard_at.insert(store, self.peers.ticks);
         if self.peers.lost.remove(&store) {
             tracing::info!(store = self.peers.name_of(store), "a store answers again");
-            self.with_each_group(|group| wake(group, store, Why::Back));
+            self.with_each_active_group(|group| wake(group, store, Why::Back));
         }
     }
 
@@ -69,7 +69,7 @@ impl Store {
         for store in lost {
             if self.peers.lost.insert(store) {
                 tracing::warn!(store = self.peers.name_of(store), "a store is silent: others lead its shards soon");
-                self.with_each_group(|group| wake(group, store, Why::Lost));
+                self.with_each_active_group(|group| wake(group, store, Why::Lost));
             }
         }
     }
@@ -90,7 +90,7 @@ impl Store {
 
     /// A connection to that store broke. Leaders probe their followers there instead of streaming entries to them.
     pub(super) fn unreachable(&mut self, store: StoreId) {
-        self.with_each_group(|group| {
+        self.with_each_active_group(|group| {
             let is_woken = wake(group, store, Why::Unreachable);
             let peer = group.machine().and_then(|machine| machine.shard().peer_on(store)).copied();
             if let Some(peer) = peer.filter(|_| group.leads()) {
@@ -103,7 +103,7 @@ impl Store {
     /// A leader of this store gave up because it was answered too late. The quiet leaders check whether they are
     /// answered in time.
     pub(super) fn check_leaderships(&mut self) {
-        self.with_each_group(|group| {
+        self.with_each_active_group(|group| {
             let must_check = group.is_quiet() && group.leads();
             if must_check {
                 group.check_leadership();

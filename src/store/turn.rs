@@ -40,9 +40,9 @@ impl Store {
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
             // Voters whose leader was there ask for votes at once, instead of after an election time-out.
-            Input::Gone(store) => self.with_each_group(|group| group.leader_is_gone(store)),
+            Input::Gone(store) => self.with_each_active_group(|group| group.leader_is_gone(store)),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
-            Input::HandOver => self.with_each_group(|group| {
+            Input::HandOver => self.with_each_active_group(|group| {
                 group.hand_over();
                 true
             }),

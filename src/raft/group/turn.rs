@@ -104,12 +104,12 @@ impl<M: Machine> Group<M> {
         // vote is durable, and after a crash it could lead the same term again. So its first messages wait too.
         let is_vote_durable = ready.hs().is_none_or(|hard| hard.term == self.raft.store().vote().0);
         let has_unapplied_conf_change = self.has_unapplied_conf_change();
-        let early = if is_vote_durable && !has_unapplied_conf_change {
+        let leader_messages = if is_vote_durable && !has_unapplied_conf_change {
             &mut out.send_before_commit
         } else {
             &mut out.send_after_commit
         };
-        self.collect_messages(ready.take_messages(), early);
+        self.collect_messages(ready.take_messages(), leader_messages);
         self.quiescence.is_announcing = false;
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {

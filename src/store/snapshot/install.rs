@@ -135,13 +135,13 @@ impl Store {
     /// Whether the snapshot's sums match the staged rows, its range is the reserved one, and the replica needs it.
     fn may_install(&mut self, receiving: &Receiving, view: &View) -> Result<bool, EngineError> {
         let (head, shard) = (&receiving.head, receiving.head.shard);
-        let counted = contained_rows(|| Group::<KvMachine>::machine_of(head, view))?;
+        let senders_machine = contained_rows(|| Group::<KvMachine>::machine_of(head, view))?;
         let is_same = |machine: &KvMachine| {
             let Shard { id, range, .. } = machine.shard();
             machine.sums() == receiving.sums && *id == shard && Some(range) == head.range.as_ref()
         };
-        if !counted.as_ref().is_ok_and(is_same) {
-            let error = counted.err();
+        if !senders_machine.as_ref().is_ok_and(is_same) {
+            let error = senders_machine.err();
             tracing::error!(%shard, error, "the rows of a snapshot do not match its sender's sums");
             return Ok(false);
         }

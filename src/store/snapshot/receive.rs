@@ -86,7 +86,7 @@ pub struct Receivings {
     by_shard: BTreeMap<ShardId, Receiving>,
     /// Stages whose rows are not needed any more, each with the key from which on they are still there.
     stale: BTreeMap<u64, Vec<u8>>,
-    stages: u64,
+    last_stage: u64,
 }
 
 impl Receivings {
@@ -103,15 +103,16 @@ impl Receivings {
     /// Finds the stages on disk. All but those in `installing` are to be removed.
     pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<Receivings, EngineError> {
         let mut receivings = Receivings::default();
-        while let Some(row) = view.scan(Table::Stage, &stage_key(receivings.stages + 1, &[]), &[])?.next() {
+        while let Some(row) = view.scan(Table::Stage, &stage_key(receivings.last_stage + 1, &[]), &[])?.next() {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            receivings.stages = number.ok_or_else(|| EngineError::Damaged(format!("the row {key:?} of the stages")))?;
-            if !installing.contains(&receivings.stages) {
-                receivings.discard(receivings.stages);
+            receivings.last_stage =
+                number.ok_or_else(|| EngineError::Damaged(format!("the row {key:?} of the stages")))?;
+            if !installing.contains(&receivings.last_stage) {
+                receivings.discard(receivings.last_stage);
             }
         }
-        receivings.stages = receivings.stages.max(installing.last().copied().unwrap_or(0));
+        receivings.last_stage = receivings.last_stage.max(installing.last().copied().unwrap_or(0));
         Ok(receivings)
     }
 
@@ -171,12 +172,12 @@ impl Store {
             return self.answer_chunk(&chunk, SnapshotState::Refused);
         }
         self.keys.reserve(shard, range);
-        self.receiving.stages += 1;
+        self.receiving.last_stage += 1;
         let receiving = Receiving {
             head: chunk.head.clone(),
             id: chunk.id,
             term: term(&chunk.head),
-            stage: self.receiving.stages,
+            stage: self.receiving.last_stage,
             next: 0,
             waiting: BTreeMap::from([(0, chunk)]),
             sums: Sums::default(),
