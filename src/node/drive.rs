@@ -126,7 +126,7 @@ struct Until {
     acknowledgements_due: Instant,
 }
 
-/// Followers sync beside their leader, so their acknowledgements come just after its commit has ended. If the next
+/// Followers sync in parallel with their leader, so they acknowledge just after its commit has ended. If the next
 /// commit had begun by then, clients would wait for that one too. On a slow disk a short wait is cheaper.
 fn patience_for_followers(last_turn: Duration) -> Duration {
     if SLOW_TURN.contains(&last_turn) { last_turn / 3 } else { Duration::ZERO }

@@ -2,16 +2,16 @@
 //!
 //! | from | to | function | when |
 //! |---|---|---|---|
-//! | nothing | `Creating` | `write_creations` | Prophet orders it, or a peer sends it a message |
+//! | nothing | `Creating` | `write_creations` | Prophet orders it, or a leader or a candidate sends it a message |
 //! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery leaves its rows here |
 //! | `Creating` | active, `Quarantined` | `open_replica` | the next turn; at a start, for each replica on disk |
 //! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_install` | a snapshot is staged, and its sums match |
 //! | active | `Installing` | `begin_install` | a start finds an interrupted installation |
 //! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion of its group fails |
-//! | active | `Removing` | `mark_removed` | a newer membership lacks it |
-//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the first end of a turn after the mark |
-//! | `Removing` | as before the mark | `destroy_removed` | a recovery still needs its rows |
+//! | active | `Removing` | `mark_removed` | a newer membership lacks it; `Quarantined` gets a flag instead |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this turn or the next |
+//! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
 //!
 //! *Active* are `AwaitingSnapshot`, `Serving` and `Removing`: the group takes ticks and messages. *Open* are these and

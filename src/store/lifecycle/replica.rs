@@ -80,7 +80,7 @@ pub struct Quarantined {
     pub why: String,
     /// Zero if the row cannot be read.
     pub replica: ReplicaId,
-    /// The `conf_ver` of the membership that first counted on it. Only a removal with a higher one counts.
+    /// The `conf_ver` of the first membership known to include it. Only a removal with a higher one counts.
     pub first_conf_ver: u64,
     /// The replicas of its shard, as far as they are known.
     pub peers: Vec<Peer>,

@@ -3,8 +3,8 @@
 //! raft's state with the machine's row.
 //!
 //! Invariants:
-//! - a replica takes part in nothing while its data are replaced: no tick, no message, no request. It is not destroyed
-//!   either, unless it is quarantined;
+//! - a replica takes part in nothing while its data are replaced: it gets no tick or message, and refuses requests.
+//!   It is not destroyed either, unless it is quarantined;
 //! - an installation begins only if raft will take the snapshot, and nothing can change that until its end;
 //! - rows are moved only after all old ones are gone. The batch that moves the first row also records that;
 //! - the row of an installation is removed in the batch in which raft takes the snapshot, or in that which destroys the

@@ -133,7 +133,7 @@ impl Store {
         if !self.has_no_space_for_entries() && self.admit_message(&chunk.head) {
             self.take_chunk(chunk);
         } else if self.has_no_space_for_entries() || self.replicas.quarantined(chunk.head.shard).is_some() {
-            // The sender need not wait for an answer.
+            // Without a refusal the sender would wait for its time-out.
             self.answer_chunk(&chunk, SnapshotState::Refused);
         }
     }
