@@ -4,6 +4,7 @@ mod cluster;
 mod health;
 mod ready;
 mod recover;
+mod rotation;
 mod slow;
 
 use std::{
@@ -16,6 +17,7 @@ use bytes::Bytes;
 
 pub use cluster::ClusterStatus;
 pub use ready::Check;
+use rotation::Rotation;
 use slow::{Tries, Unlogged};
 
 use super::{AddressBook, CallError, ProphetClient, RouteCache, Rpc};
@@ -101,6 +103,7 @@ struct State {
     out_of_service: BTreeSet<ReplicaId>,
     store: StoreId,
     cluster: ClusterId,
+    /// Prophet's leader.
     leader: ReplicaId,
     /// Whether another node, or this node's own member of Prophet, has answered since the start. A node with an old
     /// copy of its folder gets no answer.
@@ -109,8 +112,7 @@ struct State {
     prophet_heard: Option<Instant>,
     /// Shards whose follower on this node could not answer a read: until then their leaders are asked.
     followers_behind: BTreeMap<ShardId, Instant>,
-    /// Counts the tries without a known leader.
-    leaderless_tries: usize,
+    rotation: Rotation,
     /// The time of the last request for routes.
     refreshed: Option<Instant>,
     /// Whether routes are being asked for.
@@ -252,7 +254,7 @@ impl<E: Env> Router<E> {
     /// Tries one replica. If none of a shard's replicas leads or answers, the route may be older than all of them, so
     /// it is asked for again.
     async fn attempt(&self, op: &Op, tries: u32, left: Duration) -> Next {
-        let Some((route, peer, address)) = self.guess(op) else {
+        let Some((route, peer, address)) = self.guess(op, tries) else {
             self.refresh();
             return Next::Later("no route to the key's shard is known".into());
         };
@@ -276,13 +278,15 @@ impl<E: Env> Router<E> {
         let answer = self.rpc.call(Channel::Client, address, Request::Data(request), timeout).await;
         match answer {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
-            Ok(_) => Next::Later(format!("{} answered something else", peer.store)),
+            Ok(_) => Next::Later(format!("{} sent a reply of an unexpected type", peer.store)),
             Err(CallError::NotSent) => {
                 lock(&self.state).cache.forget_leader(route.shard.id);
                 Next::Later(format!("{} cannot be reached", peer.store))
             }
             Err(CallError::Lost) => {
-                lock(&self.state).cache.forget_leader(route.shard.id);
+                let mut state = lock(&self.state);
+                state.cache.forget_leader(route.shard.id);
+                state.rotation.avoid(peer.store, self.env.now());
                 let no_answer = format!("no answer from {}", peer.store);
                 if op.is_read() { Next::Later(no_answer) } else { unsure(op, no_answer) }
             }
@@ -346,20 +350,16 @@ impl<E: Env> Router<E> {
     }
 
     /// The route, replica and address to try. That is the replica on this node if it can answer, then the leader if it
-    /// is known, otherwise the replicas in turn, counted over all requests, so that short deadlines are not spent on
-    /// the same silent one. If no shard is known for the key, the shard before it may have had the key before a split,
-    /// and names the new one when it refuses. The later pages of an export are on the store that holds its view.
-    fn guess(&self, op: &Op) -> Option<(ShardRoute, Peer, String)> {
+    /// is known, otherwise the replicas in turn. If no shard is known for the key, the shard before it may have had
+    /// the key before a split, and names the new one when it refuses. The later pages of an export are on the store
+    /// that holds its view.
+    fn guess(&self, op: &Op, tries: u32) -> Option<(ShardRoute, Peer, String)> {
         let mut state = lock(&self.state);
         let route = state.cache.find_before(op.key())?.clone();
         let holder = op.holder().and_then(|store| route.shard.peer_on(store).copied());
         let peer = match holder.or_else(|| self.own_voter(&state, &route, op)).or(route.leader) {
             Some(peer) => peer,
-            None => {
-                state.leaderless_tries = state.leaderless_tries.wrapping_add(1);
-                let peers = &route.shard.peers;
-                *peers.get(state.leaderless_tries.checked_rem(peers.len())?)?
-            }
+            None => state.rotation.next(&route.shard.peers, tries, self.env.now())?,
         };
         drop(state);
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();

@@ -1,0 +1,58 @@
+//! Chooses the replica to ask while a shard's leader is unknown. A write that goes to a slow store uses up its deadline
+//! and ends with an unknown outcome, whereas a healthy replica names the leader at once.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::types::{Instant, Peer, StoreId};
+
+/// A store that did not answer a request is avoided for this time.
+const AVOID_FOR: Duration = Duration::from_secs(30);
+/// After this many tries for each replica a request asks avoided stores too: perhaps only they know the route.
+const ROUNDS_AVOIDED: usize = 2;
+
+/// Takes the replicas in turn, counted over all requests, so that short deadlines are not all spent on the same one.
+#[derive(Default)]
+pub(super) struct Rotation {
+    turn: usize,
+    avoided_until: BTreeMap<StoreId, Instant>,
+}
+
+impl Rotation {
+    /// `store` did not answer a request.
+    pub fn avoid(&mut self, store: StoreId, now: Instant) {
+        self.avoided_until.insert(store, now + AVOID_FOR);
+    }
+
+    /// The next replica for a request that was tried `tries` times.
+    pub fn next(&mut self, peers: &[Peer], tries: u32, now: Instant) -> Option<Peer> {
+        self.turn = self.turn.wrapping_add(1);
+        self.avoided_until.retain(|_, until| *until > now);
+        let healthy: Vec<_> =
+            peers.iter().copied().filter(|peer| !self.avoided_until.contains_key(&peer.store)).collect();
+        let asks_all = healthy.is_empty() || tries as usize >= ROUNDS_AVOIDED * peers.len();
+        let choice = if asks_all { peers } else { &healthy };
+        choice.get(self.turn.checked_rem(choice.len())?).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::types::{PeerRole, ReplicaId};
+
+    #[test]
+    fn a_store_that_did_not_answer_is_asked_last() {
+        let peers = [1, 2, 3].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+        let (mut rotation, now) = (Rotation::default(), Instant::default());
+        rotation.avoid(StoreId(2), now);
+        let mut asked = |peers: &[Peer], tries, now| -> BTreeSet<_> {
+            (0..3).map(|_| rotation.next(peers, tries, now).unwrap().store.0).collect()
+        };
+        assert_eq!(asked(&peers, 5, now), [1, 3].into());
+        assert_eq!(asked(&peers, 6, now), [1, 2, 3].into());
+        assert_eq!(asked(&peers[1..2], 0, now), [2].into());
+        assert_eq!(asked(&peers, 0, now + AVOID_FOR), [1, 2, 3].into());
+    }
+}
