@@ -15,6 +15,8 @@ use crate::{
 /// `ctl` as the user with this token: whether it was done, and its output.
 fn by(token: &str, node: &Node, arguments: &[&str]) -> (bool, String) {
     let (code, out, error) = ctl(node, &[&["--token", token], arguments].concat());
+    // A test that fails shows this.
+    eprint!("{error}");
     (code == 0, format!("{out}{error}"))
 }
 
@@ -39,7 +41,8 @@ fn a_user_reaches_its_own_keys_alone() {
     for key in ["app/1", "app/own/1", "other"] {
         assert!(node.writes(key, "v"), "without users any client may write");
     }
-    let (is_done, output) = by("no-token", &node, &["user", "add", "alice", "--read", "app/"]);
+    // One token in 64 begins with a hyphen.
+    let (is_done, output) = by("-no-token", &node, &["user", "add", "alice", "--read", "app/"]);
     assert!(!is_done && output.contains("no administrator would be left"), "{output}");
     let admin = add(None, &node, &["root", "--role", "admin"]);
     let alice = add(Some(&admin), &node, &["alice", "--read", "app/", "--write", "app/own/"]);

@@ -26,7 +26,7 @@ pub struct CtlArgs {
     #[arg(long = "key", global = true, env = "MATRIXKV_KEY", value_name = "FILE")]
     pub private_key: Option<PathBuf>,
     /// Token of a user, once the cluster has users
-    #[arg(long, global = true, env = "MATRIXKV_TOKEN", hide_env_values = true)]
+    #[arg(long, global = true, env = "MATRIXKV_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
     pub token: Option<String>,
     /// Print text, or one JSON object for each line
     #[arg(short, long, global = true, value_enum, default_value_t)]
