@@ -263,7 +263,7 @@ fn admit<E: Env>(env: &E, config: &Config, build: ClusterVersion, found: Option<
 pub(super) fn second_cluster(config: &Config, first: ClusterId) -> NodeError {
     NodeError::Identity(format!(
         "dir-data = {:?} holds a second cluster: this node founded it with an empty folder, although it is a member of the \
-         running {first}. What was written to this node alone since then is in no other place; move the folder away, and the \
+         running {first}. The writes to this node since then are in no other place; move the folder away, and the \
          node returns to its cluster",
         config.dir_data.display().to_string()
     ))
