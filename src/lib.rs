@@ -15,6 +15,8 @@ pub mod http;
 pub mod metrics;
 pub mod node;
 pub mod planted;
+#[doc(hidden)]
+pub mod probe;
 pub mod prophet;
 pub mod raft;
 pub mod redis;

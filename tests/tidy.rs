@@ -33,8 +33,8 @@ const LAYERS: [(&str, &[&str]); 2] = [
     (
         "src",
         &[
-            "planted", "types", "config", "wire", "health", "metrics", "env", "engine", "raft", "shard", "store",
-            "prophet", "client", "front", "http", "redis", "node", "cli",
+            "planted", "probe", "types", "config", "wire", "health", "metrics", "env", "engine", "raft", "shard",
+            "store", "prophet", "client", "front", "http", "redis", "node", "cli",
         ],
     ),
     (

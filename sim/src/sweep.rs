@@ -1,5 +1,6 @@
 //! Many seeds, some at a time. It fails if a seed fails or cannot be decided; and, when it is long enough to tell, if a
-//! kind of fault never happened or fewer than half of the operations were done: such a sweep has tested little.
+//! kind of fault never happened, a probe was never reached, or fewer than half of the operations were done: such a
+//! sweep has tested little.
 
 use std::{
     io::IsTerminal,
@@ -13,10 +14,11 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use matrixkv::probe::{self, Probe};
 
 use crate::{
     plan::Profile,
-    record::Counters,
+    record::{Counters, Reaches},
     run::{FAULTY_MINORITIES, Options, Report, RunResult, Verdict, run},
 };
 
@@ -138,6 +140,23 @@ impl Sums {
             complaints.push(format!("only {done} of {all} operations were done"));
         }
         complaints
+    }
+
+    /// The probes that no seed reached.
+    pub fn unreached(&self) -> Vec<Probe> {
+        probe::declared().into_iter().filter(|probe| self.counters.reaches(probe.situation).runs == 0).collect()
+    }
+
+    /// A line for each probe, the rarest last.
+    pub fn describe_probes(&self) -> String {
+        let mut probes: Vec<_> =
+            probe::declared().into_iter().map(|probe| (self.counters.reaches(probe.situation), probe)).collect();
+        probes.sort_by_key(|(reaches, _)| std::cmp::Reverse(reaches.runs));
+        let mut text = format!("  {:>6} {:>10}  probe\n", "seeds", "times");
+        for (Reaches { runs, times }, Probe { situation, file, line }) in &probes {
+            text += &format!("  {runs:>6} {times:>10}  {situation} ({file}:{line})\n");
+        }
+        text + &format!("{} of {} probes reached", probes.len() - self.unreached().len(), probes.len())
     }
 
     /// How fast it was, and what it did.

@@ -219,6 +219,7 @@ fn sweep(sweep: &Sweep, output: &Output) -> Result<bool, String> {
     println!("seeds {}..{}, {jobs} at a time, {} of simulated time each", seeds.start, seeds.end, show::time(*length));
     println!("profile {profile}");
     let sums = sweep.run();
+    println!("{}", sums.describe_probes());
     println!("{}", sums.describe());
     let complaints = sums.complaints(profile);
     complaints.iter().for_each(|complaint| println!("{complaint}"));

@@ -4,24 +4,51 @@ use std::{collections::BTreeMap, fmt};
 
 /// Numbers by name, in the order of the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counters(BTreeMap<String, u64>);
+pub struct Counters {
+    numbers: BTreeMap<String, u64>,
+    probes: BTreeMap<&'static str, Reaches>,
+}
+
+/// How often a probe was reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reaches {
+    /// In how many runs.
+    pub runs: u64,
+    /// How often in all of them.
+    pub times: u64,
+}
 
 impl Counters {
     /// Adds `n` to `name`.
     pub fn add(&mut self, name: impl Into<String>, n: u64) {
-        *self.0.entry(name.into()).or_default() += n;
+        *self.numbers.entry(name.into()).or_default() += n;
     }
 
     /// Adds another run's.
     pub fn add_all(&mut self, other: &Counters) {
-        for (name, n) in &other.0 {
+        for (name, n) in &other.numbers {
             self.add(name.as_str(), *n);
         }
+        for (situation, more) in &other.probes {
+            let reaches = self.probes.entry(situation).or_default();
+            reaches.runs += more.runs;
+            reaches.times += more.times;
+        }
+    }
+
+    /// This run reached the probe of `situation` so many times.
+    pub fn probe(&mut self, situation: &'static str, times: u64) {
+        self.probes.insert(situation, Reaches { runs: 1, times });
+    }
+
+    /// How often the probe of `situation` was reached.
+    pub fn reaches(&self, situation: &str) -> Reaches {
+        self.probes.get(situation).copied().unwrap_or_default()
     }
 
     /// The number under `name`.
     pub fn get(&self, name: &str) -> u64 {
-        self.0.get(name).copied().unwrap_or_default()
+        self.numbers.get(name).copied().unwrap_or_default()
     }
 
     /// A fault of `kind` happened.
@@ -54,7 +81,7 @@ fn fault_name(kind: &str) -> String {
 
 impl fmt::Display for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, n) in &self.0 {
+        for (name, n) in &self.numbers {
             writeln!(f, "  {name:<34} {n:>12}")?;
         }
         Ok(())

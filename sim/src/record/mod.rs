@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-pub use counters::{Counters, DONE, REFUSED, UNKNOWN};
+use matrixkv::probe;
+
+pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
 
 use crate::{
     check::{Finding, Invariant, Observer},
@@ -49,6 +51,12 @@ impl Record {
     /// Adds `n` to a counter.
     pub fn count(&self, name: &str, n: u64) {
         lock(&self.counters).add(name, n);
+    }
+
+    /// Adds how often the nodes reached each probe.
+    pub fn count_probes(&self, reached: probe::Counts) {
+        let mut counters = lock(&self.counters);
+        reached.into_iter().for_each(|(situation, times)| counters.probe(situation, times));
     }
 
     /// A fault happened: `what`, which lasts for so long, if it lasts.

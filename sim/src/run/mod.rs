@@ -20,7 +20,10 @@ use std::{
 };
 
 use madsim::runtime::Runtime;
-use matrixkv::planted::{self, Bug};
+use matrixkv::{
+    planted::{self, Bug},
+    probe,
+};
 
 pub(crate) use course::{demand_full_replication, read_all, under_faults};
 pub(crate) use drive::End;
@@ -112,6 +115,7 @@ pub fn run(options: Options) -> Report {
 fn run_here(options: Options) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
+    probe::listen();
     let record = Record::default();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
     let trace = if options.recording { trace.with_recording() } else { trace };
@@ -128,6 +132,7 @@ fn run_here(options: Options) -> Report {
             End { simulated: at, reads_from: None }
         }
     };
+    record.count_probes(probe::take());
     let history = record.take_history();
     let is_cut_short = options.until == Until::FirstViolation && record.observer.is_violated();
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };

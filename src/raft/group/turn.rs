@@ -5,6 +5,7 @@
 //! Entries, votes and applied data go into that batch, and the messages that depend on it wait for the commit.
 
 use super::*;
+use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// Queues a command for the next turn's log entry. A membership change is appended at once. A later turn reports
@@ -96,6 +97,10 @@ impl<M: Machine> Group<M> {
         for state in ready.take_read_states() {
             self.reads.confirm(&state.request_ctx, state.index);
         }
+        probe!(
+            !ready.snapshot().is_empty() && self.reads.is_due(applied_in_view),
+            "a confirmed read waits while a snapshot is installed"
+        );
         // The store has begun to replace the rows by a snapshot's, so only the next turn's view is consistent.
         if ready.snapshot().is_empty() {
             out.reads.extend(self.reads.due(applied_in_view));

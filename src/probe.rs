@@ -1,0 +1,96 @@
+//! Probes: rare situations, declared in one line where they occur. A check can only judge what a run reaches, so the
+//! simulator counts how often each probe was reached, and a sweep fails over one that never was.
+//!
+//! A probe changes nothing and no code reads it. Counts are kept for one thread, since the simulator runs each seed on
+//! a thread of its own, and only after [`listen`]: in a server a probe costs one load, and its condition is not
+//! evaluated.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+};
+
+/// Declares a situation that seeds must reach: `probe!("a read waits")`, or `probe!(is_late, "a read waits")`.
+macro_rules! probe {
+    ($situation:literal) => {
+        $crate::probe::probe!(true, $situation)
+    };
+    ($condition:expr, $situation:literal) => {{
+        inventory::submit!($crate::probe::Probe { situation: $situation, file: file!(), line: line!() });
+        if $crate::probe::is_listening() && $condition {
+            $crate::probe::reach($situation);
+        }
+    }};
+}
+pub(crate) use probe;
+
+/// A declared situation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Probe {
+    /// The file that declares it.
+    pub file: &'static str,
+    /// The line in that file.
+    pub line: u32,
+    /// The situation in words, which are its name too.
+    pub situation: &'static str,
+}
+
+inventory::collect!(Probe);
+
+/// How often each situation was reached.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+thread_local! {
+    static IS_LISTENING: Cell<bool> = const { Cell::new(false) };
+    static COUNTS: RefCell<Counts> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// All probes of this build, reached or not, in the order of the sources.
+pub fn declared() -> Vec<Probe> {
+    let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
+    probes.sort();
+    probes
+}
+
+/// Counts the probes that this thread reaches from now on.
+pub fn listen() {
+    IS_LISTENING.set(true);
+}
+
+/// Takes out what this thread has reached since the last call.
+pub fn take() -> Counts {
+    COUNTS.take()
+}
+
+#[inline]
+pub(crate) fn is_listening() -> bool {
+    IS_LISTENING.get()
+}
+
+#[cold]
+pub(crate) fn reach(situation: &'static str) {
+    COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += 1);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_counts_only_while_its_thread_listens_and_its_condition_holds() {
+        let pass = |number: u32| probe!(number > 1, "a test passes a probe");
+        pass(2);
+        listen();
+        [1, 2, 3].into_iter().for_each(pass);
+        assert_eq!(take(), Counts::from([("a test passes a probe", 2)]));
+        assert_eq!(take(), Counts::new());
+    }
+
+    #[test]
+    fn each_situation_is_declared_once() {
+        let mut situations: Vec<_> = declared().iter().map(|probe| probe.situation).collect();
+        assert!(situations.contains(&"a test passes a probe"));
+        situations.sort_unstable();
+        assert_eq!(situations.windows(2).find(|pair| pair[0] == pair[1]), None);
+    }
+}
