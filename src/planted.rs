@@ -143,6 +143,10 @@ bugs! {
     ForgetIdsOfDeleted = "forget-write-ids-on-delete",
     /// A store panics over each scan.
     PanicOverScan = "panic-over-scan",
+    /// A follower takes and answers reads while a snapshot replaces its rows.
+    ReadDuringInstall = "read-during-install",
+    /// A leader starts the round for a follower's read under the follower's own context, also for a duplicate.
+    ReuseReadContext = "reuse-read-context",
 }
 
 /// Whether this build can plant bugs.

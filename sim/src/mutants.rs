@@ -29,6 +29,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::SkipSync => &[Linearizable, Durable, LogMatching, Applied, Election],
         Bug::AcknowledgeBeforeCommit => &[Linearizable, Durable],
         Bug::ReadWithoutQuorum | Bug::ReadWithoutLeader | Bug::ExportFromNewest => &[Linearizable],
+        Bug::ReadDuringInstall | Bug::ReuseReadContext => &[Linearizable, Durable],
         // Two leaders of one term commit different entries at one index.
         Bug::ForgetVote => &[Election, LogMatching, Applied, Linearizable],
         Bug::ApplyTwice => &[Applied, Linearizable],

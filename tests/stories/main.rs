@@ -76,6 +76,8 @@ const BUGS: &[(Bug, &str)] = &[
     (Bug::OwnTime, "a_new_leader_goes_on_with_the_time_of_the_shard"),
     (Bug::ReadWithoutLeader, "a_follower_answers_reads"),
     (Bug::ReadAcrossSplit, "a_split_needs_no_election"),
+    (Bug::ReadDuringInstall, "no_read_sees_a_half_installed_snapshot"),
+    (Bug::ReuseReadContext, "a_duplicate_read_index_confirms_no_later_read"),
 ];
 
 #[test]

@@ -47,7 +47,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision => return None,
-        Bug::OwnTime | Bug::ExpireNewer => return None,
+        Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.
         Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             return None;

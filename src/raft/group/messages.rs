@@ -28,7 +28,9 @@ impl<M: Machine> Group<M> {
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
         }
-        if kind == MessageType::MsgReadIndex {
+        let needs_own_round = kind == MessageType::MsgReadIndex;
+        let needs_own_round = needs_own_round && !planted(Bug::ReuseReadContext);
+        if needs_own_round {
             inner.entries[0].data = self.reads.round_for_follower(&inner.entries[0].data);
         }
         let log = &self.raft.raft.raft_log;
@@ -105,6 +107,7 @@ impl<M: Machine> Group<M> {
             match message.get_msg_type() {
                 // raft-rs does not use this field of an append, and neither do older builds.
                 MessageType::MsgAppend => message.reject_hint = self.replicated(),
+                MessageType::MsgReadIndexResp if planted(Bug::ReuseReadContext) => {}
                 MessageType::MsgReadIndexResp => {
                     message.entries[0].data = Reads::follower_context(&message.entries[0].data);
                 }

@@ -102,7 +102,9 @@ impl<M: Machine> Group<M> {
             "a confirmed read waits while a snapshot is installed"
         );
         // The store has begun to replace the rows by a snapshot's, so only the next turn's view is consistent.
-        if ready.snapshot().is_empty() {
+        let is_view_consistent = ready.snapshot().is_empty();
+        let is_view_consistent = is_view_consistent || planted(Bug::ReadDuringInstall);
+        if is_view_consistent {
             out.reads.extend(self.reads.due(applied_in_view));
         }
         // raft-rs lets a leader's messages leave before the commit. But the only voter of a group leads before its own

@@ -126,7 +126,9 @@ impl Store {
         let command = self.command_of(shard, epoch_version, &op);
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         // The read would wait until the installation ends.
-        let may_ask_leader = may_ask_leader && self.replicas.active(shard).is_some();
+        let is_active = self.replicas.active(shard).is_some();
+        let is_active = is_active || planted(Bug::ReadDuringInstall);
+        let may_ask_leader = may_ask_leader && is_active;
         let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
         let taken = self.with_group(shard, |group| match command {
             Some(command) => group.propose(token, &command),
