@@ -168,7 +168,7 @@ impl Fabric {
             Event::Packet(packet) => self.packet_arrives(now, packet),
             Event::Parcel { connection, end, parcel } => self.parcel_arrives(now, connection, end, parcel),
             Event::Call { endpoint, session } => self.call_again(now, endpoint, session),
-            Event::Calm { endpoint, session } => self.calm_down(endpoint, session),
+            Event::Calm { endpoint, session } => self.calm_down(now, endpoint, session),
             Event::SilentLink { direction, since } => self.link_is_silent(now, direction, since),
             Event::SilentHost(node) => self.host_is_silent(now, node),
         }

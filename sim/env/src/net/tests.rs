@@ -110,15 +110,12 @@ impl TestNode {
         self.network.send(Channel::Client, &format!("node{node}:81"), ask(call));
     }
 
-    /// The next event, as a word. Only streams report that a peer is gone.
+    /// The next event, as a word.
     async fn next(&mut self) -> String {
-        loop {
-            match timeout(Duration::from_secs(30), self.events.recv()).await {
-                Err(_) => return "nothing".into(),
-                Ok(None) => return "the end".into(),
-                Ok(Some(NetworkEvent::PeerGone { .. })) => {}
-                Ok(Some(event)) => return self.word(event),
-            }
+        match timeout(Duration::from_secs(30), self.events.recv()).await {
+            Err(_) => "nothing".into(),
+            Ok(None) => "the end".into(),
+            Ok(Some(event)) => self.word(event),
         }
     }
 
@@ -178,6 +175,8 @@ fn a_killed_process_is_noticed_at_once_and_restarts_as_a_new_incarnation() {
         world.kill(1, KillKind::Process);
         a.expect(&["lost"]).await;
         assert!(killed.elapsed() < Duration::from_millis(5), "{:?}", killed.elapsed());
+        a.expect(&["gone"]).await;
+        assert!(killed.elapsed() < Duration::from_millis(40), "{:?}", killed.elapsed());
         madsim::time::sleep(Duration::from_millis(30)).await;
         a.ask(1, 2);
         a.expect(&["dropped 2"]).await;
@@ -202,6 +201,9 @@ fn a_power_cut_is_noticed_after_a_while_or_by_the_next_incarnation() {
         a.ask(1, 2);
         a.expect(&["lost"]).await;
         assert!((6..8).contains(&killed.elapsed().as_secs()), "{:?}", killed.elapsed());
+        let lost = Instant::now();
+        a.expect(&["gone"]).await;
+        assert!((2000..2040).contains(&lost.elapsed().as_millis()), "{:?}", lost.elapsed());
 
         Handle::current().restart(world.machines[1]);
         let mut b = world.start(1, 2).await;
@@ -216,6 +218,7 @@ fn a_power_cut_is_noticed_after_a_while_or_by_the_next_incarnation() {
         a.ask(1, 4);
         a.expect(&["lost"]).await;
         assert!(killed.elapsed() < Duration::from_millis(100), "{:?}", killed.elapsed());
+        a.expect(&["up incarnation-3", "nothing"]).await;
     });
 }
 
@@ -248,7 +251,20 @@ fn a_link_that_is_cut_for_long_is_given_up() {
         let began = Instant::now();
         a.expect(&["lost"]).await;
         assert!((6..8).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+        a.expect(&["gone", "nothing"]).await;
         b.expect(&["nothing"]).await;
+    });
+}
+
+#[test]
+fn a_peer_that_outlives_its_connection_is_not_gone() {
+    story(2, |world| async move {
+        let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
+        a.ask(1, 1);
+        b.expect(&["asked 1"]).await;
+        a.expect(&["up incarnation-1", "answer 1"]).await;
+        world.net.reset(0, 1);
+        a.expect(&["lost", "up incarnation-1", "nothing"]).await;
     });
 }
 

@@ -27,6 +27,15 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The reason why a session ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    /// One side refused the other, so the peer's process runs.
+    Refused,
+    /// The peer's machine reset it, or did not answer in time.
+    Broken,
+}
+
 impl Fabric {
     /// A body from the node to an address.
     pub(super) fn send(&mut self, now: u64, endpoint: u64, channel: Channel, address: &str, body: Body) {
@@ -36,7 +45,8 @@ impl Fabric {
             return self.give_back(endpoint, channel, address, body);
         }
         let key = (channel, address.to_owned());
-        let session = own.sessions.entry(key).or_insert(Session { number: 0, state: State::Idle, failures: 0 });
+        let session =
+            own.sessions.entry(key).or_insert(Session { number: 0, state: State::Idle, failures: 0, was_up: false });
         let limits = own.limits;
         match &mut session.state {
             State::BackingOff => self.give_back(endpoint, channel, address, body),
@@ -49,7 +59,7 @@ impl Fabric {
                 *waits += bytes;
                 waiting.push_back((bytes, body));
             }
-            State::Idle => self.call(now, endpoint, channel, address, (bytes, body)),
+            State::Idle => self.call(now, endpoint, (channel, address.to_owned()), Waiting::from([(bytes, body)])),
         }
     }
 
@@ -80,12 +90,12 @@ impl Fabric {
     }
 
     /// Opens a session.
-    fn call(&mut self, now: u64, endpoint: u64, channel: Channel, address: &str, first: (u64, Body)) {
+    fn call(&mut self, now: u64, endpoint: u64, key: (Channel, String), waiting: Waiting) {
         let number = self.id();
         let own = self.endpoints.get_mut(&endpoint).expect("the dialling endpoint exists");
-        let key = (channel, address.to_owned());
         let session = own.sessions.get_mut(&key).expect("the session was created before dialling");
-        let (until, bytes, waiting) = (now + PATIENCE.as_nanos() as u64, first.0, Waiting::from([first]));
+        let until = now + PATIENCE.as_nanos() as u64;
+        let bytes = waiting.iter().map(|(bytes, _)| bytes).sum();
         (session.number, session.state) = (number, State::Calling { until, hellos: 0, waiting, bytes });
         own.called.insert(number, key);
         self.call_again(now, endpoint, number);
@@ -101,14 +111,14 @@ impl Fabric {
         else {
             return;
         };
-        let (over, pause) = (now >= *until, PAUSE_MIN * (1 << (*hellos).min(10)));
+        let (until, pause) = (*until, PAUSE_MIN * (1 << (*hellos).min(10)));
         *hellos += 1;
-        if over || resolve(node, &key.1).is_err() {
+        if now >= until || resolve(node, &key.1).is_err() {
             self.speak(now, endpoint, node, number, &key.1, Payload::Farewell);
-            return self.fail(now, endpoint, number);
+            return self.fail(now, endpoint, number, End::Broken);
         }
         let again = now + own.rng.jitter(pause.min(PAUSE_MAX)).as_nanos() as u64;
-        self.at(again, Event::Call { endpoint, session: number });
+        self.at(again.min(until), Event::Call { endpoint, session: number });
         self.speak(now, endpoint, node, number, &key.1, Payload::Hello(Hello::new(identity, key.0)));
     }
 
@@ -134,9 +144,9 @@ impl Fabric {
             Payload::Refusal(why) => {
                 let peer = self.peer(endpoint, number);
                 self.report_refused(endpoint, peer, address, &[], format!("the other side refused: {why}"));
-                self.fail(now, endpoint, number);
+                self.fail(now, endpoint, number, End::Refused);
             }
-            Payload::Reset => self.fail(now, endpoint, number),
+            Payload::Reset => self.fail(now, endpoint, number, End::Broken),
             Payload::Hello(_) | Payload::Farewell => unreachable!("sent only by the dialling side, over {channel:?}"),
         }
     }
@@ -199,16 +209,18 @@ impl Fabric {
         let node = own.node;
         self.report_refused(endpoint, Some(hello.identity), address.clone(), &[], refusal.to_string());
         self.speak(now, endpoint, node, number, &address, Payload::Farewell);
-        self.fail(now, endpoint, number);
+        self.fail(now, endpoint, number, End::Refused);
     }
 
     /// A session is over. It gives back what waited, and rests before the next attempt.
-    fn fail(&mut self, now: u64, endpoint: u64, number: u64) {
+    fn fail(&mut self, now: u64, endpoint: u64, number: u64, end: End) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
         let session = own.sessions.get_mut(&key).expect("a dialled session exists");
         let before = std::mem::replace(&mut session.state, State::BackingOff);
         let up = matches!(before, State::Up { .. });
-        session.failures = if up { 0 } else { session.failures + 1 };
+        // No envelope asked for the first call after a session, so it makes no pause longer.
+        let was_a_look = std::mem::replace(&mut session.was_up, up);
+        session.failures = if up || was_a_look { 0 } else { session.failures + 1 };
         let pause = PAUSE_MIN * (1 << session.failures.saturating_sub(1).min(10));
         let calm = now + own.rng.jitter(pause.min(PAUSE_MAX)).as_nanos() as u64;
         let (channel, address) = key;
@@ -217,16 +229,21 @@ impl Fabric {
         }
         if up {
             self.report(endpoint, NetworkEvent::PeerLost { channel, address });
+        } else if was_a_look && end == End::Broken {
+            self.report(endpoint, NetworkEvent::PeerGone { channel, address });
         }
         self.at(calm, Event::Calm { endpoint, session: number });
     }
 
-    /// The rest after a failure is over.
-    pub(in super::super) fn calm_down(&mut self, endpoint: u64, number: u64) {
+    /// The rest after a failure is over. A session that stood calls again at once, to learn whether its peer is still
+    /// there.
+    pub(in super::super) fn calm_down(&mut self, now: u64, endpoint: u64, number: u64) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
         own.called.remove(&number);
         let session = own.sessions.get_mut(&key).expect("a dialled session exists");
-        if session.failures == 0 {
+        if session.was_up {
+            self.call(now, endpoint, key, Waiting::new());
+        } else if session.failures == 0 {
             // Forgotten until the node sends there again: addresses come and go.
             own.sessions.remove(&key);
         } else {
@@ -272,6 +289,6 @@ impl Fabric {
                 }
             }
         }
-        lost.into_iter().for_each(|(endpoint, number)| self.fail(now, endpoint, number));
+        lost.into_iter().for_each(|(endpoint, number)| self.fail(now, endpoint, number, End::Broken));
     }
 }

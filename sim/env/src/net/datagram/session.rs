@@ -115,6 +115,8 @@ pub(in crate::net) struct Session {
     pub number: u64,
     pub state: State,
     pub failures: u32,
+    /// Whether the last attempt that ended had been welcomed. If the next one finds no process, the peer is gone.
+    pub was_up: bool,
 }
 
 pub(in crate::net) enum State {
