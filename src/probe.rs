@@ -4,10 +4,15 @@
 //! A probe changes nothing and no code reads it. Counts are kept for one thread, since the simulator runs each seed on
 //! a thread of its own, and only after [`listen`]: in a server a probe costs one load, and its condition is not
 //! evaluated.
+//!
+//! Routes and commands are declared by the tables and enums that requests are dispatched on ([`probe_each`]), so a new
+//! one is a probe from its first day.
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Mutex,
 };
 
 /// Declares a situation that seeds must reach: `probe!("a read waits")`, or `probe!(is_late, "a read waits")`.
@@ -15,7 +20,7 @@ macro_rules! probe {
     ($situation:literal) => {
         $crate::probe::probe!(true, $situation)
     };
-    ($condition:expr, $situation:literal) => {{
+    ($condition:expr, $situation:expr) => {{
         inventory::submit!($crate::probe::Probe { situation: $situation, file: file!(), line: line!() });
         if $crate::probe::is_listening() && $condition {
             $crate::probe::reach($situation);
@@ -23,6 +28,23 @@ macro_rules! probe {
     }};
 }
 pub(crate) use probe;
+
+/// Declares a situation for each member of a list, and counts that of one member if the condition holds:
+/// `probe_each!(is_served, "Redis serves", name, Name::iter())`. Members are written with `Display`.
+macro_rules! probe_each {
+    ($condition:expr, $title:literal, $member:expr, $members:expr) => {{
+        inventory::submit!($crate::probe::Family {
+            title: $title,
+            members: || $members.into_iter().map(|member| member.to_string()).collect(),
+            file: file!(),
+            line: line!(),
+        });
+        if $crate::probe::is_listening() && $condition {
+            $crate::probe::reach($crate::probe::situation_of($title, &$member));
+        }
+    }};
+}
+pub(crate) use probe_each;
 
 /// A declared situation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +59,37 @@ pub struct Probe {
 
 inventory::collect!(Probe);
 
+/// The situations of one [`probe_each`].
+pub(crate) struct Family {
+    pub file: &'static str,
+    pub line: u32,
+    pub title: &'static str,
+    pub members: fn() -> Vec<String>,
+}
+
+inventory::collect!(Family);
+
+impl Family {
+    fn probes(&self) -> impl Iterator<Item = Probe> {
+        let Family { file, line, title, members } = *self;
+        members().into_iter().map(move |member| Probe { file, line, situation: situation_of(title, &member) })
+    }
+}
+
+/// The name of a member's situation. Each name is allocated once and kept for ever.
+#[cold]
+pub(crate) fn situation_of(title: &str, member: &dyn Display) -> &'static str {
+    static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let name = format!("{title} {member}");
+    let mut names = NAMES.lock().expect("no holder panics");
+    if let Some(known) = names.get(name.as_str()) {
+        return known;
+    }
+    let name: &str = name.leak();
+    names.insert(name);
+    name
+}
+
 /// How often each situation was reached.
 pub type Counts = BTreeMap<&'static str, u64>;
 
@@ -48,6 +101,7 @@ thread_local! {
 /// All probes of this build, reached or not, in the order of the sources.
 pub fn declared() -> Vec<Probe> {
     let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
+    probes.extend(inventory::iter::<Family>.into_iter().flat_map(Family::probes));
     probes.sort();
     probes
 }
@@ -84,6 +138,35 @@ mod tests {
         [1, 2, 3].into_iter().for_each(pass);
         assert_eq!(take(), Counts::from([("a test passes a probe", 2)]));
         assert_eq!(take(), Counts::new());
+    }
+
+    #[test]
+    fn each_member_of_a_family_is_declared_and_counted_on_its_own() {
+        listen();
+        for number in [1, 2, 2] {
+            probe_each!(number > 1, "a test passes number", number, 1..=2);
+        }
+        assert_eq!(take(), Counts::from([("a test passes number 2", 2)]));
+        assert!(declared().iter().any(|probe| probe.situation == "a test passes number 1"));
+    }
+
+    #[test]
+    fn routes_and_commands_are_declared() {
+        let situations: Vec<_> = declared().iter().map(|probe| probe.situation).collect();
+        for situation in [
+            "HTTP serves POST /set",
+            "HTTP serves a key with HEAD",
+            "HTTP serves POST /prophet",
+            "HTTP serves GET /ui/events",
+            "Prophet's URL serves GET /members",
+            "Redis serves INCRBYFLOAT",
+            "Redis serves EXEC",
+            "POST /operators accepts give-up",
+            "POST /users accepts remove",
+            "POST /config sets max-replicas",
+        ] {
+            assert!(situations.contains(&situation), "{situation}");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     env::{Channel, Env, SharedIdentity},
+    probe::probe,
     wire::{ProphetReply, ProphetRequest, Request, Response},
 };
 
@@ -83,6 +84,7 @@ impl<E: Env> ProphetClient<E> {
                         CallError::Lost => format!("Prophet at {address} does not answer"),
                     };
                     if request.changes_cluster() && matches!(error, CallError::Lost) {
+                        probe!("an administrator's command gets no answer from Prophet");
                         return Ok(ProphetReply::Unknown(why));
                     }
                 }

@@ -24,6 +24,7 @@ use super::{AddressBook, CallError, ProphetClient, RouteCache, Rpc};
 use crate::{
     env::{Channel, Env},
     planted::{self, Bug, planted},
+    probe::probe,
     types::{
         ClusterId, ClusterVersion, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
@@ -202,6 +203,11 @@ impl<E: Env> Router<E> {
             }
             tries.last_try = now;
             let next = self.attempt(op, tries.count, deadline - now).await;
+            probe!(matches!(next, Next::Unsure(_)), "a router repeats a write with an id whose outcome is unknown");
+            probe!(
+                tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
+                "a retry is refused after a try that may have happened"
+            );
             tries.may_be_done |= matches!(next, Next::Unsure(_));
             match next {
                 Next::Done(value) => return Ok(value),
@@ -260,9 +266,14 @@ impl<E: Env> Router<E> {
         };
         let next = self.try_peer(op, &route, peer, &address, left).await;
         let is_refused = matches!(next, Next::Again(_) | Next::Later(_));
+        probe!(
+            is_refused && op.may_follower_answer() && route.leader.is_some_and(|leader| leader != peer),
+            "a read goes to the leader after a follower refused it"
+        );
         if is_refused && op.may_follower_answer() && route.leader != Some(peer) {
             self.pass_over_follower(route.shard.id, peer);
         }
+        probe!(!route.shard.range.contains(op.key()), "a router knows no shard for a key and asks the one before it");
         let all_tried = (tries as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
         if matches!(next, Next::Later(_) | Next::Unsure(_)) && (all_tried || is_outside_range) {

@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     env::{Channel, Env, Network, Via, within},
+    probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
 };
@@ -66,6 +67,7 @@ impl<E: Env> Waiting<'_, E> {
     fn give_up(&self) -> CallError {
         let was_waiting = self.rpc.lock().calls.remove(&self.call).is_some();
         if was_waiting && self.rpc.network.withdraw(self.channel, self.address, self.call) {
+            probe!("a request is withdrawn before it has left its node");
             return CallError::NotSent;
         }
         CallError::Lost

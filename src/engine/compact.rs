@@ -19,7 +19,10 @@ use super::{
     checkpoint::{mark, put_mark},
     files::{folder_of, make},
 };
-use crate::env::{Disk, File};
+use crate::{
+    env::{Disk, File},
+    probe::probe,
+};
 
 /// The free space that a compaction needs, as a multiple of the used bytes.
 const SPACE_FACTOR: u64 = 2;
@@ -69,6 +72,7 @@ impl Engine {
             return Ok((engine, None));
         }
         let found = engine.found();
+        probe!("a start compacts a file that is mostly free");
         engine.copy_over(disk, path)?;
         let after = length(disk, path)?;
         let mut engine = Self::open_with(disk, path, sizes)?;

@@ -20,7 +20,10 @@ use super::{
     key::Key,
     layers::Layer,
 };
-use crate::planted::{Bug, planted};
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+};
 
 /// Bytes that a row costs beside its key and its value, about.
 const ROW_BYTES: usize = 64;
@@ -80,6 +83,7 @@ impl Engine {
         let mut transaction = self.0.database.begin_write().map_err(EngineError::disk)?;
         flush.write(&transaction, self.0.flush_bytes)?;
         let is_done = flush.layers.is_empty();
+        probe!(!is_done, "a flush takes several parts");
         let raises_mark = is_done || planted(Bug::MarkTooSoon);
         if raises_mark {
             put_mark(&transaction, flush.mark)?;

@@ -36,6 +36,7 @@ use super::{
 use crate::{
     env::{Disk, File},
     planted::{Bug, planted},
+    probe::probe,
 };
 
 /// The position of the first segment. The used part of the head lies in one sector, so a power cut leaves the old or
@@ -154,6 +155,7 @@ impl Journal {
         let found = if planted(Bug::TrustPageCache) { &[] } else { found };
         for (position, records) in found.iter().map(|found| &found.unsynced).filter(|(_, records)| !records.is_empty())
         {
+            probe!("a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
         }
         self.append(first)?;
@@ -218,6 +220,7 @@ impl Journal {
     pub fn switch_segment(&mut self) -> io::Result<()> {
         self.is_synced |= planted(Bug::FlushTooSoon);
         if !self.is_synced {
+            probe!("a segment ends with batches that are not synced");
             self.sync()?;
         }
         (self.segment, self.at) = (1 - self.segment, 0);

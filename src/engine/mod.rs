@@ -55,6 +55,7 @@ use self::{
 use crate::{
     env::{Disk, SharedLock},
     planted::{Bug, planted},
+    probe::probe,
 };
 
 /// The version of all rows and files. Another one is refused.
@@ -328,6 +329,8 @@ impl Engine {
             let is_other_free = !self.must_flush();
             let may_switch = is_other_free || planted(Bug::ReuseSegment);
             if !may_switch || bytes > journal.limit() || rows > self.0.segment_rows {
+                probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");
+                probe!(bytes > journal.limit(), "a batch is longer than a segment of the journal");
                 return self.write_through(journal, changes).map(|()| true);
             }
             journal.switch_segment().map_err(EngineError::disk)?;
@@ -339,6 +342,7 @@ impl Engine {
         if must_sync {
             journal.sync().map_err(EngineError::disk)?;
         }
+        probe!(self.must_flush(), "a batch is committed beside a flush");
         self.memory().add(changes);
         Ok(must_sync)
     }

@@ -18,6 +18,7 @@ use super::{
     memory::Memory,
     record::{self, AllChanges, Changes},
 };
+use crate::probe::probe;
 
 /// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
 const SHARE_MAX: f64 = 0.75;
@@ -43,6 +44,7 @@ pub(super) fn recover(
     while let Some(Found { rows, mark, .. }) = segments.next() {
         memory.add(rows);
         if segments.peek().is_some() {
+            probe!("a start goes on with an interrupted flush");
             memory.freeze(mark);
         }
     }

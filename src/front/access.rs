@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use crate::{
     client::Failure,
     config::SecurityConfig,
+    probe::probe,
     types::{KeyRange, Role, User},
     wire::Op,
 };
@@ -163,7 +164,10 @@ impl Caller {
 
     fn check(&self, allows: impl FnOnce(&User) -> bool, why: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.user()? {
-            Some(user) if !allows(user) => Err(Failure::Denied(format!("{}, by the user {:?}", why(), user.name))),
+            Some(user) if !allows(user) => {
+                probe!("a user is denied a request");
+                Err(Failure::Denied(format!("{}, by the user {:?}", why(), user.name)))
+            }
             _ => Ok(()),
         }
     }

@@ -20,6 +20,7 @@ use crate::{
     env::{Env, Signal},
     metrics::{Metrics, Scrape},
     planted::{Bug, planted},
+    probe::probe,
     types::{Instant, KeyRange},
     wire::Op,
 };
@@ -171,6 +172,10 @@ impl<E: Env> Front<E> {
     /// The rows from `range.start` on that the caller may read, see [`Router::scan`].
     pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
         let mut parts = self.caller.readable(range)?.into_iter();
+        probe!(
+            matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
+            "a scan is limited to the prefixes of its user"
+        );
         let Some(first) = parts.next() else { return Ok(Answer::Rows { rows: Vec::new(), next: None }) };
         match self.measured("scan", self.router.scan(first, rows_max, bytes_max)).await? {
             Answer::Rows { rows, next: None } => {
@@ -226,6 +231,7 @@ impl<E: Env> Front<E> {
         if planted(Bug::CountRefused) {
             std::mem::forget(in_flight);
         }
+        probe!("a node has too many requests in flight");
         Err(overloaded)
     }
 

@@ -5,8 +5,8 @@ use axum::{
     body::Body,
     extract::Request,
     http::{Method, StatusCode, Uri, header},
+    middleware::from_extractor_with_state,
     response::{IntoResponse, Response},
-    routing::any,
 };
 
 use super::{
@@ -15,11 +15,11 @@ use super::{
     bodies::{hold, read_body},
     console, export, kv, operate,
     parse::{self, ApiError},
-    routing::{neither_get_nor_post, only, unknown_path, wrong_method},
+    routing::{is_served, routes, unknown_path, wrong_method},
     serve::Handler,
     settings, users,
 };
-use crate::{config::Limits, env::Env, front::Front, types::ClusterVersion, wire::Op};
+use crate::{config::Limits, env::Env, front::Front, probe::probe_each, types::ClusterVersion, wire::Op};
 
 /// The API of a node. Cheap to clone.
 #[derive(Clone)]
@@ -36,23 +36,30 @@ impl<E: Env> Api<E> {
 
     /// Requests for one key do not pass axum's router, whose layers each allocate and copy.
     async fn route(&self, request: Request) -> Response {
-        let kind = match (request.uri().path(), request.method()) {
-            ("/set", &Method::POST) => OnKey::Set,
-            ("/get", &Method::GET) => OnKey::Get,
-            ("/delete", &Method::POST) => OnKey::Delete,
-            ("/set" | "/delete", _) => return wrong_method(&request, &Method::POST),
-            ("/get", _) => return wrong_method(&request, &Method::GET),
-            (path, _) if path.strip_prefix(kv::PATH).is_some_and(|key| !key.is_empty()) => OnKey::Bytes,
-            _ => return self.other_paths.answer(request).await,
-        };
-        let (head, body) = request.into_parts();
-        match (authorize(&head, &self.front), kind) {
-            (Err(failure), _) => unauthorized(&failure),
-            (Ok(front), OnKey::Set) => write(&front, body, parse::set).await,
-            (Ok(front), OnKey::Get) => get(&front, &head.uri).await,
-            (Ok(front), OnKey::Delete) => write(&front, body, parse::delete).await,
-            (Ok(front), OnKey::Bytes) => Box::pin(kv::kv(front, head, body)).await,
+        let path = request.uri().path();
+        let route = ON_KEY.iter().find(|route| route.path == path);
+        match route {
+            Some(OnKey { method, .. }) if method != request.method() => {
+                return wrong_method(&request, std::slice::from_ref(method));
+            }
+            None if path.strip_prefix(kv::PATH).is_none_or(str::is_empty) => {
+                return self.other_paths.answer(request).await;
+            }
+            _ => {}
         }
+        let (head, body) = request.into_parts();
+        let front = match authorize(&head, &self.front) {
+            Ok(front) => front,
+            Err(failure) => return unauthorized(&failure),
+        };
+        let Some(route) = route else { return Box::pin(kv::kv(front, head, body)).await };
+        let answer = match route.verb {
+            Verb::Set => write(&front, body, parse::set).await,
+            Verb::Get => get(&front, &head.uri).await,
+            Verb::Delete => write(&front, body, parse::delete).await,
+        };
+        probe_each!(is_served(&answer), "HTTP serves", route.name(), ON_KEY.iter().map(OnKey::name));
+        answer
     }
 }
 
@@ -71,35 +78,56 @@ impl<E: Env> Handler for Api<E> {
     }
 }
 
-/// A request for one key.
-enum OnKey {
+/// A route for one key, other than those below [`kv::PATH`].
+struct OnKey {
+    method: Method,
+    path: &'static str,
+    verb: Verb,
+}
+
+enum Verb {
     Set,
     Get,
     Delete,
-    /// `/kv/KEY`, with any method.
-    Bytes,
+}
+
+static ON_KEY: [OnKey; 3] = [
+    OnKey { method: Method::POST, path: "/set", verb: Verb::Set },
+    OnKey { method: Method::GET, path: "/get", verb: Verb::Get },
+    OnKey { method: Method::POST, path: "/delete", verb: Verb::Delete },
+];
+
+impl OnKey {
+    fn name(&self) -> String {
+        format!("{} {}", self.method, self.path)
+    }
 }
 
 fn other_paths<E: Env>(front: Front<E>) -> App {
-    App::new()
-        .route("/scan", only(Method::GET, any(operate::scan::<E>)))
-        .route("/export", only(Method::GET, any(export::export::<E>)))
-        .route("/split", only(Method::POST, any(operate::split::<E>)))
-        .route("/operators", any(operators::<E>))
-        .route("/config", any(config::<E>))
-        .route("/users", any(users::users::<E>))
-        .route("/explain", only(Method::GET, any(operate::explain::<E>)))
-        .route("/shards", only(Method::GET, any(shards::<E>)))
-        .route("/status", only(Method::GET, any(status::<E>)))
-        .route("/stores", only(Method::GET, any(stores::<E>)))
-        .route("/prophet", any(prophet::<E>))
-        .route("/health", only(Method::GET, any(health)))
-        .route("/ready", only(Method::GET, any(ready::<E>)))
-        .route("/metrics", only(Method::GET, any(metrics_text::<E>)))
-        .route("/version", only(Method::GET, any(version)))
-        .merge(console::routes())
-        .fallback(unknown_path)
-        .with_state(front)
+    let with_one_method = routes! {
+        "HTTP serves", Front<E>,
+        "/scan": GET operate::scan::<E>;
+        "/export": GET export::export::<E>;
+        "/split": POST operate::split::<E>;
+        "/explain": GET operate::explain::<E>;
+        "/shards": GET shards::<E>;
+        "/status": GET status::<E>;
+        "/stores": GET stores::<E>;
+        "/health": GET health;
+        "/ready": GET ready::<E>;
+        "/metrics": GET metrics_text::<E>;
+        "/version": GET version;
+    };
+    let with_commands = routes! {
+        "HTTP serves", Front<E>,
+        "/operators": GET operate::operators::<E>, POST operate::admin::<E>;
+        "/config": GET settings::show::<E>, POST settings::set::<E>;
+        "/users": GET users::show::<E>, POST users::change::<E>;
+        "/prophet": GET prophet::<E>, POST operate::recover_prophet::<E>;
+    };
+    // These paths refuse a caller without the role before they look at the method.
+    let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(front.clone()));
+    with_one_method.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
 }
 
 async fn write<E: Env>(
@@ -149,22 +177,6 @@ async fn shards<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
     }
 }
 
-async fn operators<E: Env>(Authorized(front): Authorized<E>, method: Method, body: Body) -> Response {
-    match method {
-        Method::GET => operate::operators(front).await,
-        Method::POST => operate::admin(front, body).await,
-        other => neither_get_nor_post(&other, "/operators"),
-    }
-}
-
-async fn config<E: Env>(Authorized(front): Authorized<E>, method: Method, body: Body) -> Response {
-    match method {
-        Method::GET => settings::show(front).await,
-        Method::POST => settings::set(front, body).await,
-        other => neither_get_nor_post(&other, "/config"),
-    }
-}
-
 async fn status<E: Env>(Authorized(front): Authorized<E>) -> Response {
     json(StatusCode::OK, &answers::Status::new(front.router.health().await))
 }
@@ -173,12 +185,8 @@ async fn stores<E: Env>(Authorized(front): Authorized<E>) -> Response {
     json(StatusCode::OK, &answers::Stores::new(&front.router.status().await))
 }
 
-async fn prophet<E: Env>(Authorized(front): Authorized<E>, method: Method, body: Body) -> Response {
-    match method {
-        Method::GET => json(StatusCode::OK, &answers::Prophet::new(&front.router.status().await)),
-        Method::POST => operate::recover_prophet(front, body).await,
-        other => neither_get_nor_post(&other, "/prophet"),
-    }
+async fn prophet<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    json(StatusCode::OK, &answers::Prophet::new(&front.router.status().await))
 }
 
 async fn health() -> Response {

@@ -6,9 +6,8 @@ use std::{collections::BTreeMap, convert::Infallible, time::Duration};
 use axum::{
     Router as App,
     body::Body,
-    http::{HeaderName, Method, header},
+    http::{HeaderName, header},
     response::{IntoResponse, Redirect, Response},
-    routing::{MethodRouter, any},
 };
 use futures_util::{future::join3, stream};
 use serde::Serialize;
@@ -17,8 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     answers::{Shards, Status, Stores},
     authorized::Authorized,
-    operate,
-    routing::only,
+    operate, routing,
 };
 use crate::{
     env::{Env, within},
@@ -34,13 +32,15 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// The paths of the console.
 pub(super) fn routes<E: Env>() -> App<Front<E>> {
-    App::new()
-        .route("/ui", only(Method::GET, any(async || Redirect::permanent("/ui/"))))
-        .route("/ui/", only(Method::GET, any(page::<E>)))
-        .route("/ui/app.js", file("text/javascript; charset=utf-8", include_str!("ui/app.js")))
-        .route("/ui/style.css", file("text/css; charset=utf-8", include_str!("ui/style.css")))
-        .route("/ui/icon.svg", file("image/svg+xml", include_str!("ui/icon.svg")))
-        .route("/ui/events", only(Method::GET, any(events::<E>)))
+    routing::routes! {
+        "HTTP serves", Front<E>,
+        "/ui": GET async || Redirect::permanent("/ui/");
+        "/ui/": GET page::<E>;
+        "/ui/app.js": GET async || (headers("text/javascript; charset=utf-8"), include_str!("ui/app.js"));
+        "/ui/style.css": GET async || (headers("text/css; charset=utf-8"), include_str!("ui/style.css"));
+        "/ui/icon.svg": GET async || (headers("image/svg+xml"), include_str!("ui/icon.svg"));
+        "/ui/events": GET events::<E>;
+    }
 }
 
 /// A browser that needs a token asks for it here, and sends it with the other requests too.
@@ -54,10 +54,6 @@ fn headers(kind: &'static str) -> [(HeaderName, &'static str); 3] {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ]
-}
-
-fn file<S: Clone + Send + Sync + 'static>(kind: &'static str, text: &'static str) -> MethodRouter<S> {
-    only(Method::GET, any(async move || (headers(kind), text)))
 }
 
 /// Hashes of the last events, by their names.

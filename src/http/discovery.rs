@@ -1,27 +1,22 @@
 //! Prophet's client URL: its members and leader, as JSON over HTTP.
 
-use axum::{
-    Router as App,
-    extract::State,
-    http::{Method, StatusCode},
-    response::Response,
-    routing::any,
-};
+use axum::{Router as App, extract::State, http::StatusCode, response::Response};
 use tokio::sync::watch;
 
 use super::{
     answers::{HealthBody, json},
-    routing::{only, unknown_path},
+    routing::{routes, unknown_path},
 };
 use crate::client::Discovery;
 
 /// `GET /members` and `GET /health`.
 pub fn discovery(source: watch::Receiver<Discovery>) -> App {
-    App::new()
-        .route("/members", only(Method::GET, any(members)))
-        .route("/health", only(Method::GET, any(health)))
-        .fallback(unknown_path)
-        .with_state(source)
+    let app = routes! {
+        "Prophet's URL serves", watch::Receiver<Discovery>,
+        "/members": GET members;
+        "/health": GET health;
+    };
+    app.fallback(unknown_path).with_state(source)
 }
 
 async fn members(State(source): State<watch::Receiver<Discovery>>) -> Response {

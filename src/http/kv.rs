@@ -12,6 +12,7 @@ use super::{
     answers::{answer_data, get_error, plain_error, tag_of},
     bodies::{hold, read_body},
     parse::{self, ApiError, IDEMPOTENCY_KEY, check_key_bytes, value_too_long},
+    routing::{is_served, list},
 };
 use crate::{
     client::Answer,
@@ -19,6 +20,7 @@ use crate::{
     env::Env,
     front::Front,
     planted::{Bug, planted},
+    probe::probe_each,
     types::ClusterVersion,
     wire::{Change, Edit, Fetched, Judged, Lifetime, Op, Update, Updated, Versioned, When, WriteId},
 };
@@ -30,7 +32,7 @@ pub use crate::client::key_path as path;
 const ID_BYTES_MAX: usize = 255;
 
 /// The methods that a key takes.
-const METHODS: &str = "GET, HEAD, PUT, DELETE";
+static METHODS: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
 
 pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
     let (key, lifetime) = match key_of(&uri).and_then(|key| Ok((key, lifetime_of(&uri, &method)?))) {
@@ -38,19 +40,21 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
         Err(error) => return plain_error(&error),
     };
     let name = String::from_utf8_lossy(&key).into_owned();
-    let answer = match method {
-        Method::GET | Method::HEAD => get(&front, &headers, &name, key).await,
-        Method::PUT => put(&front, &headers, &name, key, lifetime, body).await,
-        Method::DELETE => match op(key, &headers, Change::Remove, Lifetime::Forever) {
+    let answer = match METHODS.iter().find(|known| **known == method) {
+        Some(&Method::GET | &Method::HEAD) => get(&front, &headers, &name, key).await,
+        Some(&Method::PUT) => put(&front, &headers, &name, key, lifetime, body).await,
+        Some(&Method::DELETE) => match op(key, &headers, Change::Remove, Lifetime::Forever) {
             Ok(op) => write(&front, &name, op).await,
             Err(error) => Err(error),
         },
-        other => {
-            let why = format!("{other}: a key takes {METHODS}");
+        _ => {
+            let methods = list(&METHODS, ", ");
+            let why = format!("{method}: a key takes {methods}");
             let answer = plain_error(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, &name, why));
-            return ([(header::ALLOW, METHODS)], answer).into_response();
+            return ([(header::ALLOW, methods)], answer).into_response();
         }
     };
+    probe_each!(answer.as_ref().is_ok_and(is_served), "HTTP serves a key with", method, &METHODS);
     answer.unwrap_or_else(|error| plain_error(&error))
 }
 

@@ -7,6 +7,7 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
+use strum::VariantNames;
 
 use super::{
     answers::{Done, answer_data, exact, json, plain_error, refused},
@@ -18,6 +19,7 @@ use crate::{
     client::{Answer, Failure, Row, Scanned},
     env::Env,
     front::Front,
+    probe::probe_each,
     types::{KeyRange, ReplicaId, ShardId, StoreId},
     wire::{AdminRequest, Decision, OperatorInfo, ProphetReply, ProphetRequest},
 };
@@ -102,8 +104,9 @@ fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize), 
     Ok((range, rows_max))
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Copy, Deserialize, strum::Display, VariantNames)]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+#[strum(serialize_all = "kebab-case")]
 enum Admin {
     TransferLeader { shard: u64, store: u64 },
     AddReplica { shard: u64, store: u64 },
@@ -131,7 +134,7 @@ impl From<Admin> for AdminRequest {
 }
 
 /// `POST /operators`: a command of an administrator. 200 says that it is decided and begins.
-pub(super) async fn admin<E: Env>(front: Front<E>, body: Body) -> Response {
+pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let body = match read_body(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
@@ -143,7 +146,10 @@ pub(super) async fn admin<E: Env>(front: Front<E>, body: Body) -> Response {
     let request = AdminRequest::from(admin);
     front.audit(&request);
     match front.router.ask_prophet_for(ProphetRequest::Admin(request)).await {
-        Ok(ProphetReply::Accepted) => json(StatusCode::OK, &Done::default()),
+        Ok(ProphetReply::Accepted) => {
+            probe_each!(true, "POST /operators accepts", admin, Admin::VARIANTS);
+            json(StatusCode::OK, &Done::default())
+        }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
@@ -157,7 +163,7 @@ struct Lost {
 
 /// `POST /prophet {"lost": [...]}`: if Prophet has lost its majority with the nodes of these names, a member that is
 /// left goes on alone. 200 says that Prophet has a leader.
-pub(super) async fn recover_prophet<E: Env>(front: Front<E>, body: Body) -> Response {
+pub(super) async fn recover_prophet<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let body = match read_body(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
@@ -182,7 +188,7 @@ pub(super) struct Operators {
 }
 
 /// `GET /operators`: operators under way and recent ones, and decisions about stores.
-pub(super) async fn operators<E: Env>(front: Front<E>) -> Response {
+pub(super) async fn operators<E: Env>(Authorized(front): Authorized<E>) -> Response {
     match known_operators(&front).await {
         Ok(operators) => json(StatusCode::OK, &operators),
         Err(failure) => refused(&failure),

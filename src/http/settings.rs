@@ -5,14 +5,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     answers::{Done, json, plain_error, refused},
+    authorized::Authorized,
     bodies::read_body,
     parse::ApiError,
 };
 use crate::{
     client::Failure,
-    config::SettingInfo,
+    config::{Config, SettingInfo},
     env::Env,
-    front::Front,
+    probe::probe_each,
     wire::{ProphetReply, ProphetRequest},
 };
 
@@ -23,7 +24,7 @@ struct Shown {
 }
 
 /// `GET /config`.
-pub(super) async fn show<E: Env>(front: Front<E>) -> Response {
+pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
     match front.router.ask_prophet_for(ProphetRequest::Settings).await {
         Ok(ProphetReply::Settings(settings)) => {
             json(StatusCode::OK, &Shown { settings: settings.describe(), error: String::new() })
@@ -41,7 +42,7 @@ struct Change {
 }
 
 /// `POST /config {"key": ..., "value": ...}`: 200 says that the cluster has the new value.
-pub(super) async fn set<E: Env>(front: Front<E>, body: Body) -> Response {
+pub(super) async fn set<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
     let body = match read_body(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
@@ -51,9 +52,18 @@ pub(super) async fn set<E: Env>(front: Front<E>, body: Body) -> Response {
         Err(error) => return plain_error(&ApiError::bad("", format!("the body is not a key with its value: {error}"))),
     };
     front.audit(&format!("set {key} to {value}"));
-    match front.router.ask_prophet_for(ProphetRequest::SetSetting { key, value }).await {
-        Ok(ProphetReply::Accepted) => json(StatusCode::OK, &Done::default()),
+    match front.router.ask_prophet_for(ProphetRequest::SetSetting { key: key.clone(), value }).await {
+        Ok(ProphetReply::Accepted) => {
+            let name = key.rsplit('.').next().unwrap_or_default();
+            probe_each!(true, "POST /config sets", name, names());
+            json(StatusCode::OK, &Done::default())
+        }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
+}
+
+/// The names of all settings, without their sections.
+fn names() -> Vec<&'static str> {
+    Config::default().cluster.describe().iter().map(|setting| setting.key).collect()
 }

@@ -2,24 +2,20 @@
 
 use std::time::Duration;
 
-use axum::{
-    body::Body,
-    http::{Method, StatusCode},
-    response::Response,
-};
+use axum::{body::Body, http::StatusCode, response::Response};
 use serde::{Deserialize, Serialize};
+use strum::VariantNames;
 
 use super::{
     answers::{Done, json, plain_error, refused},
     authorized::Authorized,
     bodies::read_body,
     parse::ApiError,
-    routing::neither_get_nor_post,
 };
 use crate::{
     client::Failure,
     env::{Env, within},
-    front::Front,
+    probe::probe_each,
     types::{Grant, Role, User},
     wire::{ProphetReply, ProphetRequest},
 };
@@ -52,8 +48,9 @@ impl From<&User> for View {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, strum::IntoStaticStr, VariantNames)]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
+#[strum(serialize_all = "kebab-case")]
 enum Change {
     Put {
         name: String,
@@ -71,15 +68,7 @@ enum Change {
     },
 }
 
-pub(super) async fn users<E: Env>(Authorized(front): Authorized<E>, method: Method, body: Body) -> Response {
-    match method {
-        Method::GET => show(&front).await,
-        Method::POST => change(&front, body).await,
-        other => neither_get_nor_post(&other, "/users"),
-    }
-}
-
-async fn show<E: Env>(front: &Front<E>) -> Response {
+pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
     match front.router.ask_prophet_for(ProphetRequest::Users { known: None }).await {
         Ok(ProphetReply::Users(users)) => {
             let users = users.unwrap_or_default().iter().map(View::from).collect();
@@ -91,13 +80,13 @@ async fn show<E: Env>(front: &Front<E>) -> Response {
 }
 
 /// 200 says that the change is decided, and that this node knows it. Other nodes hear of it within seconds.
-async fn change<E: Env>(front: &Front<E>, body: Body) -> Response {
-    let body = match read_body(front, body).await {
+pub(super) async fn change<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+    let body = match read_body(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };
     let change = serde_json::from_slice(&body).map_err(|error| format!("the body is not a command: {error}"));
-    let (name, user) = match change.and_then(asked) {
+    let (command, (name, user)) = match change.and_then(|change: Change| Ok((<&str>::from(&change), asked(change)?))) {
         Ok(change) => change,
         Err(why) => return plain_error(&ApiError::bad("", why)),
     };
@@ -105,6 +94,7 @@ async fn change<E: Env>(front: &Front<E>, body: Body) -> Response {
     let request = user.clone().map_or_else(|| ProphetRequest::RemoveUser(name.clone()), ProphetRequest::PutUser);
     match front.router.ask_prophet_for(request).await {
         Ok(ProphetReply::Accepted) => {
+            probe_each!(true, "POST /users accepts", command, Change::VARIANTS);
             let known = async {
                 front.access.stale.notify_one();
                 while !front.access.knows(&name, user.as_ref()) {

@@ -23,6 +23,7 @@ use crate::{
     config::Config,
     env::{Channel, Env, Raise, within},
     planted::{Bug, planted},
+    probe::probe,
     types::FolderVersion,
     wire::{Request, Response},
 };
@@ -121,6 +122,7 @@ async fn ask_one<E: Env>(
         let mut is_done = false;
         let refusal = match rpc.call(Channel::Client, &address, Request::LastVersion, patience).await {
             Ok(Response::LastVersion(Some(heard))) if !holds(&versions, heard) => {
+                probe!("a node finds that its data folder is an old copy");
                 Some(old_copy(config, &address, heard))
             }
             Ok(Response::LastVersion(_)) => {

@@ -16,6 +16,7 @@ use crate::{
     client::LocalCall,
     env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
     planted::{Bug, planted},
+    probe::probe,
     prophet,
     store::{self, Send, StoreStats},
     types::{CallId, Fact, NodeToken, Stale, StoreId},
@@ -181,6 +182,7 @@ impl<E: Env> Dispatcher<E> {
                 if is_new {
                     return self.queue_in_store(reply_to, request);
                 }
+                probe!(!request.op.is_read(), "the network delivers a write twice");
                 // The first copy gets the answer. "Refused" would be wrong, since that copy may have been proposed.
                 self.parts.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
             }

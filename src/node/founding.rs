@@ -17,6 +17,7 @@ use crate::{
     engine::{Batch, Engine, EngineError},
     env::{Channel, Disk, Env, Identity, within},
     planted::{Bug, planted},
+    probe::probe,
     prophet::{Input, Prophet},
     types::{ClusterId, Fact, ReplicaId},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
@@ -39,6 +40,7 @@ impl<E: Env> ProphetTask<E> {
         }
         match self.listen(inbox).await? {
             Some(member) => {
+                probe!("a founder with an empty folder returns to the cluster that calls it");
                 tracing::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
                 self.join(engine, inbox, vec![member]).await
             }

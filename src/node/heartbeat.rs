@@ -14,6 +14,7 @@ use crate::{
     config::ClusterSettings,
     env::{Channel, Disk, Env, Space, within},
     planted::{Bug, planted},
+    probe::probe,
     store::{self, StoreStats},
     types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId, User},
     wire::{MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState},
@@ -182,6 +183,7 @@ impl<E: Env> HeartbeatClient<E> {
         }
         match self.parts.prophet.ask(ProphetRequest::Users { known }).await {
             Ok(ProphetReply::Users(Some(users))) => {
+                probe!(known.is_some(), "a node learns that the users have changed");
                 save_users(&self.parts.env, &self.parts.engine, &users).await?;
                 self.parts.access.learn(users);
                 Ok(true)

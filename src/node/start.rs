@@ -17,7 +17,9 @@ use crate::{
     config::Config,
     env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, SharedIdentity, within},
     front::{Access, Front},
-    http, prophet, redis, store,
+    http,
+    probe::probe,
+    prophet, redis, store,
 };
 
 /// Requests of this node to itself that may wait.
@@ -133,6 +135,7 @@ impl<E: Env> Node<E> {
     async fn wind_down(&mut self) {
         tracing::info!("stopping");
         self.parts.inboxes.to_prophet(prophet::Input::HandOver);
+        probe!(self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
         self.parts.inboxes.to_store(store::Input::HandOver);
         let handed_over = async {
             while self.parts.router.leads_with_others().await {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{Command, Prophet, Send, Waiting};
-use crate::{types::ReplicaId, wire::MemberInfo};
+use crate::{probe::probe, types::ReplicaId, wire::MemberInfo};
 
 /// Members whose addresses are remembered from their messages.
 const HEARD_MAX: usize = 16;
@@ -54,6 +54,7 @@ impl Prophet {
             (current != known).then_some(current)
         });
         if let Some(member) = moved {
+            probe!("a member of Prophet has moved to other addresses");
             self.propose(Waiting::NoRequest, &Command::MoveMember(member));
         }
     }

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     planted::{Bug, planted},
+    probe::probe,
     types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
     wire::{ShardOrder, ShardStep, StoreInfo, StoreState},
 };
@@ -226,8 +227,10 @@ impl Prophet {
             }
         });
         for (store, state, silence) in judged.collect::<Vec<_>>() {
+            probe!(state == StoreState::Up, "a store that was down is back");
             if self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state }) {
                 if state == StoreState::Down {
+                    probe!("Prophet holds a store for down");
                     let led_for = self.now.since(self.view.since);
                     self.next_ready.facts.push(Fact::HeldDown { store, led_for });
                 }

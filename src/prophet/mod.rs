@@ -48,6 +48,7 @@ use crate::{
     config::ClusterSettings,
     engine::{Batch, EngineError, View},
     planted::{Bug, planted},
+    probe::probe,
     raft::{Group, Outcome, Outgoing},
     types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
     wire::{JoinReply, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
@@ -223,6 +224,7 @@ impl Prophet {
         }
         self.led = self.group.leads();
         tracing::info!("this node {} Prophet", if self.led { "leads" } else { "no longer leads" });
+        probe!(self.view.operators.running().next().is_some(), "Prophet's leader steps down while operators run");
         self.view = ClusterView::new(self.now);
         self.unsent.clear();
         self.patrolled = None;

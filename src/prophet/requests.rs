@@ -4,6 +4,7 @@ use super::{Command, Prophet, Send, Ticket, Waiting, meta::too_old, recovery::gi
 use crate::{
     config::ClusterSettings,
     planted::{Bug, planted},
+    probe::probe,
     types::{ClusterVersion, Epoch, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User},
     wire::{
         Decision, MembershipAsk, ProphetReply, ProphetRequest, Removal, ShardHeartbeat, ShardOrder, StoreHeartbeat,
@@ -59,6 +60,7 @@ impl Prophet {
             },
             // A removed user must not come back with a list that is not complete.
             ProphetRequest::Users { .. } if !self.group.has_applied_own_term() => {
+                probe!("a new leader of Prophet is asked for the users before it has applied its log");
                 ProphetReply::Later("Prophet's leader is new".into())
             }
             ProphetRequest::Users { known } => {
@@ -98,6 +100,7 @@ impl Prophet {
         }
         let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
         if let Some(known) = clash {
+            probe!("a new store registers at the address of an old one");
             // This is no error: the folder at this address was lost, and the node returns as a new store.
             tracing::warn!(
                 old = known.full_name(),
@@ -205,6 +208,7 @@ impl Prophet {
             // yet; then it hears of the shard again.
             let is_wrong = known.map_or(!self.was_given(id.0), |known| epoch.is_older_than(known));
             if is_wrong || !self.view.hear_shard(heartbeat) {
+                probe!("Prophet gets an outdated heartbeat of a shard");
                 continue;
             }
             self.view.shards_heard.insert(id, self.now);
@@ -261,6 +265,7 @@ impl Prophet {
                 return planted(Bug::ObeyUnknown).then_some(Removal { shard, replica, epoch });
             };
             let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
+            probe!(is_removed, "a replica learns of its removal from Prophet");
             is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
         };
         asks.iter().filter_map(judge).collect()

@@ -7,6 +7,7 @@
 use super::{Prophet, Send, Ticket};
 use crate::{
     engine::{Batch, EngineError, View},
+    probe::probe,
     raft::Group,
     types::ShardId,
     wire::{MemberInfo, ProphetReply},
@@ -69,6 +70,7 @@ impl Prophet {
         let own = MemberInfo { voter: true, ..own };
         let mut machine = machine.clone();
         machine.lose_all_but(&own, batch)?;
+        probe!("a member of Prophet goes on alone after the majority is lost");
         self.group.erase(batch);
         self.group.write_successor(ShardId::METADATA, super::meta::peer_of(&own), &machine, batch);
         self.survivor = Some(Survivor::IsWritten(ticket));

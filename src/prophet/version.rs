@@ -3,7 +3,7 @@
 //! the new version. Until the first step begins, each node can go back to its older build.
 
 use super::{Command, MetaMachine, Prophet, Waiting};
-use crate::types::ClusterVersion;
+use crate::{probe::probe, types::ClusterVersion};
 
 impl Prophet {
     /// The version that the data folders must get.
@@ -18,6 +18,7 @@ impl Prophet {
         if let Some(version) = next
             && self.propose(Waiting::NoRequest, &Command::RaiseVersion)
         {
+            probe!("the version of the cluster rises");
             self.decide(format!("all nodes know {version}, and the cluster uses it from now on"));
         }
     }

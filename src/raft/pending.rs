@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{Outcome, Refused};
-use crate::types::Instant;
+use crate::{probe::probe, types::Instant};
 
 /// Names a waiting request. The caller chooses it.
 pub type Token = u64;
@@ -126,6 +126,7 @@ impl Reads {
     }
 
     pub fn confirm(&mut self, context: &[u8], index: u64) {
+        probe!(!self.asked.contains_key(context), "a read index arrives for a round that is over");
         if let Some((at, tokens)) = self.asked.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
             self.confirmed.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
         }

@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::{
     cursors::Cursors,
     execute::{Batch, KEYS_AT_ONCE},
+    name::Name,
     on_key::OnKey,
     parse::{Command, OnKeys, parse},
     resp::{Malformed, Reader, Reply, Request},
@@ -25,7 +26,8 @@ use super::{
 };
 use crate::{
     env::{Env, within},
-    front::{BodyMemory, Front, Full, Share, accept},
+    front::{BodyMemory, Caller, Front, Full, Share, accept},
+    probe::probe,
     types::Role,
 };
 
@@ -95,6 +97,10 @@ async fn serve_requests<E: Env>(
     while !session.is_over() {
         let (mut requests, mut malformed) = (Vec::new(), None);
         let own = session.front();
+        probe!(
+            session.has_token() && matches!(own.caller, Caller::Stranger(_)),
+            "the user of an open Redis connection is removed"
+        );
         // A client that is not known may not fill the memory.
         let bytes_max = own.caller.demand(Role::Client).map_or(READ_BYTES, |()| front.limits.body_bytes_max);
         while requests.len() < PIPELINE_MAX && malformed.is_none() {
@@ -105,6 +111,7 @@ async fn serve_requests<E: Env>(
             }
         }
         if requests.is_empty() && malformed.is_none() {
+            probe!(reader.is_waiting(), "a Redis request arrives in parts");
             if !read(front, stream, &mut input).await? {
                 return Ok(());
             }
@@ -181,14 +188,15 @@ async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch:
             }
         };
         match command {
-            Ok(Command::OnKeys(on_keys, combine)) if !session.is_queueing() => {
+            Ok(Command::OnKeys(name, (on_keys, combine))) if !session.is_queueing() => {
                 if !keys.add(&on_keys) {
+                    probe!("a pipeline has two commands on one key, and the second waits");
                     run_together(std::mem::take(&mut together), batch, session.protocol(), output).await;
                     batch.go_on();
                     keys = Keys::default();
                     keys.add(&on_keys);
                 }
-                together.push((on_keys, combine));
+                together.push((name, (on_keys, combine)));
             }
             other => {
                 run_together(std::mem::take(&mut together), batch, session.protocol(), output).await;
@@ -208,27 +216,31 @@ async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch:
     run_together(together, batch, session.protocol(), output).await;
 }
 
-async fn run_together<E: Env>(commands: Vec<OnKeys>, batch: &Batch<E>, protocol: u8, output: &mut BytesMut) {
-    let run = |(keys, combine): &OnKeys| {
+async fn run_together<E: Env>(commands: Vec<(Name, OnKeys)>, batch: &Batch<E>, protocol: u8, output: &mut BytesMut) {
+    let run = |(_, (keys, combine)): &(Name, OnKeys)| {
         let (keys, combine) = (keys.clone(), *combine);
         async move { batch.on_keys(&keys, combine).await.unwrap_or_else(|failure| batch.error(&failure)) }
     };
     let mut rest = &commands[..];
     while !rest.is_empty() {
         let (some, later) = rest.split_at(count_together(rest));
+        probe!(some.len() > 1, "commands of a pipeline run at once");
         let replies = match some {
             [command] => vec![run(command).await],
             some => join_all(some.iter().map(run)).await,
         };
-        replies.iter().for_each(|reply| reply.write(protocol, output));
+        for ((name, _), reply) in some.iter().zip(&replies) {
+            name.probe(reply);
+            reply.write(protocol, output);
+        }
         rest = later;
     }
 }
 
 /// How many of the next commands run at once: at least one, and no more keys than a connection may work on.
-fn count_together(commands: &[OnKeys]) -> usize {
+fn count_together(commands: &[(Name, OnKeys)]) -> usize {
     let mut keys = 0;
-    let fits = |(on_keys, _): &&OnKeys| {
+    let fits = |(_, (on_keys, _)): &&(Name, OnKeys)| {
         keys += on_keys.len();
         keys <= KEYS_AT_ONCE
     };

@@ -20,6 +20,7 @@ use crate::{
     client::{Answer, Failure},
     env::{Env, within},
     front::{COUNTED_BYTES_MIN, Front, InFlight, Share},
+    probe::probe,
     types::Instant,
     wire::{Edit, Fetched, Lifetime, Op, Update, Updated, When},
 };
@@ -86,6 +87,7 @@ impl<E: Env> Batch<E> {
     async fn in_time<T>(&self, is_read: bool, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let left = self.until - self.front.env.now();
         if left.is_zero() {
+            probe!("the rest of a pipeline is not begun after a late command");
             return Err(Failure::NotNow("the commands before it took too long".into()));
         }
         let late = || {
@@ -138,6 +140,7 @@ impl<E: Env> Batch<E> {
         };
         let (failed, all) = (failures().count(), keys.len());
         let is_partly_done = failed < all && !keys.iter().all(|(_, command)| command.is_read());
+        probe!(is_partly_done, "a Redis command on several keys fails for some of them");
         Err(if is_partly_done && !is_unknown(worst) {
             Failure::Unknown(format!("it happened for {} of {all} keys: {worst}", all - failed))
         } else {
@@ -179,10 +182,12 @@ impl<E: Env> Batch<E> {
         watched: Option<Option<u64>>,
     ) -> Result<Option<Vec<Reply>>, Failure> {
         let bytes_max = self.front.limits.value_bytes_max;
-        for _ in 0..TRIES {
+        for tries in 0..TRIES {
+            probe!(tries > 0, "a Redis command that reads and then writes loses a race and begins again");
             let found = fetch(&self.front, key).await?;
             let version = found.as_ref().map(|found| found.version);
             if watched.is_some_and(|watched| watched != version) {
+                probe!("EXEC finds that its watched key has changed");
                 return Ok(None);
             }
             let before = found.map(|Fetched { value, millis_left, .. }| State { value, millis_left });

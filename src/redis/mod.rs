@@ -13,6 +13,7 @@ mod cursors;
 mod decimal;
 mod execute;
 mod glob;
+mod name;
 mod on_key;
 mod parse;
 mod resp;

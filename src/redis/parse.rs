@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::on_key::{ExpireIf, Expiry, OnKey, SetReply, Unit};
+use super::{
+    name::Name,
+    on_key::{ExpireIf, Expiry, OnKey, SetReply, Unit},
+};
 use crate::wire::{Lifetime, When, number};
 
 const MILLIS_MAX: i64 = Lifetime::MILLIS_MAX as i64;
@@ -26,9 +29,9 @@ pub(super) type OnKeys = (Vec<(Bytes, OnKey)>, Combine);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     /// Commands on keys. Those on several keys are not atomic.
-    OnKeys(Vec<(Bytes, OnKey)>, Combine),
-    /// Any other, with its name in capitals.
-    Other(String, Vec<Bytes>),
+    OnKeys(Name, OnKeys),
+    /// Any other, with its first word in capitals.
+    Other(Name, String, Vec<Bytes>),
 }
 
 const SYNTAX: &str = "ERR syntax error";
@@ -44,29 +47,30 @@ struct Args<'a> {
 
 /// The command with these arguments, the first of which is its name. `now` is the Unix time in milliseconds.
 pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
-    let (name, args) = request.split_first().ok_or("ERR empty command")?;
-    let name = String::from_utf8_lossy(name).to_ascii_uppercase();
-    let args = Args { name: &name, args, now };
-    if let Some((key, on_key)) = args.on_one_key()? {
-        return Ok(Command::OnKeys(vec![(key, on_key)], Combine::One));
+    let (word, args) = request.split_first().ok_or("ERR empty command")?;
+    let word = String::from_utf8_lossy(word).to_ascii_uppercase();
+    let name = word.parse().unwrap_or(Name::Unknown);
+    let args = Args { name: &word, args, now };
+    if let Some((key, on_key)) = args.on_one_key(name)? {
+        return Ok(Command::OnKeys(name, (vec![(key, on_key)], Combine::One)));
     }
     let each = |on_key: OnKey| args.some()?.iter().map(|key| Ok((key.clone(), on_key.clone()))).collect();
-    let (keys, combine): (Result<_, String>, _) = match &name[..] {
-        "MGET" => (each(OnKey::Get), Combine::List),
-        "DEL" | "UNLINK" => (each(OnKey::Remove), Combine::Sum),
-        "EXISTS" | "TOUCH" => (each(OnKey::Exists), Combine::Sum),
-        "MSET" => (args.pairs(), Combine::Ok),
-        "MSETNX" => {
+    let (keys, combine): (Result<_, String>, _) = match name {
+        Name::Mget => (each(OnKey::Get), Combine::List),
+        Name::Del | Name::Unlink => (each(OnKey::Remove), Combine::Sum),
+        Name::Exists | Name::Touch => (each(OnKey::Exists), Combine::Sum),
+        Name::Mset => (args.pairs(), Combine::Ok),
+        Name::MsetNx => {
             let pairs = args.pairs()?;
             let [(key, OnKey::Set { value, .. })] = &pairs[..] else {
                 return Err("ERR MSETNX takes one key, since others may be in other shards".into());
             };
             let command = set(value, When::Absent, Expiry::Forever, SetReply::Number);
-            return Ok(Command::OnKeys(vec![(key.clone(), command)], Combine::One));
+            return Ok(Command::OnKeys(name, (vec![(key.clone(), command)], Combine::One)));
         }
-        _ => return Ok(Command::Other(name.clone(), args.args.to_vec())),
+        _ => return Ok(Command::Other(name, word.clone(), args.args.to_vec())),
     };
-    Ok(Command::OnKeys(keys?, combine))
+    Ok(Command::OnKeys(name, (keys?, combine)))
 }
 
 impl Args<'_> {
@@ -116,54 +120,54 @@ impl Args<'_> {
     }
 
     /// A command that takes one key; `None` if it is another one.
-    fn on_one_key(&self) -> Result<Option<(Bytes, OnKey)>, String> {
+    fn on_one_key(&self, name: Name) -> Result<Option<(Bytes, OnKey)>, String> {
         let integer = |text: &Bytes| number(text).ok_or_else(|| NO_INTEGER.to_owned());
         let plain = |on_key| self.exactly::<1>().map(|[key]| (key, on_key));
         let add = |by: i64| self.exactly::<1>().map(|[key]| (key, OnKey::Add(by)));
-        let found = match self.name {
-            "GET" => plain(OnKey::Get),
-            "STRLEN" => plain(OnKey::Length),
-            "TYPE" => plain(OnKey::Type),
-            "TTL" => plain(OnKey::TimeLeft(Unit::Seconds, None)),
-            "PTTL" => plain(OnKey::TimeLeft(Unit::Millis, None)),
-            "EXPIRETIME" => plain(OnKey::TimeLeft(Unit::Seconds, Some(self.now))),
-            "PEXPIRETIME" => plain(OnKey::TimeLeft(Unit::Millis, Some(self.now))),
-            "PERSIST" => plain(OnKey::Persist),
-            "GETDEL" => plain(OnKey::GetAndRemove),
-            "INCR" => add(1),
-            "DECR" => add(-1),
-            "INCRBY" | "DECRBY" => {
+        let found = match name {
+            Name::Get => plain(OnKey::Get),
+            Name::Strlen => plain(OnKey::Length),
+            Name::Type => plain(OnKey::Type),
+            Name::Ttl => plain(OnKey::TimeLeft(Unit::Seconds, None)),
+            Name::Pttl => plain(OnKey::TimeLeft(Unit::Millis, None)),
+            Name::ExpireTime => plain(OnKey::TimeLeft(Unit::Seconds, Some(self.now))),
+            Name::PexpireTime => plain(OnKey::TimeLeft(Unit::Millis, Some(self.now))),
+            Name::Persist => plain(OnKey::Persist),
+            Name::GetDel => plain(OnKey::GetAndRemove),
+            Name::Incr => add(1),
+            Name::Decr => add(-1),
+            Name::IncrBy | Name::DecrBy => {
                 let [key, by] = self.exactly()?;
                 let by = integer(&by)?;
-                let by = if self.name == "INCRBY" { Some(by) } else { by.checked_neg() };
+                let by = if name == Name::IncrBy { Some(by) } else { by.checked_neg() };
                 Ok((key, OnKey::Add(by.ok_or("ERR decrement would overflow")?)))
             }
-            "INCRBYFLOAT" => self.exactly().map(|[key, by]| (key, OnKey::AddFloat(by))),
-            "APPEND" => self.exactly().map(|[key, tail]| (key, OnKey::Append(tail))),
-            "GETRANGE" | "SUBSTR" => {
+            Name::IncrByFloat => self.exactly().map(|[key, by]| (key, OnKey::AddFloat(by))),
+            Name::Append => self.exactly().map(|[key, tail]| (key, OnKey::Append(tail))),
+            Name::GetRange | Name::Substr => {
                 let [key, from, to] = self.exactly()?;
                 Ok((key, OnKey::GetRange(integer(&from)?, integer(&to)?)))
             }
-            "SETRANGE" => {
+            Name::SetRange => {
                 let [key, at, part] = self.exactly()?;
                 let at = usize::try_from(integer(&at)?).map_err(|_| "ERR offset is out of range")?;
                 Ok((key, OnKey::SetRange(at, part)))
             }
-            "SET" => self.set(),
-            "SETNX" => {
+            Name::Set => self.set(),
+            Name::SetNx => {
                 self.exactly().map(|[key, value]| (key, set(&value, When::Absent, Expiry::Forever, SetReply::Number)))
             }
-            "GETSET" => {
+            Name::GetSet => {
                 self.exactly().map(|[key, value]| (key, set(&value, When::Always, Expiry::Forever, SetReply::OldValue)))
             }
-            "SETEX" | "PSETEX" => {
+            Name::SetEx | Name::PsetEx => {
                 let [key, length, value] = self.exactly()?;
                 let expiry =
-                    self.expiry(if self.name == "SETEX" { "EX" } else { "PX" }, &String::from_utf8_lossy(&length))?;
+                    self.expiry(if name == Name::SetEx { "EX" } else { "PX" }, &String::from_utf8_lossy(&length))?;
                 Ok((key, set(&value, When::Always, expiry, SetReply::Ok)))
             }
-            "GETEX" => self.get_and_expire(),
-            "EXPIRE" | "PEXPIRE" | "EXPIREAT" | "PEXPIREAT" => self.expire(),
+            Name::GetEx => self.get_and_expire(),
+            Name::Expire | Name::Pexpire | Name::ExpireAt | Name::PexpireAt => self.expire(),
             _ => return Ok(None),
         };
         found.map(Some)
@@ -237,7 +241,7 @@ mod tests {
 
     fn on_key(text: &str) -> OnKey {
         match parsed(text) {
-            Ok(Command::OnKeys(keys, Combine::One)) if keys[0].0 == "k" => keys[0].1.clone(),
+            Ok(Command::OnKeys(_, (keys, Combine::One))) if keys[0].0 == "k" => keys[0].1.clone(),
             other => panic!("{text}: {other:?}"),
         }
     }

@@ -15,6 +15,7 @@ use super::{
     cursors::Cursors,
     execute::{Batch, fetch},
     glob,
+    name::Name,
     parse::{Command, OnKeys},
     resp::Reply,
     server,
@@ -91,6 +92,11 @@ impl<E: Env> Session<E> {
         self.front.for_token(self.token.as_ref())
     }
 
+    /// Whether `AUTH` has accepted a token.
+    pub fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
     /// Whether the connection ends after this answer.
     pub fn is_over(&self) -> bool {
         self.is_over
@@ -121,22 +127,25 @@ impl<E: Env> Session<E> {
 
     /// Runs a command that is not on keys alone, or queues it.
     pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Reply {
-        let (name, args) = match command {
-            Command::OnKeys(keys, combine) => return self.enqueue((keys, combine)),
-            Command::Other(name, args) => (name, args),
+        let (name, word, args) = match command {
+            Command::OnKeys(_, on_keys) => return self.enqueue(on_keys),
+            Command::Other(name, word, args) => (name, word, args),
         };
-        if self.is_queueing() && !matches!(&name[..], "EXEC" | "DISCARD" | "MULTI" | "WATCH" | "RESET" | "QUIT") {
-            return self.refuse(format!("ERR {name} does not work after MULTI"));
+        if self.is_queueing()
+            && !matches!(name, Name::Exec | Name::Discard | Name::Multi | Name::Watch | Name::Reset | Name::Quit)
+        {
+            return self.refuse(format!("ERR {word} does not work after MULTI"));
         }
-        let is_greeting = matches!(&name[..], "AUTH" | "HELLO" | "QUIT" | "RESET" | "POST" | "HOST:");
+        let is_greeting = matches!(name, Name::Auth | Name::Hello | Name::Quit | Name::Reset) || is_http(&word);
         if !is_greeting && let Err(failure) = batch.front.caller.demand(Role::Client) {
             return batch.error(&failure);
         }
-        let reply = match self.other(&name, &args, batch).await {
+        let reply = match self.other(name, &word, &args, batch).await {
             Ok(reply) => reply,
             Err(failure) => batch.error(&failure),
         };
-        if matches!(&name[..], "AUTH" | "HELLO" | "RESET") {
+        name.probe(&reply);
+        if matches!(name, Name::Auth | Name::Hello | Name::Reset) {
             batch.front = self.front();
         }
         if matches!(&reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
@@ -157,70 +166,72 @@ impl<E: Env> Session<E> {
         Reply::Status("QUEUED")
     }
 
-    async fn other(&mut self, name: &str, args: &[Bytes], batch: &Batch<E>) -> Result<Reply, Failure> {
+    async fn other(&mut self, name: Name, word: &str, args: &[Bytes], batch: &Batch<E>) -> Result<Reply, Failure> {
         let front = &batch.front;
         let is = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
         Ok(match (name, args) {
-            ("PING", []) => Reply::Status("PONG"),
-            ("PING" | "ECHO", [text]) => Reply::Text(text.clone()),
-            ("HELLO", _) => self.hello(args),
-            ("AUTH", [secret]) => self.login(None, secret).unwrap_or_else(|error| error),
-            ("AUTH", [user, secret]) => self.login(Some(user), secret).unwrap_or_else(|error| error),
-            ("SELECT", [number]) if number == "0" => Reply::OK,
-            ("SELECT", [_]) => Reply::Error("ERR DB index is out of range".into()),
-            ("QUIT", _) => {
+            (Name::Ping, []) => Reply::Status("PONG"),
+            (Name::Ping | Name::Echo, [text]) => Reply::Text(text.clone()),
+            (Name::Hello, _) => self.hello(args),
+            (Name::Auth, [secret]) => self.login(None, secret).unwrap_or_else(|error| error),
+            (Name::Auth, [user, secret]) => self.login(Some(user), secret).unwrap_or_else(|error| error),
+            (Name::Select, [number]) if number == "0" => Reply::OK,
+            (Name::Select, [_]) => Reply::Error("ERR DB index is out of range".into()),
+            (Name::Quit, _) => {
                 self.is_over = true;
                 Reply::OK
             }
             // A page in a browser tries to make it send commands.
-            ("POST" | "HOST:", _) => {
+            _ if is_http(word) => {
                 self.is_over = true;
                 Reply::Error("ERR this is HTTP, and the port takes the Redis protocol".into())
             }
-            ("RESET", _) => {
+            (Name::Reset, _) => {
                 (self.queue, self.watched, self.token, self.protocol) = (None, None, None, 2);
                 Reply::Status("RESET")
             }
-            ("CLIENT", [_, rest @ ..]) => self.client(args, rest),
-            ("INFO", _) => server::info(args, self.shared.open.load(Ordering::Relaxed)),
-            ("COMMAND", _) => server::commands(args),
-            ("CONFIG", [_, _, ..]) if is(0, "GET") => Reply::Map(Vec::new()),
-            ("TIME", []) => {
+            (Name::Client, [_, rest @ ..]) => self.client(args, rest),
+            (Name::Info, _) => server::info(args, self.shared.open.load(Ordering::Relaxed)),
+            (Name::Command, _) => server::commands(args),
+            (Name::Config, [_, _, ..]) if is(0, "GET") => Reply::Map(Vec::new()),
+            (Name::Time, []) => {
                 let now = front.env.unix_time();
                 Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
             }
-            ("DBSIZE", []) => all_keys::count(front).await?,
-            ("KEYS", [pattern]) => all_keys::keys(front, pattern).await?,
-            ("FLUSHDB" | "FLUSHALL", [_]) if !is(0, "SYNC") && !is(0, "ASYNC") => {
+            (Name::DbSize, []) => all_keys::count(front).await?,
+            (Name::Keys, [pattern]) => all_keys::keys(front, pattern).await?,
+            (Name::FlushDb | Name::FlushAll, [_]) if !is(0, "SYNC") && !is(0, "ASYNC") => {
                 Reply::Error("ERR syntax error".into())
             }
-            ("FLUSHDB" | "FLUSHALL", [] | [_]) => all_keys::flush(front).await?,
-            ("SCAN", [cursor, options @ ..]) => self.scan(front, cursor, options).await?,
-            ("MULTI", []) if self.is_queueing() => self.refuse("ERR MULTI calls can not be nested".into()),
-            ("MULTI", []) => {
+            (Name::FlushDb | Name::FlushAll, [] | [_]) => all_keys::flush(front).await?,
+            (Name::Scan, [cursor, options @ ..]) => self.scan(front, cursor, options).await?,
+            (Name::Multi, []) if self.is_queueing() => self.refuse("ERR MULTI calls can not be nested".into()),
+            (Name::Multi, []) => {
                 self.queue = Some(Queue::default());
                 Reply::OK
             }
-            ("DISCARD", []) if self.is_queueing() => {
+            (Name::Discard, []) if self.is_queueing() => {
                 (self.queue, self.watched) = (None, None);
                 Reply::OK
             }
-            ("EXEC", []) if self.is_queueing() => self.exec(batch).await?,
-            ("EXEC" | "DISCARD", []) => Reply::Error(format!("ERR {name} without MULTI")),
-            ("WATCH", [_, ..]) if self.is_queueing() => Reply::Error("ERR WATCH inside MULTI is not allowed".into()),
-            ("WATCH", [key]) if self.watched.as_ref().is_none_or(|(watched, _)| watched == key) => {
+            (Name::Exec, []) if self.is_queueing() => self.exec(batch).await?,
+            (Name::Exec | Name::Discard, []) => Reply::Error(format!("ERR {name} without MULTI")),
+            (Name::Watch, [_, ..]) if self.is_queueing() => {
+                Reply::Error("ERR WATCH inside MULTI is not allowed".into())
+            }
+            (Name::Watch, [key]) if self.watched.as_ref().is_none_or(|(watched, _)| watched == key) => {
                 if self.watched.is_none() {
                     let found = fetch(front, key).await?;
                     self.watched = Some((key.clone(), found.map(|found| found.version)));
                 }
                 Reply::OK
             }
-            ("WATCH", [_, ..]) => Reply::Error(format!("ERR WATCH: {ONE_KEY}")),
-            ("UNWATCH", []) => {
+            (Name::Watch, [_, ..]) => Reply::Error(format!("ERR WATCH: {ONE_KEY}")),
+            (Name::Unwatch, []) => {
                 self.watched = None;
                 Reply::OK
             }
-            _ => Reply::Error(unknown(name, args)),
+            _ => Reply::Error(unknown(word, args)),
         })
     }
 
@@ -335,6 +346,11 @@ impl<E: Env> Session<E> {
         });
         Ok(Reply::List(combined.collect()))
     }
+}
+
+/// Whether this is the first word of a line in an HTTP request.
+fn is_http(word: &str) -> bool {
+    matches!(word, "POST" | "HOST:")
 }
 
 fn unknown(name: &str, args: &[Bytes]) -> String {

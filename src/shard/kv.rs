@@ -7,6 +7,7 @@ use super::Sums;
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
+    probe::probe,
     types::{Peer, Shard, ShardId},
 };
 
@@ -145,6 +146,8 @@ impl KvMachine {
         let Some(preparation) = &mut self.preparation else { return };
         let is_left = key < &preparation.key[..];
         let is_left = is_left || planted(Bug::CountSplitKey) && key == &preparation.key[..];
+        probe!(is_left, "a key left of a prepared split is written");
+        probe!(key == &preparation.key[..], "the key of a prepared split is written");
         if is_left {
             preparation.changed = change(preparation.changed);
         }

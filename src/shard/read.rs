@@ -8,6 +8,7 @@ use super::{Content, KvMachine, Row};
 use crate::{
     engine::{EngineError, Table, View},
     planted::{Bug, planted},
+    probe::probe,
     raft::GroupRow,
     types::{KeyRange, ShardId},
     wire::decode,
@@ -57,6 +58,7 @@ pub fn read(shard: &ShardView, key: &[u8]) -> Result<Result<Option<Content>, Not
     let owned = shard.range()?.is_some_and(|range| range.contains(key));
     let owned = owned || planted(Bug::DropRangeCheck) || planted(Bug::ReadAcrossSplit);
     if !owned {
+        probe!("a split takes a key away while its read waits");
         return Ok(Err(NotOwned));
     }
     let row = shard.view.get(Table::Data, key)?;
@@ -89,6 +91,7 @@ pub fn scan(
             return Ok(Ok(Page { rows, next: Some(key.into()), end: shard_end }));
         }
         bytes += length;
+        probe!(content.is_none(), "a scan passes a deleted key that remembers write ids");
         rows.extend(content.map(|content| (key.into(), content.value)));
     }
     let is_over = ends_here || own.end.is_empty();

@@ -12,6 +12,7 @@ use super::{Event, KvMachine, Preparation, Reply, Sums};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
+    probe::probe,
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
 };
 
@@ -21,6 +22,7 @@ impl KvMachine {
         if epoch_version != self.shard.epoch.version || key <= range.start || !range.contains(&key) {
             return Reply::StaleEpoch(self.shard.clone());
         }
+        probe!(self.preparation.is_some(), "a split is prepared over one that was abandoned");
         self.preparation = Some(Preparation { key, shard, changed: Sums::default() });
         Reply::Written
     }
@@ -44,6 +46,7 @@ impl KvMachine {
             let (part, all) = (left.bytes, self.sums.bytes);
             return Err(EngineError::Damaged(format!("{}: {part} bytes left of a split of {all}", self.shard.id)));
         }
+        probe!(self.time > 0, "a shard with lifetimes is split");
         let revision = self.revision;
         let revision = if planted(Bug::LoseRevision) { 0 } else { revision };
         let right = KvMachine {

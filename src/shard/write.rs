@@ -6,6 +6,7 @@ use super::{Command, Content, KvMachine, Reply, Row};
 use crate::{
     engine::{Batch, EngineError, Table},
     planted::{Bug, planted},
+    probe::probe,
     wire::{Change, Edit, Judged, Lifetime, Update, Updated, When, WriteId},
 };
 
@@ -70,6 +71,7 @@ impl Write {
     pub fn apply(self, machine: &mut KvMachine, batch: &mut Batch) -> Result<Reply, EngineError> {
         let Write { epoch_version, key, update, value_bytes_max, time, id, wants } = self;
         if !machine.is_current(epoch_version, &key) {
+            probe!("a write is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(machine.shard.clone()));
         }
         machine.time = machine.time.max(time);
@@ -78,9 +80,17 @@ impl Write {
         writes.forget(machine.time);
         match id.map_or(Ok(None), |id| writes.find(id)) {
             Ok(None) => {}
-            Ok(Some(judged)) => return Ok(wants.reply(judged, None, 0, None)),
+            Ok(Some(judged)) => {
+                probe!("a retry meets the result of its first try");
+                probe!(old.map(|old| old.version) != judged.version, "a retry arrives after its key has changed again");
+                return Ok(wants.reply(judged, None, 0, None));
+            }
             Err(why) => return Ok(Reply::KeyIsBusy(why)),
         }
+        probe!(
+            old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < machine.time)),
+            "a write meets a value that has expired and is not removed yet"
+        );
         let is_done = update.when.holds(old.as_ref().map(|old| old.version));
         let changed = if is_done { machine.change(&old, update, value_bytes_max) } else { Ok((old.clone(), 0)) };
         let (content, number) = match changed {
@@ -91,6 +101,7 @@ impl Write {
         if let Some(id) = id {
             writes.add(id, judged, machine.time);
         }
+        probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row = Row { content, writes };
         if is_done || id.is_some() {
             machine.replace(key, bytes, row.encode(), batch);
@@ -155,6 +166,11 @@ impl KvMachine {
             let is_over =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
             let is_over = is_over || planted(Bug::ExpireNewer);
+            probe!(is_over, "a key expires");
+            probe!(
+                !is_over && row.content.is_some() && row == before,
+                "the removal of an expired key meets a newer value"
+            );
             if is_over && row.content.take().is_some() {
                 self.revision += 1;
             }

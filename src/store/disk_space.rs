@@ -24,6 +24,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::Store;
 use crate::{
     engine::{EngineError, Table, View},
+    probe::probe,
     raft::GroupRow,
     shard::KvMachine,
     wire::{Op, Refusal, decode},
@@ -128,6 +129,7 @@ impl Store {
         self.due.store_heartbeat = self.now;
         let (available, free) = (space.available, space.free(reserve));
         if is_full {
+            probe!("a store refuses writes since its disk is full");
             tracing::warn!(available, reserve, "the disk is full: writes are refused");
         } else {
             tracing::info!(available, free, "the disk has space again: writes are taken");

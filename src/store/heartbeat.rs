@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     config::ClusterSettings,
+    probe::probe,
     raft::Group,
     shard::KvMachine,
     types::{Fact, Instant, Part, PeerRole},
@@ -85,6 +86,7 @@ impl Store {
         if self.config.settings == settings {
             return;
         }
+        probe!(self.config.settings.shard_capacity != u64::MAX, "a store learns that a setting has changed");
         self.config.settings = settings;
         self.due.store_heartbeat = self.due.store_heartbeat.min(self.now + self.store_heartbeat_interval());
         self.due.shard_heartbeat = self.due.shard_heartbeat.min(self.now + self.shard_heartbeat_interval());

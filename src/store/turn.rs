@@ -6,6 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::{Input, Send, Store, StoreReady, contained::contained_rows, disk_space, lifecycle::replica::State};
 use crate::{
     engine::{Batch, EngineError},
+    probe::probe,
     raft::{GroupReady, Outgoing},
     shard::{Event, Reply, ShardView},
     types::{Fact, Instant, ShardId},
@@ -60,6 +61,7 @@ impl Store {
         }
         // The leader sends it again.
         if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
+            probe!("a follower on a full disk drops entries");
             return;
         }
         self.with_group(shard, |group| group.step_decoded(&message, inner));

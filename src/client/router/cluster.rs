@@ -9,6 +9,7 @@ use super::{Router, State, lock};
 use crate::{
     env::{Channel, Env, within},
     planted::{Bug, planted},
+    probe::probe,
     types::{ClusterId, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
 };
@@ -87,6 +88,7 @@ impl<E: Env> Router<E> {
                 lock(&self.state).has_company = true;
                 lock(&self.address_book).learn(stores, Vec::new());
                 if self.learn(&routes) {
+                    probe!("a router learns routes from a peer while Prophet is silent");
                     return;
                 }
             }

@@ -13,6 +13,7 @@
 
 use super::{OperatorDraft, Verdict};
 use crate::{
+    probe::probe,
     prophet::{cluster::Cluster, operator::Kind},
     types::{Peer, PeerRole, Shard},
     wire::ShardHeartbeat,
@@ -28,6 +29,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
         return left_over(cluster, heartbeat, learner, voters < wanted);
     }
     if voters > wanted {
+        probe!("Prophet finds a shard with a voter too many");
         let surplus = shard.voters().find(lost).or_else(|| least_useful(cluster, heartbeat));
         return surplus.map_or(Verdict::Fine, |peer| {
             let reason = format!("{voters} voters, {wanted} are wanted");
@@ -43,6 +45,7 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
 
 fn left_over(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, is_wanted: bool) -> Verdict {
     let (replica, store) = (learner.replica, learner.store);
+    probe!("Prophet finds a learner without an operator");
     let unheard = || format!("the learner {replica} is on {store}, which is silent");
     let lost = cluster.trouble(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(unheard));
     match (lost, is_wanted) {

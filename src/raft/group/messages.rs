@@ -1,6 +1,7 @@
 //! Messages to and from other replicas.
 
 use super::*;
+use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// A message from another replica. Messages that raft-rs mishandles are dropped.
@@ -24,6 +25,14 @@ impl<M: Machine> Group<M> {
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.tick_again(),
             _ => self.wake(),
         }
+        probe!(
+            inner.term != 0 && inner.term < self.raft.raft.term && self.leads(),
+            "a leader gets a message of an earlier term"
+        );
+        probe!(
+            kind == MessageType::MsgAppend && inner.term > self.raft.raft.term && self.leads(),
+            "a leader learns of its successor from an append"
+        );
         self.measure_round(&inner);
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
@@ -31,11 +40,20 @@ impl<M: Machine> Group<M> {
         let needs_own_round = kind == MessageType::MsgReadIndex;
         let needs_own_round = needs_own_round && !planted(Bug::ReuseReadContext);
         if needs_own_round {
+            probe!(
+                self.is_asked_already(&inner.entries[0].data),
+                "a follower's ReadIndex arrives again while its first round runs"
+            );
+            probe!(
+                !self.raft.raft.commit_to_current_term(),
+                "a follower's ReadIndex reaches a leader before its first commit"
+            );
             inner.entries[0].data = self.reads.round_for_follower(&inner.entries[0].data);
         }
         let log = &self.raft.raft.raft_log;
         match kind {
             MessageType::MsgTimeoutNow if log.committed > log.applied => {
+                probe!("the order to take over waits until committed entries are applied");
                 self.delayed_timeout_now = Some(inner);
                 return;
             }
@@ -47,6 +65,11 @@ impl<M: Machine> Group<M> {
             self.follow_quiet(message.from.replica, last);
         }
         self.notice_role_change();
+    }
+
+    /// Whether a round for this context of a follower is under way.
+    fn is_asked_already(&self, context: &[u8]) -> bool {
+        self.raft.raft.read_only.read_index_queue.iter().any(|round| round.starts_with(context))
     }
 
     /// Remembers the store of a sender that the descriptor does not have: a new leader may have joined since.
@@ -88,6 +111,7 @@ impl<M: Machine> Group<M> {
             MessageType::MsgAppendResponse => {
                 let progress = raft.prs().get(message.from);
                 let is_late = message.reject && progress.is_some_and(|progress| message.reject_hint < progress.matched);
+                probe!(is_late, "a late rejection of an append arrives");
                 is_late || message.index.max(message.reject_hint) > raft.raft_log.last_index()
             }
             other => raft::raw_node::is_local_msg(other),

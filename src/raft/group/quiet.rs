@@ -11,6 +11,7 @@
 //! Safety does not depend on any of this. A quiet replica behaves like one whose clock stands still.
 
 use super::*;
+use crate::probe::probe;
 
 /// The quiet state of a group.
 #[derive(Default)]
@@ -60,6 +61,7 @@ impl<M: Machine> Group<M> {
         }
         self.wake();
         if !self.leads() {
+            probe!("a quiet follower wakes to campaign");
             self.raft.raft.election_elapsed = self.config.election_ticks.min(self.election_ticks - 1);
         }
     }
@@ -71,6 +73,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.quiescence.absent = self.replicas_on(lost);
+        probe!(!self.quiescence.absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiet, self.quiescence.is_announcing) = (true, true);
         self.next_ready.facts.push(Fact::WentQuiet { shard: self.shard, replica: self.row.replica });
         self.raft.ping();

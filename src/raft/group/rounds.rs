@@ -18,6 +18,7 @@
 //! not made up for.
 
 use super::*;
+use crate::probe::probe;
 
 /// Reads wait on a follower for an election time-out divided by this.
 const FOLLOWER_READS: u32 = 4;
@@ -83,6 +84,7 @@ impl<M: Machine> Group<M> {
     /// Takes a read. A later turn returns `token` once the read may be answered. A follower takes it if it
     /// `may_ask_leader` for a read index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
+        probe!(self.is_quiet(), "a read wakes a quiet group");
         self.wake();
         let raft = &self.raft.raft;
         let knows_leader = raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID;
@@ -93,6 +95,15 @@ impl<M: Machine> Group<M> {
         if self.reads.len() >= self.config.reads_max {
             return Err(Refused::Overloaded);
         }
+        probe!(
+            self.leads() && !self.raft.raft.commit_to_current_term(),
+            "a read reaches a leader before its first commit"
+        );
+        probe!(
+            !self.leads() && self.reads.oldest().is_some(),
+            "a read reaches a follower whose earlier ReadIndex is under way"
+        );
+        probe!(self.raft.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
         Ok(())
     }
@@ -158,6 +169,7 @@ impl<M: Machine> Group<M> {
         if oldest.is_some_and(|asked| now.since(asked) > time_out * 2) {
             let (shard, replica, term) = (self.shard, self.row.replica, self.raft.raft.term);
             self.next_ready.facts.push(Fact::GaveUp { shard, replica, term });
+            probe!("a leader gives up since its rounds are answered too late");
             self.quorum.gave_up = true;
             return self.raft.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -171,6 +183,7 @@ impl<M: Machine> Group<M> {
     fn refuse_late_reads(&mut self) {
         let patience = self.time_out() / FOLLOWER_READS;
         if self.reads.oldest_unanswered().is_some_and(|asked| self.now().since(asked) > patience) {
+            probe!("a follower refuses reads that have waited too long");
             self.next_ready.refused_reads.extend(self.reads.give_up());
         }
     }

@@ -3,6 +3,7 @@
 //! [`Outgoing::is_snapshot`], reads the rows from the same view, and reports the end.
 
 use super::*;
+use crate::probe::probe;
 
 /// The use of a snapshot for a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +90,7 @@ impl<M: Machine> Group<M> {
         self.snapshots.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         let lost: Vec<_> =
             self.snapshots.silent_ticks.iter().filter(|(_, ticks)| **ticks > patience).map(|(id, _)| *id).collect();
+        probe!(!lost.is_empty(), "a leader gives up a snapshot without progress");
         lost.into_iter().for_each(|id| self.snapshot_ended(ReplicaId(id), false));
         if !self.leads() {
             self.snapshots.silent_ticks.clear();
@@ -127,6 +129,14 @@ impl<M: Machine> Group<M> {
         let (rolling, data): (u64, Vec<u8>) = decode(&snapshot.data)?;
         let mut machine = M::install(&data, batch)?;
         let conf = metadata.get_conf_state().clone();
+        probe!(
+            self.machine.as_ref().is_some_and(|old| old.range() != machine.range()),
+            "a snapshot takes a replica past a split"
+        );
+        probe!(
+            self.machine.is_some() && machine.range().is_none(),
+            "a member of Prophet that fell behind installs a snapshot"
+        );
         self.row.applied = metadata.index;
         self.row.applied_term = metadata.term;
         self.row.rolling = rolling;

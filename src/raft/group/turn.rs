@@ -17,6 +17,7 @@ impl<M: Machine> Group<M> {
             return Err(Refused::NotLeader);
         }
         if self.successor.is_some() || self.raft.raft.lead_transferee.is_some() {
+            probe!("a write reaches a leader that hands over");
             return Err(Refused::Transferring);
         }
         if self.proposals.len() >= self.config.proposals_max {
@@ -38,6 +39,7 @@ impl<M: Machine> Group<M> {
     fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), Refused> {
         // With a change pending raft-rs would append an empty entry, which looks like success.
         if self.raft.raft.has_pending_conf() {
+            probe!("a membership change meets another one");
             return Err(Refused::ChangePending);
         }
         let (change_type, replica) = match change {
@@ -95,6 +97,10 @@ impl<M: Machine> Group<M> {
         self.fill_snapshots(batch.view(), &mut out)?;
         let mut ready = self.raft.ready();
         for state in ready.take_read_states() {
+            probe!(
+                state.index > applied_in_view && !self.leads(),
+                "a follower's read index is ahead of what it has applied"
+            );
             self.reads.confirm(&state.request_ctx, state.index);
         }
         probe!(
@@ -228,6 +234,7 @@ impl<M: Machine> Group<M> {
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
         for command in commands {
             let reply = machine.apply(decode(command)?, batch)?;
+            probe!(is_change && !M::accepted(&reply), "a committed membership change is void");
             if is_change && M::accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.row.set_conf_state(&conf);

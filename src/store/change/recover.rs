@@ -7,6 +7,7 @@
 
 use crate::{
     engine::{Batch, EngineError, Table},
+    probe::probe,
     raft::Group,
     shard::{KvMachine, Sums},
     store::{Store, lifecycle::replica::State},
@@ -137,6 +138,7 @@ impl Store {
             _ => self.keys.garbage.add_unknown(source, old.replica(), batch),
         }
         tracing::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");
+        probe!("a shard that lost its majority goes on with the data of one replica");
         self.write_tombstone(source, old.replica(), batch);
         Ok(())
     }

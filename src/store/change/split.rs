@@ -17,6 +17,7 @@ use bytes::Bytes;
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
+    probe::probe,
     raft::{Group, GroupRow, Outcome},
     shard::{Command, KvMachine, Reply, Sums},
     store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
@@ -224,6 +225,7 @@ impl Store {
                 self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, Outcome::Unknown) => {
+                probe!("leadership is lost in the middle of a split");
                 let ticket = self.splits.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Unknown("leadership was lost before the split was decided".into());
                 self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
@@ -325,6 +327,7 @@ impl Store {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
         let (replica, leads) = (parent.replica(), parent.leads());
         let shard = right.shard().clone();
+        probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
         self.stop_receiving(left.id);
         self.keys.hold(left.id, &left.range);
@@ -340,6 +343,7 @@ impl Store {
             return Ok(());
         };
         Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
+        probe!(leads && !was_proposed_here, "a leader applies a split that an earlier leader proposed");
         let first_leader = match leads {
             _ if was_proposed_here => Some(FirstLeader::Inherit),
             true if planted(Bug::ManyFirstLeaders) => Some(FirstLeader::Inherit),

@@ -32,6 +32,7 @@ use super::{Store, contained::contained_rows};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     planted::{Bug, planted},
+    probe::probe,
     raft::Group,
     shard::KvMachine,
     types::{Fact, ReplicaId, Shard, ShardId},
@@ -135,6 +136,10 @@ impl Store {
         // Its own log may have removed it before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
+        probe!(
+            self.keys.garbage.ranges().next().is_some(),
+            "a replica is opened while rows of a destroyed one are still swept"
+        );
         Ok(if is_member { Replica::Serving(open) } else { Replica::Removing(open) })
     }
 }
@@ -285,6 +290,7 @@ impl Store {
         self.forget_split(shard);
         self.lifetimes.forget(shard);
         for token in self.waiting.tokens_of(shard) {
+            probe!("a replica is destroyed or quarantined while requests wait");
             self.answer_unknown(token, why);
         }
     }

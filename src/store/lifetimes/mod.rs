@@ -22,6 +22,7 @@ use super::{Store, budget::Budget};
 use crate::{
     engine::{EngineError, Table, View},
     planted::{Bug, planted},
+    probe::probe,
     raft::{Group, Outcome},
     shard::{Command, KvMachine, Reply, Row},
     types::{Instant, ShardId},
@@ -67,6 +68,7 @@ impl Clock {
         // At time zero no key had a lifetime, if the entries of all earlier leaders are applied.
         let must_walk = time > 0 || !group.has_applied_own_term();
         let time = if planted(Bug::OwnTime) { millis(now.since(Instant::default())) } else { time };
+        probe!(time > 0, "a new leader goes on with the time of its shard");
         let (known, known_max) = (Known::default(), KNOWN_MIN);
         Clock { term, since: now, time, last: time, known, known_max, must_walk, removing: None }
     }
@@ -101,6 +103,7 @@ impl Clock {
             }
             budget.take(key.len() + row.len());
             if let Some(due) = Row::decode(&row)?.due() {
+                probe!("a leader finds a key with a lifetime on its walk");
                 self.known.insert(key.into(), due, self.known_max);
             }
         }
@@ -265,6 +268,7 @@ impl Store {
     fn end_removal(&mut self, shard: ShardId, is_done: bool) {
         let Some(clock) = self.lifetimes.clocks.get_mut(&shard) else { return };
         for (key, expiry) in clock.removing.take().unwrap_or_default().into_iter().filter(|_| !is_done) {
+            probe!("a removal of expired keys fails and is tried again");
             clock.known.return_key(key, expiry, clock.known_max);
         }
     }

@@ -13,6 +13,7 @@ use super::read::{bytes_of, read_page};
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
+    probe::probe,
     shard::{NotOwned, ShardView},
     store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
     types::ShardId,
@@ -95,6 +96,7 @@ impl Store {
     ) -> Result<(), Refusal> {
         let is_ours = held == self.held_view(held.number);
         let Some(export) = self.exports.under_way.get_mut(&held.number).filter(|_| is_ours) else {
+            probe!("a page is asked for of an export that is over");
             return Err(Refusal::Invalid("this export is over; begin the shard again".into()));
         };
         export.silent_ticks = 0;
@@ -117,6 +119,15 @@ impl Store {
             // An earlier export may have found a damaged row, which ends all exports of its shard.
             let Some(mut export) = self.exports.under_way.remove(&number) else { continue };
             let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
+            probe!("a later page of an export is read from its held view");
+            probe!(
+                self.replicas.descriptor(export.shard).is_some_and(|shard| !shard.range.contains(&from)),
+                "an export outlives a split that took its next keys away"
+            );
+            probe!(
+                !self.replicas.group(export.shard).is_some_and(|group| group.leads()),
+                "an export outlives the leadership of its replica"
+            );
             let view = &export.view;
             let view = if planted(Bug::ExportFromNewest) { newest } else { view };
             let reply = match contained(|| {

@@ -14,6 +14,7 @@ use super::{Send, Store, Ticket, contained::contained, lifecycle::replica::Repli
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
+    probe::probe,
     raft::{Outcome, Refused},
     shard::{Command, NotOwned, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
@@ -38,6 +39,7 @@ impl Store {
         }
         let is_late = timeout.is_zero();
         if is_late {
+            probe!("a request waits in a store until its sender has given up");
             self.note_stale(shard, Stale::Late);
             return Err(Refusal::Unavailable("the request waited in this store until its sender gave up".into()));
         }
@@ -125,6 +127,7 @@ impl Store {
         let token = self.new_token();
         let command = self.command_of(shard, epoch_version, &op);
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
+        probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
         let is_active = is_active || planted(Bug::ReadDuringInstall);

@@ -16,6 +16,7 @@ use super::receive::{Receiving, ack};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, shard_of, stage_key},
     planted::{Bug, planted},
+    probe::probe,
     raft::{Group, SnapshotUse},
     shard::KvMachine,
     store::{
@@ -95,6 +96,7 @@ impl Store {
             installing.head.range.iter().for_each(|range| self.keys.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
                 installing.to_clear = if installing.is_cleared { Vec::new() } else { self.to_clear(&installing.head) };
+                probe!("a start goes on with an interrupted installation");
                 self.begin_install(shard, installing);
             } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
                 quarantined.stage = Some(installing.stage);
@@ -117,6 +119,7 @@ impl Store {
     ) -> Result<(), EngineError> {
         let shard = receiving.head.shard;
         if !self.may_install(&receiving, batch.view())? {
+            probe!("a snapshot is not needed any more when its last chunk is staged");
             self.keys.end_reservation(shard);
             self.receiving.discard(receiving.stage);
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
@@ -127,6 +130,7 @@ impl Store {
         let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
         installing.write(batch);
         let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
+        probe!(self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");
         self.out.facts.push(Fact::Installing { shard, replica, index });
         self.begin_install(shard, installing);
         Ok(())

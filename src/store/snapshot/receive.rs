@@ -14,6 +14,7 @@ use raft::eraftpb::Message;
 use crate::{
     engine::{Batch, EngineError, Table, View, stage_key},
     planted::{Bug, planted},
+    probe::probe,
     raft::SnapshotUse,
     shard::Sums,
     store::{
@@ -63,6 +64,7 @@ impl Receiving {
     fn take(&mut self, chunk: SnapshotChunk) {
         self.silent_ticks = 0;
         if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX) {
+            probe!(chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
             self.waiting.insert(chunk.number, chunk);
         }
     }
@@ -109,6 +111,7 @@ impl Receivings {
             receivings.last_stage =
                 number.ok_or_else(|| EngineError::Damaged(format!("the row {key:?} of the stages")))?;
             if !installing.contains(&receivings.last_stage) {
+                probe!("a start finds rows of a snapshot that was arriving");
                 receivings.discard(receivings.last_stage);
             }
         }
@@ -154,6 +157,7 @@ impl Store {
             Some(current) if current.is_of(&chunk) => {
                 let (again, has) = (chunk.number < current.next, SnapshotState::Has(current.next));
                 if again {
+                    probe!("a chunk of a snapshot arrives again");
                     self.out.send_before_commit.push(ack(&current.head, current.id, has));
                 }
                 current.take(chunk);
@@ -165,10 +169,12 @@ impl Store {
     }
 
     fn begin_to_receive(&mut self, chunk: SnapshotChunk) {
+        probe!(self.receiving.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
         let shard = chunk.head.shard;
         self.stop_receiving(shard);
         let Some(range) = chunk.head.range.clone() else { return };
         if !self.keys.is_free(shard, &range) || self.receiving.by_shard.len() >= RECEIVING_MAX {
+            probe!("a snapshot is refused since another replica still has its keys");
             return self.answer_chunk(&chunk, SnapshotState::Refused);
         }
         self.keys.reserve(shard, range);

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     engine::{EngineError, Table, View},
+    probe::probe,
     raft::Outgoing,
     store::{Send, Store, contained::contained_rows},
     types::{KeyRange, ReplicaId, ShardId},
@@ -57,6 +58,7 @@ impl Job {
         (self.is_stalled, self.silent_ticks) = (true, 0);
         self.next = self.acknowledged;
         if Some(self.next) == self.total {
+            probe!("the last chunk of a snapshot is sent again");
             self.next -= 1;
             self.acknowledged -= 1;
         }
