@@ -28,6 +28,10 @@ hunt minutes="60" *more:
 sweep seeds *more:
     cargo run --release -p matrixkv-sim -- sweep --seeds {{seeds}} {{more}}
 
+# The lines of src/ that ordinary seeds never run: just coverage 0..50 4
+coverage *more:
+    bash .ci/coverage.sh {{more}}
+
 # Seeds in two processes each, traces compared: just twice 0..20
 twice seeds *more:
     cargo run --release -p matrixkv-sim -- twice --seeds {{seeds}} {{more}}
