@@ -37,6 +37,10 @@ pub enum Invariant {
     Versions,
     /// A node that has refused a request without a token takes none later.
     Access,
+    /// Each user may do exactly what an administrator has granted, and a refused request changes nothing.
+    Rights,
+    /// Answers to an administrator agree with what is known, and a command that was acknowledged has its effect.
+    Administration,
 }
 
 impl Invariant {
@@ -62,6 +66,8 @@ impl Invariant {
             Invariant::Stopped => "node stopped by itself, or does not stop",
             Invariant::Versions => "request that an older build does not know",
             Invariant::Access => "stranger let in",
+            Invariant::Rights => "wrong rights of a user",
+            Invariant::Administration => "wrong answer to an administrator",
         }
     }
 
@@ -84,6 +90,8 @@ impl Invariant {
             Invariant::Stopped => "stopped",
             Invariant::Versions => "versions",
             Invariant::Access => "access",
+            Invariant::Rights => "rights",
+            Invariant::Administration => "administration",
         }
     }
 }

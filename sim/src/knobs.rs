@@ -23,8 +23,11 @@ pub use workload::{CHURN_KEYS, MONOTONIC_KEYS_MAX, USUAL_ANSWER, Workload, eleme
 
 use crate::span;
 
-/// Prophet nodes; each of them is a store too. They are the first nodes.
+/// The usual number of Prophet nodes; each of them is a store too. They are the first nodes.
 pub const PROPHET_NODES: usize = 3;
+
+/// Keys of the client that asks with the tokens of users who change.
+pub const TENANT_KEYS: usize = 8;
 
 /// Machines after the clients' that read everything at the end of a run; the watcher's comes after them.
 pub const READERS: usize = 2;
@@ -110,8 +113,11 @@ const ODD: [&str; 14] =
 pub struct Knobs {
     /// The seed.
     pub seed: u64,
-    /// Nodes; the first [`PROPHET_NODES`] are Prophet members, all are stores.
+    /// Nodes; the first [`Self::prophet_nodes`] are Prophet members, all are stores.
     pub nodes: usize,
+    /// Members of Prophet.
+    #[serde(default = "usual_prophet_nodes")]
+    pub prophet_nodes: usize,
     /// `[prophet.replication] max-replicas`.
     #[serde(default = "usual_replicas")]
     pub replicas: usize,
@@ -215,6 +221,14 @@ pub struct Knobs {
     /// Whether the cluster has a user, whose token all clients send.
     #[serde(default)]
     pub has_users: bool,
+    /// Whether further users are added, changed and removed, where the cluster has users. A client asks with their
+    /// tokens.
+    #[serde(default)]
+    pub changes_users: bool,
+    /// Whether an administrator asks for all routes of the API during the run. The nodes then learn where all shards
+    /// are, so that they have few stale routes.
+    #[serde(default)]
+    pub is_inspected: bool,
     /// How messages between nodes travel.
     pub transport: Transport,
     /// How envelopes travel while no fault says otherwise.
@@ -242,6 +256,10 @@ impl Place {
     pub(crate) fn simulated(node: usize) -> Self {
         Place { bind: "0.0.0.0".into(), host: Knobs::host(node), port: HTTP_PORT, data: "/data/matrixkv".into() }
     }
+}
+
+fn usual_prophet_nodes() -> usize {
+    PROPHET_NODES
 }
 
 fn usual_replicas() -> usize {
@@ -294,9 +312,11 @@ impl Knobs {
         let think_max = millis(pick(&mut load, &[20, 60, 200])) * if crowd { 8 } else { 1 };
         let sparse = seeded_rng(seed, "sparse").chance(0.75);
         let old_builds = seeded_rng(seed, "builds").chance(0.25);
+        let has_users = !old_builds && seeded_rng(seed, "users").chance(0.45);
         Self {
             seed,
             nodes,
+            prophet_nodes: if nodes == 5 && seeded_rng(seed, "members").chance(0.5) { 5 } else { PROPHET_NODES },
             replicas: pick(&mut seeded_rng(seed, "replicas"), &[3, 3, 3, 3, 3, 3, 3, 3, 1, 2, 4, 5]).min(nodes),
             joiners_replicas: None,
             zones: pick(&mut seeded_rng(seed, "zones"), &[0, 0, 0, 2, 3]),
@@ -362,7 +382,9 @@ impl Knobs {
             old_builds,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
-            has_users: !old_builds && seeded_rng(seed, "users").chance(0.2),
+            has_users,
+            changes_users: has_users,
+            is_inspected: seeded_rng(seed, "inspected").chance(0.4),
             transport: if net.chance(0.2) { Transport::Streams } else { Transport::Datagrams },
             links: draw_links(&mut net),
             starts: draw_starts(seed, nodes),
@@ -375,6 +397,9 @@ impl Knobs {
         let mut down = seeded_rng(seed, "real down-times");
         Knobs {
             nodes: 5,
+            prophet_nodes: PROPHET_NODES,
+            changes_users: false,
+            is_inspected: false,
             clients: 8,
             shard_capacity: drawn.shard_capacity.max(256),
             journal_bytes_max: drawn.journal_bytes_max.max(128 << 10),
@@ -441,7 +466,8 @@ impl Knobs {
 
     /// Keys that are used beside the registers, at most.
     pub fn keys_beside(&self) -> usize {
-        self.workloads.iter().map(|workload| workload.keys_max(self)).sum()
+        let tenant = if self.changes_users { TENANT_KEYS } else { 0 };
+        tenant + self.workloads.iter().map(|workload| workload.keys_max(self)).sum::<usize>()
     }
 
     /// In how many lanes processes are counted: each client takes its own number, and after an unknown outcome the next
@@ -474,7 +500,7 @@ impl Knobs {
     }
 
     fn replicas_in_file(&self, node: usize) -> usize {
-        let joins = (1..PROPHET_NODES).contains(&node);
+        let joins = (1..self.prophet_nodes).contains(&node);
         self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
     }
 
@@ -520,8 +546,9 @@ impl Knobs {
     pub(crate) fn config_text_at(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
         let Place { bind, host, port, data } = place(node);
         let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
-        let membership = if node < PROPHET_NODES { member_keys(&bind, port) } else { external_keys(place) };
-        let etcd = if node < PROPHET_NODES { etcd_section(node, place) } else { String::new() };
+        let members = self.prophet_nodes;
+        let membership = if node < members { member_keys(&bind, port) } else { external_keys(members, place) };
+        let etcd = if node < members { etcd_section(node, members, place) } else { String::new() };
         format!(
             "addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
              addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
@@ -586,15 +613,15 @@ fn member_keys(bind: &str, port: u16) -> String {
     format!("prophet-node = true\nrpc-addr = \"{bind}:{}\"\n", port + 3)
 }
 
-fn external_keys(place: &dyn Fn(usize) -> Place) -> String {
+fn external_keys(members: usize, place: &dyn Fn(usize) -> Place) -> String {
     let url = |Place { host, port, .. }: Place| format!("http://{host}:{}", port + 4);
-    let urls: Vec<_> = (0..PROPHET_NODES).map(|member| url(place(member))).collect();
+    let urls: Vec<_> = (0..members).map(|member| url(place(member))).collect();
     format!("external-etcd = {urls:?}\n")
 }
 
-fn etcd_section(node: usize, place: &dyn Fn(usize) -> Place) -> String {
+fn etcd_section(node: usize, members: usize, place: &dyn Fn(usize) -> Place) -> String {
     let Place { bind, host, port, .. } = place(node);
-    let others = (0..PROPHET_NODES).filter(|member| *member != node && node != 0).map(place);
+    let others = (0..members).filter(|member| *member != node && node != 0).map(place);
     let join: Vec<_> = others.map(|Place { host, port, .. }| format!("http://{host}:{}", port + 5)).collect();
     format!(
         "rpc-advertise-addr = \"{host}:{rpc}\"\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
@@ -665,8 +692,8 @@ mod tests {
             assert_eq!(knobs.split_keys().len(), knobs.shards - 1);
             for node in 0..knobs.nodes {
                 let config = knobs.config(node, &Place::simulated);
-                assert_eq!(config.prophet.prophet_node, node < PROPHET_NODES);
-                assert_eq!(config.join_addresses().is_empty(), node == 0 || node >= PROPHET_NODES);
+                assert_eq!(config.prophet.prophet_node, node < knobs.prophet_nodes);
+                assert_eq!(config.join_addresses().is_empty(), node == 0 || node >= knobs.prophet_nodes);
             }
         }
     }

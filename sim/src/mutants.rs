@@ -62,7 +62,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::DownFromSaved => &[Converged],
         Bug::PanicOverScan => &[Panic, Converged],
         Bug::UseVersionEarly => &[Versions],
-        Bug::ForgetUsers => &[Access],
+        Bug::ForgetUsers => &[Access, Invariant::Rights],
         // Two clusters under the same names: both elect, and each serves its own data.
         Bug::FoundTwice => &[Ranges, Linearizable, Durable, Election, LogMatching, Applied],
         // The copy lacks writes and votes that others count on.

@@ -71,6 +71,11 @@ impl Elections {
         last.into_iter()
     }
 
+    /// The winner of one term.
+    pub(super) fn winner(&self, shard: ShardId, term: u64) -> Option<ReplicaId> {
+        self.won.get(&(shard, term)).map(|(replica, _)| *replica)
+    }
+
     fn won(&mut self, node: usize, shard: ShardId, replica: ReplicaId, term: u64) -> Option<String> {
         let (first, first_node) = self.won.insert((shard, term), (replica, node))?;
         Some(match (first, first_node) == (replica, node) {

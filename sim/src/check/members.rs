@@ -25,6 +25,11 @@ impl Members {
         self.wanted = voters;
     }
 
+    /// The number may be lowered to this one. An operator that was begun then may outlast a higher number.
+    pub(super) fn want_at_most(&mut self, voters: usize) {
+        self.wanted = self.wanted.min(voters);
+    }
+
     /// An administrator asks to remove a replica of this shard.
     pub(super) fn may_shrink(&mut self, shard: ShardId) {
         self.may_shrink.insert(shard);

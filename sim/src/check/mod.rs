@@ -21,10 +21,14 @@ pub mod matching;
 pub mod members;
 mod moment;
 pub mod order;
+pub mod progress;
 pub mod quarantine;
 pub mod ranges;
+pub mod register;
+pub mod rivals;
 pub mod serving;
 pub mod set;
+pub mod settings;
 mod story;
 pub mod sums;
 mod words;
@@ -37,7 +41,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{Fact, ReplicaId, ShardId, Stale, StoreId};
+use matrixkv::types::{Epoch, Fact, ReplicaId, Shard, ShardId, Stale, StoreId};
 use tokio::sync::oneshot;
 
 pub use self::{
@@ -180,6 +184,26 @@ impl Observer {
     /// Each shard is to have so many voters.
     pub fn want_voters(&self, voters: usize) {
         self.lock().members.want(voters);
+    }
+
+    /// An administrator is about to ask for so many voters in each shard.
+    pub fn want_voters_at_most(&self, voters: usize) {
+        self.lock().members.want_at_most(voters);
+    }
+
+    /// The newest descriptor of each shard, according to the facts.
+    pub fn descriptors(&self) -> Vec<Shard> {
+        self.lock().ranges.shards_now().cloned().collect()
+    }
+
+    /// The descriptor that `shard` had in `epoch`, if a replica has reported it.
+    pub fn descriptor(&self, shard: ShardId, epoch: Epoch) -> Option<Shard> {
+        self.lock().ranges.reported(shard, epoch).cloned()
+    }
+
+    /// The replica that has won `term` in `shard`, if any has.
+    pub fn winner(&self, shard: ShardId, term: u64) -> Option<ReplicaId> {
+        self.lock().elections.winner(shard, term)
     }
 
     /// An administrator is about to ask to remove a replica of `shard`.

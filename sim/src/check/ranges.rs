@@ -80,6 +80,11 @@ impl Ranges {
         self.newest.get(&shard)
     }
 
+    /// The descriptor that `shard` had in `epoch`.
+    pub(super) fn reported(&self, shard: ShardId, epoch: Epoch) -> Option<&Shard> {
+        self.reported.get(&(shard, epoch.conf_ver, epoch.version))
+    }
+
     /// The newest descriptor of every shard.
     pub(super) fn shards_now(&self) -> impl Iterator<Item = &Shard> {
         self.newest.values()

@@ -1,10 +1,14 @@
 //! The cluster of a run: a simulated world, or real processes on this machine. Clients, administrators and checks use
 //! both in the same way.
 
+pub mod call;
+pub mod inspector;
+mod mistakes;
 pub mod probe;
 pub mod users;
+pub mod views;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
     client::http::{Answer, Connection},
@@ -111,6 +115,21 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 
     /// Whether the folder of a node was lost for good.
     fn lost_a_folder(&self) -> bool;
+
+    /// Whether the settings of the cluster may differ from those of the knobs.
+    fn has_changed_settings(&self) -> bool {
+        false
+    }
+
+    /// The nodes that are to be members of Prophet.
+    fn members(&self) -> BTreeSet<usize> {
+        (0..self.knobs().prophet_nodes).collect()
+    }
+
+    /// The step at which an administrator's procedure stands, if one is under way.
+    fn procedure(&self) -> Option<String> {
+        None
+    }
 }
 
 impl Cluster for World {
@@ -165,6 +184,18 @@ impl Cluster for World {
 
     fn lost_a_folder(&self) -> bool {
         self.lost_a_folder()
+    }
+
+    fn has_changed_settings(&self) -> bool {
+        self.truth().settings.were_changed()
+    }
+
+    fn members(&self) -> BTreeSet<usize> {
+        self.truth().members.clone()
+    }
+
+    fn procedure(&self) -> Option<String> {
+        self.truth().procedure.clone()
     }
 }
 

@@ -2,14 +2,56 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use matrixkv::config::parse_duration;
+
 use super::{Cluster, users};
 use crate::{
-    check::converge::{self, Demand},
-    knobs::PROPHET_NODES,
+    check::{
+        converge::{self, Demand},
+        settings,
+    },
+    knobs::{Knobs, LONG_DOWN_TIME},
 };
 
 /// How long until the cluster is looked at again.
 const PERIOD: Duration = Duration::from_millis(200);
+
+/// The settings that decide where the replicas of a converged cluster are.
+struct Wanted {
+    replicas: usize,
+    /// The zones that replicas are moved apart by; 0 is none.
+    zones: usize,
+    forgives_silence: bool,
+}
+
+impl Wanted {
+    /// Those of the knobs, or those that Prophet shows after a change. Another check judges what it shows.
+    async fn of(cluster: &impl Cluster) -> Result<Wanted, String> {
+        let knobs = cluster.knobs();
+        if !cluster.has_changed_settings() {
+            return Ok(Wanted {
+                replicas: knobs.replicas,
+                zones: knobs.zones,
+                forgives_silence: knobs.forgives_silence(),
+            });
+        }
+        let shown = settings::shown(&get(cluster, someone(cluster)?, "/config").await?)?;
+        let value = |key: &str| shown.get(key).ok_or_else(|| format!("the settings lack {key}"));
+        let is_long = |key| value(key).map(|time| parse_duration(time) >= Some(LONG_DOWN_TIME));
+        let moves_apart = value("location-labels")?.contains("zone") && value("resource-schedule-limit")? != "0";
+        Ok(Wanted {
+            replicas: value("max-replicas")?.parse().map_err(|error| format!("max-replicas: {error}"))?,
+            zones: if moves_apart { knobs.zones } else { 0 },
+            forgives_silence: is_long("max-peer-down-time")? && is_long("max-container-down-time")?,
+        })
+    }
+
+    /// Whether the replicas of a lost store are rebuilt: its silence can end in "down", and another store can take
+    /// them.
+    fn is_replaced(&self, up: usize) -> bool {
+        !self.forgives_silence && self.replicas <= up
+    }
+}
 
 /// `GET path` of `node`: the body of a 200, or what came instead.
 pub async fn get(cluster: &impl Cluster, node: usize, path: &'static str) -> Result<String, String> {
@@ -26,12 +68,13 @@ pub async fn post(cluster: &impl Cluster, node: usize, path: &'static str, body:
 
 /// Whether the cluster is as a healed one must be, right now, and calm; if not, the first thing that is wrong.
 pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
-    is_replicated(cluster).await?;
+    let wanted = Wanted::of(cluster).await?;
+    has_replicas(cluster, &wanted).await?;
     let someone = someone(cluster)?;
     converge::judge_operators(&get(cluster, someone, "/operators").await?)?;
     let (up, knobs) = (cluster.nodes_up().len(), cluster.knobs());
-    let is_converged = up == knobs.nodes && knobs.replicas <= up;
-    if is_converged && (!cluster.lost_a_folder() || is_replaced(cluster, up)) {
+    let is_converged = up == knobs.nodes && wanted.replicas <= up;
+    if is_converged && (!cluster.lost_a_folder() || wanted.is_replaced(up)) {
         converge::judge_health(&get(cluster, someone, "/status").await?)?;
     }
     if knobs.has_users && !cluster.lost_a_folder() {
@@ -51,6 +94,13 @@ fn someone(cluster: &impl Cluster) -> Result<usize, String> {
 /// node that is asked for all shards learns all routes by that, and stale ones are never seen again; so in every second
 /// seed only one node is, and the others only report their store id.
 pub async fn is_replicated(cluster: &impl Cluster) -> Result<(), String> {
+    has_replicas(cluster, &Wanted::of(cluster).await?).await
+}
+
+async fn has_replicas(cluster: &impl Cluster, wanted: &Wanted) -> Result<(), String> {
+    if let Some(step) = cluster.procedure() {
+        return Err(format!("an administrator {step}"));
+    }
     let mut bodies = BTreeMap::new();
     let views = if cluster.knobs().seed.is_multiple_of(2) { 1 } else { usize::MAX };
     for node in cluster.nodes_up() {
@@ -60,21 +110,17 @@ pub async fn is_replicated(cluster: &impl Cluster) -> Result<(), String> {
     if bodies.is_empty() {
         return Err("no node is up".into());
     }
-    let knobs = cluster.knobs();
-    let lost_store = cluster.lost_a_folder() && !is_replaced(cluster, bodies.len());
-    converge::judge(&Demand { replicas: knobs.replicas, lost_store, views, zones: knobs.zones }, &bodies)?;
+    let lost_store = cluster.lost_a_folder() && !wanted.is_replaced(bodies.len());
+    converge::judge(&Demand { replicas: wanted.replicas, lost_store, views, zones: wanted.zones }, &bodies)?;
     has_all_members(cluster).await
-}
-
-/// Whether the replicas of a lost store are rebuilt: its silence can end in "down", and another store can take them.
-fn is_replaced(cluster: &impl Cluster, up: usize) -> bool {
-    let knobs = cluster.knobs();
-    !knobs.forgives_silence() && knobs.replicas <= up
 }
 
 /// Whether Prophet's group has all its voters; else how many it has.
 pub async fn has_all_members(cluster: &impl Cluster) -> Result<(), String> {
-    converge::judge_prophet(PROPHET_NODES, &get(cluster, someone(cluster)?, "/prophet").await?)
+    let (members, body) = (cluster.members(), get(cluster, someone(cluster)?, "/prophet").await?);
+    converge::judge_prophet(members.len(), &body)?;
+    let missing = members.into_iter().map(Knobs::host).find(|name| !body.contains(&format!("\"{name}\"")));
+    missing.map_or(Ok(()), |name| Err(format!("{name} is no member of Prophet")))
 }
 
 /// Whether each voter of Prophet's group is a running replica. After the loss of a data folder the old one counts as a

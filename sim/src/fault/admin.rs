@@ -15,6 +15,7 @@ use crate::{
     cluster::{Cluster, probe},
     knobs::Knobs,
     show, span,
+    world::World,
 };
 
 /// The pause before a command is repeated that was refused for now.
@@ -103,6 +104,17 @@ impl FaultType for SplitAt {
         }
         site.report(Duration::ZERO, &format!("an administrator splits a shard at {}", show::text(&key)));
         Injected::Yes
+    }
+
+    /// A split that was acknowledged has been applied.
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let (world, key) = (&site.cluster, site.cluster.knobs().key(self.key));
+        let injected = self.inject(site).await;
+        let begins_there = |shard: &matrixkv::types::Shard| shard.range.start == key.as_bytes();
+        if injected == Injected::Yes && !world.record().observer.descriptors().iter().any(begins_there) {
+            world.misleads(format!("a split at {} is acknowledged, and no shard begins there", show::text(&key)));
+        }
+        injected
     }
 }
 
@@ -227,9 +239,16 @@ impl FaultType for Drain {
 }
 
 async fn undrain(world: impl Cluster, store: u64) {
-    let mut number = 0;
-    while !post(&world, number, "/operators", format!("{{\"command\":\"undrain\",\"store\":{store}}}")).await {
-        number += 1;
+    let body = format!("{{\"command\":\"undrain\",\"store\":{store}}}");
+    for number in 0.. {
+        if let Some(node) = running_node(&world, number)
+            && let Ok(answer) = world.ask(node, "POST", "/operators", body.clone()).await
+        {
+            // Another administrator may have removed the store meanwhile.
+            if answer.status == 200 || String::from_utf8_lossy(&answer.body).contains("is removed") {
+                return;
+            }
+        }
         world.sleep(AGAIN).await;
     }
 }

@@ -8,6 +8,7 @@ mod admin;
 mod breakable;
 mod clock;
 mod damage;
+mod disaster;
 mod disk;
 mod folder;
 mod links;
@@ -15,7 +16,10 @@ mod moment;
 mod network;
 mod ports;
 mod power;
+mod procedure;
 mod process;
+mod removal;
+mod settings;
 mod stranger;
 
 use std::{fmt, time::Duration};
@@ -28,6 +32,7 @@ pub use self::{
     breakable::Breakable,
     clock::{ClockDrift, ClockFreeze, ClockJump},
     damage::{BitFlip, Broken, Damage, Part},
+    disaster::{LoseMajority, Loss},
     disk::{Access, DiskError, DiskFull, DiskStall, FullStart, Overload, SlowDisk},
     folder::{CONTACT_MARGIN, EMPTY_PATIENCE, EmptyFolder, OldFolder},
     links::{BadLink, BadLinks, Worse},
@@ -36,6 +41,8 @@ pub use self::{
     ports::NewPorts,
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},
+    removal::{RemoveMember, RemoveStore},
+    settings::Configure,
     stranger::{Stranger, Who},
 };
 pub(crate) use self::{links::check_links, moment::draw_soon, network::heal_links};
@@ -294,7 +301,7 @@ faults! {
     DiskStall, SlowDisk, DiskError, DiskFull, FullStart, Overload,
     ClockJump, ClockDrift, ClockFreeze,
     Damage, BitFlip, EmptyFolder, OldFolder,
-    SplitAt, Move, Drain,
+    SplitAt, Move, Drain, Configure, RemoveMember, RemoveStore, LoseMajority,
     AtMoment, Rush,
     Stranger,
 }

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use super::{KeyShape, Knobs, Links, PROPHET_NODES, Transport};
+use super::{KeyShape, Knobs, Links, Transport};
 use crate::show::{list, time};
 
 impl fmt::Display for Knobs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Knobs { nodes, shards, replicas, .. } = self;
+        let Knobs { nodes, prophet_nodes, shards, replicas, .. } = self;
         let zones = if self.zones > 1 { format!(" in {} zones", self.zones) } else { String::new() };
         let starts = list(self.starts.iter().copied().map(time));
-        writeln!(f, "  cluster  {nodes} nodes{zones}, the first {PROPHET_NODES} with Prophet, started at {starts}")?;
+        writeln!(f, "  cluster  {nodes} nodes{zones}, the first {prophet_nodes} with Prophet, started at {starts}")?;
         let capacity = self.shard_capacity;
         writeln!(f, "  shards   {shards} from the start, {replicas} replicas each, split above {capacity} bytes")?;
         self.show_load(f)?;
@@ -49,6 +49,11 @@ impl Knobs {
         write!(f, "pauses up to {think}, deadline {deadline}, {requests_max} requests at once in a node")?;
         if !self.workloads.is_empty() {
             write!(f, "; beside them {}", list(self.workloads.iter().map(|workload| workload.name().to_owned())))?;
+        }
+        for (is_there, client) in [(self.changes_users, "users that change"), (self.is_inspected, "an inspector")] {
+            if is_there {
+                write!(f, "; {client}")?;
+            }
         }
         writeln!(f)
     }

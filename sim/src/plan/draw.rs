@@ -40,6 +40,7 @@ impl Plan {
         if knobs.replicas < 3 {
             plan.faults.retain(|timed| !timed.fault.takes_a_voter());
         }
+        plan.keep_replicas(knobs);
         plan
     }
 
@@ -70,8 +71,31 @@ impl Plan {
 
     /// With one replica damaged, or one node lost for good, no other voter may go before that was replaced.
     fn keep_majorities(&mut self) {
-        self.drop_beside("damage", &["empty-folder", "old-folder", "remove-replica"]);
-        self.drop_beside("bit-flip", &["empty-folder", "old-folder", "remove-replica", "damage"]);
+        let folders = ["empty-folder", "old-folder"];
+        self.drop_beside("lose-majority", &folders);
+        for removal in ["remove-member", "remove-store"] {
+            self.drop_beside(removal, &[&folders[..], &["lose-majority"]].concat());
+        }
+        let procedures = ["lose-majority", "remove-member", "remove-store"];
+        // A member that joins does not report its address until it has data.
+        self.drop_beside("new-ports", &procedures);
+        self.drop_beside("damage", &[&folders[..], &["remove-replica", "lose-majority"]].concat());
+        self.drop_beside("bit-flip", &[&folders[..], &procedures, &["remove-replica", "damage"]].concat());
+    }
+
+    /// Leaves out the changes of `max-replicas` that other faults could not bear: a lost voter needs a majority without
+    /// it, and a store that is removed needs other stores for its replicas.
+    fn keep_replicas(&mut self, knobs: &Knobs) {
+        let has = |is_meant: fn(&Fault) -> bool| self.faults.iter().any(|timed| is_meant(&timed.fault));
+        let bearable = match has(Fault::takes_a_voter) || self.liveness.is_some() {
+            true if has(|fault| matches!(fault, Fault::RemoveStore(_))) => 3..=knobs.nodes - 1,
+            true => 3..=knobs.nodes,
+            false => 1..=usize::MAX,
+        };
+        self.faults.retain(|timed| match &timed.fault {
+            Fault::Configure(change) => change.replicas().is_none_or(|replicas| bearable.contains(&replicas)),
+            _ => true,
+        });
     }
 
     /// Leaves the faults of `kind` out where there is one of the others.
@@ -91,10 +115,14 @@ impl Plan {
     }
 }
 
-/// Most faults may come at any time, during bootstrap too. A lost folder needs a cluster that stands.
+/// Most faults may come at any time, during bootstrap too. A lost folder needs a cluster that stands, and a disaster
+/// needs time to wait for its moment.
 fn draw_timed(kind: &Kind, knobs: &Knobs, until: Duration, rng: &mut Rng) -> Timed {
-    let (earliest, latest) =
-        if kind.loses_a_folder { (until / 3, until * 2 / 3) } else { (Duration::from_millis(500).min(until), until) };
+    let (earliest, latest) = match kind.name {
+        "lose-majority" => (until / 6, until * 2 / 3),
+        _ if kind.loses_a_folder => (until / 3, until * 2 / 3),
+        _ => (Duration::from_millis(500).min(until), until),
+    };
     let at = rng.duration(earliest, latest);
     Timed { at, fault: kind.draw(knobs, rng) }
 }

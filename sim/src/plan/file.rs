@@ -154,6 +154,7 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
         false => Err(format!("knobs.{name}: {n}, must be {low} to {high}")),
     };
     within("nodes", knobs.nodes, PROPHET_NODES, NODES_MAX)?;
+    within("prophet-nodes", knobs.prophet_nodes, 1, knobs.nodes)?;
     within("starts", knobs.starts.len(), knobs.nodes, knobs.nodes)?;
     within("replicas", knobs.replicas, 1, knobs.nodes)?;
     within("clients", knobs.clients, 1, CLIENTS_MAX)?;

@@ -7,7 +7,7 @@ use madsim::{task::spawn, time::sleep};
 use super::course::{demand_full_replication, read_all, under_faults};
 use crate::{
     check::{Invariant, converge, matching::Kept, sums},
-    cluster::users,
+    cluster::{Cluster, inspector, probe, users},
     env::KillKind,
     nemesis::Tasks,
     plan::Plan,
@@ -34,12 +34,24 @@ pub struct End {
 /// Runs `plan`.
 pub async fn drive(world: &World, plan: &Plan) -> End {
     start_nodes(world);
-    if world.knobs().has_users {
-        spawn(users::add(world.clone()));
+    let knobs = world.knobs();
+    let tenancy = (knobs.has_users && knobs.changes_users)
+        .then(|| world.watcher().spawn(users::change(world.clone(), plan.heal_at, plan.end_at)));
+    if knobs.has_users {
+        if tenancy.is_none() {
+            spawn(users::add(world.clone()));
+        }
         spawn(users::try_as_stranger(world.clone()));
+    }
+    if knobs.is_inspected {
+        spawn(inspector::inspect(world.clone(), plan.end_at));
     }
     let converged = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
     if converged {
+        if let Some(tenancy) = tenancy {
+            let tenancy = tenancy.await.expect("clients do not die");
+            world.watcher().spawn(tenancy.audit()).await.expect("clients do not die");
+        }
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
         demand_everything_everywhere(world).await;
         demand_nothing_under_way(world).await;
@@ -47,7 +59,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     let reads_from = if converged { read_all(world, 0, "all nodes are up").await } else { None };
     world.report_stores_down();
     world.record().observer.set_calm(None);
-    if reads_from.is_some() {
+    if reads_from.is_some() && audit(world, plan).await {
         lose_a_leader(world).await;
     }
     if converged {
@@ -60,7 +72,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
 
 /// Whether the healed cluster converges. From then on each request must be done.
 async fn recover(world: &World, plan: &Plan) -> bool {
-    if !demand_full_replication(world, converge::bound(world.knobs(), plan.longest_down())).await {
+    if !demand_full_replication(world, bound(world, plan)).await {
         return false;
     }
     // A connection that a fault broke silently is noticed by the first request over it, whose outcome is then unknown.
@@ -69,6 +81,25 @@ async fn recover(world: &World, plan: &Plan) -> bool {
     world.sleep_until((world.now() + world.knobs().election_timeout() * ELECTIONS).min(plan.end_at)).await;
     world.calm_down();
     true
+}
+
+/// The time within which the healed cluster converges. A changed setting may add two replicas to each shard, or split
+/// all of them.
+fn bound(world: &World, plan: &Plan) -> Duration {
+    converge::bound(world.knobs(), plan.longest_down()) * if world.has_changed_settings() { 2 } else { 1 }
+}
+
+/// An administrator's last looks and commands. Whether the cluster is fully replicated again after them.
+async fn audit(world: &World, plan: &Plan) -> bool {
+    if !world.knobs().is_inspected
+        && !world.has_changed_settings()
+        && world.members().len() == world.knobs().prophet_nodes
+    {
+        return true;
+    }
+    inspector::audit(world).await;
+    let settled = probe::wait_until_fully_replicated(world, world.now() + bound(world, plan)).await;
+    settled.map_err(|why| world.misleads(format!("the cluster does not settle after the last commands: {why}"))).is_ok()
 }
 
 fn start_nodes(world: &World) {
@@ -115,7 +146,7 @@ async fn demand_nothing_under_way(world: &World) {
 /// be tested like this.
 async fn lose_a_leader(world: &World) {
     let seed = world.knobs().seed;
-    let may_lose_one = !world.lost_a_folder() && world.knobs().replicas >= 3;
+    let may_lose_one = !world.lost_a_folder() && world.fewest_replicas() >= 3;
     let Some(node) = world.resolve(Target::Leader(seed)).filter(|_| may_lose_one) else { return };
     let kill_kind = if seed.is_multiple_of(2) { KillKind::Process } else { KillKind::Power };
     if world.kill(node, kill_kind).await {

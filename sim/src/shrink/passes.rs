@@ -132,6 +132,7 @@ fn nodes(judge: &mut Judge<'_>, best: &mut Failing) {
 fn with_nodes(case: &Case, nodes: usize) -> Case {
     let mut case = case.clone();
     case.knobs.nodes = nodes;
+    case.knobs.prophet_nodes = case.knobs.prophet_nodes.min(nodes);
     case.knobs.starts.truncate(nodes);
     case.plan.faults.retain(|timed| timed.fault.nodes().iter().all(|node| *node < nodes));
     case.plan.liveness = case.plan.liveness.filter(|liveness| liveness.faulty.iter().all(|node| *node < nodes));
@@ -149,7 +150,9 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 11] = [
+    let changes: [&dyn Fn(&mut Knobs); 13] = [
+        &|knobs| knobs.changes_users = false,
+        &|knobs| knobs.is_inspected = false,
         &|knobs| knobs.workloads.clear(),
         &without(Workload::Set),
         &without(Workload::Monotonic),

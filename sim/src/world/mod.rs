@@ -11,6 +11,7 @@
 mod counters;
 mod places;
 mod processes;
+mod truth;
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -29,8 +30,9 @@ use matrixkv::{
 };
 use tokio::sync::Notify;
 
+pub use self::truth::Truth;
 use crate::{
-    check::{Invariant, down},
+    check::Invariant,
     env::{Clock, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace},
     knobs::{HTTP_PORT, Knobs, Links, READERS, Transport},
     record::Record,
@@ -39,6 +41,9 @@ use crate::{
 
 /// Client `n` is the node `FIRST_CLIENT + n` of the network and of the trace.
 pub const FIRST_CLIENT: usize = 100;
+
+/// The interval at which a client that must wait looks whether it may go on.
+const WAITING_GLANCE: Duration = Duration::from_millis(50);
 
 /// Where a node is in its incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +69,11 @@ struct Node {
     port: u16,
     /// Whether it may found a cluster, by its configuration.
     may_found: bool,
+    /// Whether its configuration names members to join although it is the first node.
+    joins: bool,
+    /// Whether an administrator may have removed its store, and whether it has ended for that.
+    is_dismissed: bool,
+    was_refused: bool,
     state: State,
     /// When it was paused the last time.
     paused_at: Duration,
@@ -99,6 +109,7 @@ struct Inner {
     rush: Notify,
     /// Until when clients do not think at all.
     flooded_until: Mutex<Duration>,
+    truth: Mutex<Truth>,
 }
 
 impl World {
@@ -111,7 +122,8 @@ impl World {
         record.observer.want_voters(knobs.replicas.min(knobs.nodes));
         let (began, nodes) = (time::Instant::now(), Mutex::new(nodes));
         let (rush, flooded_until) = (Notify::new(), Mutex::default());
-        World(Arc::new(Inner { knobs, net, trace, record, began, nodes, watcher, rush, flooded_until }))
+        let truth = Mutex::new(Truth::new(&knobs));
+        World(Arc::new(Inner { knobs, net, trace, record, began, nodes, watcher, rush, flooded_until, truth }))
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Node>> {
@@ -145,11 +157,13 @@ impl World {
 
     /// Sleeps for this long, or until the next [`Self::rush`].
     pub async fn think(&self, pause: Duration) {
-        if self.now() < *self.flooded() {
-            return;
+        if self.now() >= *self.flooded() {
+            // Whichever comes first; that it was the time is no error here.
+            let _ = time::timeout(pause, self.0.rush.notified()).await;
         }
-        // Whichever comes first; that it was the time is no error here.
-        let _ = time::timeout(pause, self.0.rush.notified()).await;
+        while self.now() < self.truth().clients_wait_until {
+            time::sleep(WAITING_GLANCE).await;
+        }
     }
 
     fn flooded(&self) -> MutexGuard<'_, Duration> {
@@ -174,6 +188,7 @@ impl World {
     pub fn calm_down(&self) {
         let links = Links { loss: 0.0, ..self.0.knobs.links };
         self.0.net.set_default_policy(links.policy());
+        self.truth().calm_since = Some(self.now());
         if !self.0.knobs.is_overloaded_on_purpose() {
             self.0.record.observer.set_calm(Some(self.now()));
         }
@@ -268,16 +283,13 @@ impl World {
     }
 
     fn hear(&self, node: usize, fact: &Fact) {
-        let Inner { knobs, record, .. } = &*self.0;
-        record.observer.fact(node, self.now(), fact);
+        self.0.record.observer.fact(node, self.now(), fact);
         match fact {
             Fact::Opened { shard, .. } if *shard != ShardId::METADATA => self.nodes()[node].is_store = true,
             Fact::Uses { version } => self.check_version(node, *version),
             _ => {}
         }
-        if let Some(message) = down::judge(knobs.store_down_time, fact) {
-            record.violation(Invariant::Converged, self.now(), format!("node{node}: {message}"));
-        }
+        self.learn(node, fact);
     }
 
     /// `node` got a request that only builds with `version` know. Its command may reach any other store.
@@ -300,6 +312,9 @@ impl Node {
             disk: new_disk(knobs, node, trace),
             port: HTTP_PORT,
             may_found: true,
+            joins: false,
+            is_dismissed: false,
+            was_refused: false,
             state: State::NotStarted,
             incarnation: 0,
             stop: Raise::new(),

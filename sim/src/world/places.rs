@@ -8,6 +8,10 @@ use crate::knobs::Place;
 /// How far the next ports of a node are from its last ones. It has fewer.
 const NEXT_PORTS: u16 = 10;
 
+/// How far the ports of a member of Prophet are from the HTTP port: that of its client URL, and that of its peer URL.
+const CLIENT_PORT: u16 = 4;
+const PEER_PORT: u16 = 5;
+
 impl World {
     fn place(&self, node: usize) -> Place {
         Place { port: self.nodes()[node].port, ..Place::simulated(node) }
@@ -15,8 +19,17 @@ impl World {
 
     /// Where `node` serves HTTP.
     pub fn http_address(&self, node: usize) -> String {
+        self.address(node, 0)
+    }
+
+    /// Where the member of Prophet on `node` has its client URL.
+    pub fn member_address(&self, node: usize) -> String {
+        self.address(node, CLIENT_PORT)
+    }
+
+    fn address(&self, node: usize, behind_http: u16) -> String {
         let Place { host, port, .. } = self.place(node);
-        format!("{host}:{port}")
+        format!("{host}:{}", port + behind_http)
     }
 
     /// The configuration with which `node` would start now.
@@ -24,6 +37,10 @@ impl World {
         let mut config = self.0.knobs.config(node, &|node| self.place(node));
         if !self.nodes()[node].may_found {
             config.prophet.embed_etcd.initial_cluster_state = "existing".into();
+        }
+        if node == 0 && self.nodes()[node].joins {
+            let url = |member| format!("http://{}", self.address(member, PEER_PORT));
+            config.prophet.embed_etcd.join = (1..self.0.knobs.prophet_nodes).map(url).collect();
         }
         config
     }

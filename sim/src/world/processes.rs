@@ -93,6 +93,7 @@ impl World {
         let asked = slot.state == State::Stopping;
         let (disk_failed, stall) = (slot.disk.crashed() || slot.disk.failed(), slot.disk.stall());
         slot.state = State::Down;
+        self.truth().rivals.leads_no_more(node, self.now());
         let reported = match outcome {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
@@ -114,6 +115,11 @@ impl World {
             // An empty folder is that of a new store and a new member, and its node must stay.
             Err(NodeError::Identity(_)) if slot.is_old_copy => {
                 self.0.record.count("old copies that ended their node", 1);
+                return;
+            }
+            Err(NodeError::Identity(why)) if slot.is_dismissed && why.contains("removed") => {
+                slot.was_refused = true;
+                self.0.record.observer.event(self.now(), format!("node{node} stops because its store was removed"));
                 return;
             }
             // It came when all others had the new build, or went back when all had it.
@@ -153,6 +159,7 @@ impl World {
         slot.disk.fence();
         self.0.net.kill_node(node, kill_kind);
         drop(nodes);
+        self.truth().rivals.leads_no_more(node, self.now());
         let handle = Handle::current();
         if state == State::Paused {
             // madsim drops the tasks of a paused node inside the kill itself, out of their context.
@@ -243,6 +250,37 @@ impl World {
         slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
         slot.lost_folder = true;
         self.0.record.observer.lost_folder(node);
+    }
+
+    /// Gives a node that is away an empty folder, where an administrator removes or gives up its store. So nothing of
+    /// the old folder is missed in the end. The node is to be a member of Prophet again if it was one at first, and its
+    /// configuration names the others, as docs/disasters.md asks for.
+    pub fn replace_folder(&self, node: usize) {
+        let mut nodes = self.nodes();
+        let slot = &mut nodes[node];
+        assert_eq!(slot.state, State::Down, "node{node} still runs");
+        slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
+        (slot.joins, slot.is_dismissed, slot.was_refused) = (true, false, false);
+        self.0.record.observer.lost_folder(node);
+        let mut truth = self.truth();
+        truth.progress.lost_folder(node);
+        truth.members.extend((node < self.0.knobs.prophet_nodes).then_some(node));
+    }
+
+    /// An administrator is about to remove the store of `node`, which may end then.
+    pub fn dismiss(&self, node: usize) {
+        self.nodes()[node].is_dismissed = true;
+    }
+
+    /// Whether `node` has ended because its store was removed.
+    pub fn was_refused(&self, node: usize) -> bool {
+        self.nodes()[node].was_refused
+    }
+
+    /// Whether `node` may run without something that it had written: its folder is an old copy, or has a flipped bit.
+    pub fn may_have_forgotten(&self, node: usize) -> bool {
+        let slot = &self.nodes()[node];
+        slot.is_old_copy || slot.spoiled
     }
 
     /// Gives a node that is away an old copy of its folder, for good.

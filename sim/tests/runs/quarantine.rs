@@ -32,6 +32,9 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
         // An old cluster refuses requests that it does not know.
         old_builds: false,
         workloads: Default::default(),
+        prophet_nodes: 3,
+        changes_users: false,
+        is_inspected: false,
         ..Knobs::draw(seed)
     }
 }

@@ -6,7 +6,7 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::{
     fault::Fault,
     history::{Function, Operation, Outcome, operations},
-    knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport},
+    knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, PROPHET_NODES, Transport},
     mutants::may_break,
     plan::Plan,
     run::{Options, Report, Until, Verdict, run},
@@ -31,6 +31,7 @@ pub fn busy(seed: u64) -> Knobs {
     let think_max = millis(if planted().is_some() { 10 } else { 80 });
     let (knobs, requests_max) = (Knobs::draw(seed + LATER_SEED.get()), 4096);
     let knobs = Knobs { replicas: 3, clients: 8, think_max, large_value_bytes: 0, requests_max, ..knobs };
+    let knobs = Knobs { prophet_nodes: PROPHET_NODES, changes_users: false, is_inspected: false, ..knobs };
     Knobs { transport: Transport::Datagrams, workloads: BTreeSet::new(), old_builds: false, has_users: false, ..knobs }
 }
 

@@ -1,0 +1,55 @@
+//! Which replicas have all data of their group. A fault that destroys a majority asks this, so that the checks know
+//! which writes must survive.
+
+use std::collections::BTreeMap;
+
+use matrixkv::types::{Fact, ShardId};
+
+/// How far each group and each replica has applied.
+#[derive(Default)]
+pub struct Progress {
+    groups: BTreeMap<ShardId, Newest>,
+    applied: BTreeMap<(usize, ShardId), u64>,
+}
+
+/// The last entry that any replica of a group has applied.
+#[derive(Default)]
+struct Newest {
+    index: u64,
+    data: u64,
+    /// The last entry that changed data or descriptor. The empty entry of a new leader does not.
+    changed_by: u64,
+}
+
+impl Progress {
+    /// `node` reports `fact`.
+    pub fn fact(&mut self, node: usize, fact: &Fact) {
+        match *fact {
+            Fact::Opened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
+            Fact::Applied { shard, index, data, .. } | Fact::Installed { shard, index, data, .. } => {
+                self.applied.insert((node, shard), index);
+                let newest = self.groups.entry(shard).or_default();
+                if index > newest.index {
+                    let changed_by = if data == newest.data { newest.changed_by } else { index };
+                    *newest = Newest { index, data, changed_by };
+                }
+            }
+            Fact::Installing { shard, .. } | Fact::Destroyed { shard, .. } | Fact::Quarantined { shard, .. } => {
+                self.applied.remove(&(node, shard));
+            }
+            _ => {}
+        }
+    }
+
+    /// Nothing that `node` had on disk is there.
+    pub fn lost_folder(&mut self, node: usize) {
+        self.applied.retain(|(home, _), _| *home != node);
+    }
+
+    /// Whether the replica of `shard` on `node` has every change that a client may have seen.
+    pub fn has_all(&self, node: usize, shard: ShardId) -> bool {
+        // A replica without data stands at index 0.
+        let needed = self.groups.get(&shard).map_or(0, |newest| newest.changed_by).max(1);
+        self.applied.get(&(node, shard)).is_some_and(|applied| *applied >= needed)
+    }
+}

@@ -1,0 +1,70 @@
+//! The times at which an answer of Prophet may be stale. Its leader answers from its own state without asking a
+//! majority, so a deposed leader lacks the decisions of the next one, and a new leader lacks those that it has not
+//! applied yet. At all other times an answer has every decision that was acknowledged.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::types::{Fact, ShardId};
+
+/// The members of Prophet that may take themselves for its leader.
+#[derive(Default)]
+pub struct Rivals {
+    /// By node: its term, and whether it has applied an entry of that term.
+    leaders: BTreeMap<usize, (u64, bool)>,
+    /// The end of the last time in which an answer could be stale.
+    stale_until: Option<Duration>,
+}
+
+impl Rivals {
+    /// `node` reports `fact`.
+    pub fn fact(&mut self, node: usize, now: Duration, fact: &Fact) {
+        let own = self.leaders.get(&node).map(|(term, _)| *term);
+        let leads = match *fact {
+            Fact::BecameLeader { shard: ShardId::METADATA, term, .. } => Some((term, false)),
+            Fact::Applied { shard: ShardId::METADATA, term, .. } if own == Some(term) => Some((term, true)),
+            Fact::Voted { shard: ShardId::METADATA, term, .. } if own < Some(term) => None,
+            Fact::GaveUp { shard: ShardId::METADATA, .. } => None,
+            _ => return,
+        };
+        self.leads_no_more(node, now);
+        self.leaders.extend(leads.map(|leads| (node, leads)));
+    }
+
+    /// `node` has stepped down, or its process has ended.
+    pub fn leads_no_more(&mut self, node: usize, now: Duration) {
+        if self.may_be_stale() {
+            self.stale_until = Some(now);
+        }
+        self.leaders.remove(&node);
+    }
+
+    /// Whether every answer from `at` on had all decisions.
+    pub fn is_current_since(&self, at: Duration) -> bool {
+        !self.may_be_stale() && self.stale_until.is_none_or(|until| until < at)
+    }
+
+    fn may_be_stale(&self) -> bool {
+        self.leaders.len() > 1 || self.leaders.values().any(|(_, has_applied)| !has_applied)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::ReplicaId;
+
+    use super::*;
+
+    #[test]
+    fn answers_may_be_stale_until_the_old_leader_hears_of_the_new_one() {
+        let (shard, replica, at) = (ShardId::METADATA, ReplicaId(1), Duration::from_secs);
+        let mut rivals = Rivals::default();
+        for (node, term) in [(0, 1), (1, 2)] {
+            rivals.fact(node, at(term), &Fact::BecameLeader { shard, replica, term });
+            assert!(!rivals.is_current_since(at(5)));
+            rivals.fact(node, at(term), &Fact::Applied { shard, replica, index: term, term, rolling: 0, data: 0 });
+            assert_eq!(rivals.is_current_since(at(5)), node == 0);
+        }
+        rivals.fact(0, at(6), &Fact::Voted { shard, replica, term: 2, vote: ReplicaId::NONE });
+        assert!(!rivals.is_current_since(at(5)) && rivals.is_current_since(at(7)));
+    }
+}

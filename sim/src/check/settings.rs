@@ -1,0 +1,87 @@
+//! The settings of the cluster are those that an administrator has set: `GET /config` shows them, and Prophet's
+//! decisions follow them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::{
+    config::{ClusterSettings, parse_duration},
+    types::Fact,
+};
+use serde::Deserialize;
+
+use super::{down, register::Register};
+use crate::show;
+
+/// The kinds of operators that balance the cluster, with the setting that limits each.
+pub const LIMITS: [(&str, &str); 4] = [
+    ("repair", "replica-schedule-limit"),
+    ("balance-leaders", "leader-schedule-limit"),
+    ("balance-shards", "resource-schedule-limit"),
+    ("location", "resource-schedule-limit"),
+];
+
+/// The values that each setting may have, without their quotes.
+pub struct Settings(BTreeMap<String, Register<String>>);
+
+/// The settings in the body of `GET /config`, without their quotes.
+pub fn shown(body: &str) -> Result<BTreeMap<String, String>, String> {
+    #[derive(Deserialize)]
+    struct Answer {
+        settings: Vec<Setting>,
+    }
+    #[derive(Deserialize)]
+    struct Setting {
+        key: String,
+        value: String,
+    }
+    let answer: Answer =
+        serde_json::from_str(body).map_err(|error| format!("cannot parse the settings {body}: {error}"))?;
+    Ok(answer.settings.into_iter().map(|Setting { key, value }| (key, unquoted(&value))).collect())
+}
+
+fn unquoted(value: &str) -> String {
+    value.trim_matches('"').to_owned()
+}
+
+impl Settings {
+    /// The settings of a cluster that is founded with `first`.
+    pub fn new(first: &ClusterSettings) -> Self {
+        let all = first.describe().into_iter();
+        Settings(all.map(|setting| (setting.key.to_owned(), Register::new(unquoted(&setting.value)))).collect())
+    }
+
+    /// The writes of the setting `key`, which may come with its section; `None` if there is no such setting.
+    pub fn register(&mut self, key: &str) -> Option<&mut Register<String>> {
+        self.0.get_mut(key.rsplit('.').next()?)
+    }
+
+    /// Whether an administrator has tried to change any.
+    pub fn were_changed(&self) -> bool {
+        self.0.values().any(|register| register.written().count() > 1)
+    }
+
+    /// The numbers that the setting `key` may have had since `at`.
+    pub fn numbers(&self, key: &str, at: Duration) -> impl Iterator<Item = u64> {
+        self.0[key].since(at).filter_map(|value| value.parse().ok())
+    }
+
+    /// Judges the body of `GET /config`, which has every change that was acknowledged by `at`.
+    pub fn judge_shown(&self, body: &str, at: Duration) -> Result<(), String> {
+        let shown = shown(body)?;
+        self.0.iter().try_for_each(|(key, register)| match shown.get(key) {
+            Some(value) if register.since(at).any(|possible| possible == value) => Ok(()),
+            value => Err(format!("{key} is {value:?}, and was set to {}", show::list(register.since(at).cloned()))),
+        })
+    }
+
+    /// The fault of a decision of Prophet, which knew every change that was acknowledged by `at`.
+    pub fn judge_decision(&self, fact: &Fact, at: Duration) -> Option<String> {
+        if let Fact::Decision(decision) = fact {
+            let (_, limit) = LIMITS.iter().find(|(kind, _)| decision.split(": ").nth(1) == Some(kind))?;
+            let is_off = self.numbers(limit, at).all(|limit| limit == 0);
+            return is_off.then(|| format!("{limit} is 0, and Prophet decides: {decision}"));
+        }
+        let down_times = self.0["max-container-down-time"].since(at).filter_map(|value| parse_duration(value));
+        down::judge(down_times.min()?, fact)
+    }
+}

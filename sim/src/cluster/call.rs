@@ -1,0 +1,130 @@
+//! An administrator's requests to simulated nodes. Each has a connection of its own, and an outcome that is judged.
+
+use std::{fmt, time::Duration};
+
+use matrixkv::{
+    client::http::{Answer, Connection, RequestError},
+    env::within,
+};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::{Cluster, PATIENCE};
+use crate::{check::register::Fate, world::World};
+
+/// A request.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// The method.
+    pub method: &'static str,
+    /// The path, with its parameters.
+    pub path: String,
+    /// One header beside the token.
+    pub header: Option<(&'static str, String)>,
+    /// The body.
+    pub body: String,
+}
+
+/// The answer to a [`Call`], or why there is none.
+#[derive(Clone, Debug)]
+pub struct Called(pub Result<Answer, RequestError>);
+
+/// `text` as a part of a path.
+pub fn encoded(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+impl Call {
+    /// A request without a further header.
+    pub fn new(method: &'static str, path: impl Into<String>, body: impl Into<String>) -> Call {
+        Call { method, path: path.into(), header: None, body: body.into() }
+    }
+
+    /// `GET path`.
+    pub fn get(path: impl Into<String>) -> Call {
+        Call::new("GET", path, "")
+    }
+
+    /// `POST path`.
+    pub fn post(path: &str, body: Value) -> Call {
+        Call::new("POST", path, body.to_string())
+    }
+
+    /// The same request with this header.
+    pub fn with(self, name: &'static str, value: impl Into<String>) -> Call {
+        Call { header: Some((name, value.into())), ..self }
+    }
+
+    /// Sends it to `node`, with the administrator's token.
+    pub async fn to(&self, world: &World, node: usize) -> Called {
+        self.at(world, world.client_address(node), PATIENCE).await
+    }
+
+    /// Sends it to one of the nodes that run, which `number` picks.
+    pub async fn to_any(&self, world: &World, number: u64) -> Called {
+        let up = world.nodes_up();
+        match number.checked_rem(up.len() as u64) {
+            Some(place) => self.to(world, up[place as usize]).await,
+            None => Called(Err(RequestError::NotSent("no node is up".into()))),
+        }
+    }
+
+    /// Sends it to `address`, and waits for so long at most.
+    pub async fn at(&self, world: &World, address: String, patience: Duration) -> Called {
+        let (env, Call { method, path, header, body }) = (world.watcher_env(), self.clone());
+        let asking = world.watcher().spawn(async move {
+            let exchange = async {
+                let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
+                Connection::open(&env, &address).await?.request_with(method, &path, header, body.as_bytes()).await
+            };
+            within(&env, patience, exchange).await
+        });
+        Called(asking.await.ok().flatten().unwrap_or_else(|| Err(RequestError::Lost("it takes too long".into()))))
+    }
+}
+
+impl Called {
+    /// The status, if there is an answer.
+    pub fn status(&self) -> Option<u16> {
+        self.0.as_ref().ok().map(|answer| answer.status)
+    }
+
+    /// The body; empty if there is no answer.
+    pub fn text(&self) -> String {
+        self.0.as_ref().map_or_else(|_| String::new(), |answer| String::from_utf8_lossy(&answer.body).into_owned())
+    }
+
+    /// The body; `null` if it is no JSON.
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.text()).unwrap_or_default()
+    }
+
+    /// Whether the node has said neither yes nor no, as it may during faults.
+    pub fn is_undecided(&self) -> bool {
+        matches!(self.status(), None | Some(503 | 504))
+    }
+
+    /// The outcome of a write that was answered like this, `now`.
+    pub fn fate(&self, now: Duration) -> Fate {
+        match &self.0 {
+            Ok(Answer { status: 200, .. }) => Fate::Done(now),
+            Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)) => Fate::Open,
+            Ok(_) | Err(RequestError::NotSent(_)) => Fate::Refused,
+        }
+    }
+}
+
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", format!("{} {:.200} {:.300}", self.method, self.path, self.body).trim_end())
+    }
+}
+
+impl fmt::Display for Called {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Ok(answer) => write!(f, "{} {:.400}", answer.status, self.text()),
+            Err(error) => write!(f, "nothing ({error})"),
+        }
+    }
+}

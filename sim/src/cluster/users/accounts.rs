@@ -1,0 +1,155 @@
+//! The users that each node may know, and what they may do by docs/security.md. An answer must fit a state of the user
+//! that the node may have, and shows that the node has left the earlier states behind for good.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use matrixkv::types::Role;
+
+use crate::{check::register::Register, show};
+
+/// The users that change.
+pub const NAMES: [&str; 3] = ["ann", "ben", "cat"];
+
+/// A user, as one command has put it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Account {
+    pub token: String,
+    pub role: Role,
+    pub read: Vec<&'static str>,
+    pub write: Vec<&'static str>,
+}
+
+/// The token that a client sends, perhaps with a name.
+#[derive(Clone, Debug)]
+pub struct Login {
+    /// The user whose token it is or was, if any user's.
+    pub user: usize,
+    pub token: String,
+    pub name: Option<&'static str>,
+}
+
+/// The right that a request needs.
+#[derive(Clone, Debug)]
+pub enum Need {
+    Role(Role),
+    Read(Vec<&'static str>),
+    Write(Vec<&'static str>),
+}
+
+/// The judgement of a node on a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// 401, `NOAUTH` or `WRONGPASS`.
+    Stranger,
+    /// 403 or `NOPERM`.
+    Denied,
+    Allowed,
+}
+
+/// All changes of all users.
+pub struct Accounts {
+    /// By user; `None` while it does not exist.
+    pub users: [Register<Option<Account>>; NAMES.len()],
+    /// By user and number, the changes that every later answer of Prophet has. A deposed leader may lack the others,
+    /// and hand an older list to a node.
+    pub firm: BTreeSet<(usize, usize)>,
+    /// By node and user, the last change that the node has shown.
+    shown: BTreeMap<(usize, usize), usize>,
+}
+
+impl Account {
+    pub fn may_read(&self, key: &str) -> bool {
+        self.may_write(key) || self.read.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    pub fn may_write(&self, key: &str) -> bool {
+        self.role == Role::Admin || self.write.iter().any(|prefix| key.starts_with(prefix))
+    }
+}
+
+impl Login {
+    /// The account, if this login opens it.
+    pub fn opens<'a>(&self, account: Option<&'a Account>) -> Option<&'a Account> {
+        let is_named = self.name.is_none_or(|name| name == "default" || name == NAMES[self.user]);
+        account.filter(|account| account.token == self.token && is_named)
+    }
+
+    /// The verdict of a node that knows the user as `account`.
+    pub fn verdict(&self, account: Option<&Account>, need: &Need) -> Verdict {
+        let Some(account) = self.opens(account) else { return Verdict::Stranger };
+        let is_allowed = match need {
+            Need::Role(Role::Client) => true,
+            Need::Role(Role::Viewer) => account.role != Role::Client,
+            Need::Role(Role::Admin) => account.role == Role::Admin,
+            Need::Read(keys) => keys.iter().all(|key| account.may_read(key)),
+            Need::Write(keys) => keys.iter().all(|key| account.may_write(key)),
+        };
+        if is_allowed { Verdict::Allowed } else { Verdict::Denied }
+    }
+}
+
+impl Accounts {
+    pub fn new() -> Self {
+        Accounts { users: NAMES.map(|_| Register::new(None)), firm: BTreeSet::new(), shown: BTreeMap::new() }
+    }
+
+    /// The oldest change of `user` that `node` may still go by. It has all that were acknowledged by `spread_by`.
+    pub fn least(&self, node: usize, user: usize, spread_by: Duration) -> usize {
+        let shown = self.shown.get(&(node, user)).copied().unwrap_or_default();
+        let firm = self.firm.range((user, 0)..=(user, shown)).next_back().map_or(0, |(_, number)| *number);
+        firm.max(self.users[user].last_done(spread_by))
+    }
+
+    /// `node` has given an answer that `fits` some states of `user`. If it may have none of them, the error names
+    /// those that it may have.
+    pub fn observe(
+        &mut self,
+        node: usize,
+        user: usize,
+        least: usize,
+        fits: impl Fn(Option<&Account>) -> bool,
+    ) -> Result<(), String> {
+        let possible = || self.users[user].since_write(least);
+        let Some((number, _)) = possible().find(|(_, account)| fits(account.as_ref())) else {
+            let describe =
+                |account: &Option<Account>| account.as_ref().map_or("removed".into(), |one| format!("{one:?}"));
+            return Err(format!(
+                "it can know {} only as {}",
+                NAMES[user],
+                show::list(possible().map(|(_, one)| describe(one)))
+            ));
+        };
+        let shown = self.shown.entry((node, user)).or_default();
+        *shown = number.max(*shown);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::register::Fate;
+
+    #[test]
+    fn a_node_that_has_refused_a_removed_user_does_not_take_it_again() {
+        let at = Duration::from_secs;
+        let account = Account { token: "t".into(), role: Role::Client, read: vec!["a/"], write: vec![] };
+        let mut accounts = Accounts::new();
+        for (second, account) in [(1, Some(account)), (2, None)] {
+            let number = accounts.users[0].begin(account, at(second));
+            accounts.users[0].end(number, Fate::Done(at(second)));
+            accounts.firm.insert((0, number));
+        }
+        let (login, need) = (Login { user: 0, token: "t".into(), name: None }, Need::Read(vec!["a/1"]));
+        let mut fits = |node, spread_by, verdict| {
+            let least = accounts.least(node, 0, at(spread_by));
+            accounts.observe(node, 0, least, |account| login.verdict(account, &need) == verdict).is_ok()
+        };
+        assert!(!fits(0, 0, Verdict::Denied));
+        assert!(fits(0, 0, Verdict::Allowed) && fits(0, 0, Verdict::Stranger) && !fits(0, 0, Verdict::Allowed));
+        assert!(fits(1, 1, Verdict::Allowed) && !fits(1, 2, Verdict::Allowed));
+    }
+}

@@ -1,0 +1,150 @@
+//! In some runs the cluster has a user, whose token all clients send. After the healing no node takes a request without
+//! it. Where the knob `changes_users` is set, further users come and go ([`changes`]), and a client asks with their
+//! tokens ([`tenant`]).
+
+mod accounts;
+mod changes;
+mod http;
+mod redis;
+mod tenant;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::join;
+use matrixkv::front::hash_digits;
+use serde_json::json;
+
+use self::{
+    accounts::{Login, NAMES},
+    changes::Users,
+    http::Http,
+    redis::Redis,
+    tenant::{SPREAD_WITHIN, Tenant},
+};
+use super::{Cluster, Question, probe};
+use crate::{check::Invariant, knobs::pick, world::World};
+
+const NAME: &str = "client";
+
+const TOKEN: &str = "the-token-of-all-clients";
+
+/// How long until the user is added again, and between the strangers' questions.
+const PAUSE: Duration = Duration::from_millis(300);
+
+/// The longest pause of the tenant between two requests.
+const THINK_MAX: Duration = Duration::from_millis(200);
+
+/// `address` with the token.
+pub(super) fn with_token(address: &str) -> String {
+    format!("{TOKEN}@{address}")
+}
+
+/// The command of the Redis protocol that sends the token. Without users it is refused, and changes nothing.
+pub fn greeting() -> [&'static [u8]; 2] {
+    [b"AUTH", TOKEN.as_bytes()]
+}
+
+/// Adds the user, from whichever node decides it first.
+pub async fn add(cluster: impl Cluster) {
+    let digits = hash_digits(TOKEN.as_bytes());
+    let body = json!({ "command": "put", "name": NAME, "role": "admin", "token-sha256": digits }).to_string();
+    loop {
+        for node in cluster.nodes_up() {
+            if probe::post(&cluster, node, "/users", body.clone()).await == Ok(200) {
+                return cluster.record().count("users added", 1);
+            }
+        }
+        cluster.sleep(PAUSE).await;
+    }
+}
+
+/// The users that change, and their client, after their work.
+pub struct Tenancy(Tenant);
+
+/// Adds the first user. Then others change until `heal_at`, and the tenant asks until `end_at`. To be run on the
+/// watcher's machine.
+pub async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
+    add(world.clone()).await;
+    let users = Users::new(&world);
+    let mut tenant = Tenant::new(users.clone());
+    let asking = async {
+        let (mut http, mut redis) = (Http::new(world.watcher_env()), Redis::new(world.watcher_env()));
+        let (nodes, mut closed): (Vec<_>, _) = ((0..world.knobs().nodes).collect(), BTreeSet::new());
+        while world.now() < end_at {
+            world.think(tenant.rng.duration(Duration::ZERO, THINK_MAX)).await;
+            let node = pick(&mut tenant.rng, &nodes);
+            if !world.nodes_up().contains(&node) || world.may_have_forgotten(node) {
+                continue;
+            }
+            if !closed.contains(&node) {
+                // Until a node hears of the first user, it lets every client do everything.
+                closed.extend((ask_without_token(&world, node).await == Ok(401)).then_some(node));
+            } else if tenant.rng.chance(0.5) {
+                let login = tenant.draw_login();
+                http.ask(&mut tenant, node, login).await;
+            } else {
+                redis.ask(&mut tenant, node).await;
+            }
+        }
+    };
+    join(users.change_all_the_time(heal_at), asking).await;
+    Tenancy(tenant)
+}
+
+impl Tenancy {
+    /// In a calm cluster every node goes by the last change of each user. To be run on the watcher's machine.
+    pub async fn audit(self) {
+        let Tenancy(mut tenant) = self;
+        let world = tenant.world().clone();
+        let calm_since = world.truth().calm_since.expect("the cluster has converged");
+        world.sleep_until(calm_since + SPREAD_WITHIN).await;
+        let mut http = Http::new(world.watcher_env());
+        let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();
+        for user in 0..NAMES.len() {
+            let last: Vec<_> = tenant.users.accounts().users[user].written().rev().flatten().take(2).cloned().collect();
+            for account in last {
+                for node in &nodes {
+                    http.ask(&mut tenant, *node, Login { user, token: account.token.clone(), name: None }).await;
+                }
+            }
+        }
+        tenant.users.audit(pick(&mut tenant.rng, &nodes)).await;
+    }
+}
+
+/// The status of the answer.
+async fn ask_without_token(cluster: &impl Cluster, node: usize) -> Result<u16, String> {
+    let question = Question { method: "GET", path: "/get?key=x", body: String::new() };
+    Ok(cluster.ask_at(node, cluster.http_address(node), question).await?.status)
+}
+
+/// Asks all nodes without a token, again and again: one that has refused must not forget the user.
+pub async fn try_as_stranger(cluster: impl Cluster) {
+    let mut closed = BTreeSet::new();
+    loop {
+        for node in cluster.nodes_up() {
+            match ask_without_token(&cluster, node).await {
+                Ok(401) => drop(closed.insert(node)),
+                // With their folders most members of Prophet may have lost the user.
+                Ok(200) if closed.contains(&node) && !cluster.lost_a_folder() => {
+                    let message = format!("node{node} serves a request without a token, and had refused one before");
+                    cluster.record().violation(Invariant::Access, cluster.now(), message);
+                    return;
+                }
+                _ => {}
+            }
+        }
+        cluster.sleep(PAUSE).await;
+    }
+}
+
+/// Whether every node that is up refuses requests without a token; else which one does not.
+pub async fn are_strangers_refused(cluster: &impl Cluster) -> Result<(), String> {
+    for node in cluster.nodes_up() {
+        let status = ask_without_token(cluster, node).await?;
+        if status != 401 {
+            return Err(format!("node{node} answers {status} to a request without a token"));
+        }
+    }
+    Ok(())
+}

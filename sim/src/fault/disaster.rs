@@ -1,0 +1,361 @@
+//! Most replicas of some shards, and often most members of Prophet, lose their disks for good. Then an administrator
+//! recovers the cluster as docs/disasters.md describes it, while other faults go on.
+//!
+//! The disks are lost at a moment in which a replica that is left has all data of each shard. So no write that a client
+//! has seen may be lost, and all checks of the history hold throughout. Writes that may be lost go to the *witness*, a
+//! shard of the fault's own keys.
+
+use std::time::Duration;
+
+use matrixkv::types::{Rng, Shard, ShardId};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{
+    Drawn, FaultType, Injected, Site,
+    admin::store_of,
+    procedure::{LASTS, Procedure, state_of},
+};
+use crate::{
+    check::{
+        Invariant,
+        register::{Fate, Register},
+    },
+    cluster::{
+        Cluster,
+        call::{Call, encoded},
+        probe,
+    },
+    env::KillKind,
+    knobs::{Knobs, pick},
+    show, span,
+    target::Target,
+    world::{State, World},
+};
+
+/// The first key of the witness, the key at which it is split just before the disaster, and its end.
+const BOUNDS: [&str; 3] = ["witness/", "witness/m", "witness0"];
+
+/// The keys of the witness, one in each half.
+const KEYS: [&str; 2] = ["witness/a", "witness/z"];
+
+/// The interval at which the moment for the disaster is looked for.
+const GLANCE: Duration = Duration::from_millis(20);
+
+/// The pause before a request is sent again.
+const AGAIN: Duration = Duration::from_millis(300);
+
+/// The time for which a special kind of loss is tried, before it is a plain one.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The replicas of the witness that are lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Loss {
+    /// A majority.
+    Majority,
+    /// A majority, and one more node.
+    Wider,
+    /// A majority, after a replica that is left has missed writes and a split.
+    Behind,
+    /// All of them.
+    All,
+}
+
+/// The nodes with most replicas of a shard lose their disks.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LoseMajority {
+    /// The number picks the nodes.
+    pub pick: usize,
+    /// The kind of loss.
+    pub loss: Loss,
+    /// The time until the administrator begins.
+    #[serde(with = "span")]
+    pub down: Duration,
+}
+
+/// A disaster that is being prepared.
+struct Disaster {
+    world: World,
+    /// The store of each node.
+    stores: Vec<u64>,
+    /// The values of [`KEYS`].
+    values: [Register<Option<String>>; 2],
+    /// The witness has every write that was acknowledged by this time.
+    kept_until: Duration,
+}
+
+impl FaultType for LoseMajority {
+    const NAMES: &'static [&'static str] = &["lose-majority"];
+    const WAITS: bool = true;
+    const TAKES_A_VOTER: bool = true;
+
+    fn draw(_: &str, Drawn { down, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        let loss = pick(rng, &[Loss::Majority, Loss::Wider, Loss::Behind, Loss::Behind, Loss::All]);
+        LoseMajority { pick: rng.below(60) as usize, loss, down }
+    }
+
+    fn lasts(&self) -> Duration {
+        LASTS * 2 + self.down
+    }
+
+    fn words(&self) -> String {
+        let words = match self.loss {
+            Loss::Majority => "most replicas of a shard",
+            Loss::Wider => "most replicas of a shard, and one more node",
+            Loss::Behind => "most replicas of a shard, of which another one is behind",
+            Loss::All => "all replicas of a shard",
+        };
+        words.into()
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        // A run has one witness, and so one disaster.
+        if std::mem::replace(&mut world.truth().has_disaster, true) {
+            return Injected::Skipped;
+        }
+        let mut disaster = Disaster::prepare(world).await;
+        let (lost, behind) = match disaster.try_special(self).await {
+            Some(special) => special,
+            None => (disaster.wait_for_moment(self).await, None),
+        };
+        lost.iter().for_each(|node| assert!(world.end(*node, KillKind::Power), "node{node} was up"));
+        lost.iter().for_each(|node| world.replace_folder(*node));
+        world.truth().clients_wait_until = Duration::ZERO;
+        site.report(self.down, &format!("{} lose all that was on their disks", show::nodes(&lost)));
+        let down = self.down;
+        Procedure::begin(world, async move |mut procedure| {
+            procedure.world.sleep(down).await;
+            behind.inspect(|node| procedure.world.restart(*node));
+            disaster.recover(&mut procedure, &lost).await;
+            disaster.read_witness(&procedure).await;
+        });
+        Injected::Yes
+    }
+}
+
+impl Disaster {
+    /// Waits until the cluster stands, and makes the witness.
+    async fn prepare(world: &World) -> Disaster {
+        let values = [Register::new(None), Register::new(None)];
+        let mut disaster = Disaster { world: world.clone(), stores: Vec::new(), values, kept_until: Duration::ZERO };
+        while disaster.stores.len() < world.knobs().nodes {
+            match store_of(world, disaster.stores.len()).await {
+                Some(store) => disaster.stores.push(store),
+                None => world.sleep(AGAIN).await,
+            }
+        }
+        while probe::has_all_members(world).await.is_err()
+            || !disaster.split(BOUNDS[0]).await
+            || !disaster.split(BOUNDS[2]).await
+            || !disaster.write("old").await
+        {
+            world.sleep(AGAIN).await;
+        }
+        disaster
+    }
+
+    /// Whether a shard begins at `key` afterwards.
+    async fn split(&self, key: &str) -> bool {
+        let begins =
+            || self.world.record().observer.descriptors().iter().any(|shard| shard.range.start == key.as_bytes());
+        if !begins() {
+            Call::post("/split", json!({ "key": key })).to_any(&self.world, self.world.now().as_millis() as u64).await;
+        }
+        begins()
+    }
+
+    /// Whether both keys got the value.
+    async fn write(&mut self, value: &str) -> bool {
+        for (key, register) in KEYS.iter().zip(&mut self.values) {
+            let (world, call) = (&self.world, Call::post("/set", json!({ "key": key, "value": value })));
+            let write = register.begin(Some(value.to_owned()), world.now());
+            let fate = call.to_any(world, world.now().as_millis() as u64).await.fate(world.now());
+            register.end(write, fate);
+            if !matches!(fate, Fate::Done(_)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn voters(&self, shard: &Shard) -> Vec<usize> {
+        shard.voters().filter_map(|peer| self.stores.iter().position(|store| *store == peer.store.0)).collect()
+    }
+
+    /// The nodes that are to be lost, and the last of the witness's other voters.
+    fn choose(&self, pick: usize, loss: Loss) -> Option<(Vec<usize>, usize)> {
+        let shards = self.world.record().observer.descriptors();
+        let mut voters = self.voters(shards.iter().find(|shard| is_witness(shard))?);
+        let count = Some(voters.len()).filter(|count| *count >= 3)?;
+        voters.rotate_left(pick % count);
+        let mut lost = if loss == Loss::All { voters.clone() } else { voters[..count / 2 + 1].to_vec() };
+        let others: Vec<_> = (0..self.stores.len()).filter(|node| !voters.contains(node)).collect();
+        if loss == Loss::Wider {
+            lost.push(others[pick.checked_rem(others.len())?]);
+        }
+        Some((lost, voters[count - 1]))
+    }
+
+    /// Whether the `lost` nodes run, and the others have all data of Prophet and of the shards that are `needed`.
+    fn is_survivable(&self, lost: &[usize], needed: impl Fn(&Shard) -> bool) -> bool {
+        if lost.iter().any(|node| self.world.state(*node) != State::Up) || self.world.procedure().is_some() {
+            return false;
+        }
+        let shards = self.world.record().observer.descriptors();
+        let truth = self.world.truth();
+        let is_kept = |node: &usize, shard| !lost.contains(node) && truth.progress.has_all(*node, shard);
+        let is_safe = |shard: &Shard| self.voters(shard).iter().any(|node| is_kept(node, shard.id));
+        truth.members.iter().any(|node| is_kept(node, ShardId::METADATA))
+            && shards.iter().filter(|shard| needed(shard)).all(is_safe)
+    }
+
+    /// Waits until `found` gives something, but not beyond `until`.
+    async fn look_for<T>(&self, until: Duration, found: impl Fn() -> Option<T>) -> Option<T> {
+        while self.world.now() < until {
+            if let Some(found) = found() {
+                return Some(found);
+            }
+            self.world.sleep(GLANCE).await;
+        }
+        None
+    }
+
+    /// The nodes that may be lost at this very moment, without the loss of any write.
+    async fn wait_for_moment(&mut self, fault: &LoseMajority) -> Vec<usize> {
+        let chosen = || self.choose(fault.pick, Loss::Majority).filter(|(lost, _)| self.is_survivable(lost, |_| true));
+        let (lost, _) = self.look_for(Duration::MAX, chosen).await.expect("it waits for ever");
+        self.kept_until = self.world.now();
+        lost
+    }
+
+    /// The nodes that may be lost at this very moment in the fault's special way, and the one that is behind and dead.
+    async fn try_special(&mut self, fault: &LoseMajority) -> Option<(Vec<usize>, Option<usize>)> {
+        let (world, is_all) = (self.world.clone(), fault.loss == Loss::All);
+        let until = world.now() + PATIENCE;
+        // The clients' shards get no writes that the replica which is behind would miss.
+        if fault.loss == Loss::Behind {
+            world.truth().clients_wait_until = until + PATIENCE;
+            world.sleep(AGAIN).await;
+        }
+        let is_survivable = |lost: &[usize]| self.is_survivable(lost, |shard| !is_all || !is_witness(shard));
+        let choose = |pick| self.choose(pick, fault.loss).filter(|(lost, _)| is_survivable(lost));
+        let chosen = self.look_for(until, || (fault.pick..).take(self.stores.len()).find_map(choose)).await;
+        let mut special = chosen.clone().map(|(lost, _)| (lost, None));
+        self.kept_until = if is_all { Duration::ZERO } else { world.now() };
+        if let Some((lost, behind)) = chosen.filter(|_| fault.loss == Loss::Behind) {
+            special = self.leave_behind(&lost, behind).await.then_some((lost, Some(behind)));
+        }
+        match special {
+            Some(_) => world.record().count(&format!("majorities lost: {:?}", fault.loss).to_lowercase(), 1),
+            None => world.truth().clients_wait_until = Duration::ZERO,
+        }
+        special
+    }
+
+    /// The node `behind` dies, and misses writes and a split of the witness. False, and it runs again, unless the
+    /// `lost` nodes may be lost at this very moment.
+    async fn leave_behind(&mut self, lost: &[usize], behind: usize) -> bool {
+        let world = self.world.clone();
+        let until = world.now() + PATIENCE;
+        if !world.kill(behind, KillKind::Process).await {
+            return false;
+        }
+        let mut is_ready = false;
+        while !is_ready && world.now() < until {
+            is_ready = self.write("new").await && self.split(BOUNDS[1]).await;
+            world.sleep(GLANCE).await;
+        }
+        // A split that only lost nodes know would be undone, and the check of ranges takes no split back.
+        let mut is_known = false;
+        while is_ready && !is_known && world.now() < until {
+            let number = world.now().as_millis() as u64;
+            let half = world
+                .record()
+                .observer
+                .descriptors()
+                .into_iter()
+                .find(|shard| shard.range.contains(KEYS[1].as_bytes()));
+            let explain = Call::get(format!("/explain?shard={}", half.map_or(0, |half| half.id.0)));
+            is_known = explain.to_any(&world, number).await.status() == Some(200);
+            world.sleep(GLANCE * 5).await;
+        }
+        let is_moment = || self.is_survivable(lost, |shard| !is_witness(shard)).then_some(());
+        if !is_known || self.look_for(until + GLANCE * 10, is_moment).await.is_none() {
+            world.restart(behind);
+            return false;
+        }
+        // The longest log that is left counts, and another replica may have it.
+        if self.is_survivable(lost, is_witness) {
+            self.kept_until = world.now();
+        }
+        true
+    }
+
+    /// The steps of `matrixkv ctl recover`. The lost nodes return with empty folders.
+    async fn recover(&self, procedure: &mut Procedure, lost: &[usize]) {
+        let world = &self.world;
+        let members = world.truth().members.clone();
+        let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
+        let has_majority = 2 * left.len() > members.len();
+        if has_majority {
+            lost.iter().for_each(|node| world.restart(*node));
+        }
+        let names: Vec<_> = lost.iter().copied().map(Knobs::host).collect();
+        let give_up =
+            |node: usize| Call::post("/operators", json!({ "command": "give-up", "store": self.stores[node] }));
+        // A leader that has just lost its majority still answers, so only a decision shows that Prophet works.
+        loop {
+            let recovered = procedure.send(&Call::post("/prophet", json!({ "lost": names }))).await;
+            let given_up = procedure.send(&give_up(lost[0])).await;
+            if given_up.status() == Some(200) {
+                break;
+            }
+            procedure.wait(format!("gets {recovered} for Prophet's recovery, and {given_up} for a lost store")).await;
+        }
+        if !has_majority {
+            world.record().count("majorities of Prophet lost", 1);
+            let survivor = world.resolve(Target::ProphetLeader);
+            world.truth().members.retain(|node| !left.contains(node) || Some(*node) == survivor);
+            lost.iter().for_each(|node| world.restart(*node));
+        }
+        for node in lost {
+            procedure.insist(&give_up(*node), |called| called.status() == Some(200)).await;
+            world.record().count("stores given up", 1);
+        }
+        let is_removed = |stores: &_, node: &usize| state_of(stores, self.stores[*node]) == Some("removed");
+        procedure.watch("/stores", |stores| lost.iter().all(|node| is_removed(stores, node))).await;
+    }
+
+    /// The witness has lost at most the writes that no replica which is left had, and all nodes agree on the rest.
+    async fn read_witness(&self, procedure: &Procedure) {
+        let world = &self.world;
+        for (key, register) in KEYS.iter().zip(&self.values) {
+            let mut possible: Vec<_> = register.since(self.kept_until).cloned().collect();
+            for node in 0..world.knobs().nodes {
+                let found = loop {
+                    let called = Call::get(format!("/get?key={}", encoded(key))).to(world, node).await;
+                    match called.json() {
+                        read if called.status() != Some(200) => procedure.wait(format!("reads {read} for {key}")).await,
+                        read => break read["value"].as_str().filter(|_| read["found"] == true).map(String::from),
+                    }
+                };
+                if !possible.contains(&found) {
+                    let message =
+                        format!("after the recovery node{node} reads {found:?} for {key}, not one of {possible:?}");
+                    return world.record().violation(Invariant::Durable, world.now(), message);
+                }
+                // A write without an answer may have waited in a node that is left.
+                let open: Vec<_> = register.since(Duration::MAX).cloned().collect();
+                possible.retain(|value| *value == found || open.len() > 1 && open.contains(value));
+            }
+        }
+    }
+}
+
+fn is_witness(shard: &Shard) -> bool {
+    let [start, _, end] = BOUNDS.map(str::as_bytes);
+    (start..end).contains(&shard.range.start.as_slice())
+}

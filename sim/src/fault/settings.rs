@@ -1,0 +1,145 @@
+//! An administrator changes a setting of the cluster, or tries to with a value that is not valid. The change stays.
+
+use std::time::Duration;
+
+use matrixkv::types::Rng;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{Drawn, FaultType, Injected, Site};
+use crate::{
+    check::register::Fate,
+    cluster::{Cluster, call::Call, views},
+    knobs::{Knobs, pick},
+    world::World,
+};
+
+/// The pause before a change is sent again.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// A change is sent so often at most.
+const TRIES_MAX: u64 = 6;
+
+const REPLICAS: &str = "max-replicas";
+
+/// Each setting with its section, valid values as `GET /config` shows them, and values that are not valid. Any valid
+/// values fit together, and none of them stops repairs.
+const SETTINGS: [(&str, &[&str], &[&str]); 12] = [
+    ("prophet.replication.max-replicas", &["1", "2", "3", "3", "4", "4", "5", "5"], &["0", "10", "three", ""]),
+    (
+        "prophet.replication.location-labels",
+        &["[]", r#"["zone"]"#, r#"["rack"]"#, r#"["rack", "zone"]"#, r#"["zone", "rack"]"#],
+        &["zone", r#"["zone", "zone"]"#],
+    ),
+    ("replication.max-peer-down-time", &["2s", "3s", "6s", "30m"], &["999ms", "366d", "soon"]),
+    ("prophet.schedule.max-container-down-time", &["2s", "3s", "6s", "30m"], &["999ms", "366d", "-1s"]),
+    ("prophet.schedule.leader-schedule-limit", &["0", "0", "1", "8"], &["-1", "16777217"]),
+    ("prophet.schedule.resource-schedule-limit", &["0", "0", "1", "64"], &["-1", "1.5"]),
+    ("prophet.schedule.replica-schedule-limit", &["2", "4", "128"], &["-1", "many"]),
+    ("prophet.schedule.max-snapshot-count", &["1", "2", "8"], &["0"]),
+    ("prophet.schedule.max-pending-peer-count", &["2", "4", "32"], &["0"]),
+    ("prophet.schedule.low-space-ratio", &["0.75", "0.9", "0.95"], &["0.5", "0", "1.5"]),
+    ("prophet.schedule.high-space-ratio", &["0.5", "0.6", "0.65"], &["0.95", "0", "1.5"]),
+    ("shard-capacity", &["512B", "2KB", "8KB", "1GB"], &["15", "1.5GB", "1XB"]),
+];
+
+/// Keys that name no setting of the cluster.
+const NO_SETTINGS: [&str; 4] = ["max-replica", "tick-interval", "raft.max-replicas", ""];
+
+/// A setting is changed.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Configure {
+    /// The setting, with or without its section.
+    pub key: String,
+    /// Its value as `GET /config` shows it, with or without quotes.
+    pub value: String,
+    /// Whether the cluster must refuse it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_invalid: bool,
+}
+
+impl Configure {
+    /// The number of replicas that it asks for, if it does.
+    pub fn replicas(&self) -> Option<usize> {
+        self.value.parse().ok().filter(|_| self.key.ends_with(REPLICAS) && !self.is_invalid)
+    }
+
+    /// Sends it once, and notes what may have become of it.
+    async fn send(&self, world: &World, number: u64) -> Fate {
+        let value = self.value.trim_matches('"').to_owned();
+        let write = match world.truth().settings.register(&self.key) {
+            Some(register) if !self.is_invalid => Some(register.begin(value, world.now())),
+            _ => None,
+        };
+        if let Some(replicas) = self.replicas() {
+            world.record().observer.want_voters_at_most(replicas);
+        }
+        let call = Call::post("/config", json!({ "key": self.key, "value": self.value }));
+        let called = call.to_any(world, number).await;
+        let fate = called.fate(world.now());
+        if let Some((write, register)) = write.zip(world.truth().settings.register(&self.key)) {
+            register.end(write, fate);
+        }
+        if called.is_undecided() {
+            return Fate::Open;
+        }
+        if called.status() != Some(if self.is_invalid { 400 } else { 200 }) {
+            world.misleads(format!("{call} is answered with {called}"));
+        }
+        fate
+    }
+}
+
+impl FaultType for Configure {
+    const NAMES: &'static [&'static str] = &["configure"];
+
+    /// The number of replicas is drawn most often, since it moves data.
+    fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, &SETTINGS) };
+        let name = path.rsplit('.').next().expect("a path has a last part");
+        let key = pick(rng, &[path, name]);
+        let (key, value, is_invalid) = match rng.below(20) {
+            0 => (pick(rng, &NO_SETTINGS), pick(rng, valid), true),
+            1..5 => (key, pick(rng, invalid), true),
+            _ => (key, pick(rng, valid), false),
+        };
+        let needs_no_quotes = value.starts_with('[') || !value.ends_with(char::is_alphabetic);
+        let value = if needs_no_quotes || rng.chance(0.5) { value.to_owned() } else { format!("\"{value}\"") };
+        Configure { key: key.to_owned(), value, is_invalid }
+    }
+
+    fn words(&self) -> String {
+        format!("{} = {}{}", self.key, self.value, if self.is_invalid { ", which is not valid" } else { "" })
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        for number in (site.number as u64..).take(TRIES_MAX as usize) {
+            if self.send(world, number).await == Fate::Open {
+                world.sleep(AGAIN).await;
+                continue;
+            }
+            site.report(Duration::ZERO, &format!("an administrator sets {}", self.words()));
+            if let Some(node) = world.nodes_up().last() {
+                views::look(world, *node, "/config").await;
+            }
+            return Injected::Yes;
+        }
+        Injected::Skipped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::config::Config;
+
+    use super::*;
+
+    #[test]
+    fn every_setting_of_the_cluster_is_drawn() {
+        for setting in Config::default().cluster.describe() {
+            assert!(SETTINGS.iter().any(|(path, ..)| path.ends_with(setting.key)), "{}", setting.key);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The simulator's knowledge of the cluster's administration: the decisions that were acknowledged, and the procedure
+//! that an administrator is in the midst of. Answers to administrators are judged by it.
+
+use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
+
+use matrixkv::types::Fact;
+
+use super::World;
+use crate::{
+    check::{Invariant, progress::Progress, rivals::Rivals, settings::Settings},
+    knobs::{Knobs, Place},
+};
+
+/// A decision of Prophet is reported within this time.
+const REPORTED_WITHIN: Duration = Duration::from_secs(5);
+
+/// The knowledge.
+pub struct Truth {
+    /// The leaders of Prophet.
+    pub rivals: Rivals,
+    /// The progress of all replicas.
+    pub progress: Progress,
+    /// The settings of the cluster.
+    pub settings: Settings,
+    /// The nodes that are to be members of Prophet.
+    pub members: BTreeSet<usize>,
+    /// The stores whose removal was acknowledged, each with the time.
+    pub removed_stores: Vec<(u64, Duration)>,
+    /// The step at which an administrator's procedure stands. It goes on after the healing, and the cluster has not
+    /// converged before its end.
+    pub procedure: Option<String>,
+    /// Whether the loss of a majority has been prepared.
+    pub has_disaster: bool,
+    /// Since when the cluster is fully replicated and without faults, if it is.
+    pub calm_since: Option<Duration>,
+    /// Until when clients begin no request.
+    pub clients_wait_until: Duration,
+}
+
+impl Truth {
+    pub(super) fn new(knobs: &Knobs) -> Self {
+        Truth {
+            rivals: Rivals::default(),
+            progress: Progress::default(),
+            settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
+            members: (0..knobs.prophet_nodes).collect(),
+            removed_stores: Vec::new(),
+            procedure: None,
+            has_disaster: false,
+            calm_since: None,
+            clients_wait_until: Duration::ZERO,
+        }
+    }
+
+    /// An answer of Prophet to a request that began at `began` has all decisions that were acknowledged by this time.
+    pub fn known_by(&self, began: Duration) -> Duration {
+        if self.rivals.is_current_since(began) { began } else { Duration::ZERO }
+    }
+
+    /// Whether the cluster has been calm since `at`.
+    pub fn is_calm_since(&self, at: Duration) -> bool {
+        self.calm_since.is_some_and(|since| since <= at)
+    }
+}
+
+impl World {
+    /// The simulator's knowledge.
+    pub fn truth(&self) -> MutexGuard<'_, Truth> {
+        self.0.truth.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// The lowest `max-replicas` that the cluster may have now.
+    pub fn fewest_replicas(&self) -> usize {
+        let fewest = self.truth().settings.numbers("max-replicas", self.now()).min();
+        fewest.map_or(self.knobs().replicas, |fewest| fewest as usize)
+    }
+
+    /// An answer to an administrator, or the effect of a command, is wrong.
+    pub fn misleads(&self, message: String) {
+        self.record().violation(Invariant::Administration, self.now(), message);
+    }
+
+    pub(super) fn learn(&self, node: usize, fact: &Fact) {
+        let (now, mut truth) = (self.now(), self.truth());
+        truth.rivals.fact(node, now, fact);
+        truth.progress.fact(node, fact);
+        if !matches!(fact, Fact::Decision(_) | Fact::HeldDown { .. }) {
+            return;
+        }
+        let known_by = truth.known_by(now.saturating_sub(REPORTED_WITHIN));
+        if let Some(message) = truth.settings.judge_decision(fact, known_by) {
+            self.record().violation(Invariant::Converged, now, format!("node{node}: {message}"));
+        }
+    }
+}
