@@ -41,6 +41,8 @@ pub enum Invariant {
     Rights,
     /// Answers to an administrator agree with what is known, and a command that was acknowledged has its effect.
     Administration,
+    /// K: the versions of a key rise, it stays until its expiry, and a write with an id is applied once.
+    Keys,
 }
 
 impl Invariant {
@@ -68,6 +70,7 @@ impl Invariant {
             Invariant::Access => "stranger let in",
             Invariant::Rights => "wrong rights of a user",
             Invariant::Administration => "wrong answer to an administrator",
+            Invariant::Keys => "wrong version, expiry or retry of a key",
         }
     }
 
@@ -92,6 +95,7 @@ impl Invariant {
             Invariant::Access => "access",
             Invariant::Rights => "rights",
             Invariant::Administration => "administration",
+            Invariant::Keys => "K",
         }
     }
 }

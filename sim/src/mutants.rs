@@ -21,8 +21,8 @@ const ROUND: u64 = 4;
 /// The invariants that a bug breaks: what finds it must be one of them, since a crash by accident proves little.
 pub fn expected(bug: Bug) -> &'static [Invariant] {
     use Invariant::{
-        Access, Applied, Comeback, Converged, Durable, Election, Linearizable, LogMatching, Order, Panic, Quarantined,
-        Ranges, Repeatable, Set, Stopped, Versions,
+        Access, Applied, Comeback, Converged, Durable, Election, Keys, Linearizable, LogMatching, Order, Panic,
+        Quarantined, Ranges, Repeatable, Set, Stopped, Versions,
     };
     match bug {
         // A power cut loses writes that were not synced: acknowledged entries, votes, or a log behind its own data.
@@ -35,11 +35,12 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::ApplyTwice => &[Applied, Linearizable],
         Bug::RetryUnknown => &[Linearizable],
         // A copy of a write overwrites a newer value, or brings a deleted key back.
-        Bug::ForgetWriteIds | Bug::ForgetIdsOfDeleted => &[Linearizable, Durable],
+        Bug::ForgetWriteIds | Bug::ForgetIdsOfDeleted => &[Keys, Linearizable, Durable],
         // A conditional write replaces a value that does not match its condition.
-        Bug::JudgeTooSoon | Bug::LoseRevision => &[Linearizable],
+        Bug::JudgeTooSoon => &[Linearizable],
+        Bug::LoseRevision => &[Keys, Linearizable],
         // Values go before their lifetime is over.
-        Bug::OwnTime | Bug::ExpireNewer => &[Linearizable, Durable],
+        Bug::OwnTime | Bug::ExpireNewer => &[Keys, Linearizable, Durable],
         Bug::ProposeDuplicate => &[Linearizable],
         // A write lands in rows that another shard counts, or a membership goes where its decider did not mean it. A
         // shard whose counts cannot be is put out of service at its next split.

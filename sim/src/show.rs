@@ -42,6 +42,11 @@ pub fn text(text: &str) -> String {
     }
 }
 
+/// A key of any bytes, as [`text`] shows it.
+pub fn key(key: &[u8]) -> String {
+    text(&String::from_utf8_lossy(key))
+}
+
 /// A list for people: `a, b and c`.
 pub fn list(items: impl IntoIterator<Item = String>) -> String {
     let mut items: Vec<_> = items.into_iter().collect();

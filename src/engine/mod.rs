@@ -155,6 +155,8 @@ struct Inner {
     free_pages: u64,
     /// The number of the last batch that is durable.
     durable: Arc<AtomicU64>,
+    /// The number of calls of [`Engine::write_through`].
+    writes_through: AtomicU64,
     /// The lock of the folder. It is the last field, since `database` writes when it is dropped.
     lock: Option<SharedLock>,
 }
@@ -215,6 +217,7 @@ impl Engine {
             found,
             free_pages,
             durable,
+            writes_through: AtomicU64::new(0),
             lock: None,
         })))
     }
@@ -260,6 +263,16 @@ impl Engine {
     /// The number of the last durable batch. It rises with each sync.
     pub fn durable(&self) -> Arc<AtomicU64> {
         self.0.durable.clone()
+    }
+
+    /// The number of the last durable batch now.
+    pub fn last_durable(&self) -> u64 {
+        self.0.durable.load(Ordering::Acquire)
+    }
+
+    /// How many commits have written all rows in memory to redb at once, since the file was opened.
+    pub fn writes_through(&self) -> u64 {
+        self.0.writes_through.load(Ordering::Relaxed)
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
@@ -360,6 +373,7 @@ impl Engine {
         let tables = tables.inspect_err(|error| self.fail(error))?;
         *flush = None;
         *self.memory() = Memory::new(tables);
+        self.0.writes_through.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 

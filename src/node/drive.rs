@@ -181,8 +181,10 @@ async fn turn<E: Env, M: Driven>(
     let _underway = setup.watch.begin();
     let mut batch = Batch::new(view.take().unwrap_or_else(|| engine.view()));
     let turn = machine.ready(&mut batch)?;
+    turn.facts.iter().filter(|fact| fact.is_early()).for_each(|fact| env.observe(fact));
     deliver(machine, turn.send_before_commit);
     let mut space = None;
+    let durable = engine.last_durable();
     if batch.is_empty() {
         *view = Some(batch.into_view());
     } else {
@@ -192,7 +194,10 @@ async fn turn<E: Env, M: Driven>(
         setup.flush.begin(env, engine);
         report(env, setup, &Fact::Disk(DiskFact::Committed { bytes }));
     }
-    turn.facts.iter().for_each(|fact| report(env, setup, fact));
+    // New entries count as durable only if the engine did sync, whatever the machine believes.
+    let is_synced = engine.last_durable() > durable;
+    let is_true = |fact: &&Fact| is_synced || !matches!(fact, Fact::Logged { is_new: true, .. });
+    turn.facts.iter().filter(|fact| !fact.is_early()).filter(is_true).for_each(|fact| report(env, setup, fact));
     deliver(machine, turn.send_after_commit);
     let released = machine.advance();
     deliver(machine, released);
@@ -213,10 +218,14 @@ async fn commit<E: Env>(
 ) -> Result<Option<Space>, EngineError> {
     let began = env.now();
     let is_brief = engine.is_brief(&batch);
+    let writes_through = engine.writes_through();
     let (committer, disk, folder) = (engine.clone(), env.disk().clone(), setup.folder.clone());
     let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
     let space = if is_brief { env.disk().run_briefly(work).await? } else { env.disk().offload(work).await? };
     setup.metrics.commit(env.now().since(began));
+    if engine.writes_through() > writes_through {
+        env.observe(&Fact::Disk(DiskFact::WroteThrough(setup.flush.file)));
+    }
     let reserve = setup.disk_reserve;
     // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
     // flush. Below half of the reserve the store refuses deletions too, so a flush would free nothing and use up pages.

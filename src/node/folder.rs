@@ -20,8 +20,8 @@ const RECORD: &[u8] = b"node";
 const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
 
-const STORE_FILE: &str = "store.redb";
-const PROPHET_FILE: &str = "prophet.redb";
+pub(super) const STORE_FILE: &str = "store.redb";
+pub(super) const PROPHET_FILE: &str = "prophet.redb";
 
 /// Bytes of page cache for `prophet.redb`.
 const PROPHET_CACHE_BYTES: usize = 4 << 20;

@@ -185,6 +185,7 @@ impl<E: Env> HeartbeatClient<E> {
             Ok(ProphetReply::Users(Some(users))) => {
                 probe!(known.is_some(), "a node learns that the users have changed");
                 save_users(&self.parts.env, &self.parts.engine, &users).await?;
+                self.parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
                 self.parts.access.learn(users);
                 Ok(true)
             }

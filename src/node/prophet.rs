@@ -9,7 +9,7 @@ use super::{
     discovery::publish,
     drive::{Driven, DriverSetup, Turn, drive},
     flusher::Flusher,
-    folder::{Membership, second_cluster},
+    folder::{Membership, PROPHET_FILE, second_cluster},
     inboxes::Inbox,
     parts::Parts,
     tickets::Tickets,
@@ -94,7 +94,7 @@ impl<E: Env> ProphetTask<E> {
             watch: self.watch.clone(),
             folder: self.parts.config.dir_data.clone(),
             disk_reserve: self.parts.config.limits.disk_reserve,
-            flush: Flusher::default(),
+            flush: Flusher::new(PROPHET_FILE),
             metrics: self.parts.metrics.clone(),
         };
         let (mut status, mut next_survey) = Default::default();

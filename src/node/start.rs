@@ -20,6 +20,7 @@ use crate::{
     http,
     probe::probe,
     prophet, redis, store,
+    types::{Fact, User},
 };
 
 /// Requests of this node to itself that may wait.
@@ -104,6 +105,9 @@ impl<E: Env> Node<E> {
             address_book,
             fatal,
         });
+        if let Some(users) = parts.access.users() {
+            parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
+        }
         let (contact, contacted) = watch::channel(None);
         let dispatcher = Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default() };
         parts.env.spawn("dispatch", dispatcher.run(events, local_calls));

@@ -10,6 +10,7 @@ use super::{
     drive::{Driven, DriverSetup, Turn, drive},
     elections::Elections,
     flusher::Flusher,
+    folder::STORE_FILE,
     heartbeat::HeartbeatClient,
     parts::Parts,
 };
@@ -53,7 +54,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
         watch: parts.watched("the store's disk"),
         folder: parts.config.dir_data.clone(),
         disk_reserve: parts.config.limits.disk_reserve,
-        flush: Flusher::default(),
+        flush: Flusher::new(STORE_FILE),
         metrics: parts.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);

@@ -1,6 +1,7 @@
 //! Invariants of a member of Prophet, checked after each turn. An assertion that fails ends the node.
 
 use super::Prophet;
+use crate::types::Role;
 
 impl Prophet {
     pub(super) fn assert_invariants(&self) {
@@ -12,6 +13,8 @@ impl Prophet {
         let store = meta.stores().last_key_value().map_or(0, |(store, _)| store.0);
         assert!(ids.is_empty() || ids.start > shard.max(store), "the ids {ids:?} were given before: {shard}, {store}");
         assert!(self.led || self.view.stores.is_empty(), "a member that does not lead has heartbeats");
+        let has_admin = meta.users().iter().any(|user| user.role == Role::Admin);
+        assert!(has_admin || meta.users().is_empty(), "there are users, and none is an administrator");
         self.view.assert_invariants();
     }
 }

@@ -5,7 +5,8 @@ use crate::{
     config::ClusterSettings,
     planted::{Bug, planted},
     probe::probe,
-    types::{ClusterVersion, Epoch, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User},
+    raft::Status,
+    types::{ClusterVersion, Epoch, Fact, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User},
     wire::{
         Decision, MembershipAsk, ProphetReply, ProphetRequest, Removal, ShardHeartbeat, ShardOrder, StoreHeartbeat,
         StoreInfo, StoreOrders, StoreState,
@@ -63,15 +64,24 @@ impl Prophet {
                 probe!("a new leader of Prophet is asked for the users before it has applied its log");
                 ProphetReply::Later("Prophet's leader is new".into())
             }
-            ProphetRequest::Users { known } => {
-                let users = self.meta().expect("checked by request").users();
-                ProphetReply::Users((known != Some(User::hash_all(users))).then(|| users.to_vec()))
-            }
+            ProphetRequest::Users { known } => ProphetReply::Users(self.users_unless(known)),
             ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
             ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
             ProphetRequest::Health => ProphetReply::Health(self.health()),
             ProphetRequest::LogEnd | ProphetRequest::GoOnAlone(_) => unreachable!("any member answers these"),
         })
+    }
+
+    /// The users, unless their hash is `known`.
+    fn users_unless(&mut self, known: Option<u64>) -> Option<Vec<User>> {
+        let users = self.group.machine().expect("checked by request").users();
+        let hash = User::hash_all(users);
+        if known == Some(hash) {
+            return None;
+        }
+        let Status { term, applied, .. } = self.group.status();
+        self.next_ready.facts.push(Fact::UsersSent { term, applied, hash });
+        Some(users.to_vec())
     }
 
     /// `None` if the answer follows when the change is decided.

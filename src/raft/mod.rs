@@ -27,7 +27,7 @@ pub use row::GroupRow;
 
 use crate::{
     engine::{Batch, EngineError, View},
-    types::{Epoch, KeyRange, Peer, ReplicaId},
+    types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
 };
 
 /// Index and term at which the log of a new group is truncated. Above zero, so that no replica can be created from an
@@ -69,6 +69,11 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Takes out the events since the last call.
     fn take_events(&mut self) -> Vec<Self::Event>;
+
+    /// Takes out the changes of clients' keys since the last call, for the simulator's checks.
+    fn take_changes(&mut self) -> impl Iterator<Item = RowChange> {
+        std::iter::empty()
+    }
 
     /// The content of a snapshot as of `view`, in which the machine's row is `row`. Where the rows travel on their own
     /// it is `row` alone.

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::Sums;
+use super::{Content, Row, Sums};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
-    types::{Peer, Shard, ShardId},
+    types::{Cause, Peer, RowChange, RowState, Shard, ShardId},
 };
 
 /// After a recovery from a lost majority, versions go on at the number of losses, shifted by this. That is above all
@@ -40,6 +40,25 @@ pub struct KvMachine {
     /// Events since the last call of `take_events`.
     #[serde(skip)]
     pub(super) events: Vec<Event>,
+    /// Changes of rows since the last call of `take_changes`.
+    #[serde(skip)]
+    pub(super) changes: Vec<RowChange>,
+}
+
+/// The part of a row that is counted and reported.
+pub(super) struct Stored {
+    sums: Sums,
+    state: RowState,
+}
+
+impl Stored {
+    /// The row of `key` with these bytes and this content.
+    pub fn new(key: &[u8], row: Option<&[u8]>, content: Option<&Content>) -> Stored {
+        let sums = row.map_or_else(Sums::default, |row| Sums::of(key, row));
+        let version = content.map(|content| content.version);
+        let expiry = content.and_then(|content| content.expiry);
+        Stored { sums, state: RowState { hash: sums.content, version, expiry } }
+    }
 }
 
 /// A split that was prepared.
@@ -77,7 +96,7 @@ impl KvMachine {
     pub fn new(shard: Shard, sums: Sums) -> KvMachine {
         // Writes may be lost, but none of their versions comes again.
         let revision = shard.epoch.losses() << LOSS_BIT;
-        KvMachine { shard, sums, preparation: None, revision, time: 0, events: Vec::new() }
+        KvMachine { shard, sums, preparation: None, revision, time: 0, events: Vec::new(), changes: Vec::new() }
     }
 
     /// A shard without keys.
@@ -128,17 +147,16 @@ impl KvMachine {
     }
 
     /// Writes the row of a key, or removes it, and counts the difference.
-    pub(super) fn replace(&mut self, key: Bytes, old: Option<Bytes>, new: Option<Bytes>, batch: &mut Batch) {
-        if let Some(old) = old {
-            self.count(&key, |sums| sums.minus(Sums::of(&key, &old)));
-        }
-        match new {
-            Some(new) => {
-                self.count(&key, |sums| sums.plus(Sums::of(&key, &new)));
-                batch.put(Table::Data, key.to_vec(), new);
-            }
+    pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) {
+        let bytes = new.encode();
+        let new = Stored::new(&key, bytes.as_deref(), new.content.as_ref());
+        self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
+        match bytes {
+            Some(bytes) => batch.put(Table::Data, key.to_vec(), bytes),
             None => batch.delete(Table::Data, key.to_vec()),
         }
+        let (epoch, time) = (self.shard.epoch, self.time);
+        self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state });
     }
 
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {

@@ -6,7 +6,7 @@ use super::{Command, Event, KvMachine, Reply, write::Write};
 use crate::{
     engine::{Batch, EngineError, View},
     raft::{Machine, MemberChange},
-    types::{Epoch, KeyRange, Peer, ReplicaId},
+    types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
     wire::{decode, encode},
 };
 
@@ -60,6 +60,10 @@ impl Machine for KvMachine {
 
     fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
+    }
+
+    fn take_changes(&mut self) -> impl Iterator<Item = RowChange> {
+        self.changes.drain(..)
     }
 
     /// The row alone. Keys and values travel in chunks.

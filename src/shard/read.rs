@@ -34,7 +34,8 @@ pub struct ShardView<'a> {
     /// The view.
     pub view: &'a View,
     shard: ShardId,
-    machine: OnceCell<Result<Option<KvMachine>, EngineError>>,
+    /// The applied index, and the machine.
+    machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
 }
 
 impl ShardView<'_> {
@@ -45,11 +46,20 @@ impl ShardView<'_> {
 
     /// `None` if the view has no replica with data.
     fn range(&self) -> Result<Option<&KeyRange>, EngineError> {
+        Ok(self.machine()?.map(|(_, machine)| &machine.shard().range))
+    }
+
+    /// The applied index of the replica in this view; zero if it has no data there.
+    pub fn applied(&self) -> Result<u64, EngineError> {
+        Ok(self.machine()?.map_or(0, |(applied, _)| *applied))
+    }
+
+    fn machine(&self) -> Result<Option<&(u64, KvMachine)>, EngineError> {
         let machine = self.machine.get_or_init(|| {
             let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);
-            row.map(|row| Ok(decode(&row.machine)?)).transpose()
+            row.map(|row| Ok((row.applied, decode(&row.machine)?))).transpose()
         });
-        Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|machine| &machine.shard().range))
+        Ok(machine.as_ref().map_err(Clone::clone)?.as_ref())
     }
 }
 
@@ -81,9 +91,11 @@ pub fn scan(
     let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
     let end = if ends_here { &range.end } else { &own.end };
     let shard_end = Bytes::from(own.end.clone());
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let (mut rows, mut bytes) = (Vec::<(Bytes, Bytes)>::new(), 0);
     for row in shard.view.scan(Table::Data, &range.start, end)? {
         let (key, row) = row?;
+        let is_in_order = rows.last().map_or(range.start <= key, |(last, _)| *last < key);
+        assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", shard.shard);
         let content = Row::decode(&row)?.content;
         // Rows of missing keys count, so that a page ends among many of them.
         let length = key.len() + content.as_ref().map_or(row.len(), |content| content.value.len());

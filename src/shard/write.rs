@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use super::{Command, Content, KvMachine, Reply, Row};
+use super::{Command, Content, KvMachine, Reply, Row, kv::Stored};
 use crate::{
     engine::{Batch, EngineError, Table},
     planted::{Bug, planted},
     probe::probe,
+    types::Cause,
     wire::{Change, Edit, Judged, Lifetime, Update, Updated, When, WriteId},
 };
 
@@ -104,7 +105,8 @@ impl Write {
         probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row = Row { content, writes };
         if is_done || id.is_some() {
-            machine.replace(key, bytes, row.encode(), batch);
+            let stored = Stored::new(&key, bytes.as_deref(), old.as_ref());
+            machine.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
         Ok(wants.reply(judged, old, number, row.due()))
     }
@@ -177,7 +179,8 @@ impl KvMachine {
             left.extend(row.due().map(|due| (key.clone(), due)));
             // A row that kept its old writes would stay due, and each new leader would propose it again.
             if row != before {
-                self.replace(key, Some(bytes), row.encode(), batch);
+                let stored = Stored::new(&key, Some(&bytes), before.content.as_ref());
+                self.replace(key, stored, &row, Cause::Expiry, batch);
             }
         }
         Ok(Reply::Expired(left))

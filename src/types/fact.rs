@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use super::{ClusterVersion, ReplicaId, Shard, ShardId, StoreId};
+use bytes::Bytes;
+
+use super::{ClusterVersion, Epoch, KeyRange, ReplicaId, Shard, ShardId, StoreId};
 
 /// A step of a raft group, or of a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -197,9 +199,154 @@ pub enum Fact {
     Decision(String),
     /// An operation on a disk.
     Disk(DiskFact),
+    /// The log of a replica is durable up to its last entry.
+    Logged {
+        /// The group.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The index of the last entry.
+        index: u64,
+        /// Its term.
+        term: u64,
+        /// Whether the batch of this turn has the entry. Otherwise the replica was opened with it.
+        is_new: bool,
+    },
+    /// A leader counts the entries up to one of its own term as committed, so their proposers are answered.
+    Committed {
+        /// The group.
+        shard: ShardId,
+        /// The leader.
+        replica: ReplicaId,
+        /// The commit index.
+        index: u64,
+        /// The leader's term.
+        term: u64,
+        /// The voters, of which a majority must have the entry.
+        voters: Vec<ReplicaId>,
+    },
+    /// A replica has taken a read.
+    ReadTaken {
+        /// The group.
+        shard: ShardId,
+        /// Names the read within its store.
+        token: u64,
+    },
+    /// A replica answers a read.
+    ReadAnswered {
+        /// The group.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// Names the read within its store.
+        token: u64,
+        /// The applied index in the view that the answer comes from.
+        applied: u64,
+    },
+    /// A committed command changes the row of a key.
+    Wrote {
+        /// The group.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The index of the entry.
+        index: u64,
+        /// The number of the command within the entry.
+        command: u32,
+        /// The change.
+        change: RowChange,
+    },
+    /// A replica without a majority takes its whole log for committed. The last writes of its keys may be lost.
+    Recovers {
+        /// Its keys.
+        range: KeyRange,
+        /// Its epoch.
+        epoch: Epoch,
+    },
+    /// Prophet's leader sends the list of users to a node.
+    UsersSent {
+        /// The term that it leads.
+        term: u64,
+        /// Its applied index.
+        applied: u64,
+        /// The hash of the list.
+        hash: u64,
+    },
+    /// A node judges requests by this list of users from now on.
+    UsersKnown {
+        /// The hash of the list.
+        hash: u64,
+    },
+}
+
+/// The change of a key's row.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RowChange {
+    /// The key.
+    pub key: Bytes,
+    /// The epoch of its shard.
+    pub epoch: Epoch,
+    /// The time of its shard.
+    pub time: u64,
+    /// The command.
+    pub cause: Cause,
+    /// The row that the replica has found.
+    pub before: RowState,
+    /// The row that it leaves.
+    pub after: RowState,
+}
+
+/// The command that changes a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Cause {
+    /// A write. If its condition does not hold, the row only remembers its id.
+    Write {
+        /// Its id, if it has one.
+        id: Option<[u8; 16]>,
+        /// Whether its condition holds.
+        is_done: bool,
+    },
+    /// The removal of a value whose lifetime is over, or of ids that are to be forgotten.
+    Expiry,
+}
+
+/// The row of a key. Without a row all is zero or `None`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RowState {
+    /// The hash of the key and the whole row.
+    pub hash: u64,
+    /// The version of its value.
+    pub version: Option<u64>,
+    /// The time of the shard after which the value is removed.
+    pub expiry: Option<u64>,
 }
 
 impl Fact {
+    /// Whether it is true before the batch of its turn is committed, as a message that leaves then shows.
+    pub fn is_early(&self) -> bool {
+        matches!(
+            self,
+            Fact::Committed { .. }
+                | Fact::ReadTaken { .. }
+                | Fact::ReadAnswered { .. }
+                | Fact::Wrote { .. }
+                | Fact::Recovers { .. }
+                | Fact::UsersSent { .. }
+        )
+    }
+
+    /// Whether it comes with each read or write. Only checks have a use for so many.
+    pub fn is_of_each_request(&self) -> bool {
+        matches!(
+            self,
+            Fact::Logged { .. }
+                | Fact::Committed { .. }
+                | Fact::ReadTaken { .. }
+                | Fact::ReadAnswered { .. }
+                | Fact::Wrote { .. }
+        )
+    }
+
     /// The fact to report before the commit that makes this one true.
     pub fn before_commit(&self) -> Option<Fact> {
         match *self {
@@ -247,4 +394,10 @@ pub enum DiskFact {
     },
     /// The disk gave an error; the node stops.
     Failed(String),
+    /// A flush begins to write a full segment of the journal to this file.
+    Flushing(&'static str),
+    /// The flush has ended: the file has the rows, and they have left the memory.
+    Flushed(&'static str),
+    /// A commit wrote itself and all rows in memory to this file, since the journal had no space for it.
+    WroteThrough(&'static str),
 }

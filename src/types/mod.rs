@@ -11,7 +11,7 @@ mod user;
 mod version;
 
 pub use epoch::Epoch;
-pub use fact::{DiskFact, Fact, Part, Stale};
+pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
 pub use range::{KeyRange, brief};
 pub use rng::Rng;

@@ -55,6 +55,11 @@ impl WriteId {
     pub fn of(name: &[u8], when: When, change: &Change, lifetime: Lifetime) -> WriteId {
         WriteId(xxh3_128(&encode(&(name, when, change, lifetime))).to_be_bytes())
     }
+
+    /// Its bytes.
+    pub fn bytes(self) -> [u8; 16] {
+        self.0
+    }
 }
 
 /// The change of a key.

@@ -114,7 +114,7 @@ impl Trace {
     pub fn fact(&self, now: u64, node: usize, fact: &Fact) {
         let mut inner = self.inner();
         fact.hash(&mut inner.hash);
-        if let Some(recording) = &mut inner.recording {
+        if let Some(recording) = inner.recording.as_mut().filter(|_| !fact.is_of_each_request()) {
             recording.fact(now, node, fact);
         }
         inner.push(now, node, "fact", What::Fact(fact.clone()));

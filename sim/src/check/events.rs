@@ -99,17 +99,18 @@ impl Events {
 
 /// Applied entries and the like are too many, and explain nothing.
 fn is_kept(fact: &Fact) -> bool {
-    !matches!(
-        fact,
-        Fact::Applied { .. }
-            | Fact::Staged { .. }
-            | Fact::Voting { .. }
-            | Fact::SplitProposed { .. }
-            | Fact::HeldDown { .. }
-            | Fact::OperatorEnded { .. }
-            | Fact::Stale { .. }
-            | Fact::WentQuiet { .. }
-            | Fact::Unfinished { .. }
-            | Fact::Disk(DiskFact::Committed { .. })
-    )
+    !fact.is_of_each_request()
+        && !matches!(
+            fact,
+            Fact::Applied { .. }
+                | Fact::Staged { .. }
+                | Fact::Voting { .. }
+                | Fact::SplitProposed { .. }
+                | Fact::HeldDown { .. }
+                | Fact::OperatorEnded { .. }
+                | Fact::Stale { .. }
+                | Fact::WentQuiet { .. }
+                | Fact::Unfinished { .. }
+                | Fact::Disk(DiskFact::Committed { .. })
+        )
 }

@@ -7,12 +7,15 @@
 //!   disk already had, and between restarts its index only grows.
 //! - While a snapshot replaces a replica's data it applies nothing, also over restarts, and it does not begin with
 //!   another snapshot.
+//!
+//! Two replicas that differ do not show which is wrong. So the odd one is named at the end, when more have reported.
 
 use std::collections::BTreeMap;
 
 use matrixkv::types::{Fact, Peer, Shard, ShardId};
 
-use super::{Found, Invariant, ReplicaKey};
+use super::{Found, Invariant, ReplicaKey, keys::Keys};
+use crate::show;
 
 /// The state of a group after an index, and its first reporter.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +31,10 @@ struct Step {
 /// All committed entries of all groups, as far as any replica applied them.
 #[derive(Default)]
 pub struct Logs {
-    steps: BTreeMap<(ShardId, u64), Step>,
+    /// For each index: all that is known of it, and each report.
+    steps: BTreeMap<(ShardId, u64), (Step, Vec<Step>)>,
+    /// The index at which replicas differ, by the message of the violation.
+    disputes: BTreeMap<String, (ShardId, u64)>,
     /// How far each replica got in its node's current incarnation.
     applied: BTreeMap<ReplicaKey, u64>,
     /// The snapshot by which each replica's data are being replaced, as recorded on its disk. It survives a restart.
@@ -122,17 +128,52 @@ impl Logs {
 
     /// All replicas have the same state at the same index.
     fn stands(&mut self, key: ReplicaKey, index: u64, now: Step) -> Found {
-        let known = self.steps.entry((key.1, index)).or_insert(now);
+        let (known, reports) = self.steps.entry((key.1, index)).or_insert((now, Vec::new()));
+        reports.push(now);
         let found = known.contradiction(&now);
-        let name = |(node, _, replica): ReplicaKey| format!("{replica} on node{node}");
         let described = found.map(|(invariant, what)| {
             let (shard, first, second) = (key.1, name(known.reported_by), name(key));
             (invariant, format!("{shard}: {first} and {second} differ after index {index}: {what}"))
         });
         known.term = known.term.or(now.term);
         known.data = known.data.or(now.data);
+        self.disputes.extend(described.iter().map(|(_, message)| (message.clone(), (key.1, index))));
         described
     }
+
+    /// If `message` says that replicas differ, puts the odd replica and the first key that differs before it.
+    pub(super) fn blame(&self, message: &mut String, keys: &Keys) {
+        let Some(&(shard, index)) = self.disputes.get(message) else { return };
+        let (_, reports) = &self.steps[&(shard, index)];
+        let by_rolling = sides(reports, |step| Some(step.rolling));
+        let sides = if by_rolling.len() > 1 { by_rolling } else { sides(reports, |step| step.data) };
+        let [most, next, ..] = &sides[..] else { return };
+        let names = |side: &[Step]| show::list(side.iter().map(|step| name(step.reported_by)));
+        let verdict = match most.len() > next.len() {
+            true if next.len() == 1 => format!("{} is the odd replica, against {}", names(next), names(most)),
+            true => format!("{} are the odd replicas, against {}", names(next), names(most)),
+            false => format!("as many replicas agree with {} as with {}", names(most), names(next)),
+        };
+        let applier = |side: &[Step]| side.iter().find(|step| step.term.is_some()).map(|step| step.reported_by.2);
+        let key = applier(most).zip(applier(next)).and_then(|pair| keys.first_difference(shard, index, pair.into()));
+        let key = key.map_or(String::new(), |key| format!(", first at key {}", show::key(key)));
+        *message = format!("{verdict}{key}. {message}");
+    }
+}
+
+fn name((node, _, replica): ReplicaKey) -> String {
+    format!("{replica} on node{node}")
+}
+
+/// The reports that agree in `state`, one of each replica, the largest side first.
+fn sides(reports: &[Step], state: impl Fn(&Step) -> Option<u64>) -> Vec<Vec<Step>> {
+    let mut sides: BTreeMap<u64, BTreeMap<ReplicaKey, Step>> = BTreeMap::new();
+    for (state, step) in reports.iter().filter_map(|step| Some((state(step)?, step))) {
+        sides.entry(state).or_default().entry(step.reported_by).or_insert(*step);
+    }
+    let mut sides: Vec<Vec<_>> = sides.into_values().map(|side| side.into_values().collect()).collect();
+    sides.sort_by_key(|side| std::cmp::Reverse(side.len()));
+    sides
 }
 
 impl Step {
@@ -194,6 +235,16 @@ mod tests {
         assert_eq!(invariant(logs.fact(1, &applied(2, 6, 2, 60, 600))), Some(Invariant::LogMatching));
         assert_eq!(invariant(logs.fact(2, &applied(3, 6, 1, 61, 600))), Some(Invariant::Applied));
         assert_eq!(invariant(logs.fact(3, &applied(4, 6, 1, 60, 601))), Some(Invariant::Applied));
+    }
+
+    #[test]
+    fn the_odd_replica_is_the_one_against_the_majority_even_if_it_reports_first() {
+        let mut logs = Logs::default();
+        logs.fact(0, &applied(1, 6, 1, 60, 601));
+        let (_, mut message) = logs.fact(1, &applied(2, 6, 1, 60, 600)).unwrap();
+        logs.fact(2, &applied(3, 6, 1, 60, 600));
+        logs.blame(&mut message, &Keys::default());
+        assert!(message.starts_with("replica-1 on node0 is the odd replica, against replica-2"), "{message}");
     }
 
     #[test]

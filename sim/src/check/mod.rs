@@ -1,6 +1,6 @@
-//! The invariants, one in a file. E, M and A are checked on every fact during the run. L, D, V, and those of the other
-//! workloads (S, O, C) are checked after it. A run collects violations instead of stopping at the first, since the
-//! second often explains it.
+//! The invariants, one in a file. E, M, A and K, and the causes of L and D, are checked on every fact during the run.
+//! L, D, V, and those of the other workloads (S, O, C) are checked after it. A run collects violations instead of
+//! stopping at the first, since the second often explains it.
 //!
 //! Invariants of the checks themselves:
 //! - a violation names its invariant in words, and by the letter in docs/simulation.md;
@@ -14,7 +14,9 @@ pub mod down;
 pub mod durable;
 pub mod election;
 mod events;
+mod fresh;
 pub mod idle;
+mod keys;
 pub mod linear;
 pub mod log;
 pub mod matching;
@@ -31,6 +33,8 @@ pub mod set;
 pub mod settings;
 mod story;
 pub mod sums;
+mod synced;
+mod users;
 mod words;
 
 use std::{
@@ -51,8 +55,8 @@ pub use self::{
     story::{Line, Story},
 };
 use self::{
-    coverage::Coverage, election::Elections, events::Events, idle::Unfinished, log::Logs, members::Members,
-    quarantine::Quarantine, ranges::Ranges,
+    coverage::Coverage, election::Elections, events::Events, fresh::Reads, idle::Unfinished, keys::Keys, log::Logs,
+    members::Members, quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
 };
 pub use crate::invariant::Invariant;
 use crate::{history::Operation, show};
@@ -136,6 +140,10 @@ pub struct Observer(Arc<Mutex<Inner>>);
 struct Inner {
     elections: Elections,
     logs: Logs,
+    keys: Keys,
+    reads: Reads,
+    synced: Synced,
+    users: Users,
     ranges: Ranges,
     members: Members,
     quarantine: Quarantine,
@@ -176,7 +184,13 @@ impl Observer {
             inner.elections.fact(node, fact, inner.calm_since.is_some()).or_else(|| inner.logs.fact(node, fact));
         let found = found.or_else(|| inner.ranges.fact(node, fact)).or_else(|| inner.members.fact(fact));
         let found = found.or_else(|| inner.quarantine.fact(node, fact));
-        if let Some((invariant, message)) = found {
+        let at_causes = [
+            inner.keys.fact(node, fact),
+            inner.reads.fact(node, fact),
+            inner.synced.fact(node, fact),
+            inner.users.fact(node, fact),
+        ];
+        for (invariant, message) in found.into_iter().chain(at_causes.into_iter().flatten()) {
             inner.violation(Violation::new(invariant, at, message));
         }
     }
@@ -320,6 +334,7 @@ impl Observer {
         inner.ranges.lost_folder(node);
         inner.logs.lost_folder(node);
         inner.elections.lost_folder(node);
+        inner.users.lost_folder(node);
     }
 
     /// The running members of Prophet by node, according to the facts.
@@ -394,6 +409,7 @@ impl Observer {
         let mut inner = self.lock();
         inner.instant_is_over();
         let mut violations = std::mem::take(&mut inner.violations);
+        violations.iter_mut().for_each(|violation| inner.logs.blame(&mut violation.message, &inner.keys));
         let story = violations.first().map(|first| inner.events.story(first)).unwrap_or_default();
         for violation in &mut violations {
             violation.message = show::named(&violation.message, &inner.events.homes);

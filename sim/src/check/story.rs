@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use matrixkv::types::{Fact, ReplicaId, ShardId};
+use matrixkv::types::{DiskFact, Fact, ReplicaId, ShardId};
 
 use super::{
     Invariant, Violation,
@@ -18,6 +18,9 @@ const LINES_MAX: usize = 30;
 
 /// Operations in a story, the last ones.
 const OPERATIONS_MAX: usize = 10;
+
+/// Events of flushes in a story, the last ones. A node with a short journal has more of them than of all others.
+const FLUSHES_MAX: usize = 4;
 
 /// The story of a violation.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +71,9 @@ impl Events {
             candidates.push(Candidate { at: fault.at, far, text: format!("fault {}", named(&fault.text)) });
         }
         let votes = violation.invariant == Invariant::Election;
-        let is_shown = |what: &What| votes || !matches!(what, What::Fact(_, Fact::Voted { .. }));
+        let is_vote = |what: &What| matches!(what, What::Fact(_, Fact::Voted { .. }));
+        let is_shown = |what: &What| (votes || !is_vote(what)) && flusher(what).is_none();
+        candidates.extend(self.flushes(violation, &scene));
         let mut known = Known::default();
         for (at, what) in self.kept.iter().filter(|(_, what)| is_shown(what)) {
             let (Some(far), Some(text)) = (scene.before(*at), known.describe(what)) else { continue };
@@ -77,6 +82,21 @@ impl Events {
             }
         }
         Story { about: scene.about(), lines: closest(candidates) }
+    }
+
+    /// The last flushes on the node that the violation names first, or else on any node of the scene.
+    fn flushes(&self, violation: &Violation, scene: &Scene) -> Vec<Candidate> {
+        let suspect = show::nodes_in(&violation.message).next();
+        let is_meant = |node| suspect.map_or(scene.nodes.contains(&node), |suspect| suspect == node);
+        let earlier = self.kept.iter().rev().filter(|(at, _)| scene.before(*at).is_some());
+        let last = earlier.filter(|(_, what)| flusher(what).is_some_and(is_meant)).take(FLUSHES_MAX);
+        let candidate = |(at, what): &(Duration, What)| {
+            let far = scene.before(*at).filter(|_| suspect.is_none());
+            Some(Candidate { at: *at, far, text: Known::default().describe(what)? })
+        };
+        let mut flushes: Vec<_> = last.filter_map(candidate).collect();
+        flushes.reverse();
+        flushes
     }
 
     fn scene(&self, violation: &Violation) -> Scene {
@@ -122,6 +142,12 @@ impl Events {
             fault.at <= *moment && (*moment <= fault.until || last == Some(fault.at))
         })
     }
+}
+
+/// The node of an event, if that is a step of a flush.
+fn flusher(what: &What) -> Option<usize> {
+    let What::Fact(node, Fact::Disk(fact)) = what else { return None };
+    matches!(fact, DiskFact::Flushing(_) | DiskFact::Flushed(_) | DiskFact::WroteThrough(_)).then_some(*node)
 }
 
 /// An event that may be shown.

@@ -2,19 +2,19 @@
 //! snapshots, are what its rows add up to; R, second part: no two replicas of a store overlap, and every row has an
 //! owner. Looked at on the disks of nodes that have stopped, with the eyes of `matrixkv inspect`.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use matrixkv::{
     engine::{Engine, EngineError, Table, View, group_key},
     raft::GroupRow,
     shard::{KvMachine, Sums},
     store::inspect,
-    types::Shard,
+    types::{ReplicaId, Shard},
     wire::decode,
 };
 
 use super::{Invariant, matching::Kept};
-use crate::env::SimDisk;
+use crate::{env::SimDisk, show};
 
 /// Where a node of a run keeps its replicas.
 pub const STORE: &str = "/data/matrixkv/store.redb";
@@ -28,15 +28,39 @@ pub const PROPHET: &str = "/data/matrixkv/prophet.redb";
 /// The journal of Prophet's file.
 pub const PROPHET_JOURNAL: &str = "/data/matrixkv/prophet.journal";
 
-/// The contradictions on this disk, in words. Its logs are added to those in `kept`.
+/// The rows of a replica on a stopped node.
+struct Rows {
+    node: usize,
+    replica: ReplicaId,
+    machine: KvMachine,
+    by_key: BTreeMap<Vec<u8>, Sums>,
+}
+
+/// The contradictions on these disks of nodes and between them, in words.
+pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(Invariant, String)> {
+    let (mut kept, mut replicas, mut found) = (Kept::default(), Vec::new(), Vec::new());
+    for (node, disk) in disks {
+        let own = look(node, &disk, &mut kept, &mut replicas);
+        found.extend(own.into_iter().map(|(invariant, why)| (invariant, format!("node{node}: {why}"))));
+    }
+    let odd = replicas.iter().filter_map(|rows| rows.blame(&replicas)).map(|why| (Invariant::Applied, why));
+    odd.chain(found).chain(kept.judge().into_iter().map(|why| (Invariant::LogMatching, why))).collect()
+}
+
+/// The contradictions on this disk alone, in words. Its logs are added to those in `kept`.
 pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, String)> {
+    look(node, disk, kept, &mut Vec::new())
+}
+
+/// The contradictions on one disk. Its logs are added to `kept`, and its rows to `replicas`.
+fn look(node: usize, disk: &SimDisk, kept: &mut Kept, replicas: &mut Vec<Rows>) -> Vec<(Invariant, String)> {
     disk.revive();
     let (mount, mut found) = (disk.mount(), Vec::new());
     for file in [STORE, PROPHET].into_iter().filter(|file| disk.has_file(file)) {
         let looked = Engine::open(&mount, Path::new(file)).and_then(|engine| {
             let view = engine.view();
             kept.read(node, &view)?;
-            if file == STORE { judge(&view) } else { Ok(Vec::new()) }
+            if file == STORE { judge(node, &view, replicas) } else { Ok(Vec::new()) }
         });
         let unread = |error| vec![(Invariant::Applied, format!("{file} cannot be read: {error}"))];
         found.extend(looked.unwrap_or_else(unread));
@@ -45,32 +69,63 @@ pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, 
     found
 }
 
-fn judge(view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
-    let miscounted = miscounted(view)?;
+fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Invariant, String)>, EngineError> {
+    let own = read(node, view)?;
+    let miscounted: Vec<_> = own.iter().filter_map(Rows::miscount).map(|why| (Invariant::Applied, why)).collect();
+    replicas.extend(own);
     if !miscounted.is_empty() {
-        return Ok(miscounted.into_iter().map(|why| (Invariant::Applied, why)).collect());
+        return Ok(miscounted);
     }
     Ok(inspect(view)?.faults.into_iter().map(|why| (Invariant::Ranges, why)).collect())
 }
 
-/// The replicas that have counted wrong.
-fn miscounted(view: &View) -> Result<Vec<String>, EngineError> {
-    let mut wrong = Vec::new();
+/// The replicas with data, except for those whose rows are being replaced.
+fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
+    let mut replicas = Vec::new();
     for row in view.scan(Table::Group, &[], &[])? {
         let row: GroupRow = decode(&row?.1)?;
         if !row.is_initialised() {
             continue;
         }
         let machine: KvMachine = decode(&row.machine)?;
-        // Its rows are being replaced.
-        if view.get(Table::Install, &group_key(machine.shard().id))?.is_some() {
+        let Shard { id, range, .. } = machine.shard();
+        if view.get(Table::Install, &group_key(*id))?.is_some() {
             continue;
         }
-        if !machine.is_counted_right(view)? {
-            let Shard { id, range, .. } = machine.shard();
-            let (counted, rows) = (machine.sums(), Sums::count(view.scan(Table::Data, &range.start, &range.end)?)?);
-            wrong.push(format!("{} of {id} has counted {counted:?}, but its rows add up to {rows:?}", row.replica));
-        }
+        let rows = view.scan(Table::Data, &range.start, &range.end)?;
+        let sums = rows.map(|row| row.map(|(key, value)| (key.clone(), Sums::of(&key, &value))));
+        replicas.push(Rows { node, replica: row.replica, by_key: sums.collect::<Result<_, _>>()?, machine });
     }
-    Ok(wrong)
+    Ok(replicas)
+}
+
+impl Rows {
+    /// The difference between the replica's count and its rows, if there is one.
+    fn miscount(&self) -> Option<String> {
+        let (counted, rows) = (self.machine.sums(), self.by_key.values().copied().fold(Sums::default(), Sums::plus));
+        let (replica, shard) = (self.replica, self.machine.shard().id);
+        (counted != rows)
+            .then(|| format!("{replica} of {shard} has counted {counted:?}, but its rows add up to {rows:?}"))
+    }
+
+    /// If this replica has miscounted: its first key that differs from a replica whose rows do add up to that count.
+    fn blame(&self, all: &[Rows]) -> Option<String> {
+        self.miscount()?;
+        let shard = self.machine.shard().id;
+        let is_peer = |other: &&Rows| other.machine.shard().id == shard && other.machine.sums() == self.machine.sums();
+        let sound = all.iter().filter(is_peer).find(|other| other.miscount().is_none())?;
+        let keys = self.by_key.keys().chain(sound.by_key.keys());
+        let key = keys.filter(|key| self.by_key.get(*key) != sound.by_key.get(*key)).min()?;
+        let how = match (self.by_key.contains_key(key), sound.by_key.contains_key(key)) {
+            (false, _) => "lacks the row of",
+            (_, false) => "has a row that is not on",
+            _ => "has another row than",
+        };
+        let (key, odd, other) = (show::key(key), self.name(), sound.name());
+        Some(format!("{shard}, key {key}: {odd} is the odd replica: it {how} {other}"))
+    }
+
+    fn name(&self) -> String {
+        format!("{} on node{}", self.replica, self.node)
+    }
 }

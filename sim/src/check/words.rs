@@ -17,7 +17,7 @@ impl Known {
         match what {
             What::World(text) => Some(text.clone()),
             What::Fact(_, Fact::Decision(text)) if text.ends_with("operator done") => None,
-            What::Fact(_, Fact::Uses { .. }) => None,
+            What::Fact(_, Fact::Uses { .. } | Fact::UsersSent { .. }) => None,
             What::Fact(node, Fact::Decision(text)) => Some(format!("Prophet on node{node}: {text}")),
             What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
         }
@@ -54,6 +54,11 @@ impl Known {
             Fact::Destroyed { shard, replica } => format!("{replica} of {shard} is destroyed"),
             Fact::Quarantined { shard, replica, why } => format!("{replica} of {shard} is quarantined: {why}"),
             Fact::Disk(DiskFact::Failed(why)) => format!("the disk failed: {why}"),
+            Fact::Disk(DiskFact::Flushing(file)) => format!("a flush to {file} begins"),
+            Fact::Disk(DiskFact::Flushed(file)) => format!("the flush to {file} ends"),
+            Fact::Disk(DiskFact::WroteThrough(file)) => format!("a commit flushes all rows to {file} at once"),
+            Fact::Recovers { range, .. } => format!("{} go on without their majority", show::range(range)),
+            Fact::UsersKnown { hash } => format!("knows the list of users {hash:016x}"),
             fact => format!("{fact:?}"),
         };
         Some(text)

@@ -180,6 +180,10 @@ fn kind(fact: &Fact) -> (&'static str, u64) {
         Fact::Uses { .. } => ("version", 0),
         Fact::Unfinished { .. } => ("under way", 0),
         Fact::Disk(_) => ("disk", 0),
+        Fact::Logged { shard, .. } | Fact::Committed { shard, .. } | Fact::Wrote { shard, .. } => ("applied", shard.0),
+        Fact::ReadTaken { shard, .. } | Fact::ReadAnswered { shard, .. } => ("read", shard.0),
+        Fact::Recovers { .. } => ("recovers", 0),
+        Fact::UsersSent { .. } | Fact::UsersKnown { .. } => ("users", 0),
     }
 }
 

@@ -6,7 +6,7 @@ use madsim::{task::spawn, time::sleep};
 
 use super::course::{demand_full_replication, read_all, under_faults};
 use crate::{
-    check::{Invariant, converge, matching::Kept, sums},
+    check::{Invariant, converge, sums},
     cluster::{Cluster, inspector, probe, users},
     env::KillKind,
     nemesis::Tasks,
@@ -171,14 +171,9 @@ async fn stop_nodes(world: &World) {
 /// A, R and M, once more: what each replica has counted is what its rows add up to, every row has an owner, and logs
 /// match.
 fn recount(world: &World) {
-    let mut kept = Kept::default();
     // A bit that flipped may be read here for the first time.
-    for node in world.nodes_in(State::Down).into_iter().filter(|node| !world.is_spoiled(*node)) {
-        for (invariant, message) in sums::recount(node, &world.disk(node), &mut kept) {
-            world.record().violation(invariant, world.now(), format!("node{node}: {message}"));
-        }
-    }
-    for message in kept.judge() {
-        world.record().violation(Invariant::LogMatching, world.now(), message);
+    let nodes = world.nodes_in(State::Down).into_iter().filter(|node| !world.is_spoiled(*node));
+    for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
+        world.record().violation(invariant, world.now(), message);
     }
 }

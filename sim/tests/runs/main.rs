@@ -5,6 +5,7 @@
 //! One binary, so that the last long run of one file does not leave a core idle before the next begins.
 
 mod bugs;
+mod causes;
 mod crashes;
 mod links;
 mod liveness;

@@ -160,6 +160,8 @@ pub struct Group<M: Machine> {
     leader_gone_at: Option<u64>,
     /// On a follower: the last index that every replica has, by its leader.
     heard_replicated: u64,
+    /// The commit index of the last [`Fact::Committed`].
+    reported_commit: u64,
     snapshots: Snapshots,
     quorum: QuorumCheck,
     quiescence: Quiescence,
@@ -252,6 +254,8 @@ impl<M: Machine> Group<M> {
         let (replica, index, rolling) = (row.replica, row.applied, row.rolling);
         let (term, vote) = raft.store().vote();
         next_ready.facts.push(Fact::Opened { shard, replica, index, rolling, term, vote });
+        let (index, term) = (raft.raft.raft_log.last_index(), raft.raft.raft_log.last_term());
+        next_ready.facts.push(Fact::Logged { shard, replica, index, term, is_new: false });
         Ok(Group {
             shard,
             incarnation,
@@ -276,6 +280,7 @@ impl<M: Machine> Group<M> {
             read_bytes_max: u64::MAX,
             leader_gone_at: None,
             heard_replicated: 0,
+            reported_commit: 0,
             snapshots: Snapshots::default(),
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),

@@ -93,6 +93,7 @@ impl<M: Machine> Group<M> {
         self.flush_proposals();
         self.flush_reads();
         let mut out = std::mem::take(&mut self.next_ready);
+        out.facts.extend(self.new_commit());
         self.read_entries(batch.view())?;
         self.fill_snapshots(batch.view(), &mut out)?;
         let mut ready = self.raft.ready();
@@ -130,6 +131,10 @@ impl<M: Machine> Group<M> {
             self.committed.clear();
             self.install(ready.snapshot().clone(), batch, &mut out)?;
         }
+        if !ready.entries().is_empty() || !ready.snapshot().is_empty() {
+            let (term, index) = self.log_end();
+            out.facts.push(Fact::Logged { shard: self.shard, replica: self.row.replica, index, term, is_new: true });
+        }
         self.raft.mut_store().append(ready.take_entries(), batch);
         if let Some(hard) = ready.hs() {
             let (hard, before) = (hard.clone(), self.raft.store().vote());
@@ -160,6 +165,18 @@ impl<M: Machine> Group<M> {
         }
         self.outstanding = Some(ready);
         Ok(out)
+    }
+
+    /// The commit index of this leader, if it has risen. Only applied entries change the voters, so at the start of a
+    /// turn they are still those by which raft-rs has counted.
+    fn new_commit(&mut self) -> Option<Fact> {
+        let raft = &self.raft.raft;
+        let (index, term) = (raft.raft_log.committed, raft.term);
+        if index <= self.reported_commit || !self.leads() || !raft.commit_to_current_term() {
+            return None;
+        }
+        self.reported_commit = index;
+        Some(Fact::Committed { shard: self.shard, replica: self.row.replica, index, term, voters: self.voters() })
     }
 
     /// Batches queued commands into entries of at most `batch_bytes_max`, or of one command.
@@ -232,8 +249,16 @@ impl<M: Machine> Group<M> {
             bytes => decode(bytes)?,
         };
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
-        for command in commands {
-            let reply = machine.apply(decode(command)?, batch)?;
+        let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
+        for (command, bytes) in (0..).zip(commands) {
+            let reply = machine.apply(decode(bytes)?, batch)?;
+            out.facts.extend(machine.take_changes().map(|change| Fact::Wrote {
+                shard,
+                replica,
+                index,
+                command,
+                change,
+            }));
             probe!(is_change && !M::accepted(&reply), "a committed membership change is void");
             if is_change && M::accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;

@@ -53,6 +53,8 @@ impl Store {
             return;
         }
         for shard in sources {
+            let recovers = |shard: &Shard| Fact::Recovers { range: shard.range.clone(), epoch: shard.epoch };
+            self.out.facts.extend(self.replicas.descriptor(shard).map(recovers));
             self.with_group(shard, Group::commit_all);
             self.touch(shard);
         }

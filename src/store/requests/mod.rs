@@ -147,6 +147,9 @@ impl Store {
             self.reply_now(ticket, DataReply::Written);
             return Ok(());
         }
+        if op.is_read() {
+            self.out.facts.push(Fact::ReadTaken { shard, token });
+        }
         self.waiting.insert(token, Waiting { ticket, shard, op });
         Ok(())
     }
@@ -229,6 +232,9 @@ impl Store {
         // would panic over it as well.
         let read = contained(|| read(rows, op, self.next_held_view(), time))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
+        if let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied()) {
+            self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
+        }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
         let read = read.map(|reply| self.hold_view(reply, shard, rows.view));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);

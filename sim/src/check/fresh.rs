@@ -1,0 +1,79 @@
+//! L, at its cause: a read is answered from a view that has all entries which any leader had committed when the read
+//! arrived. A stale view is found even if the key has not changed meanwhile, or no client has heard of the change.
+
+use std::collections::BTreeMap;
+
+use matrixkv::types::{Fact, ShardId};
+
+use super::{Found, Invariant};
+
+/// The highest commit index of a shard, and the node whose leader has reported it.
+#[derive(Clone, Copy, Default)]
+struct Commit {
+    index: u64,
+    node: usize,
+}
+
+/// The reads that wait, with the commit index that each must see.
+#[derive(Default)]
+pub(super) struct Reads {
+    commits: BTreeMap<ShardId, Commit>,
+    /// How often each shard has lost its majority for good.
+    losses: BTreeMap<ShardId, u64>,
+    /// By node and token. A refused read stays.
+    waiting: BTreeMap<(usize, u64), Commit>,
+}
+
+impl Reads {
+    /// `node` reports `fact`.
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+        match *fact {
+            Fact::Committed { shard, index, .. } if self.commit(shard).index < index => {
+                self.commits.insert(shard, Commit { index, node });
+            }
+            // A shard of which no replica is left begins a new log.
+            Fact::Described { ref shard, .. } if shard.epoch.losses() > *self.losses.get(&shard.id).unwrap_or(&0) => {
+                self.losses.insert(shard.id, shard.epoch.losses());
+                self.commits.remove(&shard.id);
+            }
+            Fact::ReadTaken { shard, token } => drop(self.waiting.insert((node, token), self.commit(shard))),
+            Fact::ReadAnswered { shard, replica, token, applied } => {
+                let Commit { index, node: leader } =
+                    self.waiting.remove(&(node, token)).filter(|commit| applied < commit.index)?;
+                let message = format!(
+                    "{shard}: {replica} on node{node} answers a read from index {applied}, although node{leader} had \
+                     committed index {index} before the read arrived"
+                );
+                return Some((Invariant::Linearizable, message));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn commit(&self, shard: ShardId) -> Commit {
+        self.commits.get(&shard).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::ReplicaId;
+
+    use super::*;
+
+    #[test]
+    fn a_read_must_see_what_was_committed_before_it_and_nothing_later() {
+        let (shard, replica) = (ShardId(3), ReplicaId(1));
+        let committed = |index| Fact::Committed { shard, replica, index, term: 6, voters: Vec::new() };
+        let answered = |token, applied| Fact::ReadAnswered { shard, replica, token, applied };
+        let mut reads = Reads::default();
+        reads.fact(0, &committed(8));
+        reads.fact(1, &Fact::ReadTaken { shard, token: 1 });
+        reads.fact(2, &committed(9));
+        reads.fact(0, &committed(8));
+        reads.fact(1, &Fact::ReadTaken { shard, token: 2 });
+        assert_eq!(reads.fact(1, &answered(1, 8)), None);
+        assert!(reads.fact(1, &answered(2, 8)).is_some());
+    }
+}

@@ -1,0 +1,234 @@
+//! K and A, on each change of a key that a replica applies. The changes of a key form one chain, over splits, snapshots
+//! and restarts.
+//!
+//! - A: each replica finds the row that the change before has left. Otherwise it is the odd replica.
+//! - K: a version is higher than all earlier ones of its key, also after a delete and after a lost majority.
+//! - K: the time of a key's shard never goes back, and a value is removed only after its expiry.
+//! - K: a write with an id is applied once in ten minutes of that time.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use matrixkv::types::{Cause, Fact, KeyRange, ReplicaId, RowChange, RowState, ShardId};
+
+use super::{Found, Invariant};
+use crate::show;
+
+/// For so many milliseconds docs/api.md promises that a key remembers a write.
+const REMEMBERED_MILLIS: u64 = 10 * 60_000;
+
+/// The place of a change in the chain of its key. Each split and each lost majority raises the epoch's version.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    epoch_version: u64,
+    index: u64,
+    command: u32,
+}
+
+/// A change as its first reporter has applied it.
+struct Link {
+    shard: ShardId,
+    losses: u64,
+    time: u64,
+    after: RowState,
+    /// The hash of the row that each replica has left.
+    reports: Vec<(ReplicaId, u64)>,
+}
+
+/// The changes of one key.
+#[derive(Default)]
+struct Chain {
+    links: BTreeMap<Place, Link>,
+    highest_version: u64,
+    /// The shard's time at which each id was applied last.
+    ids: BTreeMap<[u8; 16], u64>,
+}
+
+/// The changes of all keys.
+#[derive(Default)]
+pub(super) struct Keys {
+    chains: BTreeMap<Bytes, Chain>,
+    /// Keys whose replica took entries for committed that may not be, with its number of losses until then.
+    recovered: Vec<(KeyRange, u64)>,
+}
+
+impl Keys {
+    /// `node` reports `fact`.
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+        match *fact {
+            Fact::Recovers { ref range, epoch } => {
+                self.recovered.push((range.clone(), epoch.losses()));
+                None
+            }
+            Fact::Wrote { shard, replica, index, command, ref change } if !self.is_doubtful(change) => {
+                let place = Place { epoch_version: change.epoch.version, index, command };
+                let chain = self.chains.entry(change.key.clone()).or_default();
+                let (invariant, what) = chain.add(shard, replica, place, change)?;
+                let key = show::key(&change.key);
+                Some((invariant, format!("{shard}, key {key}, index {index}: {replica} on node{node} {what}")))
+            }
+            _ => None,
+        }
+    }
+
+    fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
+        self.recovered.iter().any(|(range, losses)| epoch.losses() <= *losses && range.contains(key))
+    }
+
+    /// The first key of which two replicas have left different rows when they applied this entry.
+    pub(super) fn first_difference(&self, shard: ShardId, index: u64, replicas: [ReplicaId; 2]) -> Option<&Bytes> {
+        let differs = |(place, link): (&Place, &Link)| {
+            let [first, second] = replicas.map(|replica| link.reports.iter().rfind(|(by, _)| *by == replica));
+            let hash = |report: Option<&(ReplicaId, u64)>| report.map(|(_, hash)| *hash);
+            (link.shard, place.index) == (shard, index) && hash(first) != hash(second)
+        };
+        self.chains.iter().find(|(_, chain)| chain.links.iter().any(differs)).map(|(key, _)| key)
+    }
+}
+
+impl Chain {
+    /// The change of an odd replica is not added, so that the others are not measured by it.
+    fn add(&mut self, shard: ShardId, replica: ReplicaId, place: Place, change: &RowChange) -> Found {
+        let (losses, time, after) = (change.epoch.losses(), change.time, change.after);
+        // The last changes before a lost majority may be lost with it.
+        let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
+        if let Some((earlier, link)) = before.filter(|(_, link)| link.after != change.before) {
+            let (found, left) = (describe(change.before), describe(link.after));
+            let (index, shard) = (earlier.index, link.shard);
+            let what = format!("is the odd replica: it finds {found}, but index {index} of {shard} has left {left}");
+            return Some((Invariant::Applied, what));
+        }
+        let time_before = before.map(|(_, link)| link.time);
+        let is_new = self.links.last_key_value().is_none_or(|(last, _)| *last < place);
+        let link = self.links.entry(place).or_insert(Link { shard, losses, time, after, reports: Vec::new() });
+        link.reports.push((replica, after.hash));
+        if !is_new {
+            return None;
+        }
+        if time_before.is_none() {
+            self.ids.clear();
+        }
+        let broken = [judge_time(change, time_before), self.judge_id(change), self.judge_version(change)];
+        broken.into_iter().flatten().next().map(|what| (Invariant::Keys, what))
+    }
+
+    fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
+        let (version, highest) = (after.version?, self.highest_version);
+        self.highest_version = highest.max(version);
+        match cause {
+            Cause::Write { is_done: true, .. } => {
+                (version <= highest).then(|| format!("writes version {version} after version {highest}"))
+            }
+            _ => (before.version != after.version).then(|| format!("sets version {version} without a write")),
+        }
+    }
+
+    fn judge_id(&mut self, RowChange { cause, time, .. }: &RowChange) -> Option<String> {
+        let Cause::Write { id: Some(id), .. } = cause else { return None };
+        let millis = time.saturating_sub(self.ids.insert(*id, *time)?);
+        (millis <= REMEMBERED_MILLIS)
+            .then(|| format!("applies a write with an id again, {millis} ms after its first try"))
+    }
+}
+
+fn judge_time(RowChange { cause, time, before, after, .. }: &RowChange, time_before: Option<u64>) -> Option<String> {
+    if let Some(earlier) = time_before.filter(|earlier| earlier > time) {
+        return Some(format!("goes back from the shard's time {earlier} ms to {time} ms"));
+    }
+    let is_removed = *cause == Cause::Expiry && before.version.is_some() && after.version.is_none();
+    let is_early = before.expiry.is_none_or(|expiry| expiry >= *time);
+    (is_removed && is_early).then(|| format!("removes {} as expired at {time} ms", describe(*before)))
+}
+
+fn describe(RowState { hash, version, expiry }: RowState) -> String {
+    let until = expiry.map_or(String::new(), |expiry| format!(" until {expiry} ms"));
+    match version {
+        Some(version) => format!("version {version}{until} (row {hash:016x})"),
+        None if hash == 0 => "no row".into(),
+        None => format!("no value (row {hash:016x})"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::Epoch;
+
+    use super::*;
+
+    const WRITE: Cause = Cause::Write { id: None, is_done: true };
+    const NONE: RowState = RowState { hash: 0, version: None, expiry: None };
+
+    fn value(version: u64) -> RowState {
+        RowState { hash: version, version: Some(version), expiry: Some(500) }
+    }
+
+    fn change(cause: Cause, time: u64, before: RowState, after: RowState) -> RowChange {
+        RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after }
+    }
+
+    fn apply(keys: &mut Keys, replica: u64, index: u64, change: RowChange) -> Found {
+        keys.fact(0, &Fact::Wrote { shard: ShardId(3), replica: ReplicaId(replica), index, command: 0, change })
+    }
+
+    /// The first violation when one replica applies these changes.
+    fn judge<const N: usize>(changes: [RowChange; N]) -> Option<String> {
+        let mut keys = Keys::default();
+        (6..).zip(changes).find_map(|(index, change)| apply(&mut keys, 1, index, change)).map(|(_, why)| why)
+    }
+
+    #[test]
+    fn a_version_rises_over_a_delete_and_a_split() {
+        let after_split = |version| {
+            let again =
+                RowChange { epoch: Epoch { conf_ver: 1, version: 2 }, ..change(WRITE, 0, NONE, value(version)) };
+            judge([change(WRITE, 0, NONE, value(7)), change(WRITE, 0, value(7), NONE), again])
+        };
+        assert_eq!(after_split(8), None);
+        assert!(after_split(7).unwrap().ends_with("writes version 7 after version 7"));
+    }
+
+    #[test]
+    fn time_goes_on_and_a_value_stays_until_its_expiry() {
+        let removed_at =
+            |time| judge([change(WRITE, 100, NONE, value(1)), change(Cause::Expiry, time, value(1), NONE)]);
+        assert_eq!(removed_at(501), None);
+        assert!(removed_at(500).unwrap().contains("as expired"));
+        assert!(removed_at(99).unwrap().contains("goes back"));
+    }
+
+    #[test]
+    fn an_id_is_applied_once_in_ten_minutes() {
+        let once = Cause::Write { id: Some([1; 16]), is_done: true };
+        let again_at = |time| judge([change(once, 1, NONE, value(1)), change(once, time, value(1), value(2))]);
+        assert_eq!(again_at(600_002), None);
+        assert!(again_at(600_001).unwrap().contains("with an id again"));
+    }
+
+    #[test]
+    fn the_replica_that_finds_another_row_is_blamed_even_if_it_reports_first() {
+        let mut keys = Keys::default();
+        apply(&mut keys, 1, 6, change(WRITE, 0, value(1), NONE));
+        let (invariant, why) = apply(&mut keys, 2, 7, change(WRITE, 0, value(1), value(3))).unwrap();
+        assert!(invariant == Invariant::Applied && why.contains("replica-2 on node0 is the odd replica"), "{why}");
+        assert_eq!(apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(2))), None);
+        assert_eq!(keys.first_difference(ShardId(3), 7, [1, 2].map(ReplicaId)), Some(&"k".into()));
+    }
+
+    #[test]
+    fn a_lost_majority_may_lose_writes_but_repeats_no_version() {
+        let after_loss = |version| {
+            let mut keys = Keys::default();
+            apply(&mut keys, 1, 6, change(WRITE, 9, NONE, value(7)));
+            keys.fact(0, &Fact::Recovers { range: KeyRange::all(), epoch: Epoch::FIRST });
+            assert_eq!(apply(&mut keys, 2, 7, change(WRITE, 0, NONE, value(1))), None);
+            apply(
+                &mut keys,
+                3,
+                8,
+                RowChange { epoch: Epoch::FIRST.after_loss(), ..change(WRITE, 0, value(1), value(version)) },
+            )
+        };
+        assert_eq!(after_loss(8), None);
+        assert!(after_loss(2).is_some());
+    }
+}

@@ -1,0 +1,73 @@
+//! D, at its cause: when a leader counts an entry as committed, and so answers its writes, a majority of the voters has
+//! synced it. A missing sync is found without the power cut that would lose the write.
+
+use std::collections::BTreeMap;
+
+use matrixkv::{
+    raft::FIRST_INDEX,
+    types::{Fact, ReplicaId, ShardId},
+};
+
+use super::{Found, Invariant};
+use crate::show;
+
+/// The ends that the logs of all replicas have had on disk. None is forgotten, since a leader may count on an
+/// acknowledgement that is on its way while the follower loses its folder, or gets the entries of the next leader.
+#[derive(Default)]
+pub(super) struct Synced(BTreeMap<(ShardId, ReplicaId), LastIndexByTerm>);
+
+type LastIndexByTerm = BTreeMap<u64, u64>;
+
+impl Synced {
+    /// `node` reports `fact`.
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+        match *fact {
+            Fact::Logged { shard, replica, index, term, .. } => {
+                let last = self.0.entry((shard, replica)).or_default().entry(term).or_default();
+                *last = index.max(*last);
+                None
+            }
+            // A new group begins with a committed index that stands for no entry.
+            Fact::Committed { shard, replica, index, term, ref voters } if index > FIRST_INDEX => {
+                let lacking = || voters.iter().filter(|voter| !self.has(shard, **voter, index, term));
+                (2 * lacking().count() >= voters.len()).then(|| {
+                    let lacking = show::list(lacking().map(ReplicaId::to_string));
+                    let message = format!(
+                        "{shard}: {replica} on node{node} commits index {index} of term {term}, which no majority of \
+                         its {} voters has synced: not {lacking}",
+                        voters.len()
+                    );
+                    (Invariant::Durable, message)
+                })
+            }
+            _ => None,
+        }
+    }
+
+    /// One sync may cover the entry and those of a later leader behind it.
+    fn has(&self, shard: ShardId, replica: ReplicaId, index: u64, term: u64) -> bool {
+        self.0.get(&(shard, replica)).is_some_and(|ends| ends.range(term..).any(|(_, last)| *last >= index))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_commit_needs_the_entry_of_its_term_on_most_voters() {
+        let shard = ShardId(3);
+        let logged =
+            |replica, index, term| Fact::Logged { shard, replica: ReplicaId(replica), index, term, is_new: true };
+        let voters = [1, 2, 3].map(ReplicaId).to_vec();
+        let committed = Fact::Committed { shard, replica: ReplicaId(1), index: 8, term: 7, voters };
+        let mut synced = Synced::default();
+        // A shorter log, a longer one of an earlier leader, and a learner.
+        for fact in [logged(1, 8, 7), logged(2, 7, 7), logged(3, 9, 6), logged(4, 8, 7)] {
+            synced.fact(0, &fact);
+        }
+        assert!(synced.fact(0, &committed).is_some());
+        synced.fact(0, &logged(2, 8, 7));
+        assert_eq!(synced.fact(0, &committed), None);
+    }
+}
