@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
-    Request,
+    Request, Response,
     client::conn::http1::{self, SendRequest},
     header::ETAG,
 };
@@ -46,6 +46,13 @@ impl Answer {
     /// The version in the `ETag`.
     pub fn version(&self) -> Option<u64> {
         self.tag.as_ref()?.trim_matches('"').parse().ok()
+    }
+}
+
+impl From<Response<Bytes>> for Answer {
+    fn from(answer: Response<Bytes>) -> Answer {
+        let tag = answer.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(String::from);
+        Answer { status: answer.status().as_u16(), tag, body: answer.into_body() }
     }
 }
 
@@ -91,12 +98,23 @@ impl Connection {
         header: Option<(&str, &str)>,
         body: &[u8],
     ) -> Result<Answer, RequestError> {
+        self.exchange(method, path, header.as_slice(), body).await.map(Answer::from)
+    }
+
+    /// As [`Self::request`], with any headers, and with all headers of the answer.
+    pub async fn exchange(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Response<Bytes>, RequestError> {
         // Only a connection that was closed before this proves that nothing has left.
         self.sender.ready().await.map_err(|error| RequestError::NotSent(error.to_string()))?;
         let request = Request::builder().method(method).uri(path).header("host", &self.host);
         let authorization = self.authorization.as_deref().map(|token| ("authorization", token));
-        let request =
-            header.into_iter().chain(authorization).fold(request, |request, (name, value)| request.header(name, value));
+        let headers = headers.iter().copied().chain(authorization);
+        let request = headers.fold(request, |request, (name, value)| request.header(name, value));
         let request = request
             .body(Full::new(Bytes::copy_from_slice(body)))
             .map_err(|error| RequestError::NotSent(error.to_string()))?;
@@ -104,10 +122,9 @@ impl Connection {
         let answer = self.sender.send_request(request).await.map_err(|error| {
             if error.is_canceled() { RequestError::NotSent(error.to_string()) } else { lost(error.to_string()) }
         })?;
-        let status = answer.status().as_u16();
-        let tag = answer.headers().get(ETAG).and_then(|tag| tag.to_str().ok()).map(String::from);
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        Ok(Answer { status, tag, body: body.map_err(|error| lost(error.to_string()))?.to_bytes() })
+        let (head, body) = answer.into_parts();
+        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+        Ok(Response::from_parts(head, body.map_err(|error| lost(error.to_string()))?.to_bytes()))
     }
 }
 
