@@ -43,6 +43,8 @@ pub enum Invariant {
     Administration,
     /// K: the versions of a key rise, it stays until its expiry, and a write with an id is applied once.
     Keys,
+    /// Each answer is one that the documentation allows for its request.
+    Answer,
 }
 
 impl Invariant {
@@ -71,6 +73,7 @@ impl Invariant {
             Invariant::Rights => "wrong rights of a user",
             Invariant::Administration => "wrong answer to an administrator",
             Invariant::Keys => "wrong version, expiry or retry of a key",
+            Invariant::Answer => "wrong answer",
         }
     }
 
@@ -96,6 +99,7 @@ impl Invariant {
             Invariant::Rights => "rights",
             Invariant::Administration => "administration",
             Invariant::Keys => "K",
+            Invariant::Answer => "answer",
         }
     }
 }

@@ -19,7 +19,9 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-pub use workload::{CHURN_KEYS, MONOTONIC_KEYS_MAX, USUAL_ANSWER, Workload, elements_of_set};
+pub use workload::{
+    CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, USUAL_ANSWER, Workload, elements_of_set, leases,
+};
 
 use crate::span;
 
@@ -212,6 +214,18 @@ pub struct Knobs {
     /// The workloads beside the registers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub workloads: BTreeSet<Workload>,
+    /// Which of the registers' clients read, and which write.
+    #[serde(default)]
+    pub mix: Mix,
+    /// Whether those clients export shards too.
+    #[serde(default)]
+    pub exports: bool,
+    /// Whether they stop pausing for a moment at splits, snapshots and elections.
+    #[serde(default)]
+    pub bursts: bool,
+    /// Whether one client goes on alone for twelve minutes after a run of the usual length.
+    #[serde(default)]
+    pub ages: bool,
     /// Whether the nodes begin with an older build. Each has the new one from its second start on, but for the third.
     #[serde(default)]
     pub old_builds: bool,
@@ -293,6 +307,11 @@ pub(crate) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
 impl Knobs {
     /// The knobs of `seed`.
     pub fn draw(seed: u64) -> Self {
+        Self::draw_plain(seed).with_drawn_load()
+    }
+
+    /// The same with the plain load that scenarios begin from: five keys at least, which each client reads and writes.
+    pub fn draw_plain(seed: u64) -> Self {
         let mut world = seeded_rng(seed, "world");
         let nodes = PROPHET_NODES + world.between(1, 2) as usize;
         let keys = world.between(5, 30) as usize;
@@ -379,6 +398,10 @@ impl Knobs {
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
             workloads: draw_workloads(seed, !old_builds),
+            mix: Mix::Both,
+            exports: false,
+            bursts: false,
+            ages: false,
             old_builds,
             // Older builds refuse most of it.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
@@ -393,7 +416,7 @@ impl Knobs {
 
     /// The knobs of `seed` for real processes: what only a simulated disk bears is left out.
     pub fn draw_real(seed: u64) -> Self {
-        let drawn = Knobs::draw(seed);
+        let drawn = Knobs::draw_plain(seed);
         let mut down = seeded_rng(seed, "real down-times");
         Knobs {
             nodes: 5,
@@ -658,7 +681,7 @@ fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Workload> {
     let mut rng = seeded_rng(seed, "workloads");
     let mut workloads = match rng.below(16) {
         0..8 => BTreeSet::new(),
-        15 => Workload::ALL.iter().copied().collect(),
+        15 => BTreeSet::from([Workload::Set, Workload::Monotonic, Workload::Churn]),
         _ => BTreeSet::from([pick(&mut rng, &[Workload::Set, Workload::Monotonic, Workload::Churn])]),
     };
     if has_redis {
@@ -710,7 +733,7 @@ mod tests {
     #[test]
     fn half_of_the_seeds_have_the_counter_alone_and_few_have_everything() {
         let seeds = |count: usize| (0..1000).filter(|seed| draw_workloads(*seed, true).len() == count).count();
-        assert!((400..600).contains(&seeds(1)) && (30..100).contains(&seeds(Workload::ALL.len())));
+        assert!((400..600).contains(&seeds(1)) && (30..100).contains(&seeds(4)));
     }
 
     #[test]

@@ -30,6 +30,15 @@ pub enum Act {
     Export,
     /// Delete it.
     Delete,
+    /// Export its shard, with pauses of so many milliseconds between the first pages.
+    ExportSlowly(u64),
+}
+
+impl Act {
+    /// Whether it changes nothing.
+    pub fn is_read(self) -> bool {
+        matches!(self, Act::Get | Act::Scan(_) | Act::Export | Act::ExportSlowly(_))
+    }
 }
 
 /// One request of a client, and how long it waits before.
@@ -107,6 +116,7 @@ impl fmt::Display for Step {
             Act::Swap(bytes) => write!(f, "node{node}: swap {key} for {bytes} bytes"),
             Act::Scan(keys) => write!(f, "node{node}: scan {keys} from {key}"),
             Act::Export => write!(f, "node{node}: export from {key}"),
+            Act::ExportSlowly(millis) => write!(f, "node{node}: export from {key} with pauses of {millis} ms"),
             Act::Delete => write!(f, "node{node}: delete {key}"),
         }
     }
@@ -138,6 +148,9 @@ impl FromStr for Step {
             ["swap", key, "for", bytes, "bytes"] => (Act::Swap(number(bytes)?), key),
             ["scan", keys, "from", key] => (Act::Scan(number(keys)?), key),
             ["export", "from", key] => (Act::Export, key),
+            ["export", "from", key, "with", "pauses", "of", millis, "ms"] => {
+                (Act::ExportSlowly(millis.parse().map_err(|_| wrong())?), key)
+            }
             ["delete", key] => (Act::Delete, key),
             _ => return Err(wrong()),
         };
@@ -186,7 +199,7 @@ mod tests {
     fn a_step_reads_as_it_was_written() {
         let (rest, think) = (Duration::from_nanos(5_000_000_001), Duration::from_millis(20));
         let writes = [Act::Set(4000), Act::SetFor(9, 700), Act::SetOnce(9), Act::Append(9), Act::Swap(40), Act::Delete];
-        for act in writes.into_iter().chain([Act::Get, Act::Scan(7), Act::Export]) {
+        for act in writes.into_iter().chain([Act::Get, Act::Scan(7), Act::Export, Act::ExportSlowly(50)]) {
             for (rest, think) in [(rest, think), (rest, Duration::ZERO), (Duration::ZERO, think)] {
                 let step = Step { rest, think, node: 4, act, key: 17 };
                 assert_eq!(step.to_string().parse(), Ok(step));

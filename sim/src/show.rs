@@ -42,9 +42,9 @@ pub fn text(text: &str) -> String {
     }
 }
 
-/// A key of any bytes, as [`text`] shows it.
-pub fn key(key: &[u8]) -> String {
-    text(&String::from_utf8_lossy(key))
+/// The same of any bytes.
+pub fn bytes(bytes: &[u8]) -> String {
+    text(&String::from_utf8_lossy(bytes))
 }
 
 /// A list for people: `a, b and c`.

@@ -19,11 +19,14 @@ use matrixkv::probe::{self, Probe};
 use crate::{
     plan::Profile,
     record::{Counters, Reaches},
-    run::{FAULTY_MINORITIES, Options, Report, RunResult, Verdict, run},
+    run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
 };
 
 /// From how many seeds on every kind of fault must have happened.
 const SEEDS_TO_JUDGE: u64 = 100;
+
+/// From how many ordinary seeds on every probe must have been reached. The rarest come in one seed of a hundred.
+const SEEDS_TO_REACH_ALL: u64 = 500;
 
 /// How often a sweep without a terminal prints its progress.
 const LINE_PERIOD: Duration = Duration::from_secs(10);
@@ -135,6 +138,12 @@ impl Sums {
                 complaints.push("no minority ever failed for good".into());
             }
         }
+        let is_ordinary = *profile == Profile::all() && self.simulated.as_secs() >= self.seeds * LENGTH.as_secs();
+        if is_ordinary && self.seeds >= SEEDS_TO_REACH_ALL {
+            let never =
+                |Probe { situation, file, line }| format!("no seed reached this probe: {situation} ({file}:{line})");
+            complaints.extend(self.unreached().into_iter().map(never));
+        }
         let (done, all) = self.counters.operations();
         if done * 2 < all {
             complaints.push(format!("only {done} of {all} operations were done"));
@@ -237,5 +246,20 @@ mod tests {
         sums.counters.add(REFUSED, 1);
         assert_eq!(sums.complaints(&Profile::all()), ["only 10 of 21 operations were done"]);
         assert_eq!(Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all()).len(), Fault::kinds().len() + 1);
+    }
+
+    #[test]
+    fn a_long_sweep_of_ordinary_seeds_must_reach_every_probe() {
+        let mut sums =
+            Sums { seeds: SEEDS_TO_REACH_ALL, simulated: LENGTH * SEEDS_TO_REACH_ALL as u32, ..Sums::default() };
+        Fault::kinds().iter().for_each(|kind| sums.counters.fault(kind.name));
+        sums.counters.add(FAULTY_MINORITIES, 1);
+        let probes = probe::declared();
+        let (last, others) = probes.split_last().expect("the server has probes");
+        others.iter().for_each(|probe| sums.counters.probe(probe.situation, 1));
+        let complaints = sums.complaints(&Profile::all());
+        assert!(matches!(&complaints[..], [only] if only.contains(last.situation)), "{complaints:?}");
+        sums.counters.probe(last.situation, 1);
+        assert_eq!(sums.complaints(&Profile::all()), [""; 0]);
     }
 }

@@ -22,6 +22,8 @@ pub struct Events {
     ranges: Vec<(Duration, ShardId, KeyRange)>,
     versions: BTreeMap<ShardId, u64>,
     pub(super) homes: Homes,
+    /// The versions that operations read or named, in words, by process and by the time of the request.
+    pub(super) tags: BTreeMap<(u64, Duration), String>,
 }
 
 /// An event.

@@ -64,7 +64,7 @@ impl Keys {
                 let place = Place { epoch_version: change.epoch.version, index, command };
                 let chain = self.chains.entry(change.key.clone()).or_default();
                 let (invariant, what) = chain.add(shard, replica, place, change)?;
-                let key = show::key(&change.key);
+                let key = show::bytes(&change.key);
                 Some((invariant, format!("{shard}, key {key}, index {index}: {replica} on node{node} {what}")))
             }
             _ => None,

@@ -156,7 +156,7 @@ impl Logs {
         };
         let applier = |side: &[Step]| side.iter().find(|step| step.term.is_some()).map(|step| step.reported_by.2);
         let key = applier(most).zip(applier(next)).and_then(|pair| keys.first_difference(shard, index, pair.into()));
-        let key = key.map_or(String::new(), |key| format!(", first at key {}", show::key(key)));
+        let key = key.map_or(String::new(), |key| format!(", first at key {}", show::bytes(key)));
         *message = format!("{verdict}{key}. {message}");
     }
 }

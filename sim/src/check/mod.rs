@@ -21,6 +21,7 @@ pub mod linear;
 pub mod log;
 pub mod matching;
 pub mod members;
+pub mod model;
 mod moment;
 pub mod order;
 pub mod progress;
@@ -63,6 +64,12 @@ use crate::{history::Operation, show};
 
 /// Violations of an invariant that are kept; a broken run can have one for each entry.
 const VIOLATIONS_MAX: usize = 8;
+
+/// In a calm cluster a new leader has committed its first entry after this time.
+const FIRST_COMMIT: Duration = Duration::from_millis(500);
+
+/// The beginnings of the faults that only keep nodes from hearing each other.
+const CUTS: [&str; 5] = ["cut-", "isolate:", "split:", "swizzle:", "flapping:"];
 
 /// Something that must not be.
 #[derive(Clone, Debug)]
@@ -150,6 +157,8 @@ struct Inner {
     unfinished: Unfinished,
     /// Since when the cluster is fully replicated and calm, if it is.
     calm_since: Option<Duration>,
+    /// When a replica won an election the last time.
+    elected_at: Duration,
     /// Faults that wait for a moment.
     waiting: Vec<(Moment, oneshot::Sender<usize>)>,
     tally: Tally,
@@ -175,6 +184,9 @@ impl Observer {
         }
         inner.last_seen = at;
         inner.count(fact);
+        if matches!(fact, Fact::BecameLeader { .. }) {
+            inner.elected_at = at;
+        }
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
         let inner = &mut *inner;
@@ -258,6 +270,11 @@ impl Observer {
         self.lock().events.homes.insert(store, node);
     }
 
+    /// The operation that `process` began at `asked_at` read or named a version, which a report shows in these words.
+    pub fn tag(&self, process: u64, asked_at: Duration, words: String) {
+        self.lock().events.tags.insert((process, asked_at), words);
+    }
+
     /// A key in words, with the shard that has it now.
     pub fn key(&self, key: &str) -> String {
         let inner = self.lock();
@@ -306,6 +323,21 @@ impl Observer {
     /// Whether the cluster has been fully replicated and calm since `at`, so that every request must be done.
     pub fn is_calm_since(&self, at: Duration) -> bool {
         self.lock().calm_since.is_some_and(|since| since <= at)
+    }
+
+    /// Since when the cluster is calm and each leader has been at work, if it is calm.
+    pub fn steady_since(&self) -> Option<Duration> {
+        let inner = self.lock();
+        inner.calm_since.map(|since| since.max(inner.elected_at + FIRST_COMMIT))
+    }
+
+    /// Whether no fault since `since` can have delayed `node` itself, or its connections to clients.
+    pub fn is_unharmed(&self, node: usize, since: Duration) -> bool {
+        let spares = |text: &str| {
+            let is_cut = CUTS.iter().any(|kind| text.starts_with(kind));
+            is_cut || show::nodes_in(text).next().is_some() && show::nodes_in(text).all(|named| named != node)
+        };
+        self.lock().events.faults.iter().all(|fault| fault.until + FIRST_COMMIT < since || spares(&fault.text))
     }
 
     /// Whether anything was violated so far.

@@ -59,11 +59,9 @@ impl Events {
         let mut candidates = Vec::new();
         let first = violation.operations.len().saturating_sub(OPERATIONS_MAX);
         for one in &violation.operations[first..] {
-            candidates.push(Candidate {
-                at: Duration::from_nanos(one.invoke_time),
-                far: None,
-                text: format!("> {}", line(one)),
-            });
+            let at = Duration::from_nanos(one.invoke_time);
+            let tag = self.tags.get(&(one.process, at)).map_or(String::new(), |tag| format!(" ({tag})"));
+            candidates.push(Candidate { at, far: None, text: format!("> {}{tag}", line(one)) });
         }
         for fault in &self.faults {
             let Some(far) = scene.before(fault.at) else { continue };
@@ -260,6 +258,7 @@ mod tests {
         let lines = format!("{}1 set a\n1 ok\n3 get\n3 ok", "4 get\n4 fail\n".repeat(3));
         let operations = operations(&history("k", &lines)).unwrap().split_off(3);
         let at = secs(8);
+        events.tags.insert((3, at), "ETag: \"17\"".into());
         let violation = Violation { operations, ..Violation::new(Invariant::Linearizable, at, "it is gone".into()) };
         let story = events.story(&violation);
         assert_eq!(story.about, "shard 1 on node1");
@@ -268,6 +267,10 @@ mod tests {
             assert!(texts.contains(&there), "{there}: {texts:#?}");
         }
         assert_eq!(texts.iter().filter(|text| text.starts_with("> ")).count(), 2, "{texts:#?}");
+        assert!(
+            texts.iter().any(|text| text.starts_with("> client 3") && text.ends_with("(ETag: \"17\")")),
+            "{texts:#?}"
+        );
         assert!(
             !texts.iter().any(|text| text.contains("node2") || text.contains("term 12") || *text == "fault later"),
             "{texts:#?}"

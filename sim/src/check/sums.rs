@@ -121,7 +121,7 @@ impl Rows {
             (_, false) => "has a row that is not on",
             _ => "has another row than",
         };
-        let (key, odd, other) = (show::key(key), self.name(), sound.name());
+        let (key, odd, other) = (show::bytes(key), self.name(), sound.name());
         Some(format!("{shard}, key {key}: {odd} is the odd replica: it {how} {other}"))
     }
 

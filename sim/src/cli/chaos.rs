@@ -110,7 +110,9 @@ impl Chaos {
         knobs.old_builds = self.old_server.is_some();
         if !knobs.has_redis() {
             knobs.speaks_redis = false;
-            knobs.workloads.remove(&Workload::Counter);
+            knobs
+                .workloads
+                .retain(|workload| !matches!(workload, Workload::Counter | Workload::Leases | Workload::Commands));
         }
         // The real processes have no users.
         knobs.has_users = false;

@@ -42,6 +42,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// The world of the clients' connections.
     type Env: Env;
 
+    /// Whether time is simulated, so that no stall of this machine delays an answer.
+    const IS_SIMULATED: bool = false;
+
     /// The world of client `number`.
     fn client_env(&self, number: usize) -> Self::Env;
 
@@ -134,6 +137,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 
 impl Cluster for World {
     type Env = SimEnv;
+
+    const IS_SIMULATED: bool = true;
 
     fn client_env(&self, number: usize) -> SimEnv {
         self.env(FIRST_CLIENT + number)

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{KeyShape, Knobs, Links, Transport};
+use super::{KeyShape, Knobs, Links, Mix, Transport};
 use crate::show::{list, time};
 
 impl fmt::Display for Knobs {
@@ -47,6 +47,13 @@ impl Knobs {
         let (think, deadline) = (time(self.think_max), time(self.request_deadline));
         write!(f, "  load     {clients} clients on {keys} keys{shape}, values up to {value_bytes_max} bytes, ")?;
         write!(f, "pauses up to {think}, deadline {deadline}, {requests_max} requests at once in a node")?;
+        f.write_str(match self.mix {
+            Mix::Both => "",
+            Mix::Divided => "; each only reads or only writes",
+            Mix::Writes => "; they only write",
+            Mix::Reads => "; they soon only read",
+        })?;
+        f.write_str(if self.bursts { "; bursts without pauses" } else { "" })?;
         if !self.workloads.is_empty() {
             write!(f, "; beside them {}", list(self.workloads.iter().map(|workload| workload.name().to_owned())))?;
         }

@@ -1,10 +1,11 @@
-//! The workloads that a seed chooses beside the registers, and their sizes.
+//! The load that a seed chooses: the workloads beside the registers and their sizes, contention, and the mix of reads
+//! and writes.
 
 use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::Knobs;
+use super::{Knobs, pick, seeded_rng, sparse_pause};
 
 /// About how long an answer takes; a client pauses for half of its longest pause.
 pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
@@ -14,6 +15,12 @@ pub const MONOTONIC_KEYS_MAX: usize = 12;
 
 /// Keys of the workload `churn`.
 pub const CHURN_KEYS: usize = 2;
+
+/// Keys that a client of the workload `commands` uses at a time.
+pub const COMMAND_KEYS: usize = 2;
+
+/// Bytes of large values that all clients together write in a simulated second, about. More take most of a run's time.
+const LARGE_BYTES_MAX: f64 = 600_000.0;
 
 /// Elements that a client of the workload `set` adds.
 const ELEMENTS: u64 = 40;
@@ -36,6 +43,54 @@ pub enum Workload {
     Churn,
     /// A number that is added to, over the Redis protocol.
     Counter,
+    /// Keys with a lifetime that are written once.
+    Leases,
+    /// Every command on keys, over each protocol, in pipelines and transactions too.
+    Commands,
+}
+
+/// The requests of the registers' clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mix {
+    /// Each reads and writes through any node.
+    #[default]
+    Both,
+    /// Each only reads or only writes, and through one node.
+    Divided,
+    /// All only write, so no read wakes a shard or corrects a route.
+    Writes,
+    /// After a few writes all only read, so no write commits the entries of earlier leaders.
+    Reads,
+}
+
+impl Knobs {
+    /// These knobs with the load that ordinary seeds have and scenarios choose for themselves.
+    pub(super) fn with_drawn_load(mut self) -> Self {
+        let mut rng = seeded_rng(self.seed, "further load");
+        self.exports = rng.chance(0.7);
+        self.mix = pick(&mut rng, &[[Mix::Both; 4], [Mix::Both, Mix::Divided, Mix::Writes, Mix::Reads]].concat());
+        if self.has_redis() {
+            self.workloads.insert(Workload::Commands);
+            self.workloads.extend(rng.chance(0.6).then_some(Workload::Leases));
+        }
+        if rng.chance(0.2) {
+            self.keys = rng.between(1, 2) as usize;
+            self.shards = self.shards.min(self.keys);
+            self.clients = rng.between(8, 16) as usize;
+            self.think_max = sparse_pause(self.clients);
+            self.bursts = true;
+            self.mix = pick(&mut rng, &[Mix::Both, Mix::Both, Mix::Divided]);
+            self.large_value_bytes = 0;
+        }
+        // Minutes are cheap where shards are few and quiet.
+        let is_cheap = self.shard_capacity > 1024 && self.quiet_after_ticks > 0;
+        self.ages = is_cheap && self.has_redis() && !self.is_overloaded_on_purpose() && rng.chance(0.25);
+        // About one request in fifty writes a large value.
+        let large_values = self.clients as f64 / (self.think_max / 2 + USUAL_ANSWER).as_secs_f64() / 50.0;
+        self.large_value_bytes = self.large_value_bytes.min((LARGE_BYTES_MAX / large_values) as usize);
+        self
+    }
 }
 
 impl Workload {
@@ -49,6 +104,8 @@ impl Workload {
             Workload::Monotonic => "monotonic",
             Workload::Churn => "churn",
             Workload::Counter => "counter",
+            Workload::Leases => "leases",
+            Workload::Commands => "commands",
         }
     }
 
@@ -59,6 +116,8 @@ impl Workload {
             Workload::Monotonic => 3,
             Workload::Churn => 3,
             Workload::Counter => 3,
+            Workload::Leases => 1,
+            Workload::Commands => 2,
         }
     }
 
@@ -69,6 +128,9 @@ impl Workload {
             Workload::Monotonic => MONOTONIC_KEYS_MAX,
             Workload::Churn => CHURN_KEYS,
             Workload::Counter => 1,
+            Workload::Leases => leases(knobs) as usize,
+            // A key that was given up may stay.
+            Workload::Commands => 2 * self.clients() * COMMAND_KEYS,
         }
     }
 }
@@ -76,6 +138,11 @@ impl Workload {
 /// Elements that each client of the workload `set` adds.
 pub fn elements_of_set(knobs: &Knobs) -> u64 {
     if knobs.shard_capacity <= TINY { ELEMENTS_OF_TINY_SHARDS } else { ELEMENTS }
+}
+
+/// Keys that the workload `leases` writes.
+pub fn leases(knobs: &Knobs) -> u64 {
+    if knobs.shard_capacity <= TINY { 12 } else { ELEMENTS }
 }
 
 impl fmt::Display for Workload {

@@ -31,6 +31,8 @@ pub struct Record {
     history: Arc<Mutex<Vec<Event>>>,
     /// Events with a time that has not come, by time and process.
     later: Arc<Mutex<BTreeMap<(u64, u64), Event>>>,
+    /// Events that were written down after their time.
+    earlier: Arc<Mutex<Vec<Event>>>,
     /// Values with a lifetime: when each was acknowledged, and for how long it lives.
     lifetimes: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
     look: Arc<Mutex<Option<Look>>>,
@@ -96,6 +98,11 @@ impl Record {
     /// This event happens at its own time, which has not come.
     pub fn event_later(&self, event: Event) {
         lock(&self.later).insert((event.time, event.process), event);
+    }
+
+    /// This operation took place at the times of its events, which are over. Only the complete history has it.
+    pub fn operation_earlier(&self, asked: Event, answered: Event) {
+        lock(&self.earlier).extend([asked, answered]);
     }
 
     /// A write of `value` was acknowledged at `now`; the key is removed after `lifetime`.
@@ -169,6 +176,14 @@ impl Record {
 
     /// Takes out the history.
     pub fn take_history(&self) -> Vec<Event> {
-        std::mem::take(&mut *lock(&self.history))
+        let earlier = std::mem::take(&mut *lock(&self.earlier));
+        // Such an operation overlaps all others of its first and its last instant.
+        let (asked, answered): (Vec<_>, Vec<_>) =
+            earlier.into_iter().partition(|event| event.event_type == EventType::Invoke);
+        let mut history = asked;
+        history.append(&mut lock(&self.history));
+        history.extend(answered);
+        history.sort_by_key(|event| event.time);
+        history
     }
 }

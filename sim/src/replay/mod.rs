@@ -206,7 +206,7 @@ mod tests {
 
     /// A short run in which a node dies, messages are lost, and a value tries to end the script.
     fn recorded(transport: Transport) -> Report {
-        let knobs = Knobs { transport, ..Knobs::draw(3) };
+        let knobs = Knobs { transport, ..Knobs::draw_plain(3) };
         let (at, lasts) = (Duration::from_secs(4), Duration::from_secs(2));
         // A machine without power reports nothing to its peers.
         let kill_kind: Fault = match transport {

@@ -7,6 +7,7 @@ use super::liveness::{demand_service, wait_for_faulty_minority};
 use crate::{
     check::Invariant,
     cluster::{Cluster, probe},
+    knobs::Workload,
     nemesis::Nemesis,
     plan::Plan,
     show, workload,
@@ -84,5 +85,29 @@ pub(crate) async fn read_all(cluster: &impl Cluster, reader: usize, when: &str) 
             cluster.record().violation(Invariant::Converged, cluster.now(), message);
             None
         }
+    }
+}
+
+/// The commands on all keys, where clients use every command. They may remove all keys, so nothing is read afterwards.
+pub(crate) async fn list_all_keys(cluster: &impl Cluster) {
+    if !cluster.knobs().workloads.contains(&Workload::Commands) {
+        return;
+    }
+    let (number, bound) = (cluster.knobs().clients, Duration::from_secs(20));
+    let judged = cluster.spawn(number, workload::judge_all_keys(cluster.clone(), number, cluster.now() + bound));
+    if let Err(why) = judged.await.unwrap_or_else(Err) {
+        cluster.record().violation(Invariant::Converged, cluster.now(), format!("for {} {why}", show::time(bound)));
+    }
+}
+
+/// The promises that take minutes, in the calm cluster of a run that asks for them.
+pub(crate) async fn age(cluster: &impl Cluster, plan: &Plan) {
+    if !cluster.knobs().ages || plan.end_at < super::LENGTH {
+        return;
+    }
+    let number = cluster.knobs().clients;
+    match cluster.spawn(number, workload::age(cluster.clone(), number)).await.unwrap_or_else(Err) {
+        Ok(()) => cluster.record().count("runs of twelve minutes", 1),
+        Err(why) => cluster.record().violation(Invariant::Answer, cluster.now(), why),
     }
 }

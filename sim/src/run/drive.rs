@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use madsim::{task::spawn, time::sleep};
 
-use super::course::{demand_full_replication, read_all, under_faults};
+use super::course::{age, demand_full_replication, list_all_keys, read_all, under_faults};
 use crate::{
     check::{Invariant, converge, sums},
     cluster::{Cluster, inspector, probe, users},
@@ -13,6 +13,7 @@ use crate::{
     plan::Plan,
     show,
     target::Target,
+    workload,
     world::{State, World},
 };
 
@@ -46,6 +47,9 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     if knobs.is_inspected {
         spawn(inspector::inspect(world.clone(), plan.end_at));
     }
+    if knobs.bursts {
+        spawn(workload::bursts(world.clone(), plan.end_at));
+    }
     let converged = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
     if converged {
         if let Some(tenancy) = tenancy {
@@ -55,12 +59,14 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
         demand_everything_everywhere(world).await;
         demand_nothing_under_way(world).await;
+        age(world, plan).await;
     }
     let reads_from = if converged { read_all(world, 0, "all nodes are up").await } else { None };
     world.report_stores_down();
     world.record().observer.set_calm(None);
     if reads_from.is_some() && audit(world, plan).await {
         lose_a_leader(world).await;
+        list_all_keys(world).await;
     }
     if converged {
         stop_nodes(world).await;

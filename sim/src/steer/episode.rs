@@ -96,7 +96,7 @@ pub fn starts(plan: &Plan) -> Vec<Duration> {
 
 /// The knobs of `seed`, changed so that the cluster gets through an episode in its time.
 pub fn knobs(seed: u64) -> Knobs {
-    let drawn = Knobs::draw(seed);
+    let drawn = Knobs::draw_plain(seed);
     let millis = Duration::from_millis;
     Knobs {
         starts: vec![Duration::ZERO; drawn.nodes],

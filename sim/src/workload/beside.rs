@@ -1,4 +1,4 @@
-//! The clients of the workloads beside the registers: each drives an [`Asker`].
+//! The clients of the workloads beside the registers: each drives an [`Asker`], but for those of [`commands`].
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use matrixkv::types::Rng;
 use super::{
     Asker,
     client::{BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
+    commands, lifetime,
 };
 use crate::{
     cluster::Cluster,
@@ -24,17 +25,20 @@ struct Beside<G: Cluster> {
 /// The clients of the knob `workloads`, by number, each as a task that works until the end of the plan.
 pub fn clients_beside<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl Future<Output = ()> + Send + use<G>)> {
     let (knobs, until) = (cluster.knobs(), plan.end_at);
-    let askers = knobs.workloads.iter().flat_map(|workload| {
-        let askers = workload.askers(knobs).into_iter().enumerate();
-        askers.map(move |(place, asker)| (*workload, seeded_rng(knobs.seed, &format!("{workload} {place}")), asker))
-    });
+    let places = knobs.workloads.iter().flat_map(|workload| (0..workload.clients()).map(|place| (*workload, place)));
     // Behind the readers' numbers and the watcher's.
     let numbers = knobs.clients + READERS + 1..;
-    let clients = numbers.zip(askers).map(|(number, (workload, rng, asker))| {
-        let cluster = cluster.clone();
+    let clients = numbers.zip(places).map(|(number, (workload, place))| {
+        let (cluster, clocks) = (cluster.clone(), lifetime::fast_clocks(plan));
+        let rng = seeded_rng(knobs.seed, &format!("{workload} {place}"));
+        let asker = workload.askers(knobs).into_iter().nth(place);
         let work = async move {
-            let client = Client::new(cluster, number);
-            Beside { workload, asker, rng, client }.work(until).await
+            let mut client = Client::new(cluster, number);
+            client.clocks = clocks;
+            match asker {
+                Some(asker) => Beside { workload, asker, rng, client }.work(until).await,
+                None => commands::work(client, place, rng, until).await,
+            }
         };
         (number, work)
     });

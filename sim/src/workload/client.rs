@@ -1,7 +1,9 @@
 //! A client of the nodes: the connections that it keeps, and what it writes into the history.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
+use bytes::Bytes;
+use http::Response;
 use matrixkv::{
     client::http::{Answer, Connection, RequestError},
     env::{Env, within},
@@ -9,15 +11,22 @@ use matrixkv::{
 
 use super::resp;
 use crate::{
-    check::Invariant,
+    check::{
+        Invariant,
+        model::{FastClocks, Timing},
+    },
     cluster::Cluster,
     foreign::Program,
     history::{Event, EventType, Function, Value},
     record::{DONE, REFUSED, UNKNOWN},
+    show,
 };
 
 /// How much longer than the request deadline a client waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(2);
+
+/// How much later than the node's own limit an answer may arrive: the way of request and answer, with a lost piece.
+const TRAVEL_MAX: Duration = Duration::from_secs(1);
 
 /// How long the first request of a client waits at most.
 pub(super) const FIRST_PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -70,12 +79,12 @@ pub(super) struct Client<G: Cluster> {
     /// Process numbers that are used up.
     processes: u64,
     written: u64,
-    /// Whether the clocks of all nodes run right.
-    pub are_clocks_right: bool,
+    /// The clocks of nodes that run ahead.
+    pub clocks: FastClocks,
     /// By node, with when each was used last.
     connections: BTreeMap<usize, (Connection, Duration)>,
-    /// The same, for the Redis protocol.
-    pub redis: BTreeMap<usize, Used<G::Env>>,
+    /// The same, for the Redis protocol. The lock only lets a task hold `&self` while it waits: streams are not `Sync`.
+    redis: Mutex<BTreeMap<usize, Used<G::Env>>>,
     /// The program that speaks with a store that is not MatrixKV.
     pub program: Option<Program>,
 }
@@ -91,7 +100,16 @@ impl Ask {
 
 impl<G: Cluster> Client<G> {
     pub fn new(cluster: G, number: usize) -> Self {
-        let env = cluster.client_env(number);
+        Self::on_machine(cluster.client_env(number), cluster, number)
+    }
+
+    /// The `nth` further client on this one's machine, with connections and values of its own. It has no processes.
+    pub fn twin(&self, nth: usize) -> Self {
+        let twin = Self::on_machine(self.env.clone(), self.cluster.clone(), self.number);
+        Client { written: (nth as u64 + 1) * 10_000, clocks: self.clocks.clone(), ..twin }
+    }
+
+    fn on_machine(env: G::Env, cluster: G, number: usize) -> Self {
         let process = number as u64;
         let (processes, connections) = (1, BTreeMap::new());
         Client {
@@ -101,9 +119,9 @@ impl<G: Cluster> Client<G> {
             process,
             processes,
             written: 0,
-            are_clocks_right: true,
+            clocks: FastClocks::default(),
             connections,
-            redis: BTreeMap::new(),
+            redis: Mutex::default(),
             program: None,
         }
     }
@@ -141,6 +159,36 @@ impl<G: Cluster> Client<G> {
         }
     }
 
+    /// V: a node that no fault has harmed answers within `limit`, whatever happens to the others. The answer to a
+    /// request has just come, or the client has given up.
+    pub fn demand_in_time(&self, node: usize, asked_at: Duration, limit: Duration, what: impl Fn() -> String) {
+        let (record, now) = (self.cluster.record(), self.cluster.now());
+        let is_late = G::IS_SIMULATED && now - asked_at > limit + TRAVEL_MAX;
+        if is_late && self.cluster.nodes_up().contains(&node) && record.observer.is_unharmed(node, asked_at) {
+            let (what, waited, limit) = (what(), show::time(now - asked_at), show::time(limit));
+            let message = format!("node{node} has not answered {what} for {waited}, and must within {limit}");
+            record.violation(Invariant::Converged, now, message);
+        }
+    }
+
+    /// The bounds of lifetimes, as of now.
+    pub fn timing(&self) -> Timing {
+        // The leader looks at each tick, and the removal is committed like any write.
+        let grace = self.cluster.knobs().tick * 2 + Duration::from_millis(400);
+        Timing { clocks: self.clocks.clone(), steady_since: self.cluster.record().observer.steady_since(), grace }
+    }
+
+    /// The connection to `node` for the Redis protocol, if there is one that can be used.
+    pub fn take_redis(&mut self, node: usize) -> Option<resp::Connection<<G::Env as Env>::Stream>> {
+        let kept = self.redis.get_mut().expect("it is never locked").remove(&node);
+        kept.filter(|(_, used)| !self.may_be_broken(*used)).map(|(connection, _)| connection)
+    }
+
+    /// Keeps a connection that was used just now.
+    pub fn keep_redis(&mut self, node: usize, connection: resp::Connection<<G::Env as Env>::Stream>) {
+        self.redis.get_mut().expect("it is never locked").insert(node, (connection, self.cluster.now()));
+    }
+
     pub fn write_down(&self, event_type: EventType, node: usize, ask: &Ask, value: Value) {
         self.cluster.record().event(Event {
             process: self.process,
@@ -163,14 +211,26 @@ impl<G: Cluster> Client<G> {
         header: Option<(&str, &str)>,
         body: &[u8],
     ) -> Option<Result<Answer, RequestError>> {
+        Some(self.request(node, method, path, header.as_slice(), body).await?.map(Answer::from))
+    }
+
+    /// As [`Self::send`], with any headers, and with all headers of the answer.
+    pub async fn request(
+        &mut self,
+        node: usize,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Option<Result<Response<Bytes>, RequestError>> {
         let used = self.connections.get(&node).map(|(_, used)| *used);
         let is_old = used.is_some_and(|used| self.may_be_broken(used));
         if is_old {
             self.connections.remove(&node);
         }
-        match self.try_to_send(node, method, path, header, body).await {
+        match self.try_to_send(node, method, path, headers, body).await {
             Some(Err(RequestError::NotSent(_))) if used.is_some() && !is_old => {
-                self.try_to_send(node, method, path, header, body).await
+                self.try_to_send(node, method, path, headers, body).await
             }
             answer => answer,
         }
@@ -190,14 +250,20 @@ impl<G: Cluster> Client<G> {
         async move { within(&env, patience, answer).await }
     }
 
+    /// The same for requests that ask each shard in turn.
+    pub async fn in_time_for_all_shards<T>(&self, answer: impl Future<Output = T>) -> Option<T> {
+        let shards = self.cluster.record().observer.shards() as u32;
+        within(&self.env, self.cluster.knobs().request_deadline + PATIENCE + PATIENCE / 4 * shards, answer).await
+    }
+
     async fn try_to_send(
         &mut self,
         node: usize,
         method: &str,
         path: &str,
-        header: Option<(&str, &str)>,
+        headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Option<Result<Answer, RequestError>> {
+    ) -> Option<Result<Response<Bytes>, RequestError>> {
         let env = self.env.clone();
         let connection = self.connections.remove(&node).map(|(connection, _)| connection);
         let answer = async {
@@ -205,7 +271,7 @@ impl<G: Cluster> Client<G> {
                 Some(connection) => connection,
                 None => Connection::open(&env, &self.cluster.client_address(node)).await?,
             };
-            let answer = connection.request_with(method, path, header, body).await?;
+            let answer = connection.exchange(method, path, headers, body).await?;
             Ok::<_, RequestError>((connection, answer))
         };
         let answered = self.in_time(answer).await?;

@@ -1,5 +1,7 @@
 //! Exports the registers of a shard through a node, page by page, while others write them and the shard splits and
-//! moves. All rows are of the moment of the first page, so none may have been written after it.
+//! moves. All rows are of the moment of the first page, so the history has a get of each key during that request.
+
+use std::{ops::Range, time::Duration};
 
 use matrixkv::http::{
     export::{Next, Page, path},
@@ -8,57 +10,110 @@ use matrixkv::http::{
 
 use super::{
     client::{Client, Observed},
-    scan::{Reading, Rows},
+    scan::{Rows, wrong},
 };
-use crate::{check::Invariant, cluster::Cluster};
+use crate::{
+    check::Invariant,
+    cluster::Cluster,
+    history::{Event, EventType, Function, Value},
+};
 
 /// Bytes of a page: few, so that a shard takes several.
-const PAGE_BYTES: u32 = 300;
+const PAGE_BYTES: u32 = 30;
 
-/// Exports the registers from the `first` on, as far as their shard goes.
-pub(super) async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize) -> Observed {
-    let knobs = client.cluster.knobs();
-    let asked = (first..knobs.keys).map(|key| knobs.key(key)).collect();
-    let from = knobs.key(first);
-    let reading = Reading::begin(client, node, asked);
-    let found = export(client, node, &from).await;
-    reading.end(client, "an export", found)
+/// The pages after which a slow export pauses.
+const PAUSES: usize = 5;
+
+/// A store gives a view up after 100 ticks without a request.
+const PAUSE_TICKS_MAX: u32 = 40;
+
+/// The reason why a store that holds as many views as it may refuses another export.
+const TOO_MANY: &str = "too many exports";
+
+/// Exports the registers from the `first` on, as far as their shard goes, with `pause` between the first pages.
+pub(super) async fn export_some(
+    client: &mut Client<impl Cluster>,
+    node: usize,
+    first: usize,
+    pause: Duration,
+) -> Observed {
+    let (from, asked_at) = (client.cluster.knobs().key(first), client.cluster.now());
+    let failure = export(client, node, first, pause).await.err();
+    let answered = if failure.is_none() { Observed::Done(None) } else { Observed::Refused };
+    client.count(&answered);
+    // A cluster with older builds knows no exports.
+    if let Some(why) = failure.filter(|why| !why.contains(TOO_MANY) && !client.cluster.knobs().old_builds) {
+        let observer = &client.cluster.record().observer;
+        client.demand_done(asked_at, node, &answered, || format!("an export from {}: {why}", observer.key(&from)));
+    }
+    answered
 }
 
-/// The rows, and the end of the shard's keys if it has one.
-async fn export(client: &mut Client<impl Cluster>, node: usize, from: &str) -> Result<(Rows, Option<String>), String> {
-    let mut rows = Rows::new();
-    let first = page(client, node, &escape(from.as_bytes()), None).await?;
-    let events = client.cluster.record().events();
-    add(&mut rows, from, &first.rows)?;
-    let mut next = first.next;
-    while let Some(Next { from, view }) = next {
-        let page = page(client, node, &from, Some(&view)).await?;
-        add(&mut rows, &plain(&from), &page.rows)?;
-        client.cluster.record().count("later pages of exports", 1);
-        next = page.next;
+async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Result<(), String> {
+    let (cluster, mut rows) = (client.cluster.clone(), Rows::new());
+    let (record, from, asked_at) = (cluster.record(), cluster.knobs().key(first), cluster.now());
+    let opening = page(client, node, &escape(from.as_bytes()), None).await?;
+    let (moment, events) = (asked_at..cluster.now(), record.events());
+    add(&mut rows, &from, &opening, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+    let (mut next, mut pauses) = (opening.next, 0..PAUSES);
+    let mut failure = None;
+    while let Some(Next { from, view }) = &next {
+        if !pause.is_zero() && pauses.next().is_some() {
+            cluster.sleep(pause.min(cluster.knobs().tick * PAUSE_TICKS_MAX)).await;
+        }
+        let later = page(client, node, from, Some(view)).await;
+        let Ok(later) = later.map_err(|why| failure = Some(why)) else { break };
+        add(&mut rows, &plain(from), &later, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+        record.count("later pages of exports", 1);
+        next = later.next;
     }
-    let record = client.cluster.record();
-    record.count("exports done", 1);
     if let Some(key) = record.written_after(events, &rows) {
         let key = record.observer.key(&key);
         let message = format!("an export through node{node} has a value of {key} that was written after it began");
-        record.violation(Invariant::Linearizable, client.cluster.now(), message);
+        record.violation(Invariant::Linearizable, cluster.now(), message);
     }
-    Ok((rows, Some(plain(&first.end)).filter(|end| !end.is_empty())))
+    // The pages of an export that broke off count too.
+    let end = plain(&next.map_or(opening.end, |next| next.from));
+    let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));
+    for key in keys.take_while(|key| end.is_empty() || *key < end) {
+        write_down(client, node, &moment, rows.remove(&key), key);
+    }
+    record.count("exports done", failure.is_none().into());
+    failure.map_or(Ok(()), Err)
 }
 
+fn write_down(
+    client: &mut Client<impl Cluster>,
+    node: usize,
+    moment: &Range<Duration>,
+    found: Option<String>,
+    key: String,
+) {
+    let (process, node) = (client.new_process(), Some(node as u64));
+    let time = moment.start.as_nanos() as u64;
+    let asked =
+        Event { process, event_type: EventType::Invoke, f: Function::Get, key, value: Value::Text(None), time, node };
+    let time = moment.end.as_nanos() as u64;
+    let answered = Event { event_type: EventType::Ok, value: Value::Text(found), time, ..asked.clone() };
+    client.cluster.record().operation_earlier(asked, answered);
+}
+
+/// Only keys and values of another workload are no UTF-8.
 fn plain(escaped: &str) -> String {
-    let bytes = unescape(escaped).expect("an answer has no other escapes");
-    String::from_utf8(bytes).expect("clients write no other keys")
+    String::from_utf8_lossy(&unescape(escaped).expect("an answer has no other escapes")).into_owned()
 }
 
-/// Adds the lines of a page that begins at `from`.
-fn add(rows: &mut Rows, from: &str, lines: &str) -> Result<(), String> {
-    for line in lines.lines() {
+/// Adds the lines of a page that begins at `from`, of an export that ends at the escaped key `end`.
+fn add(rows: &mut Rows, from: &str, page: &Page, end: &str) -> Result<(), String> {
+    if page.end != end {
+        return Err(format!("ends at {end:?}, and in a later page at {:?}", page.end));
+    }
+    let end = plain(page.next.as_ref().map_or(end, |next| &next.from));
+    for line in page.rows.lines() {
         let (key, value) = line.split_once('\t').ok_or_else(|| format!("has a line without a TAB: {line:?}"))?;
         let key = plain(key);
-        if *key < *from || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
+        let is_in_range = *from <= *key && (end.is_empty() || key < end);
+        if !is_in_range || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
             return Err(format!("returns {key:?} out of order or out of range"));
         }
         rows.insert(key, plain(value));
@@ -68,9 +123,8 @@ fn add(rows: &mut Rows, from: &str, lines: &str) -> Result<(), String> {
 
 async fn page(client: &mut Client<impl Cluster>, node: usize, from: &str, view: Option<&str>) -> Result<Page, String> {
     match client.send(node, "GET", &path(from, view, PAGE_BYTES), None, &[]).await {
-        Some(Ok(answer)) if answer.status == 200 => {
-            serde_json::from_slice(&answer.body).map_err(|error| format!("cannot be read: {error}"))
-        }
+        Some(Ok(answer)) if answer.status == 200 => serde_json::from_slice(&answer.body)
+            .map_err(|error| wrong(client, node, "an export", format!("cannot be read: {error}"))),
         Some(Ok(answer)) => Err(format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
         Some(Err(error)) => Err(error.to_string()),
         None => Err("no answer in time".into()),

@@ -160,7 +160,7 @@ pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: St
 /// The request that `store` has instead of `act`.
 pub(super) fn plain(store: &ForeignStore, act: Act) -> Act {
     match act {
-        Act::Scan(_) | Act::Export => Act::Get,
+        Act::Scan(_) | Act::Export | Act::ExportSlowly(_) => Act::Get,
         Act::SetFor(bytes, _) | Act::SetOnce(bytes) | Act::Append(bytes) => Act::Set(bytes),
         Act::Swap(bytes) if !store.file.has(Function::Cas) => Act::Set(bytes),
         Act::Delete if !store.file.has(Function::Delete) => Act::Set(1),

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use super::client::{Ask, Client, Observed};
 use crate::{
-    check::Invariant,
+    check::{Invariant, model::FastClocks},
     cluster::Cluster,
+    fault::Fault,
     history::{Event, EventType, Function, Value},
+    plan::{Plan, Timed},
     show,
 };
 
@@ -18,38 +20,77 @@ pub(super) const MILLIS_MAX: u64 = 1500;
 /// In a calm cluster a key may stay for so much longer than its lifetime, and a quarter of it.
 const GRACE: Duration = Duration::from_secs(2);
 
+/// How much later than planned a fault may act.
+const TIMER: Duration = Duration::from_millis(5);
+
 /// `ask` is sent now. If it limits a lifetime, the value may be removed from the end of that on.
 pub(super) fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
     let Some(lifetime) = ask.lifetime else { return };
-    // A clock that is wrong may remove the key at any time.
-    let earliest = if client.are_clocks_right { lifetime } else { Duration::ZERO };
+    let now = client.cluster.now();
+    let earliest = lifetime.saturating_sub(client.clocks.gain(now, now + lifetime));
     let event = Event {
         process: client.new_process(),
         event_type: EventType::Invoke,
         f: Function::Cas,
         key: ask.key.clone(),
         value: Value::Pair([ask.value.clone(), None]),
-        time: (client.cluster.now() + earliest).as_nanos() as u64,
+        time: (now + earliest).as_nanos() as u64,
         node: None,
     };
     client.cluster.record().event_later(event);
 }
 
-/// V, fourth part: in a calm cluster a value is gone soon after its lifetime.
+/// The clocks that the faults of `plan` make run ahead.
+pub(super) fn fast_clocks(plan: &Plan) -> FastClocks {
+    let gain = |fault: &Fault| match fault {
+        Fault::ClockJump(jump) => Some(jump.by),
+        Fault::ClockDrift(drift) => Some(drift.lasts * u32::try_from(drift.millionths).ok()? / 1_000_000),
+        _ => None,
+    };
+    // The faults of a second phase begin when the cluster is ready for them.
+    let acts = |timed: &Timed| match &plan.liveness {
+        Some(liveness) if timed.at >= liveness.from => timed.at..Duration::MAX,
+        _ => timed.at..timed.at + timed.fault.lasts() + TIMER,
+    };
+    FastClocks(plan.faults.iter().filter_map(|timed| Some((acts(timed), gain(&timed.fault)?))).collect())
+}
+
+/// Notes the lifetime of a write, or judges the value of a read.
 pub(super) fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observed, asked_at: Duration) {
-    let (record, now) = (client.cluster.record(), client.cluster.now());
     match (answered, ask.lifetime, &ask.value) {
-        (Observed::Done(_), Some(lifetime), Some(value)) => record.note_lifetime(value, now, lifetime),
-        (Observed::Done(Some(found)), None, _) => {
-            let Some((written, lifetime)) = record.lifetime(found) else { return };
-            let grace = lifetime + lifetime / 4 + GRACE;
-            if asked_at > written + grace && record.observer.is_calm_since(asked_at - grace) {
-                let (key, age) = (record.observer.key(&ask.key), show::time(asked_at - written));
-                let message =
-                    format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));
-                record.violation(Invariant::Converged, now, message);
-            }
+        (Observed::Done(_), Some(lifetime), Some(value)) => {
+            client.cluster.record().note_lifetime(value, client.cluster.now(), lifetime);
         }
+        (Observed::Done(Some(found)), None, _) => judge_found(client, &ask.key, found, asked_at),
         _ => {}
+    }
+}
+
+/// V, fourth part: in a calm cluster a value is gone soon after its lifetime, and at once if no shard got a new leader.
+pub(super) fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
+    let (record, timing) = (client.cluster.record(), client.timing());
+    let Some((written, lifetime)) = record.lifetime(found) else { return };
+    let grace = lifetime + lifetime / 4 + GRACE;
+    let is_late = asked_at > written + grace && record.observer.is_calm_since(asked_at - grace);
+    if is_late || timing.steady_since.is_some_and(|steady| asked_at > written.max(steady) + lifetime + timing.grace) {
+        let (key, age) = (record.observer.key(key), show::time(asked_at - written));
+        let message =
+            format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));
+        record.violation(Invariant::Converged, client.cluster.now(), message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{fault::ClockJump, target::Target};
+
+    #[test]
+    fn a_jump_shortens_only_the_lifetimes_that_it_falls_into() {
+        let secs = Duration::from_secs;
+        let plan = Plan::empty(secs(60)).with(secs(10), ClockJump { node: Target::Node(1), by: secs(3) });
+        assert!(plan.has_wrong_clocks());
+        let gains = [(0, 9), (9, 11), (11, 60)].map(|(from, until)| fast_clocks(&plan).gain(secs(from), secs(until)));
+        assert_eq!(gains, [secs(0), secs(3), secs(0)]);
     }
 }

@@ -9,14 +9,19 @@
 //!
 //! Another workload is a file with an [`Asker`] for each of its clients, a checker, and a line in each `match` below.
 
+mod ageing;
+mod all_keys;
 mod beside;
+mod burst;
 mod churn;
 mod client;
+mod commands;
 mod counter;
 mod etcd;
 mod export;
 mod foreign;
 mod foreign_reply;
+mod lease;
 mod lifetime;
 mod monotonic;
 mod once;
@@ -32,7 +37,10 @@ use std::time::Duration;
 
 use matrixkv::types::Rng;
 
+pub use ageing::age;
+pub use all_keys::judge_all_keys;
 pub use beside::clients_beside;
+pub use burst::bursts;
 pub use foreign::answers;
 pub use registers::{clients, read_all, serve_all};
 
@@ -60,6 +68,8 @@ impl Workload {
             Workload::Monotonic => monotonic::PREFIX,
             Workload::Churn => churn::PREFIX,
             Workload::Counter => counter::PREFIX,
+            Workload::Leases => lease::PREFIX,
+            Workload::Commands => commands::PREFIX,
         }
     }
 
@@ -69,7 +79,7 @@ impl Workload {
             Workload::Set => Invariant::Set,
             Workload::Monotonic => Invariant::Order,
             Workload::Churn => Invariant::Comeback,
-            Workload::Counter => Invariant::Linearizable,
+            Workload::Counter | Workload::Leases | Workload::Commands => Invariant::Linearizable,
         }
     }
 
@@ -79,8 +89,10 @@ impl Workload {
             Workload::Set => elements::check(history, self.prefix(), reads_from),
             Workload::Monotonic => order::check(history, self.prefix()),
             Workload::Churn => comeback::check(history, self.prefix()),
-            // The check of linearizability, which every key has, knows adds.
-            Workload::Counter => Ok(Vec::new()),
+            // The check of linearizability, which every key has, knows adds and the ends of lifetimes.
+            Workload::Counter | Workload::Leases => Ok(Vec::new()),
+            // Its clients judge each answer at once.
+            Workload::Commands => Ok(Vec::new()),
         }
     }
 
@@ -88,6 +100,8 @@ impl Workload {
     fn pause_max(self, knobs: &Knobs) -> Duration {
         match self {
             Workload::Set => set::PAUSE_MAX,
+            Workload::Leases => lease::pause_max(knobs),
+            Workload::Commands => commands::PAUSE_MAX,
             Workload::Monotonic | Workload::Churn | Workload::Counter => fair_pause(knobs),
         }
     }
@@ -98,6 +112,8 @@ impl Workload {
             Workload::Monotonic => monotonic::askers(),
             Workload::Churn => churn::askers(),
             Workload::Counter => counter::askers(),
+            Workload::Leases => lease::askers(knobs),
+            Workload::Commands => return Vec::new(),
         };
         assert_eq!(askers.len(), self.clients(), "{self}: as many machines as were counted");
         askers
@@ -107,7 +123,10 @@ impl Workload {
 /// The longest pause of clients that never end: however many they are, all together ask for about a tenth of what those
 /// of the registers do, since a run should not take longer for them.
 fn fair_pause(knobs: &Knobs) -> Duration {
-    let endless = knobs.workloads.iter().filter(|workload| **workload != Workload::Set);
+    let endless = knobs
+        .workloads
+        .iter()
+        .filter(|workload| matches!(workload, Workload::Monotonic | Workload::Churn | Workload::Counter));
     let beside: usize = endless.map(|workload| workload.clients()).sum();
     (knobs.think_max + USUAL_ANSWER) * (10 * beside) as u32 / knobs.clients as u32
 }

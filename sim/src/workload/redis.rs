@@ -1,6 +1,8 @@
 //! Clients of registers that speak the Redis protocol.
 
+use bytes::Bytes;
 use matrixkv::{client::http::RequestError, env::Env};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     client::{Ask, Client, Observed},
@@ -23,12 +25,12 @@ pub(super) async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, as
             (Observed::Done(text), String::new())
         }
         Ok(Reply::Number(sum)) if ask.f == Function::Add => (Observed::Done(Some(sum)), String::new()),
-        Ok(Reply::Done | Reply::Number(_)) => (Observed::Done(None), String::new()),
+        Ok(Reply::Status(_) | Reply::Number(_)) => (Observed::Done(None), String::new()),
         Ok(Reply::Error(why)) => {
             let did_not_happen = ["LOADING ", "NOTDONE ", "ERR "].iter().any(|name| why.starts_with(name));
             (if did_not_happen { Observed::Refused } else { Observed::Unknown }, why)
         }
-        Ok(Reply::Nonsense(line)) => (Observed::Unknown, line),
+        Ok(other) => (Observed::Unknown, other.to_string()),
         Err(error @ RequestError::NotSent(_)) => (Observed::Refused, error.to_string()),
         Err(error) => (Observed::Unknown, error.to_string()),
     }
@@ -39,9 +41,10 @@ pub(super) async fn ask_foreign<G: Cluster>(client: &mut Client<G>, node: usize,
     match request(client, node, ask).await {
         Ok(Reply::Text(None)) if ask.f == Function::Cas => ForeignReply::Unmet,
         Ok(Reply::Text(Some(found))) => ForeignReply::Done(Some(String::from_utf8_lossy(&found).into_owned())),
-        Ok(Reply::Text(None) | Reply::Done | Reply::Number(_)) => ForeignReply::Done(None),
+        Ok(Reply::Text(None) | Reply::Status(_) | Reply::Number(_)) => ForeignReply::Done(None),
         Ok(Reply::Error(why)) => ForeignReply::Error(why),
         Ok(Reply::Nonsense(line)) => ForeignReply::Nonsense(format!("{line:?}, which is not the Redis protocol")),
+        Ok(other) => ForeignReply::Nonsense(format!("{other}, which is no reply to this command")),
         Err(error) => error.into(),
     }
 }
@@ -66,26 +69,64 @@ async fn request<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> 
 }
 
 async fn send<G: Cluster>(client: &mut Client<G>, node: usize, args: &[&[u8]]) -> Result<Reply, RequestError> {
-    let kept = client.redis.remove(&node).filter(|(_, used)| !client.may_be_broken(*used));
-    let (env, address) = (client.env.clone(), client.cluster.redis_address(node));
-    let has_users = client.cluster.knobs().has_users;
+    let kept = client.take_redis(node);
     let asking = async {
         let mut connection = match kept {
-            Some((connection, _)) => connection,
-            None => {
-                let not_sent = |error: std::io::Error| RequestError::NotSent(error.to_string());
-                let mut connection = Connection::new(env.connect(&address).await.map_err(not_sent)?);
-                if has_users {
-                    connection.ask(&users::greeting()).await?;
-                }
-                connection
-            }
+            Some(connection) => connection,
+            None => connect(client, node).await?,
         };
         let reply = connection.ask(args).await?;
         Ok((connection, reply))
     };
     let answered = client.in_time(asking).await;
     let (connection, reply) = answered.unwrap_or_else(|| Err(RequestError::Lost("no answer in time".into())))?;
-    client.redis.insert(node, (connection, client.cluster.now()));
+    client.keep_redis(node, connection);
     Ok(reply)
+}
+
+/// A new connection to `node`, with the token of the clients.
+pub(super) fn connect<G: Cluster>(
+    client: &Client<G>,
+    node: usize,
+) -> impl Future<Output = Result<Connection<<G::Env as Env>::Stream>, RequestError>> + use<G> {
+    let (env, address) = (client.env.clone(), client.cluster.redis_address(node));
+    let has_users = client.cluster.knobs().has_users;
+    async move {
+        let not_sent = |error: std::io::Error| RequestError::NotSent(error.to_string());
+        let mut connection = Connection::new(env.connect(&address).await.map_err(not_sent)?);
+        if has_users {
+            connection.ask(&users::greeting()).await?;
+        }
+        Ok(connection)
+    }
+}
+
+/// The keys that match `pattern`: by `SCAN` with `count`, or else by `KEYS`. The error is the reply that had none.
+pub(super) async fn all_keys(
+    connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin>,
+    pattern: &str,
+    count: Option<u64>,
+) -> Result<Vec<Bytes>, Reply> {
+    let lost = |error: RequestError| Reply::Error(format!("UNKNOWN {error}"));
+    let texts = |reply: &Reply| {
+        let Reply::List(Some(keys)) = reply else { return None };
+        keys.iter().map(|key| if let Reply::Text(text) = key { text.clone() } else { None }).collect::<Option<Vec<_>>>()
+    };
+    let Some(count) = count.map(|count| count.to_string()) else {
+        let reply = connection.ask(&[b"KEYS", pattern.as_bytes()]).await.map_err(lost)?;
+        return texts(&reply).ok_or(reply);
+    };
+    let (mut keys, mut cursor) = (Vec::new(), Bytes::from("0"));
+    loop {
+        let words =
+            [b"SCAN", &cursor[..], b"MATCH", pattern.as_bytes(), b"COUNT", count.as_bytes(), b"TYPE", b"string"];
+        let reply = connection.ask(&words).await.map_err(lost)?;
+        let Reply::List(Some(parts)) = &reply else { return Err(reply) };
+        let [Reply::Text(Some(next)), page] = &parts[..] else { return Err(reply) };
+        keys.extend(texts(page).ok_or_else(|| reply.clone())?);
+        if next == "0" {
+            return Ok(keys);
+        }
+        cursor = next.clone();
+    }
 }

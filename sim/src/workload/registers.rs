@@ -16,15 +16,15 @@ use super::{
 use crate::{
     cluster::Cluster,
     history::Function,
-    knobs::{Knobs, seeded_rng},
+    knobs::{Knobs, Mix, pick, seeded_rng},
     plan::Plan,
     script::{Act, Step},
 };
 
 /// Where the requests of a client come from.
 enum Source {
-    /// A random generator, and whether the client has asked before.
-    Random(Rng, bool),
+    /// A random generator, and how often the client has asked before.
+    Random(Rng, u64),
     /// A list.
     Script(VecDeque<Step>),
 }
@@ -36,7 +36,7 @@ pub fn clients<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl Future<
         let cluster = cluster.clone();
         let source = Source::of(plan, cluster.knobs(), number);
         let mut client = Client::new(cluster, number);
-        client.are_clocks_right = !plan.has_wrong_clocks();
+        client.clocks = lifetime::fast_clocks(plan);
         (number, async move { client.work(source, until).await })
     });
     clients.collect()
@@ -75,7 +75,7 @@ pub async fn serve_all<G: Cluster>(
 impl Source {
     fn of(plan: &Plan, knobs: &Knobs, client: usize) -> Self {
         match &plan.scripts {
-            None => Source::Random(seeded_rng(knobs.seed, &format!("client {client}")), false),
+            None => Source::Random(seeded_rng(knobs.seed, &format!("client {client}")), 0),
             Some(scripts) => {
                 let own = scripts.iter().filter(|script| script.client == client);
                 Source::Script(own.flat_map(|script| script.asks.iter().copied()).collect())
@@ -84,15 +84,36 @@ impl Source {
     }
 
     /// The next request; `None` at the end of a script.
-    fn next(&mut self, knobs: &Knobs, last_was_done: bool) -> Option<Step> {
+    fn next(&mut self, knobs: &Knobs, client: usize, last_was_done: bool) -> Option<Step> {
         match self {
             Source::Script(steps) => steps.pop_front(),
             Source::Random(rng, asked) => {
-                Some(draw(knobs, rng, std::mem::replace(asked, true).then_some(last_was_done)))
+                let (last_was_done, only_reads) =
+                    ((*asked > 0).then_some(last_was_done), only_reads(knobs.mix, client, *asked));
+                *asked += 1;
+                let mut steps = std::iter::repeat_with(|| draw(knobs, rng, last_was_done));
+                // A swap reads too.
+                let fits =
+                    |act: Act| only_reads.is_none_or(|reads| act.is_read() == reads && !matches!(act, Act::Swap(_)));
+                let step = steps.find(|step| fits(step.act))?;
+                Some(if knobs.mix == Mix::Divided { Step { node: client % knobs.nodes, ..step } } else { step })
             }
         }
     }
 }
+
+/// Whether a client that has asked so often reads and does not write, or the other way round; `None` if it does both.
+fn only_reads(mix: Mix, client: usize, asked: u64) -> Option<bool> {
+    match mix {
+        Mix::Both => None,
+        Mix::Divided => Some(client % 2 == 1),
+        Mix::Writes => Some(false),
+        Mix::Reads => Some(asked >= FIRST_WRITES),
+    }
+}
+
+/// The writes with which a client begins that only reads later.
+const FIRST_WRITES: u64 = 10;
 
 /// One scan in this many reads. One empty value in this many writes, one with a lifetime, one in several copies, and
 /// one large one where there are large ones.
@@ -114,6 +135,9 @@ fn draw(knobs: &Knobs, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
     let appends = knobs.has_redis() && knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
     let act = match rng.below(10) {
         0..5 if rng.below(SELDOM) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
+        0..5 if knobs.exports && rng.below(SELDOM) == 0 => {
+            Act::ExportSlowly(pick(rng, &[0, 0, 0, 20, 20, 200, 200, 3000]))
+        }
         0..5 => Act::Get,
         5 => Act::Delete,
         6 => Act::Swap(rng.between(1, knobs.value_bytes_max as u64) as usize),
@@ -133,7 +157,7 @@ fn draw(knobs: &Knobs, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
 impl<G: Cluster> Client<G> {
     async fn work(mut self, mut source: Source, until: Duration) {
         let mut last_was_done = true;
-        while let Some(mut step) = source.next(self.cluster.knobs(), last_was_done) {
+        while let Some(mut step) = source.next(self.cluster.knobs(), self.number, last_was_done) {
             if let Some(store) = self.cluster.foreign() {
                 step.act = foreign::plain(&store, step.act);
             }
@@ -149,7 +173,10 @@ impl<G: Cluster> Client<G> {
             let number = self.cluster.record().asks(self.number, step, self.cluster.now());
             let answered = match step.act {
                 Act::Scan(count) => scan::read_some(&mut self, step.node, step.key, count).await,
-                Act::Export => export::export_some(&mut self, step.node, step.key).await,
+                Act::Export => export::export_some(&mut self, step.node, step.key, Duration::ZERO).await,
+                Act::ExportSlowly(millis) => {
+                    export::export_some(&mut self, step.node, step.key, Duration::from_millis(millis)).await
+                }
                 Act::Get => self.operate(step.node, &self.ask(Function::Get, &step, None)).await,
                 Act::Swap(bytes) => {
                     let new = self.new_value(bytes);

@@ -7,11 +7,16 @@ use std::{
     time::Duration,
 };
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::client::{BACK_OFF, Client, Observed};
+use super::{
+    client::{BACK_OFF, Client, Observed},
+    lease, lifetime,
+};
 use crate::{
+    check::Invariant,
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
     knobs::Workload,
@@ -27,7 +32,10 @@ pub(super) type Rows = BTreeMap<String, String>;
 
 /// Reads the keys of all workloads through each node that runs, trying again until `until`.
 pub(super) async fn read_all(client: &mut Client<impl Cluster>, until: Duration) -> Result<(), String> {
-    for workload in client.cluster.knobs().workloads.clone() {
+    // The keys of that workload are not in the history.
+    for workload in
+        client.cluster.knobs().workloads.clone().into_iter().filter(|workload| *workload != Workload::Commands)
+    {
         for node in client.cluster.nodes_up() {
             while let Err(why) = read(client, workload, node).await {
                 if client.cluster.now() >= until {
@@ -43,7 +51,7 @@ pub(super) async fn read_all(client: &mut Client<impl Cluster>, until: Duration)
 
 async fn read(client: &mut Client<impl Cluster>, workload: Workload, node: usize) -> Result<(), String> {
     let prefix = workload.prefix();
-    let asked = client.cluster.record().keys_asked(prefix);
+    let (asked, asked_at) = (client.cluster.record().keys_asked(prefix), client.cluster.now());
     write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
     let rows = scan(client, prefix, node).await.inspect_err(|_| {
         write_down(client, node, |_| EventType::Fail, &asked, &Rows::new());
@@ -52,7 +60,11 @@ async fn read(client: &mut Client<impl Cluster>, workload: Workload, node: usize
     let beyond = rows.keys().filter(|key| !asked.contains(*key)).cloned().collect();
     write_down(client, node, |_| EventType::Invoke, &beyond, &Rows::new());
     write_down(client, node, |_| EventType::Ok, &beyond, &rows);
-    Ok(())
+    rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
+    match rows.iter().find(|(_, value)| workload == Workload::Leases && lease::is_short(value)) {
+        Some((key, _)) => Err(format!("finds {}, whose TTL is over", client.cluster.record().observer.key(key))),
+        None => Ok(()),
+    }
 }
 
 /// Reads `count` of the registers from the `first` on, while others write them and shards split and move: one page,
@@ -62,53 +74,36 @@ pub(super) async fn read_some(client: &mut Client<impl Cluster>, node: usize, fi
     let asked: BTreeSet<_> = (first..knobs.keys).take(count).map(|key| knobs.key(key)).collect();
     let start = knobs.key(first);
     let end = if first + count < knobs.keys { knobs.key(first + count) } else { String::new() };
-    let reading = Reading::begin(client, node, asked);
+    let asked_at = client.cluster.now();
+    write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
     let found = page(client, node, &start, &end).await;
-    reading.end(client, "a scan", found)
+    match &found {
+        Ok((rows, next)) => {
+            let is_read = |key: &str| next.as_deref().is_none_or(|next| key < next);
+            write_down(client, node, |key| if is_read(key) { EventType::Ok } else { EventType::Fail }, &asked, rows);
+        }
+        Err(_) => write_down(client, node, |_| EventType::Fail, &asked, &Rows::new()),
+    }
+    let answered = if found.is_ok() { Observed::Done(None) } else { Observed::Refused };
+    client.count(&answered);
+    client.demand_done(asked_at, node, &answered, || {
+        format!(
+            "a scan from {}: {}",
+            client.cluster.record().observer.key(&start),
+            found.clone().err().unwrap_or_default()
+        )
+    });
+    answered
 }
 
-/// A read of several keys that is under way. The history has it as a get of each key, from the question to the answer.
-pub(super) struct Reading {
-    node: usize,
-    asked: BTreeSet<String>,
-    asked_at: Duration,
-}
-
-impl Reading {
-    /// The client asks `node` for these keys.
-    pub fn begin(client: &Client<impl Cluster>, node: usize, asked: BTreeSet<String>) -> Reading {
-        write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
-        Reading { node, asked, asked_at: client.cluster.now() }
-    }
-
-    /// `found` has the rows, and the first key that was not read if there is one; or the reason why there are none.
-    /// `what` names the read.
-    pub fn end(
-        self,
-        client: &Client<impl Cluster>,
-        what: &str,
-        found: Result<(Rows, Option<String>), String>,
-    ) -> Observed {
-        let Reading { node, asked, asked_at } = self;
-        let (answered, why) = match found {
-            Ok((rows, next)) => {
-                let is_read = |key: &str| next.as_deref().is_none_or(|next| key < next);
-                let event_type = |key: &str| if is_read(key) { EventType::Ok } else { EventType::Fail };
-                write_down(client, node, event_type, &asked, &rows);
-                (Observed::Done(None), String::new())
-            }
-            Err(why) => {
-                write_down(client, node, |_| EventType::Fail, &asked, &Rows::new());
-                (Observed::Refused, why)
-            }
-        };
-        client.count(&answered);
-        client.demand_done(asked_at, node, &answered, || {
-            let first = asked.first().map(|key| client.cluster.record().observer.key(key));
-            format!("{what} from {}: {why}", first.unwrap_or_default())
-        });
-        answered
-    }
+/// Reports an answer to `what` that no state of the keys can explain, and gives `why` back.
+pub(super) fn wrong(client: &Client<impl Cluster>, node: usize, what: &str, why: String) -> String {
+    client.cluster.record().violation(
+        Invariant::Answer,
+        client.cluster.now(),
+        format!("{what} through node{node} {why}"),
+    );
+    why
 }
 
 /// All rows from `prefix` to its end.
@@ -133,9 +128,11 @@ async fn page(
     end: &str,
 ) -> Result<(Rows, Option<String>), String> {
     #[derive(Deserialize)]
+    #[serde(rename_all = "kebab-case")]
     struct Page {
         rows: Vec<Row>,
         next: Option<String>,
+        next_base64: Option<String>,
     }
     #[derive(Deserialize)]
     struct Row {
@@ -150,18 +147,23 @@ async fn page(
         Some(Err(error)) => return Err(format!("is not answered: {error}")),
         None => return Err("is not answered in time".into()),
     };
-    let page: Page = serde_json::from_slice(&answer.body).map_err(|error| format!("cannot be read: {error}"))?;
+    let wrong = |why| wrong(client, node, "a scan", why);
+    let page: Page = serde_json::from_slice(&answer.body).map_err(|error| wrong(format!("cannot be read: {error}")))?;
     let is_before_end = |key: &str| end.is_empty() || key < end;
     let mut rows = Rows::new();
     for Row { key, value } in page.rows {
-        if *key < *start || !is_before_end(&key) || rows.last_key_value().is_some_and(|(last, _)| *last >= key) {
-            return Err(format!("returns {key:?} out of order or out of range"));
+        let is_in_order = rows.last_key_value().is_none_or(|(last, _)| *last < key);
+        if *key < *start || !is_before_end(&key) || !is_in_order || rows.len() == ROWS_MAX {
+            return Err(wrong(format!("returns {key:?} out of order, out of range or over the limit")));
         }
         rows.insert(key, value);
     }
-    match page.next.filter(|next| is_before_end(next)) {
+    // Only a key of another workload is no UTF-8, and its beginning decides its place.
+    let bytes = page.next_base64.and_then(|next| BASE64_STANDARD.decode(next).ok());
+    let next = bytes.map(|next| String::from_utf8_lossy(&next).into_owned()).or(page.next);
+    match next.filter(|next| is_before_end(next)) {
         Some(next) if *next <= *start => {
-            Err(format!("does not advance: the page from {start:?} continues at {next:?}"))
+            Err(wrong(format!("does not advance: the page from {start:?} continues at {next:?}")))
         }
         next => Ok((rows, next)),
     }

@@ -39,6 +39,10 @@ pub(super) async fn swap(client: &mut Client<impl Cluster>, node: usize, key: St
     match found {
         Ok(found) => {
             client.write_down(EventType::Ok, node, &ask, Value::Text(found.value.clone()));
+            let observer = &client.cluster.record().observer;
+            found.tag.iter().for_each(|tag| observer.tag(client.process, asked_at, format!("ETag: {tag}")));
+            let condition = found.tag.as_ref().map_or("If-None-Match: *".into(), |tag| format!("If-Match: {tag}"));
+            observer.tag(client.process, client.cluster.now(), condition);
             let swap = Ask { found: Some(found), ..Ask::new(Function::Cas, ask.key, Some(new)) };
             client.operate(node, &swap).await
         }

@@ -15,7 +15,10 @@ mod truth;
 
 use std::{
     net::{IpAddr, Ipv4Addr},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -110,6 +113,8 @@ struct Inner {
     /// Until when clients do not think at all.
     flooded_until: Mutex<Duration>,
     truth: Mutex<Truth>,
+    /// How many pauses clients leave out.
+    burst_left: AtomicU64,
 }
 
 impl World {
@@ -123,7 +128,19 @@ impl World {
         let (began, nodes) = (time::Instant::now(), Mutex::new(nodes));
         let (rush, flooded_until) = (Notify::new(), Mutex::default());
         let truth = Mutex::new(Truth::new(&knobs));
-        World(Arc::new(Inner { knobs, net, trace, record, began, nodes, watcher, rush, flooded_until, truth }))
+        World(Arc::new(Inner {
+            knobs,
+            net,
+            trace,
+            record,
+            began,
+            nodes,
+            watcher,
+            rush,
+            flooded_until,
+            truth,
+            burst_left: AtomicU64::new(0),
+        }))
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Node>> {
@@ -157,7 +174,9 @@ impl World {
 
     /// Sleeps for this long, or until the next [`Self::rush`].
     pub async fn think(&self, pause: Duration) {
-        if self.now() >= *self.flooded() {
+        let skip = |left: u64| left.checked_sub(1);
+        let is_burst = self.0.burst_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok();
+        if self.now() >= *self.flooded() && !is_burst {
             // Whichever comes first; that it was the time is no error here.
             let _ = time::timeout(pause, self.0.rush.notified()).await;
         }
@@ -173,6 +192,12 @@ impl World {
     /// No client thinks for so long.
     pub fn flood(&self, lasts: Duration) {
         *self.flooded() = self.now() + lasts;
+        self.rush();
+    }
+
+    /// No client thinks before one of the next `requests`.
+    pub fn burst(&self, requests: u64) {
+        self.0.burst_left.store(requests, Ordering::Relaxed);
         self.rush();
     }
 
@@ -353,10 +378,9 @@ impl Node {
     }
 }
 
-/// A machine for client `client`.
+/// A machine for client `client`. It has no address, so a later task of the same client can get another machine.
 pub fn client_machine(client: usize) -> NodeHandle {
-    let node = FIRST_CLIENT + client;
-    Handle::current().create_node().name(format!("client{client}")).ip(address(node)).build()
+    Handle::current().create_node().name(format!("client{client}")).build()
 }
 
 fn new_disk(knobs: &Knobs, node: usize, trace: &Trace) -> SimDisk {
@@ -365,8 +389,7 @@ fn new_disk(knobs: &Knobs, node: usize, trace: &Trace) -> SimDisk {
     disk
 }
 
-/// Nodes are 10.0.0.x, clients 10.0.1.x.
+/// Nodes are 10.0.0.x.
 fn address(node: usize) -> IpAddr {
-    let (net, host) = if node < FIRST_CLIENT { (0, node) } else { (1, node - FIRST_CLIENT) };
-    IpAddr::V4(Ipv4Addr::new(10, 0, net, 1 + host as u8))
+    IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1 + node as u8))
 }

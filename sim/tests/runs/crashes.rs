@@ -393,7 +393,7 @@ pub fn a_known_node_returns_empty() {
 #[test]
 pub fn a_stale_route_to_a_lost_node_is_refreshed() {
     for seed in 0..3 {
-        let report = run(Options::of_plan(Knobs { replicas: 3, ..Knobs::draw(seed) }, Plan::empty(LENGTH)));
+        let report = run(Options::of_plan(Knobs { replicas: 3, ..Knobs::draw_plain(seed) }, Plan::empty(LENGTH)));
         assert_eq!(report.verdict(), Verdict::Passed, "{report}");
         assert_eq!(report.counters.get("leaders lost at the end"), 1, "{report}");
     }

@@ -35,7 +35,7 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
         prophet_nodes: 3,
         changes_users: false,
         is_inspected: false,
-        ..Knobs::draw(seed)
+        ..Knobs::draw_plain(seed)
     }
 }
 

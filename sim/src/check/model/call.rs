@@ -1,0 +1,126 @@
+//! A request on one key, whatever protocol carried it, and what its answer claims.
+
+use std::{ops::RangeInclusive, time::Duration};
+
+use bytes::Bytes;
+use matrixkv::wire::When;
+
+/// The lifetime that a write leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ttl {
+    /// The one that the key had.
+    Keep,
+    /// None.
+    Forever,
+    /// This one.
+    For(Duration),
+    /// A lifetime that is over, so the key is removed.
+    Over,
+}
+
+/// The condition of a new lifetime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TtlIf {
+    /// None.
+    Always,
+    /// The key has no lifetime.
+    Unlimited,
+    /// The key has one.
+    Limited,
+    /// The new one is longer.
+    Longer,
+    /// The new one is shorter, or the key has none.
+    Shorter,
+    /// The key has one, and the new one is shorter.
+    LimitedAndShorter,
+}
+
+/// The effect that a command asks for.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Action {
+    /// None.
+    Read,
+    /// Writes a value where the condition holds.
+    Put(Bytes, When, Ttl),
+    /// Removes the key where the condition holds.
+    Remove(When),
+    /// Puts bytes at the end.
+    Append(Bytes),
+    /// Overwrites the bytes from this place on.
+    SetRange(usize, Bytes),
+    /// Adds to an integer.
+    Add(i64),
+    /// Adds to a number with a point.
+    AddFloat(f64),
+    /// Changes the lifetime of a key that is there.
+    Expire(Ttl, TtlIf),
+}
+
+/// A statement of an answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// The value before the action.
+    Found(Option<Bytes>),
+    /// Its bytes between two places, counted as `GETRANGE` counts them.
+    Part(i64, i64, Bytes),
+    /// Whether the key was there.
+    Exists(bool),
+    /// The milliseconds that were left of its lifetime; `None` if it had none.
+    Left(Option<RangeInclusive<u64>>),
+    /// Whether the condition held.
+    Done(bool),
+    /// The value did not fit the action, and stayed.
+    Invalid,
+    /// The value after the action.
+    Leaves(Bytes),
+    /// The length of that value.
+    Length(usize),
+    /// The version after the call; `None` for a missing key.
+    Version(Option<u64>),
+}
+
+/// A rule that ties a call to earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Guard {
+    /// None.
+    None,
+    /// A `WATCH` with this number.
+    Watch(u64),
+    /// A transaction, after the `WATCH` with this number if it had one.
+    Exec(Option<u64>),
+    /// A transaction that did nothing because of the `WATCH` with this number.
+    Aborted(u64),
+    /// A copy of the write with this id.
+    Once(u64),
+}
+
+/// Actions that happen at one moment.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// Each action with the claims of its answer. A call without an answer has no claims.
+    pub steps: Vec<(Action, Vec<Claim>)>,
+    /// Its tie to earlier calls.
+    pub guard: Guard,
+    /// When it was sent.
+    pub asked: Duration,
+    /// When it was answered; `None` if it may happen at any later time, or never.
+    pub answered: Option<Duration>,
+    /// Its connection, and its place among the commands of that connection.
+    pub order: (usize, usize),
+    /// Request and answer, for a report.
+    pub words: String,
+}
+
+impl Call {
+    /// Whether it can change the key.
+    pub fn is_write(&self) -> bool {
+        self.steps.iter().any(|(action, _)| *action != Action::Read)
+    }
+
+    /// Whether this call, which was answered, must have happened before `other`.
+    pub(super) fn precedes(&self, other: &Call) -> bool {
+        let is_before_in_pipeline = self.order.0 == other.order.0 && self.order.1 < other.order.1;
+        self.answered.is_some_and(|answered| answered < other.asked)
+            || is_before_in_pipeline && other.answered.is_some()
+    }
+}

@@ -1,0 +1,144 @@
+//! L, for everything that a key has: value, version, lifetime, watches and the ids of its writes. Requests come in
+//! rounds of a few at once, and each round is judged when it ends, so a failure names the first wrong answer.
+//!
+//! The checker keeps every state that the key may have after the rounds so far. For a new round it tries each order of
+//! the calls that their times and their pipelines allow. A write without an answer may happen in any later round, and a
+//! lifetime may end between any two calls once it can be over.
+
+mod call;
+mod state;
+#[cfg(test)]
+mod tests;
+mod time;
+
+use std::collections::BTreeSet;
+
+use self::state::State;
+pub use self::{
+    call::{Action, Call, Claim, Guard, Ttl, TtlIf},
+    time::{FastClocks, Timing},
+};
+use crate::show;
+
+/// Writes without an answer that the search bears: it may have to try each order of them.
+const UNKNOWN_MAX: usize = 5;
+
+/// States that a report lists.
+const SHOWN_MAX: usize = 4;
+
+/// The possible states of a key.
+#[derive(Clone, Debug)]
+pub struct KeyModel {
+    /// Each with a bit for every write of `unknown` that has happened on the way to it.
+    states: BTreeSet<(State, u32)>,
+    unknown: Vec<Call>,
+}
+
+/// The reason why the model of a key cannot go on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stuck {
+    /// No order of the calls explains their answers; in words.
+    Wrong(String),
+    /// Too many writes have no answer. Clients go on with another key.
+    TooManyUnknown,
+}
+
+/// A missing key.
+impl Default for KeyModel {
+    fn default() -> Self {
+        KeyModel { states: BTreeSet::from([(State::default(), 0)]), unknown: Vec::new() }
+    }
+}
+
+impl KeyModel {
+    /// Judges the calls of a round, which were all sent after those of earlier rounds had ended. Later rounds may send
+    /// copies of the write `copied`.
+    pub fn judge(&mut self, calls: Vec<Call>, copied: Option<u64>, timing: &Timing) -> Result<(), Stuck> {
+        let (known, unknown): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.answered.is_some());
+        self.unknown.extend(unknown.into_iter().filter(Call::is_write));
+        if self.unknown.len() > UNKNOWN_MAX {
+            return Err(Stuck::TooManyUnknown);
+        }
+        let ends = self.search(&known, timing);
+        if ends.is_empty() {
+            return Err(Stuck::Wrong(self.explain(known)));
+        }
+        let is_named =
+            |number, call: &Call| matches!(call.guard, Guard::Once(own) | Guard::Exec(Some(own)) if own == number);
+        let is_needed = |number| copied == Some(number) || self.unknown.iter().any(|call| is_named(number, call));
+        let mut states = BTreeSet::new();
+        for (mut state, happened) in ends {
+            state.keep_only(is_needed);
+            states.insert((state, happened));
+        }
+        self.states = without_dominated(states);
+        self.forget_happened();
+        Ok(())
+    }
+
+    /// The states after all `known` calls.
+    fn search(&self, known: &[Call], timing: &Timing) -> BTreeSet<(State, u32)> {
+        let mut open: Vec<_> = self.states.iter().map(|(state, happened)| (state.clone(), *happened, 0_u64)).collect();
+        let (mut seen, mut ends) = (BTreeSet::new(), BTreeSet::new());
+        while let Some(place) = open.pop() {
+            if !seen.insert(place.clone()) {
+                continue;
+            }
+            let (state, happened, placed) = place;
+            let left = || known.iter().enumerate().filter(|(number, _)| placed >> number & 1 == 0);
+            let Some(until) = left().filter_map(|(_, call)| call.answered).min() else {
+                ends.insert((state, happened));
+                continue;
+            };
+            let may_be_next = |call: &Call| !left().any(|(_, other)| other.precedes(call));
+            open.extend(state.expired(timing, until).map(|state| (state, happened, placed)));
+            for (number, call) in left().filter(|(_, call)| may_be_next(call)) {
+                let afters = state.after(call, timing, until);
+                open.extend(afters.into_iter().map(|state| (state, happened, placed | 1 << number)));
+            }
+            for (number, call) in self.unknown.iter().enumerate() {
+                if happened >> number & 1 == 0 && may_be_next(call) && state.knows_watch_of(call) {
+                    let afters = state.after(call, timing, until);
+                    open.extend(afters.into_iter().map(|state| (state, happened | 1 << number, placed)));
+                }
+            }
+        }
+        ends
+    }
+
+    /// Drops the writes without an answer that have happened in every state.
+    fn forget_happened(&mut self) {
+        let everywhere = self.states.iter().fold(u32::MAX, |all, (_, happened)| all & happened);
+        for number in (0..self.unknown.len()).rev().filter(|number| everywhere >> number & 1 == 1) {
+            self.unknown.remove(number);
+            let without = |bits: u32| bits & ((1 << number) - 1) | bits >> (number + 1) << number;
+            self.states =
+                std::mem::take(&mut self.states).into_iter().map(|(state, bits)| (state, without(bits))).collect();
+        }
+    }
+
+    fn explain(&self, mut known: Vec<Call>) -> String {
+        let states: BTreeSet<_> = self.states.iter().map(|(state, _)| state.to_string()).collect();
+        let more = if states.len() > SHOWN_MAX { " or ..." } else { "" };
+        let states = states.into_iter().take(SHOWN_MAX).collect::<Vec<_>>().join(" or ");
+        let mut text = format!("no order explains these answers; before them the key was {states}{more}");
+        known.sort_by_key(|call| (call.asked, call.order));
+        for Call { asked, answered, order, words, .. } in self.unknown.iter().chain(&known) {
+            let until = answered.map_or("on".into(), |answered| format!("to {}", show::time(answered)));
+            text += &format!("\n  from {} {until}, connection {}: {words}", show::time(*asked), order.0);
+        }
+        text
+    }
+}
+
+/// Of two ways to one state, the one on which fewer writes have happened allows all that the other does.
+fn without_dominated(states: BTreeSet<(State, u32)>) -> BTreeSet<(State, u32)> {
+    let mut kept: Vec<(State, u32)> = Vec::new();
+    for (state, happened) in states {
+        let mut same = kept.iter().rev().take_while(|(other, _)| *other == state);
+        if !same.any(|(_, fewer)| fewer & happened == *fewer) {
+            kept.push((state, happened));
+        }
+    }
+    kept.into_iter().collect()
+}

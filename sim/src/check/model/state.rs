@@ -1,0 +1,313 @@
+//! The state of one key, and the effect of each action on it, as `docs/api.md` and `docs/redis.md` describe them. It
+//! shares no code with the product.
+
+use std::{fmt, time::Duration};
+
+use bytes::Bytes;
+use matrixkv::wire::When;
+
+use super::{
+    call::{Action, Call, Claim, Guard, Ttl, TtlIf},
+    time::{Expiry, Timing},
+};
+use crate::show;
+
+/// The default of `[limits] value-bytes-max`.
+const VALUE_BYTES_MAX: usize = 8 << 20;
+
+/// A key, with all that later answers may depend on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct State {
+    value: Option<Bytes>,
+    expiry: Option<Expiry>,
+    version: Version,
+    watches: Vec<Watch>,
+    /// The first results of writes with an id.
+    results: Vec<FirstResult>,
+}
+
+/// The version of a key, as far as answers have shown it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Version {
+    /// The highest that was shown.
+    shown: u64,
+    /// Whether the key still has that one. Otherwise it has a higher one.
+    is_current: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Watch {
+    number: u64,
+    was_missing: bool,
+    is_written: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FirstResult {
+    id: u64,
+    is_done: bool,
+    version: Option<Version>,
+}
+
+/// The end of an action.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Unchanged,
+    Written,
+    Invalid,
+}
+
+impl Version {
+    /// Whether an answer may show `number`. From then on the version is known.
+    fn may_show(&mut self, number: u64) -> bool {
+        let fits = if self.is_current { number == self.shown } else { number > self.shown };
+        *self = Version { shown: number, is_current: true };
+        fits
+    }
+}
+
+/// Whether an answer may show `shown` for a key with `version`; either is `None` for a missing key.
+fn may_show(version: Option<&mut Version>, shown: Option<u64>) -> bool {
+    match (version, shown) {
+        (Some(version), Some(shown)) => version.may_show(shown),
+        (version, shown) => version.is_none() && shown.is_none(),
+    }
+}
+
+impl State {
+    /// The state after the end of the lifetime, if that can have come by `until`.
+    pub fn expired(&self, timing: &Timing, until: Duration) -> Option<State> {
+        self.expiry.filter(|expiry| timing.least_left(*expiry, until).is_zero())?;
+        let mut state = State { value: None, expiry: None, ..self.clone() };
+        state.count_write();
+        Some(state)
+    }
+
+    /// Forgets the watches and ids that no call can name from now on.
+    pub fn keep_only(&mut self, is_needed: impl Fn(u64) -> bool) {
+        self.watches.retain(|watch| is_needed(watch.number));
+        self.results.retain(|result| is_needed(result.id));
+    }
+
+    /// Whether the `WATCH` of `call` has happened, if it has one.
+    pub fn knows_watch_of(&self, call: &Call) -> bool {
+        let Guard::Exec(Some(number)) = call.guard else { return true };
+        self.watches.iter().any(|watch| watch.number == number)
+    }
+
+    /// The states that `call` may leave if it happens by `until`; none if its answer cannot come from this state.
+    pub fn after(&self, call: &Call, timing: &Timing, until: Duration) -> Vec<State> {
+        if self.expiry.is_some_and(|expiry| timing.is_overdue(expiry, call.asked)) {
+            return Vec::new();
+        }
+        let watch = |number| self.watches.iter().find(|watch| watch.number == number).expect("it came before");
+        // A missing key has no version, so a transaction may miss that it was there in between.
+        let may_run = |watch: &Watch| !watch.is_written || watch.was_missing && self.value.is_none();
+        match call.guard {
+            Guard::Watch(number) => {
+                let mut state = self.clone();
+                state.watches.push(Watch { number, was_missing: self.value.is_none(), is_written: false });
+                vec![state]
+            }
+            Guard::Aborted(number) => Vec::from_iter(watch(number).is_written.then(|| self.clone())),
+            Guard::Exec(Some(number)) if !may_run(watch(number)) => Vec::new(),
+            Guard::Once(id) if self.results.iter().any(|first| first.id == id) => self.after_copy(id, call),
+            _ => self.after_steps(call, timing, until),
+        }
+    }
+
+    /// A copy of a write gets the first answer, and changes nothing.
+    fn after_copy(&self, id: u64, call: &Call) -> Vec<State> {
+        let mut state = self.clone();
+        let first = state.results.iter_mut().find(|first| first.id == id).expect("the caller has looked");
+        let fits = call.steps.iter().flat_map(|(_, claims)| claims).all(|claim| match claim {
+            Claim::Done(is_done) => *is_done == first.is_done,
+            Claim::Version(shown) => may_show(first.version.as_mut(), *shown),
+            _ => false,
+        });
+        Vec::from_iter(fits.then_some(state))
+    }
+
+    fn after_steps(&self, call: &Call, timing: &Timing, until: Duration) -> Vec<State> {
+        let moment = Moment { call, timing, until };
+        let mut states = vec![(self.clone(), false)];
+        for (action, claims) in &call.steps {
+            let step = |(before, is_written): (State, bool)| {
+                let mut afters = before.act(action, &moment);
+                afters
+                    .retain(|(after, effect)| claims.iter().all(|claim| moment.holds(claim, &before, after, *effect)));
+                afters.into_iter().map(move |(after, effect)| (after, is_written || effect == Effect::Written))
+            };
+            states = states.into_iter().flat_map(step).collect();
+        }
+        let mut ends = Vec::new();
+        for (mut state, is_written) in states {
+            if is_written && self.may_keep_version(&state, call) {
+                ends.push((state.clone(), is_written));
+            }
+            if is_written {
+                state.count_write();
+            }
+            ends.push((state, is_written));
+        }
+        ends.into_iter().filter_map(|(state, is_written)| state.answer(call, is_written)).collect()
+    }
+
+    /// Transactions and commands that read first write nothing if they would leave the key as it was.
+    fn may_keep_version(&self, after: &State, call: &Call) -> bool {
+        let is_plain = !matches!(call.guard, Guard::Exec(_)) && matches!(call.steps[..], [(Action::Put(..), _)]);
+        !is_plain && self.value == after.value && self.expiry.is_some() == after.expiry.is_some()
+    }
+
+    /// The state once `call` has its answer, if the versions in that answer fit.
+    fn answer(mut self, call: &Call, is_done: bool) -> Option<State> {
+        for claim in call.steps.iter().flat_map(|(_, claims)| claims) {
+            if let Claim::Version(shown) = claim
+                && !may_show(self.value.is_some().then_some(&mut self.version), *shown)
+            {
+                return None;
+            }
+        }
+        if let Guard::Once(id) = call.guard {
+            self.results.push(FirstResult { id, is_done, version: self.value.is_some().then_some(self.version) });
+        }
+        Some(self)
+    }
+
+    fn count_write(&mut self) {
+        self.version.is_current = false;
+        self.watches.iter_mut().for_each(|watch| watch.is_written = true);
+    }
+
+    /// The possible ends of `action`. There are two where a condition depends on what no answer has shown.
+    fn act(&self, action: &Action, moment: &Moment) -> Vec<(State, Effect)> {
+        let old = self.value.clone().unwrap_or_default();
+        let keeping_ttl = |value: Option<Vec<u8>>| match value {
+            Some(value) => vec![(State { value: Some(value.into()), ..self.clone() }, Effect::Written)],
+            None => vec![(self.clone(), Effect::Invalid)],
+        };
+        let (holds, value, ttl) = match action {
+            Action::Read => return vec![(self.clone(), Effect::Unchanged)],
+            Action::SetRange(_, part) if part.is_empty() => return vec![(self.clone(), Effect::Unchanged)],
+            Action::SetRange(at, part) => return keeping_ttl(overwritten(&old, *at, part)),
+            Action::Append(tail) => return keeping_ttl(Some([&old[..], tail].concat())),
+            Action::Add(by) => {
+                return keeping_ttl(self.number::<i64>().and_then(|old| old.checked_add(*by)).map(digits));
+            }
+            Action::AddFloat(by) => return keeping_ttl(self.number::<f64>().map(|old| digits(old + by))),
+            Action::Put(value, when, ttl) => (self.meets(*when), Some(value.clone()), *ttl),
+            Action::Remove(when) => (self.meets(*when), None, Ttl::Over),
+            Action::Expire(ttl, condition) => (self.takes_ttl(*ttl, *condition, moment), self.value.clone(), *ttl),
+        };
+        let (value, expiry) = match ttl {
+            Ttl::Keep => (value, self.expiry),
+            Ttl::Forever => (value, None),
+            Ttl::For(lifetime) => {
+                (value, Some(Expiry { lifetime, asked: moment.call.asked, answered: moment.call.answered }))
+            }
+            Ttl::Over => (None, None),
+        };
+        let written = (holds != Some(false)).then(|| (State { value, expiry, ..self.clone() }, Effect::Written));
+        let unchanged = (holds != Some(true)).then(|| (self.clone(), Effect::Unchanged));
+        written.into_iter().chain(unchanged).collect()
+    }
+
+    /// A missing key counts as 0.
+    fn number<N: std::str::FromStr>(&self) -> Option<N> {
+        str::from_utf8(self.value.as_deref().unwrap_or(b"0")).ok()?.parse().ok()
+    }
+
+    /// Whether the condition holds; `None` if it may.
+    fn meets(&self, when: When) -> Option<bool> {
+        let Version { shown, is_current } = self.version;
+        match when {
+            When::Always => Some(true),
+            When::Absent => Some(self.value.is_none()),
+            When::Present => Some(self.value.is_some()),
+            When::Version(number) if self.value.is_some() && !is_current && number > shown => None,
+            When::Version(number) => Some(self.value.is_some() && is_current && number == shown),
+        }
+    }
+
+    /// Whether the key takes a new lifetime; `None` if it may.
+    fn takes_ttl(&self, ttl: Ttl, condition: TtlIf, moment: &Moment) -> Option<bool> {
+        let Some(expiry) = self.expiry else {
+            let takes = matches!(condition, TtlIf::Always | TtlIf::Unlimited | TtlIf::Shorter);
+            return Some(takes && self.value.is_some());
+        };
+        let lifetime = if let Ttl::For(lifetime) = ttl { lifetime } else { Duration::ZERO };
+        let (old_least, old_most) = moment.left(expiry);
+        let (new_least, new_most) = moment.left(Expiry { lifetime, asked: moment.call.asked, answered: None });
+        let is_longer = if new_least > old_most { Some(true) } else { (new_most < old_least).then_some(false) };
+        match condition {
+            TtlIf::Always | TtlIf::Limited => Some(true),
+            TtlIf::Unlimited => Some(false),
+            TtlIf::Longer => is_longer,
+            TtlIf::Shorter | TtlIf::LimitedAndShorter => is_longer.map(|is_longer| !is_longer),
+        }
+    }
+}
+
+/// A call that happens at some time up to `until`.
+struct Moment<'a> {
+    call: &'a Call,
+    timing: &'a Timing,
+    until: Duration,
+}
+
+impl Moment<'_> {
+    /// The least and the most that is left of a lifetime.
+    fn left(&self, expiry: Expiry) -> (Duration, Duration) {
+        (self.timing.least_left(expiry, self.until), self.timing.most_left(expiry, self.call.asked))
+    }
+
+    fn holds(&self, claim: &Claim, before: &State, after: &State, effect: Effect) -> bool {
+        match claim {
+            Claim::Invalid => effect == Effect::Invalid,
+            _ if effect == Effect::Invalid => false,
+            Claim::Found(value) => before.value == *value,
+            Claim::Part(from, to, bytes) => part(before.value.as_deref().unwrap_or_default(), *from, *to) == bytes,
+            Claim::Exists(is_there) => before.value.is_some() == *is_there,
+            Claim::Left(None) => before.expiry.is_none(),
+            Claim::Left(Some(millis)) => before.expiry.map(|expiry| self.left(expiry)).is_some_and(|(least, most)| {
+                least.as_millis() as u64 <= *millis.end() && *millis.start() <= most.as_millis() as u64
+            }),
+            Claim::Done(is_done) => (effect == Effect::Written) == *is_done,
+            Claim::Leaves(value) => after.value.as_ref() == Some(value),
+            Claim::Length(length) => after.value.as_ref().map_or(0, Bytes::len) == *length,
+            // The version changes once, after all steps.
+            Claim::Version(_) => true,
+        }
+    }
+}
+
+fn digits(number: impl ToString) -> Vec<u8> {
+    number.to_string().into_bytes()
+}
+
+/// `None` where the value would be too long.
+fn overwritten(old: &[u8], at: usize, part: &[u8]) -> Option<Vec<u8>> {
+    let end = Some(at + part.len()).filter(|end| *end <= VALUE_BYTES_MAX)?;
+    let before = old.iter().copied().chain(std::iter::repeat(0)).take(at);
+    Some(before.chain(part.iter().copied()).chain(old.iter().copied().skip(end)).collect())
+}
+
+/// Both places are included, and negative ones count from the end.
+fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
+    let place = |at: i64| if at < 0 { value.len().saturating_sub(at.unsigned_abs() as usize) } else { at as usize };
+    value.get(place(from)..value.len().min(place(to) + 1)).unwrap_or_default()
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(value) = &self.value else { return f.write_str("missing") };
+        let above = if self.version.is_current { "" } else { "above " };
+        write!(f, "{} (version {above}{}", show::bytes(value), self.version.shown)?;
+        match self.expiry {
+            Some(Expiry { lifetime, asked, .. }) => {
+                write!(f, ", TTL {} from {})", show::time(lifetime), show::time(asked))
+            }
+            None => f.write_str(")"),
+        }
+    }
+}

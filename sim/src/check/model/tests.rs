@@ -1,0 +1,111 @@
+use std::time::Duration;
+
+use bytes::Bytes;
+use matrixkv::wire::When;
+
+use super::*;
+
+const UNKNOWN: u64 = u64::MAX;
+
+/// A call on a connection of its own, between two moments in milliseconds.
+fn call(asked: u64, answered: u64, action: Action, claims: &[Claim]) -> Call {
+    Call {
+        steps: vec![(action, claims.to_vec())],
+        guard: Guard::None,
+        asked: Duration::from_millis(asked),
+        answered: (answered != UNKNOWN).then(|| Duration::from_millis(answered)),
+        order: (asked as usize, 0),
+        words: String::new(),
+    }
+}
+
+fn put(value: &'static str, ttl: Ttl) -> Action {
+    Action::Put(Bytes::from_static(value.as_bytes()), When::Always, ttl)
+}
+
+fn read(at: u64, value: Option<&'static str>) -> Call {
+    call(at, at + 1, Action::Read, &[Claim::Found(value.map(Bytes::from))])
+}
+
+fn passes_with(timing: &Timing, rounds: &[&[Call]]) -> bool {
+    let mut model = KeyModel::default();
+    rounds.iter().all(|round| match model.judge(round.to_vec(), Some(7), timing) {
+        Err(Stuck::TooManyUnknown) => panic!("these histories are short"),
+        judged => judged.is_ok(),
+    })
+}
+
+fn passes(rounds: &[&[Call]]) -> bool {
+    passes_with(&Timing::default(), rounds)
+}
+
+#[test]
+fn calls_that_overlap_take_any_order_and_others_their_own() {
+    let write = call(0, 10, put("a", Ttl::Forever), &[]);
+    assert!(passes(&[&[write.clone(), read(2, None), read(5, Some("a"))]]));
+    assert!(!passes(&[&[write.clone(), read(2, Some("a")), read(5, None)]]));
+    assert!(!passes(&[&[write], &[read(20, None)]]));
+}
+
+#[test]
+fn a_pipeline_keeps_its_order() {
+    let write = Call { order: (0, 0), ..call(0, 10, put("a", Ttl::Forever), &[]) };
+    let stale = call(0, 10, Action::Read, &[Claim::Found(None)]);
+    assert!(passes(&[&[write.clone(), Call { order: (1, 1), ..stale.clone() }]]));
+    assert!(!passes(&[&[write, Call { order: (0, 1), ..stale }]]));
+}
+
+#[test]
+fn a_write_without_an_answer_happens_once_at_most() {
+    let add = [call(0, UNKNOWN, Action::Add(1), &[])];
+    assert!(passes(&[&add, &[read(5, None)], &[read(9, Some("1"))]]));
+    assert!(!passes(&[&add, &[read(5, Some("1"))], &[read(9, Some("2"))]]));
+    let many = vec![add[0].clone(); UNKNOWN_MAX + 1];
+    assert_eq!(KeyModel::default().judge(many, None, &Timing::default()), Err(Stuck::TooManyUnknown));
+}
+
+#[test]
+fn a_version_rises_also_over_a_delete() {
+    let write = |at, version| [call(at, at + 1, put("a", Ttl::Forever), &[Claim::Version(Some(version))])];
+    let remove = [call(5, 6, Action::Remove(When::Version(4)), &[Claim::Done(true)])];
+    assert!(passes(&[&write(0, 4), &remove, &write(9, 5)]));
+    assert!(!passes(&[&write(0, 4), &remove, &write(9, 4)]));
+    assert!(!passes(&[&write(0, 3), &remove]));
+}
+
+#[test]
+fn a_lifetime_ends_neither_early_nor_late() {
+    let write = [call(0, 10, put("a", Ttl::For(Duration::from_secs(1))), &[])];
+    assert!(!passes(&[&write, &[read(900, None)]]));
+    assert!(passes(&[&write, &[read(1000, None)]]) && passes(&[&write, &[read(5000, Some("a"))]]));
+    let jump = Duration::from_millis(500);
+    let fast = Timing { clocks: FastClocks(vec![(jump..jump, jump)]), ..Timing::default() };
+    assert!(passes_with(&fast, &[&write, &[read(900, None)]]));
+    let steady = Timing { steady_since: Some(Duration::ZERO), ..Timing::default() };
+    assert!(!passes_with(&steady, &[&write, &[read(1100, Some("a"))]]));
+    let left = |millis| [call(500, 510, Action::Read, &[Claim::Left(Some(millis..=millis))])];
+    assert!(passes_with(&steady, &[&write, &left(500)]));
+    assert!(!passes_with(&steady, &[&write, &left(900)]) && !passes(&[&write, &left(300)]));
+}
+
+#[test]
+fn a_copy_gets_the_first_answer_and_changes_nothing() {
+    let copy = |at, version| {
+        [Call { guard: Guard::Once(7), ..call(at, at + 1, put("a", Ttl::Forever), &[Claim::Version(Some(version))]) }]
+    };
+    let other = [call(5, 6, put("b", Ttl::Forever), &[])];
+    assert!(passes(&[&copy(0, 3), &other, &copy(9, 3), &[read(20, Some("b"))]]));
+    assert!(!passes(&[&copy(0, 3), &other, &copy(9, 5)]));
+    assert!(!passes(&[&copy(0, 3), &other, &copy(9, 3), &[read(20, Some("a"))]]));
+}
+
+#[test]
+fn a_transaction_runs_if_and_only_if_its_watched_key_was_not_written() {
+    let watch = Call { guard: Guard::Watch(1), ..call(0, 1, Action::Read, &[]) };
+    let exec = |guard| Call { guard, ..call(8, 9, put("b", Ttl::Forever), &[]) };
+    let other = call(4, 5, put("a", Ttl::Forever), &[]);
+    assert!(passes(&[&[watch.clone(), exec(Guard::Exec(Some(1)))]]));
+    assert!(!passes(&[&[watch.clone(), exec(Guard::Aborted(1))]]));
+    assert!(passes(&[&[watch.clone(), other.clone(), exec(Guard::Aborted(1))]]));
+    assert!(!passes(&[&[watch, other, exec(Guard::Exec(Some(1)))]]));
+}

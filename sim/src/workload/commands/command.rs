@@ -1,0 +1,325 @@
+//! The Redis commands on keys: their words, their effect, and the meaning of their replies.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use matrixkv::wire::When;
+
+use super::turn::{Keys, Lane};
+use crate::{
+    check::model::{Action, Claim, Ttl, TtlIf},
+    cluster::Cluster,
+    knobs::pick,
+    workload::resp::Reply,
+};
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A command on keys.
+#[derive(Clone)]
+pub(super) struct Command {
+    pub words: Vec<Bytes>,
+    /// An action for each key that it names, with the key's slot.
+    pub actions: Vec<(usize, Action)>,
+    shape: Shape,
+}
+
+/// The meaning of a reply.
+#[derive(Clone, Copy)]
+enum Shape {
+    /// `OK`, or nil if the condition does not hold.
+    Ok,
+    /// 1, or 0 if the condition does not hold.
+    Flag,
+    /// The value before.
+    Old,
+    /// A list of the values.
+    Values,
+    Part(i64, i64),
+    /// The length afterwards.
+    Length,
+    Type,
+    /// The number of keys that were there.
+    Count,
+    Integer,
+    Float,
+    /// The rest of the lifetime in this unit, added to the node's time if there is one.
+    Left(Duration, Option<Duration>),
+}
+
+/// The facts that a reply is read with.
+#[derive(Clone, Copy)]
+pub(super) struct Reading {
+    /// The version of the protocol.
+    pub version: u8,
+    /// How far the node's clock may have gone on since the connection asked for its time.
+    pub passed: Duration,
+}
+
+/// The words of a command, of which each may be anything that is text or bytes.
+macro_rules! words {
+    ($($word:expr),*) => { vec![$(bytes::Bytes::copy_from_slice(AsRef::<[u8]>::as_ref(&$word))),*] };
+}
+pub(super) use words;
+
+impl<G: Cluster> Lane<G> {
+    /// Any command. `time` is the Unix time of the node, if the connection has asked for it.
+    pub fn draw_command(&mut self, keys: &Keys, time: Option<Duration>) -> Command {
+        if self.rng.chance(0.12) {
+            return self.draw_on_several(keys);
+        }
+        let slot = self.draw_slot();
+        self.draw_on_one(keys, slot, time)
+    }
+
+    pub fn draw_on_one(&mut self, keys: &Keys, slot: usize, time: Option<Duration>) -> Command {
+        let (mut words, action, shape) = match self.rng.below(20) {
+            0..5 => self.draw_read(time),
+            5..7 => self.draw_left(time),
+            7..12 => self.draw_set(time),
+            12..16 => self.draw_edit(),
+            16..19 => self.draw_expire(time),
+            _ => match pick(&mut self.rng, &["DEL", "UNLINK", "GETDEL"]) {
+                "GETDEL" => (words!["GETDEL"], Action::Remove(When::Present), Shape::Old),
+                name => (words![name], Action::Remove(When::Present), Shape::Count),
+            },
+        };
+        if self.rng.chance(0.1) {
+            words[0] = words[0].to_ascii_lowercase().into();
+        }
+        words.insert(1, keys[slot].name.clone());
+        Command { words, actions: vec![(slot, action)], shape }
+    }
+
+    /// This and the following functions give the words without the key.
+    fn draw_read(&mut self, time: Option<Duration>) -> (Vec<Bytes>, Action, Shape) {
+        let names =
+            ["GET", "GET", "GET", "GETEX", "MGET", "GETRANGE", "SUBSTR", "STRLEN", "TYPE", "EXISTS", "TOUCH", ""];
+        let name = pick(&mut self.rng, &names);
+        let (words, shape) = match name {
+            "GET" | "GETEX" => (words![name], Shape::Old),
+            "MGET" => (words![name], Shape::Values),
+            "GETRANGE" | "SUBSTR" => {
+                // Versions of Redis differ on an end that lies before the first byte.
+                let (from, to) = (self.rng.below(16) as i64 - 8, self.rng.below(12) as i64 - 1);
+                (words![name, from.to_string(), to.to_string()], Shape::Part(from, to))
+            }
+            "STRLEN" => (words![name], Shape::Length),
+            "TYPE" => (words![name], Shape::Type),
+            "EXISTS" | "TOUCH" => (words![name], Shape::Count),
+            _ => return self.draw_left(time),
+        };
+        (words, Action::Read, shape)
+    }
+
+    fn draw_left(&mut self, time: Option<Duration>) -> (Vec<Bytes>, Action, Shape) {
+        let (prefix, unit) = self.draw_unit();
+        let name = format!("{prefix}{}", if time.is_some() { "EXPIRETIME" } else { "TTL" });
+        (words![name], Action::Read, Shape::Left(unit, time))
+    }
+
+    fn draw_unit(&mut self) -> (&'static str, Duration) {
+        pick(&mut self.rng, &[("", SECOND), ("P", MILLISECOND)])
+    }
+
+    /// A lifetime, and its number of `unit`s: since 1970 where `time` is given.
+    fn draw_ttl(&mut self, unit: Duration, time: Option<Duration>) -> (Ttl, String) {
+        let units = |span: Duration| (span.as_millis() / unit.as_millis()) as u64;
+        let Some(time) = time else {
+            let lifetime = self.draw_lifetime(unit);
+            return (Ttl::For(lifetime), units(lifetime).to_string());
+        };
+        if self.rng.chance(0.2) {
+            return (Ttl::Over, units(time - self.draw_days()).to_string());
+        }
+        let end = units(time + self.draw_days());
+        (Ttl::For(Duration::from_millis(end * unit.as_millis() as u64) - time), end.to_string())
+    }
+
+    /// A lifetime as an option of `SET` or `GETEX`.
+    fn draw_ttl_option(&mut self, time: Option<Duration>) -> (Ttl, Vec<Bytes>) {
+        let (name, unit) = pick(&mut self.rng, &[("EX", SECOND), ("PX", MILLISECOND)]);
+        let (ttl, number) = self.draw_ttl(unit, time);
+        (ttl, words![format!("{name}{}", if time.is_some() { "AT" } else { "" }), number])
+    }
+
+    fn draw_set(&mut self, time: Option<Duration>) -> (Vec<Bytes>, Action, Shape) {
+        let value = self.draw_value();
+        let put = |when, ttl| Action::Put(value.clone(), when, ttl);
+        match self.rng.below(12) {
+            0 => {
+                (words![pick(&mut self.rng, &["SETNX", "MSETNX"]), value], put(When::Absent, Ttl::Forever), Shape::Flag)
+            }
+            1 => (words!["GETSET", value], put(When::Always, Ttl::Forever), Shape::Old),
+            2 => (words![pick(&mut self.rng, &["SET", "MSET"]), value], put(When::Always, Ttl::Forever), Shape::Ok),
+            3 | 4 => {
+                let (prefix, unit) = self.draw_unit();
+                let (ttl, number) = self.draw_ttl(unit, None);
+                (words![format!("{prefix}SETEX"), number, value], put(When::Always, ttl), Shape::Ok)
+            }
+            _ => {
+                let conditions = [(When::Always, None), (When::Absent, Some("NX")), (When::Present, Some("xx"))];
+                let (when, condition) = pick(&mut self.rng, &conditions);
+                let (shape, get) =
+                    pick(&mut self.rng, &[(Shape::Ok, None), (Shape::Ok, None), (Shape::Old, Some("GET"))]);
+                let (ttl, option) = match self.rng.below(4) {
+                    0 => (Ttl::Forever, Vec::new()),
+                    1 => (Ttl::Keep, words!["KEEPTTL"]),
+                    _ => self.draw_ttl_option(time),
+                };
+                let flags = condition.into_iter().chain(get).map(Bytes::from);
+                (words!["SET", value].into_iter().chain(flags).chain(option).collect(), put(when, ttl), shape)
+            }
+        }
+    }
+
+    fn draw_edit(&mut self) -> (Vec<Bytes>, Action, Shape) {
+        let (by, text) = (self.rng.below(40) as i64 - 20, self.draw_text());
+        match self.rng.below(9) {
+            0 => (words!["INCR"], Action::Add(1), Shape::Integer),
+            1 => (words!["DECR"], Action::Add(-1), Shape::Integer),
+            2 => (words!["INCRBY", by.to_string()], Action::Add(by), Shape::Integer),
+            3 => (words!["DECRBY", by.to_string()], Action::Add(-by), Shape::Integer),
+            4 | 5 => {
+                // Quarters are exact in binary and in decimal.
+                let by = by as f64 / 4.0;
+                (words!["INCRBYFLOAT", by.to_string()], Action::AddFloat(by), Shape::Float)
+            }
+            6 => (words!["APPEND", text], Action::Append(text), Shape::Length),
+            _ => {
+                let at = if self.rng.chance(0.1) { 1 << 30 } else { self.rng.below(12) as usize };
+                let text = if self.rng.chance(0.1) { Bytes::new() } else { text };
+                (words!["SETRANGE", at.to_string(), text], Action::SetRange(at, text), Shape::Length)
+            }
+        }
+    }
+
+    fn draw_expire(&mut self, time: Option<Duration>) -> (Vec<Bytes>, Action, Shape) {
+        match self.rng.below(10) {
+            0 | 1 => return (words!["PERSIST"], Action::Expire(Ttl::Forever, TtlIf::Limited), Shape::Flag),
+            2 => return (words!["GETEX", "PERSIST"], Action::Expire(Ttl::Forever, TtlIf::Always), Shape::Old),
+            3 => {
+                let (ttl, option) = self.draw_ttl_option(time);
+                return ([words!["GETEX"], option].concat(), Action::Expire(ttl, TtlIf::Always), Shape::Old);
+            }
+            _ => {}
+        }
+        let conditions: [(TtlIf, &[&'static str]); 8] = [
+            (TtlIf::Always, &[]),
+            (TtlIf::Always, &[]),
+            (TtlIf::Unlimited, &["NX"]),
+            (TtlIf::Limited, &["XX"]),
+            (TtlIf::Longer, &["GT"]),
+            (TtlIf::Longer, &["XX", "GT"]),
+            (TtlIf::Shorter, &["LT"]),
+            (TtlIf::LimitedAndShorter, &["LT", "XX"]),
+        ];
+        let (condition, options) = pick(&mut self.rng, &conditions);
+        let (prefix, unit) = self.draw_unit();
+        let is_over = time.is_none() && self.rng.chance(0.1);
+        let (ttl, number) = if is_over { (Ttl::Over, "-1".into()) } else { self.draw_ttl(unit, time) };
+        let name = format!("{prefix}EXPIRE{}", if time.is_some() { "AT" } else { "" });
+        let words = words![name, number].into_iter().chain(options.iter().copied().map(Bytes::from));
+        (words.collect(), Action::Expire(ttl, condition), Shape::Flag)
+    }
+
+    /// A command on two keys, which may be the same.
+    fn draw_on_several(&mut self, keys: &Keys) -> Command {
+        let slots = pick(&mut self.rng, &[[0, 1], [1, 0], [0, 1], [1, 0], [0, 0], [1, 1]]);
+        let name = pick(&mut self.rng, &["MGET", "MGET", "MSET", "MSET", "DEL", "UNLINK", "EXISTS", "TOUCH"]);
+        let (mut words, mut actions) = (words![name], Vec::new());
+        for slot in slots {
+            words.push(keys[slot].name.clone());
+            let action = match name {
+                "MSET" => {
+                    let value = self.draw_value();
+                    words.push(value.clone());
+                    // The last value of a key counts.
+                    actions.retain(|(other, _)| *other != slot);
+                    Action::Put(value, When::Always, Ttl::Forever)
+                }
+                "DEL" | "UNLINK" => Action::Remove(When::Present),
+                _ => Action::Read,
+            };
+            actions.push((slot, action));
+        }
+        let shape = match name {
+            "MGET" => Shape::Values,
+            "MSET" => Shape::Ok,
+            _ => Shape::Count,
+        };
+        Command { words, actions, shape }
+    }
+}
+
+impl Reading {
+    /// The text of a reply, or `None` inside for nil as this version of the protocol writes it.
+    fn text(self, reply: &Reply) -> Option<Option<Bytes>> {
+        match (reply, self.version) {
+            (Reply::Text(Some(text)), _) => Some(Some(text.clone())),
+            (Reply::Text(None), 2) | (Reply::Null, 3) => Some(None),
+            _ => None,
+        }
+    }
+}
+
+impl Command {
+    /// Whether `reply` says that exactly one of two different keys was there.
+    pub fn finds_either(&self, reply: &Reply) -> bool {
+        let are_two = matches!(self.actions[..], [(first, _), (second, _)] if first != second);
+        are_two && matches!((self.shape, reply), (Shape::Count, Reply::Number(count)) if count == "1")
+    }
+
+    /// The claims of `reply` for each action; `None` if the command cannot have such a reply.
+    pub fn claims(&self, reply: &Reply, reading: Reading) -> Option<Vec<Vec<Claim>>> {
+        let each = |claim: Claim| Some(vec![vec![claim]; self.actions.len()]);
+        let number = if let Reply::Number(number) = reply { number.parse::<i64>().ok() } else { None };
+        match (self.shape, reply) {
+            (_, Reply::Error(why)) => each(Claim::Invalid).filter(|_| why.starts_with("ERR ")),
+            (Shape::Ok, Reply::Status(word)) if word == "OK" => each(Claim::Done(true)),
+            (Shape::Ok, _) => each(Claim::Done(false)).filter(|_| reading.text(reply) == Some(None)),
+            (Shape::Flag, _) => each(Claim::Done(number.filter(|number| matches!(number, 0 | 1))? == 1)),
+            (Shape::Old, _) => each(Claim::Found(reading.text(reply)?)),
+            (Shape::Values, Reply::List(Some(values))) if values.len() == self.actions.len() => {
+                values.iter().map(|value| Some(vec![Claim::Found(reading.text(value)?)])).collect()
+            }
+            (Shape::Part(from, to), _) => each(Claim::Part(from, to, reading.text(reply)??)),
+            (Shape::Length, _) => each(Claim::Length(number?.try_into().ok()?)),
+            (Shape::Type, Reply::Status(word)) if word == "string" || word == "none" => {
+                each(Claim::Exists(word == "string"))
+            }
+            (Shape::Count, _) => self.counted(number?),
+            (Shape::Integer, _) => each(Claim::Leaves(number?.to_string().into())),
+            (Shape::Float, _) => each(Claim::Leaves(reading.text(reply)??)),
+            (Shape::Left(unit, time), _) => Some(vec![left(number?, unit, time, reading)?]),
+            (Shape::Values | Shape::Type, _) => None,
+        }
+    }
+
+    fn counted(&self, count: i64) -> Option<Vec<Vec<Claim>>> {
+        let exists = |is_there| vec![Claim::Exists(is_there)];
+        match (&self.actions[..], count) {
+            (all, 0) => Some(vec![exists(false); all.len()]),
+            (all, _) if count == all.len() as i64 => Some(vec![exists(true); all.len()]),
+            // The two actions on one key may come in either order.
+            ([(first, _), (second, _)], 1) if first == second => Some(vec![exists(true), exists(false)]),
+            ([_, _], 1) => Some(vec![Vec::new(); 2]),
+            _ => None,
+        }
+    }
+}
+
+/// The claims of a reply to `TTL` and its like.
+fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -> Option<Vec<Claim>> {
+    let millis = |span: Duration| span.as_millis() as u64;
+    let shown = match number {
+        -2 => return Some(vec![Claim::Exists(false)]),
+        -1 => return Some(vec![Claim::Exists(true), Claim::Left(None)]),
+        _ => u64::try_from(number).ok()? * millis(unit),
+    };
+    // Seconds are rounded to the nearest.
+    let (least, most) = (shown.saturating_sub(millis(unit) / 2), shown + millis(unit) / 2);
+    let (earliest, latest) = time.map_or((0, 0), |time| (millis(time), millis(time + reading.passed) + 1));
+    Some(vec![Claim::Left(Some(least.saturating_sub(latest)..=most.checked_sub(earliest)?))])
+}

@@ -1,0 +1,163 @@
+//! The requests of one turn on a Redis connection: a command, a pipeline, or a transaction, each with the reply that it
+//! must get.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{
+    command::{Command, words},
+    turn::{Keys, Lane},
+    wrong,
+};
+use crate::{cluster::Cluster, knobs::pick, workload::resp::Reply};
+
+/// A request, and the meaning of its reply.
+pub(super) struct Line {
+    pub words: Vec<Bytes>,
+    pub expects: Expects,
+}
+
+/// The reply that a request must get.
+pub(super) enum Expects {
+    /// That of this command.
+    Keys(Command),
+    /// A status or an error that begins with these words.
+    Begins(&'static str),
+    /// This text.
+    Text(Bytes),
+    /// A reply that passes this test, in this version of the protocol.
+    Fits(fn(&Reply, u8) -> bool),
+    /// That of `HELLO` for this version of the protocol.
+    Hello(u8),
+    /// `OK` to the `WATCH` with this number, of the key in this slot.
+    Watch(usize, u64),
+    /// That of a transaction with these commands on the key in this slot, after the `WATCH` with this number.
+    Exec(usize, Vec<Command>, Option<u64>),
+}
+
+/// Lines that are sent together.
+pub(super) type Batch = Vec<Line>;
+
+fn begins(words: Vec<Bytes>, reply: &'static str) -> Line {
+    Line { words, expects: Expects::Begins(reply) }
+}
+
+fn on_keys(command: Command) -> Line {
+    Line { words: command.words.clone(), expects: Expects::Keys(command) }
+}
+
+impl<G: Cluster> Lane<G> {
+    /// `time` is the Unix time of the node, if the connection has asked for it.
+    pub fn draw_conversation(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
+        match self.rng.below(10) {
+            0..3 => vec![vec![on_keys(self.draw_command(keys, time))]],
+            3..7 => vec![(0..self.rng.between(2, 6)).flat_map(|_| self.draw_in_pipeline(keys, time)).collect()],
+            7 | 8 => self.draw_watched(keys, time),
+            _ => {
+                let slot = self.draw_slot();
+                let lines = self.draw_transaction(keys, slot, None, time);
+                self.in_batches(lines)
+            }
+        }
+    }
+
+    fn draw_in_pipeline(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Line> {
+        match self.rng.below(20) {
+            0 => {
+                let slot = self.draw_slot();
+                self.draw_transaction(keys, slot, None, time)
+            }
+            1 | 2 => self.draw_on_connection(),
+            3 | 4 => {
+                let slot = self.draw_slot();
+                let (words, error) = wrong::command(&mut self.rng, &keys[slot].name);
+                vec![begins(words, error)]
+            }
+            _ => vec![on_keys(self.draw_command(keys, time))],
+        }
+    }
+
+    fn in_batches(&mut self, lines: Vec<Line>) -> Vec<Batch> {
+        if self.rng.chance(0.7) { vec![lines] } else { lines.into_iter().map(|line| vec![line]).collect() }
+    }
+
+    /// A transaction after `WATCH`. In between the connection may write to the key itself, or end the watch.
+    fn draw_watched(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
+        let (slot, number) = (self.draw_slot(), self.rng.id());
+        let watch = || words!["WATCH", keys[slot].name];
+        let mut batches = vec![vec![Line { words: watch(), expects: Expects::Watch(slot, number) }]];
+        if self.rng.chance(0.4) {
+            batches.push(vec![on_keys(self.draw_on_one(keys, slot, time))]);
+        }
+        // A second `WATCH` of the key must not forget a write since the first.
+        let (lines, watched) = match self.rng.below(8) {
+            0 => (vec![begins(watch(), "OK")], Some(number)),
+            1 => (vec![begins(words!["UNWATCH"], "OK")], None),
+            2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], None),
+            3 => (vec![begins(words!["WATCH", keys[1 - slot].name], "ERR")], Some(number)),
+            _ => (Vec::new(), Some(number)),
+        };
+        let lines = lines.into_iter().chain(self.draw_transaction(keys, slot, watched, time)).collect();
+        batches.extend(self.in_batches(lines));
+        batches
+    }
+
+    /// Most transactions run. The others are discarded, have a wrong command, or name a second key.
+    fn draw_transaction(&mut self, keys: &Keys, slot: usize, watch: Option<u64>, time: Option<Duration>) -> Vec<Line> {
+        let commands: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_on_one(keys, slot, time)).collect();
+        let mut lines = vec![begins(words!["MULTI"], "OK")];
+        lines.extend(commands.iter().map(|command| begins(command.words.clone(), "QUEUED")));
+        let exec = |reply| begins(words!["EXEC"], reply);
+        match self.rng.below(16) {
+            0 => lines.push(begins(words!["DISCARD"], "OK")),
+            1 => {
+                let wrong = pick(&mut self.rng, &["GET", "MULTI", "DBSIZE"]);
+                lines.extend([begins(words![wrong], "ERR"), exec("EXECABORT")]);
+            }
+            2 => lines.extend([begins(words!["DEL", keys[1 - slot].name], "QUEUED"), exec("ERR nothing is done")]),
+            _ => lines.push(Line { words: words!["EXEC"], expects: Expects::Exec(slot, commands, watch) }),
+        }
+        lines
+    }
+
+    /// Commands that concern no key.
+    fn draw_on_connection(&mut self) -> Vec<Line> {
+        let text = self.draw_text();
+        let fits = |words, test| Line { words, expects: Expects::Fits(test) };
+        let is_map: fn(&Reply, u8) -> bool =
+            |reply, version| matches!((reply, version), (Reply::List(Some(_)), 2) | (Reply::Map(_), 3));
+        let is_number: fn(&Reply, u8) -> bool = |reply, _| matches!(reply, Reply::Number(_));
+        let name = || Line { words: words!["CLIENT", "GETNAME"], expects: Expects::Text(text.clone()) };
+        match self.rng.below(12) {
+            0 => vec![begins(words!["PING"], "PONG"), begins(words!["SELECT", "0"], "OK")],
+            1 => {
+                vec![Line { words: words![pick(&mut self.rng, &["PING", "ECHO"]), text], expects: Expects::Text(text) }]
+            }
+            2 => vec![begins(words!["CLIENT", "SETNAME", text], "OK"), name()],
+            3 => vec![
+                fits(words!["CLIENT", "ID"], is_number),
+                begins(words!["CLIENT", "SETINFO", "lib-name", "sim"], "OK"),
+            ],
+            4 => vec![fits(
+                words!["INFO", pick(&mut self.rng, &["all", "server"])],
+                |reply, _| matches!(reply, Reply::Text(Some(text)) if text.starts_with(b"# Server\r\nredis_version:")),
+            )],
+            5 => vec![fits(words!["COMMAND", "DOCS"], is_map), fits(words!["CONFIG", "GET", "save"], is_map)],
+            6 => {
+                let is_list: fn(&Reply, u8) -> bool = |reply, _| matches!(reply, Reply::List(Some(_)));
+                let count = fits(words!["COMMAND", "COUNT"], is_number);
+                vec![count, fits(words!["COMMAND"], is_list), fits(words!["COMMAND", "INFO", "get"], is_list)]
+            }
+            7 => vec![
+                begins(words!["MULTI"], "OK"),
+                fits(words!["EXEC"], |reply, _| *reply == Reply::List(Some(Vec::new()))),
+            ],
+            _ => {
+                let version = pick(&mut self.rng, &[2, 3, 3]);
+                let words = words!["HELLO", version.to_string(), "SETNAME", text];
+                vec![Line { words, expects: Expects::Hello(version) }, name()]
+            }
+        }
+    }
+}

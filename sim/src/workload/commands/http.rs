@@ -1,0 +1,241 @@
+//! A turn over HTTP: sends a request or two, and reads each answer as `docs/api.md` explains it.
+
+use std::time::Duration;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use http::Response;
+use matrixkv::{client::http::RequestError, http::kv::path, wire::When};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::{Value, json};
+
+use super::{
+    request::{Request, Write},
+    turn::{End, Ended, Key, Keys, Lane},
+    wrong,
+};
+use crate::{
+    check::model::{Action, Claim, Guard, Ttl},
+    cluster::Cluster,
+    knobs::pick,
+    show,
+};
+
+type Answer = Response<Bytes>;
+
+fn tag(version: u64) -> String {
+    format!("\"{version}\"")
+}
+
+fn header<'a>(answer: &'a Answer, name: &str) -> Option<&'a str> {
+    answer.headers().get(name)?.to_str().ok()
+}
+
+fn version(answer: &Answer) -> Option<u64> {
+    header(answer, "etag")?.strip_prefix('"')?.strip_suffix('"')?.parse().ok()
+}
+
+fn body(answer: &Answer) -> Value {
+    serde_json::from_slice(answer.body()).unwrap_or_default()
+}
+
+/// The bytes of a field, which has them in base64 too if and only if they are no UTF-8.
+fn exact(object: &Value, name: &str) -> Option<Bytes> {
+    let text = object[name].as_str()?;
+    let Some(base64) = object[format!("{name}-base64")].as_str() else { return Some(text.to_owned().into()) };
+    BASE64_STANDARD.decode(base64).ok().filter(|bytes| str::from_utf8(bytes).is_err()).map(Bytes::from)
+}
+
+impl<G: Cluster> Lane<G> {
+    pub async fn speak_http(&mut self, keys: &Keys) {
+        let slot = self.draw_slot();
+        let key = &keys[slot];
+        match self.rng.below(20) {
+            0..3 => drop(self.read(slot, key).await),
+            3..7 => {
+                let found = self.read(slot, key).await;
+                let write = Write { when: found.map_or(When::Absent, When::Version), ..self.draw_write(key) };
+                self.write(slot, key, write).await;
+            }
+            7..9 => {
+                let write = self.draw_write(key);
+                self.write(slot, key, write).await;
+            }
+            9..14 => self.write(slot, key, key.copied.clone().expect("each round has one")).await,
+            14..17 => self.speak_json(&keys[0]).await,
+            17 => self.scan(keys).await,
+            _ => {
+                let (request, status) =
+                    wrong::request(&mut self.rng, str::from_utf8(&keys[0].name).expect("it is text"));
+                let has_reason = |answer: &Answer| body(answer)["error"].as_str().is_some_and(|why| !why.is_empty());
+                let (ended, end) =
+                    self.ask(request, |answer| (answer.status() == status && has_reason(answer)).then_some(())).await;
+                self.conclude(&ended, end);
+            }
+        }
+    }
+
+    fn draw_write(&mut self, key: &Key) -> Write {
+        let value = self.rng.chance(0.8).then(|| self.draw_value());
+        let lifetime = (value.is_some() && self.rng.chance(0.3)).then(|| self.draw_lifetime(Duration::from_millis(1)));
+        Write { value, when: self.draw_condition(key), lifetime, id: None }
+    }
+
+    /// A write that may be sent any number of times.
+    pub fn draw_once(&mut self, key: &Key) -> Write {
+        Write { id: Some(self.rng.id()), ..self.draw_write(key) }
+    }
+
+    /// Deletes a key that no model judges any longer.
+    pub async fn discard(&mut self, key: &[u8]) {
+        self.client.send(self.node, "DELETE", &path(key), None, &[]).await;
+    }
+
+    async fn write(&mut self, slot: usize, key: &Key, Write { value, when, lifetime, id }: Write) {
+        let query = lifetime.map_or(String::new(), |lifetime| format!("?ttl={}ms", lifetime.as_millis()));
+        let method = if value.is_some() { "PUT" } else { "DELETE" };
+        let mut request = Request::new(method, path(&key.name) + &query, value.clone().unwrap_or_default());
+        request.headers.extend(match when {
+            When::Always => None,
+            When::Absent => Some(("if-none-match", "*".into())),
+            When::Present => Some(("if-match", "*".into())),
+            When::Version(version) => Some(("if-match", tag(version))),
+        });
+        request.headers.extend(id.map(|id| ("idempotency-key", format!("{id:x}"))));
+        let claims = |answer: &Answer| {
+            let is_done = Some(answer.status().as_u16()).filter(|status| matches!(status, 200 | 412))? == 200;
+            Some(vec![Claim::Done(is_done), Claim::Version(version(answer))])
+        };
+        let (ended, end) = self.ask(request, claims).await;
+        let ttl = lifetime.map_or(Ttl::Forever, Ttl::For);
+        let action = value.map_or(Action::Remove(when), |value| Action::Put(value, when, ttl));
+        self.finish(slot, &ended, id.map_or(Guard::None, Guard::Once), action, end);
+    }
+
+    /// `GET` or `HEAD` of `/kv/KEY`, which may name a version that the client has. The version that it finds.
+    async fn read(&mut self, slot: usize, key: &Key) -> Option<u64> {
+        let method = pick(&mut self.rng, &["GET", "GET", "GET", "HEAD"]);
+        let known = self.rng.chance(0.3).then(|| key.draw_version(&mut self.rng));
+        let mut request = Request::new(method, path(&key.name), "");
+        request.headers.extend(known.map(|known| ("if-none-match", format!("\"0\", W/{}", tag(known)))));
+        let mut found = None;
+        let claims = |answer: &Answer| {
+            found = version(answer);
+            let left = match header(answer, "ttl") {
+                Some(ttl) => Some(ttl.strip_suffix("ms")?.parse::<u64>().ok()?),
+                None => None,
+            };
+            let content = match (answer.status().as_u16(), method) {
+                (404, _) => return Some(vec![Claim::Exists(false), Claim::Version(found)]),
+                (304, _) if found == known => Claim::Exists(true),
+                (200, "GET") if found != known => Claim::Found(Some(answer.body().clone())),
+                (200, _) if found != known => Claim::Length(header(answer, "content-length")?.parse().ok()?),
+                _ => return None,
+            };
+            Some(vec![content, Claim::Version(Some(found?)), Claim::Left(left.map(|left| left..=left))])
+        };
+        let (ended, end) = self.ask(request, claims).await;
+        self.finish(slot, &ended, Guard::None, Action::Read, end);
+        found
+    }
+
+    /// `/get`, `/set` or `/delete` of the key in the first slot, which is text.
+    async fn speak_json(&mut self, key: &Key) {
+        let (name, value) = (String::from_utf8_lossy(&key.name), self.client.new_value(0) + "\"\n\u{e9}");
+        let (request, action) = match self.rng.below(5) {
+            0 => (
+                Request::new("POST", "/delete".into(), json!({ "key": name }).to_string()),
+                Action::Remove(When::Always),
+            ),
+            1 | 2 => {
+                let request = Request::new("POST", "/set".into(), json!({ "key": name, "value": value }).to_string());
+                (request, Action::Put(value.into(), When::Always, Ttl::Forever))
+            }
+            _ => (
+                Request::new("GET", format!("/get?key={}", percent_encode(&key.name, NON_ALPHANUMERIC)), ""),
+                Action::Read,
+            ),
+        };
+        let claims = |answer: &Answer| {
+            let body = Some(body(answer))
+                .filter(|body| answer.status() == 200 && body["key"] == *name && body["error"] == "")?;
+            if action != Action::Read {
+                return Some(Vec::new());
+            }
+            let found = if body["found"].as_bool()? { Some(exact(&body, "value")?) } else { None };
+            Some(vec![Claim::Found(found), Claim::Version(version(answer))])
+        };
+        let (ended, end) = self.ask(request, claims).await;
+        self.finish(0, &ended, Guard::None, action, end);
+    }
+
+    /// One page of a scan from one of the two keys on.
+    async fn scan(&mut self, keys: &Keys) {
+        let (first, limit) = (self.draw_slot(), self.rng.between(1, 3) as usize);
+        let start = &keys[first].name;
+        let end = format!("{}9", keys[0].prefix);
+        let encoded = |text: &str| percent_encode(text.as_bytes(), NON_ALPHANUMERIC).to_string();
+        let (from, to) = (encoded(&BASE64_STANDARD.encode(start)), encoded(&end));
+        let request = Request::new("GET", format!("/scan?start-base64={from}&end={to}&limit={limit}"), "");
+        let claims = |answer: &Answer| {
+            let body = body(answer);
+            let row = |row: &Value| Some((exact(row, "key")?, exact(row, "value")?));
+            let rows: Vec<_> = body["rows"].as_array()?.iter().map(row).collect::<Option<_>>()?;
+            let next = match body["next-base64"].as_str() {
+                Some(next) => Some(BASE64_STANDARD.decode(next).ok()?.into()),
+                None => exact(&body, "next"),
+            };
+            let is_within = rows.len() <= limit && rows.iter().all(|(key, _)| *key < end);
+            page_claims(keys, start, &rows, next).filter(|_| is_within)
+        };
+        let (ended, end) = self.ask(request, claims).await;
+        self.finish_listing(&ended, end);
+    }
+
+    /// Sends a request. `read` gives the meaning of an answer that is no failure of the cluster.
+    async fn ask<T>(&mut self, request: Request, read: impl FnOnce(&Answer) -> Option<T>) -> (Ended, End<T>) {
+        let Request { method, path, headers, body: sent } = request;
+        let (asked, deadline) = (self.now(), self.client.cluster.knobs().request_deadline);
+        let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let named: String = headers.iter().map(|(name, value)| format!(" {name}: {value}")).collect();
+        let words = format!("{method} {path}{named} {}", show::bytes(&sent));
+        let answer = self.client.request(self.node, method, &path, &headers, &sent).await;
+        // A scan has the deadline for each of its shards.
+        if !path.starts_with("/scan") {
+            self.client.demand_in_time(self.node, asked, deadline, || words.clone());
+        }
+        let (answer, end) = match answer {
+            Some(Ok(answer)) => {
+                let end = match answer.status().as_u16() {
+                    401 | 408 | 503 => End::Refused,
+                    504 if !matches!(method, "GET" | "HEAD") => End::Unknown,
+                    _ => read(&answer).map_or(End::Wrong, End::Done),
+                };
+                let named = |name| header(&answer, name).map_or(String::new(), |value| format!(" {name}: {value}"));
+                let (status, text) = (answer.status().as_u16(), String::from_utf8_lossy(answer.body()));
+                (format!("{status}{}{} {}", named("etag"), named("ttl"), text.trim_end().escape_debug()), end)
+            }
+            Some(Err(error @ RequestError::NotSent(_))) => (error.to_string(), End::Refused),
+            Some(Err(error)) => (error.to_string(), End::Unknown),
+            None => ("no answer in time".into(), End::Unknown),
+        };
+        (Ended { asked, answered: self.now(), words: format!("{words} -> {answer}") }, end)
+    }
+}
+
+/// The claims of a page of a scan about each key from `start` up to `next`; `None` if the page is out of order.
+pub(super) fn page_claims(
+    keys: &Keys,
+    start: &Bytes,
+    rows: &[(Bytes, Bytes)],
+    next: Option<Bytes>,
+) -> Option<Vec<(usize, Claim)>> {
+    let is_covered = |key: &Bytes| start <= key && next.as_ref().is_none_or(|next| key < next);
+    let is_in_order =
+        rows.is_sorted_by(|before, after| before.0 < after.0) && rows.iter().all(|(key, _)| is_covered(key));
+    let found =
+        |key: &Key| Claim::Found(rows.iter().find(|(name, _)| *name == key.name).map(|(_, value)| value.clone()));
+    let covered = keys.iter().enumerate().filter(|(_, key)| is_covered(&key.name));
+    (is_in_order && next.as_ref().is_none_or(|next| next > start))
+        .then(|| covered.map(|(slot, key)| (slot, found(key))).collect())
+}

@@ -1,0 +1,129 @@
+//! Wrong requests. Each must get its error, and the model of its key shows that it changed nothing.
+
+use bytes::Bytes;
+use matrixkv::types::Rng;
+
+use super::request::Request;
+use crate::knobs::pick;
+
+/// One byte more than the longest key has.
+const LONG_KEY_BYTES: usize = 4097;
+
+/// Commands, in which `KEY` stands for a key and `LONG` for one that is too long, and how their errors begin.
+const COMMANDS: [(&str, &str); 34] = [
+    ("GET", "ERR wrong number"),
+    ("MGET", "ERR wrong number"),
+    ("SET KEY", "ERR wrong number"),
+    ("MSET KEY wrong KEY", "ERR wrong number"),
+    ("MSETNX KEY wrong other wrong", "ERR MSETNX takes one key"),
+    ("SET KEY wrong NX XX", "ERR syntax"),
+    ("SET KEY wrong EX", "ERR syntax"),
+    ("SET KEY wrong EX 5 KEEPTTL", "ERR syntax"),
+    ("SET KEY wrong PX 0", "ERR invalid expire time"),
+    ("SET KEY wrong EX 9223372036854775807", "ERR invalid expire time"),
+    ("SETEX KEY -1 wrong", "ERR invalid expire time"),
+    ("GETEX KEY EX", "ERR syntax"),
+    ("EXPIRE KEY soon", "ERR value is not an integer"),
+    ("EXPIRE KEY 0 NX GT", "ERR NX and XX"),
+    ("EXPIRE KEY 0 NOW", "ERR Unsupported option"),
+    ("INCRBY KEY 01", "ERR value is not an integer"),
+    ("DECRBY KEY -9223372036854775808", "ERR decrement would overflow"),
+    ("INCRBYFLOAT KEY nan", "ERR value is not a valid float"),
+    ("SETRANGE KEY -1 wrong", "ERR offset is out of range"),
+    ("SET LONG wrong", "ERR key: 4097 bytes"),
+    ("LPUSH KEY wrong", "ERR unknown command"),
+    ("FLUSHALL help", "ERR syntax"),
+    ("SCAN first", "ERR invalid cursor"),
+    ("SCAN 1", "ERR this node does not know the cursor"),
+    ("SCAN 0 COUNT 0", "ERR syntax"),
+    ("SCAN 0 MATCH", "ERR syntax"),
+    ("SCAN 0 ORDER up", "ERR syntax"),
+    ("SELECT 1", "ERR DB index"),
+    ("EXEC", "ERR EXEC without MULTI"),
+    ("DISCARD", "ERR DISCARD without MULTI"),
+    ("WATCH KEY other", "ERR WATCH"),
+    ("HELLO 4", "NOPROTO"),
+    ("HELLO 3 LOUDLY", "ERR Syntax error in HELLO"),
+    ("CLIENT KILL", "ERR unknown subcommand"),
+];
+
+/// The last bytes that a client sends over a connection, how the replies begin, and whether the node then closes it.
+const ENDINGS: [(&str, &[&str], bool); 7] = [
+    ("QUIT\r\nSET KEY wrong\r\n", &["OK"], true),
+    ("POST / HTTP/1.1\r\nHost: node\r\n\r\nSET KEY wrong\r\n", &["ERR this is HTTP"], true),
+    ("Host: node\r\nSET KEY wrong\r\n", &["ERR this is HTTP"], true),
+    ("PING\r\n*1\r\n:1\r\nSET KEY wrong\r\n", &["PONG", "ERR Protocol error"], true),
+    ("*3\r\n$3\r\nSET\r\n$-5\r\nKEY\r\n", &["ERR Protocol error"], true),
+    ("*x\r\nSET KEY wrong\r\n", &["ERR Protocol error"], true),
+    ("MULTI\r\nSET KEY wrong\r\nRESET\r\nEXEC\r\n", &["OK", "QUEUED", "RESET", ""], false),
+];
+
+/// Method and path, headers, body, and the status of the answer.
+type Wrong = (&'static str, &'static [(&'static str, &'static str)], &'static str, u16);
+
+/// `KEY` and `LONG` stand for the same as in [`COMMANDS`].
+const REQUESTS: [Wrong; 37] = [
+    ("POST /set", &[], "", 400),
+    ("POST /set", &[], r#"["KEY"]"#, 400),
+    ("POST /set", &[], r#"{"key":"KEY"}"#, 400),
+    ("POST /set", &[], r#"{"key":"KEY","value":1}"#, 400),
+    ("POST /set", &[], r#"{"key":"KEY","value":"wrong","valeu":""}"#, 400),
+    ("POST /set", &[], r#"{"key":"KEY","value":"wrong"} and"#, 400),
+    ("POST /set", &[], r#"{"key":"LONG","value":"wrong"}"#, 400),
+    ("POST /delete", &[], r#"{"key":""}"#, 400),
+    ("PUT /set", &[], r#"{"key":"KEY","value":"wrong"}"#, 405),
+    ("POST /get?key=KEY", &[], "", 405),
+    ("GET /get", &[], "", 400),
+    ("GET /get?key=KEY&key=KEY", &[], "", 400),
+    ("GET /get?keey=KEY", &[], "", 400),
+    ("GET /get?key=+%ff", &[], "", 400),
+    ("GET /get?key=%2", &[], "", 400),
+    ("GET /nothing", &[], "", 404),
+    ("POST /kv/KEY", &[], "wrong", 405),
+    ("PUT /kv/LONG", &[], "wrong", 400),
+    ("PUT /kv/KEY%2", &[], "wrong", 400),
+    ("PUT /kv/KEY?", &[], "wrong", 400),
+    ("PUT /kv/KEY?ttl=0s", &[], "wrong", 400),
+    ("DELETE /kv/KEY?ttl=1s", &[], "", 400),
+    ("PUT /kv/KEY", &[("if-match", "17")], "wrong", 400),
+    ("PUT /kv/KEY", &[("if-none-match", "\"17\"")], "wrong", 400),
+    ("DELETE /kv/KEY", &[("if-match", "*"), ("if-none-match", "*")], "", 400),
+    ("PUT /kv/KEY", &[("idempotency-key", "")], "wrong", 400),
+    ("POST /scan", &[], "", 405),
+    ("GET /scan?limit=0", &[], "", 400),
+    ("GET /scan?start=b&end=a", &[], "", 400),
+    ("GET /scan?start=LONG", &[], "", 400),
+    ("GET /scan?start-base64=!", &[], "", 400),
+    ("GET /scan?from=KEY", &[], "", 400),
+    ("GET /export?start=KEY", &[], "", 400),
+    ("GET /export?bytes=0", &[], "", 400),
+    ("GET /export?from=%5Cq", &[], "", 400),
+    ("GET /export?from=KEY&view=1", &[], "", 400),
+    ("GET /export?from=KEY&view=0.0.0", &[], "", 400),
+];
+
+/// A wrong command on `key`, and how its error begins.
+pub(super) fn command(rng: &mut Rng, key: &Bytes) -> (Vec<Bytes>, &'static str) {
+    let (text, error) = pick(rng, &COMMANDS);
+    let word = |word| match word {
+        "KEY" => key.clone(),
+        "LONG" => "k".repeat(LONG_KEY_BYTES).into(),
+        _ => Bytes::from(word),
+    };
+    (text.split(' ').map(word).collect(), error)
+}
+
+/// A wrong request for `key`, which needs no escapes, and the status of its answer.
+pub(super) fn request(rng: &mut Rng, key: &str) -> (Request, u16) {
+    let (line, headers, body, status) = pick(rng, &REQUESTS);
+    let (method, path) = line.split_once(' ').expect("a path follows the method");
+    let fill = |text: &str| text.replace("KEY", key).replace("LONG", &"k".repeat(LONG_KEY_BYTES));
+    let headers = headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+    (Request { headers, ..Request::new(method, fill(path), fill(body)) }, status)
+}
+
+/// One of [`ENDINGS`] for `key`, which has no spaces.
+pub(super) fn ending(rng: &mut Rng, key: &str) -> (String, &'static [&'static str], bool) {
+    let (text, replies, is_closed) = pick(rng, &ENDINGS);
+    (text.replace("KEY", key), replies, is_closed)
+}
