@@ -240,6 +240,9 @@ impl Disaster {
             world.truth().clients_wait_until = until + PATIENCE;
             world.sleep(AGAIN).await;
         }
+        if is_all {
+            self.spare_others(fault.pick).await;
+        }
         let is_survivable = |lost: &[usize]| self.is_survivable(lost, |shard| !is_all || !is_witness(shard));
         let choose = |pick| self.choose(pick, fault.loss).filter(|(lost, _)| is_survivable(lost));
         let chosen = self.look_for(until, || (fault.pick..).take(self.stores.len()).find_map(choose)).await;
@@ -253,6 +256,18 @@ impl Disaster {
             None => world.truth().clients_wait_until = Duration::ZERO,
         }
         special
+    }
+
+    /// Asks for one more replica of each other shard that would be lost whole with the witness.
+    async fn spare_others(&self, pick: usize) {
+        let Some((lost, _)) = self.choose(pick, Loss::All) else { return };
+        let Some(left) = (0..self.stores.len()).find(|node| !lost.contains(node)) else { return };
+        let mut shards = self.world.record().observer.descriptors();
+        shards.retain(|shard| !is_witness(shard) && self.voters(shard).iter().all(|node| lost.contains(node)));
+        for shard in shards {
+            let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[left] });
+            Call::post("/operators", command).to(&self.world, left).await;
+        }
     }
 
     /// The node `behind` dies, and misses writes and a split of the witness. False, and it runs again, unless the

@@ -44,7 +44,7 @@ impl FaultType for RemoveMember {
     const TAKES_A_VOTER: bool = true;
 
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let any = Target::Node(rng.below(knobs.prophet_nodes as u64) as usize);
+        let any = Target::Node(rng.below(knobs.prophet_nodes.min(knobs.nodes) as u64) as usize);
         RemoveMember { node: if rng.chance(0.4) { Target::ProphetLeader } else { any }, is_rash: rng.chance(0.4) }
     }
 
@@ -79,8 +79,8 @@ impl FaultType for RemoveMember {
     }
 }
 
-/// A store is drained and removed, and so is its member of Prophet. The node must end by itself. Then it returns with
-/// an empty folder, as a new store and a new member.
+/// A store is drained and removed, and so is its member of Prophet. The node must end by itself, also when it is
+/// started again. Then it returns with an empty folder, as a new store and a new member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveStore {
@@ -188,13 +188,21 @@ impl Procedure {
         }
         world.dismiss(node);
         self.remove_store(store).await;
-        while !world.was_refused(node) {
-            self.wait(format!("has removed the store of node{node}, and waits for that node to end")).await;
-        }
-        self.wipe(node).await;
+        self.wait_for_end(node).await;
+        // The node stays out with its old folder.
         world.sleep(down).await;
+        world.dismiss(node);
+        world.restart(node);
+        self.wait_for_end(node).await;
+        self.wipe(node).await;
         world.restart(node);
         self.watch("/stores", |stores| state_of(stores, store) == Some("removed")).await;
+    }
+
+    async fn wait_for_end(&self, node: usize) {
+        while !self.world.was_refused(node) {
+            self.wait(format!("has removed the store of node{node}, and waits for that node to end")).await;
+        }
     }
 
     /// The removal is asked for all the time, since Prophet must refuse it until the store is empty.

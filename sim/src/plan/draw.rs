@@ -36,10 +36,12 @@ impl Plan {
         }
         plan.drop_beside("old-folder", &["empty-folder"]);
         plan.make_quiet(knobs);
-        plan.keep_majorities();
         if knobs.replicas < 3 {
-            plan.faults.retain(|timed| !timed.fault.takes_a_voter());
+            // These two take a voter only after its data are safe.
+            let is_removal = |fault: &Fault| matches!(fault, Fault::RemoveMember(_) | Fault::RemoveStore(_));
+            plan.faults.retain(|timed| !timed.fault.takes_a_voter() || is_removal(&timed.fault));
         }
+        plan.keep_majorities();
         plan.keep_replicas(knobs);
         plan
     }
@@ -72,15 +74,14 @@ impl Plan {
     /// With one replica damaged, or one node lost for good, no other voter may go before that was replaced.
     fn keep_majorities(&mut self) {
         let folders = ["empty-folder", "old-folder"];
-        self.drop_beside("lose-majority", &folders);
+        self.drop_beside("damage", &[&folders[..], &["remove-replica"]].concat());
+        self.drop_beside("bit-flip", &[&folders[..], &["remove-replica", "damage"]].concat());
+        // A member that joins does not report new ports until it has data.
+        let others = [&folders[..], &["bit-flip", "new-ports"]].concat();
+        self.drop_beside("lose-majority", &[&others[..], &["damage"]].concat());
         for removal in ["remove-member", "remove-store"] {
-            self.drop_beside(removal, &[&folders[..], &["lose-majority"]].concat());
+            self.drop_beside(removal, &[&others[..], &["lose-majority"]].concat());
         }
-        let procedures = ["lose-majority", "remove-member", "remove-store"];
-        // A member that joins does not report its address until it has data.
-        self.drop_beside("new-ports", &procedures);
-        self.drop_beside("damage", &[&folders[..], &["remove-replica", "lose-majority"]].concat());
-        self.drop_beside("bit-flip", &[&folders[..], &procedures, &["remove-replica", "damage"]].concat());
     }
 
     /// Leaves out the changes of `max-replicas` that other faults could not bear: a lost voter needs a majority without

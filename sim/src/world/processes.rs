@@ -267,9 +267,10 @@ impl World {
         truth.members.extend((node < self.0.knobs.prophet_nodes).then_some(node));
     }
 
-    /// An administrator is about to remove the store of `node`, which may end then.
+    /// An administrator removes the store of `node`, which is to end from now on.
     pub fn dismiss(&self, node: usize) {
-        self.nodes()[node].is_dismissed = true;
+        let slot = &mut self.nodes()[node];
+        (slot.is_dismissed, slot.was_refused) = (true, false);
     }
 
     /// Whether `node` has ended because its store was removed.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use matrixkv::{
     front::hash_digits,
     types::{Rng, Role},
@@ -19,7 +19,7 @@ use super::{
 use crate::{
     check::{Invariant, register::Fate},
     cluster::{
-        Cluster,
+        Cluster, PATIENCE,
         call::{Call, Called},
         views::elements,
     },
@@ -36,6 +36,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// A console sends its first events, and ends after the removal of its user, within this time.
 const CONSOLE_WITHIN: Duration = Duration::from_millis(1500);
+
+/// More wrong tokens than `failed-logins-per-client-max` allows in two seconds.
+const GUESSES: usize = 22;
+
+/// The answer to a wrong token over that limit waits a second, by the node's clock.
+const WRONG_TOKEN_WAITS: Duration = Duration::from_millis(900);
 
 /// The administrator of the users. Cheap to clone; all clones are one.
 #[derive(Clone)]
@@ -62,7 +68,7 @@ fn without_prefixes(token: &str, role: Role) -> Account {
 /// The next state of a user. It keeps its token in half of the changes, but a token that was no administrator's never
 /// becomes one: its clients send `FLUSHDB`.
 fn draw(last: Option<&Account>, new_token: String, rng: &mut Rng) -> Option<Account> {
-    if rng.chance(if last.is_some() { 0.3 } else { 0.1 }) {
+    if rng.chance(if last.is_some() { 0.25 } else { 0.05 }) {
         return None;
     }
     let role = pick(rng, &[Role::Client, Role::Client, Role::Client, Role::Viewer, Role::Viewer, Role::Admin]);
@@ -157,9 +163,33 @@ impl Users {
         }
     }
 
+    /// Answers to many wrong tokens wait. A valid token from the same address does not, and load balancers need none.
+    async fn guess(&self, node: usize) {
+        let world = &self.world;
+        let timed = async |path: &str, address: String| {
+            let began = world.now();
+            (Call::get(path).at(world, address, PATIENCE).await.status(), world.now() - began >= WRONG_TOKEN_WAITS)
+        };
+        let address = world.http_address(node);
+        let guesses = join_all((0..GUESSES).map(|_| timed("/metrics", format!("guess@{address}"))));
+        let others = async {
+            world.sleep(WRONG_TOKEN_WAITS / 4).await;
+            let valid = timed("/metrics", world.client_address(node)).await;
+            [valid, timed("/health", address.clone()).await, timed("/ready", address.clone()).await]
+        };
+        let (guesses, others) = join(guesses, others).await;
+        let are_slowed = guesses.iter().all(|(status, _)| *status == Some(401)) && guesses.contains(&(Some(401), true));
+        if !are_slowed || others != [(Some(200), false); 3] {
+            self.violation(format!(
+                "node{node} answers wrong tokens {guesses:?} and others {others:?} (status, waited)"
+            ));
+        }
+    }
+
     /// The last commands, in a calm cluster: a token has one user, the last administrator stays, and the console of a
     /// removed user ends.
     pub async fn audit(&self, node: usize) {
+        self.guess(node).await;
         for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {
             self.demand(node, remove(user["name"].as_str().unwrap_or_default()), 200).await;
         }

@@ -32,7 +32,7 @@ const TOKEN: &str = "the-token-of-all-clients";
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// The longest pause of the tenant between two requests.
-const THINK_MAX: Duration = Duration::from_millis(200);
+const THINK_MAX: Duration = Duration::from_millis(150);
 
 /// `address` with the token.
 pub(super) fn with_token(address: &str) -> String {

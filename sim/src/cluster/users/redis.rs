@@ -35,6 +35,8 @@ struct Session {
     node: usize,
     /// The token that the node took last.
     login: Login,
+    /// Whether the node knew no user for the last command.
+    is_stranger: bool,
 }
 
 /// An error, or all texts and numbers of a reply in their order.
@@ -73,13 +75,19 @@ impl Redis {
     async fn connect(&self, tenant: &Tenant, node: usize) -> Option<Session> {
         let address = tenant.world().redis_address(node);
         let stream = within(&self.env, PATIENCE, self.env.connect(&address)).await?.ok()?;
-        Some(Session { env: self.env.clone(), stream: BufReader::new(stream), node, login: without_token() })
+        Some(Session {
+            env: self.env.clone(),
+            stream: BufReader::new(stream),
+            node,
+            login: without_token(),
+            is_stranger: true,
+        })
     }
 }
 
 impl Session {
     async fn ask_any(&mut self, tenant: &mut Tenant) -> Option<()> {
-        if tenant.rng.chance(if self.login.token.is_empty() { 0.7 } else { 0.08 }) {
+        if tenant.rng.chance(if self.is_stranger { 0.6 } else { 0.08 }) {
             return self.log_in(tenant).await;
         }
         let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.new_value());
@@ -226,6 +234,7 @@ impl Session {
             tenant.users.violation(format!("node{} answers {what}, and the command is valid", self.node));
         }
         tenant.judge(asking, need, verdict(&reply), &what);
+        self.is_stranger = verdict(&reply) == Some(Verdict::Stranger);
         Some(reply)
     }
 

@@ -56,11 +56,12 @@ impl Tenant {
     /// Mostly the newest token of a user, or the one before; now and then with a wrong name, or none that a user had.
     pub fn draw_login(&mut self) -> Login {
         let user = self.rng.below(NAMES.len() as u64) as usize;
-        let age = pick(&mut self.rng, &[0, 0, 0, 0, 0, 0, 1, 1, 2, 99]);
+        let age = pick(&mut self.rng, &[0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2, 99]);
         let accounts = self.users.accounts();
         let token = accounts.users[user].written().rev().flatten().nth(age).map_or("guess", |account| &account.token);
-        let names = [None, None, None, None, Some(NAMES[user]), Some("default"), Some(NAMES[(user + 1) % NAMES.len()])];
-        Login { user, token: token.to_owned(), name: pick(&mut self.rng, &names) }
+        let names = [NAMES[user], NAMES[user], "default", NAMES[(user + 1) % NAMES.len()]];
+        let name = self.rng.chance(0.3).then(|| pick(&mut self.rng, &names));
+        Login { user, token: token.to_owned(), name }
     }
 
     pub fn draw_key(&mut self) -> &'static str {
