@@ -62,6 +62,11 @@ impl Elections {
         self.votes.retain(|(home, _, _), _| *home != node);
     }
 
+    /// All replicas of `shard` are lost, and it begins with the first term again.
+    pub(super) fn lost_shard(&mut self, shard: ShardId) {
+        self.won.retain(|(of, _), _| *of != shard);
+    }
+
     /// The winner of each group's highest term.
     pub(super) fn leaders(&self) -> impl Iterator<Item = (ShardId, Leadership)> {
         let mut last = BTreeMap::new();

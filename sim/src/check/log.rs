@@ -47,6 +47,11 @@ impl Logs {
         self.applied.retain(|(survives, _, _), _| *survives != node);
     }
 
+    /// All replicas of `shard` are lost, and it begins with another log.
+    pub(super) fn lost_shard(&mut self, shard: ShardId) {
+        self.steps.retain(|(of, _), _| *of != shard);
+    }
+
     /// Nothing that `node` had on disk is there.
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.installing.retain(|(survives, _, _), _| *survives != node);

@@ -369,6 +369,13 @@ impl Observer {
         inner.users.lost_folder(node);
     }
 
+    /// All voters of `shard` have lost their folders, so it begins as a new raft group.
+    pub fn lost_shard(&self, shard: ShardId) {
+        let mut inner = self.lock();
+        inner.logs.lost_shard(shard);
+        inner.elections.lost_shard(shard);
+    }
+
     /// The running members of Prophet by node, according to the facts.
     pub fn prophet_members(&self) -> BTreeMap<usize, ReplicaId> {
         self.lock().ranges.prophet_members()

@@ -48,6 +48,9 @@ const AGAIN: Duration = Duration::from_millis(300);
 /// The time for which a special kind of loss is tried, before it is a plain one.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+/// The time for which `matrixkv ctl` waits for an answer.
+const CTL_PATIENCE: Duration = Duration::from_secs(8);
+
 /// The replicas of the witness that are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -121,8 +124,7 @@ impl FaultType for LoseMajority {
             Some(special) => special,
             None => (disaster.wait_for_moment(self).await, None),
         };
-        lost.iter().for_each(|node| assert!(world.end(*node, KillKind::Power), "node{node} was up"));
-        lost.iter().for_each(|node| world.replace_folder(*node));
+        disaster.destroy(&lost);
         world.truth().clients_wait_until = Duration::ZERO;
         site.report(self.down, &format!("{} lose all that was on their disks", show::nodes(&lost)));
         let down = self.down;
@@ -309,6 +311,19 @@ impl Disaster {
         true
     }
 
+    /// The `lost` nodes lose power and their disks, and stay silent until the administrator starts them.
+    fn destroy(&self, lost: &[usize]) {
+        let world = &self.world;
+        for node in lost {
+            assert!(world.end(*node, KillKind::Power), "node{node} was up");
+            world.replace_folder(*node);
+            world.keep_away(*node);
+        }
+        let mut shards = world.record().observer.descriptors();
+        shards.retain(|shard| self.voters(shard).iter().all(|node| lost.contains(node)));
+        shards.iter().for_each(|shard| world.record().observer.lost_shard(shard.id));
+    }
+
     /// The steps of `matrixkv ctl recover`. The lost nodes return with empty folders.
     async fn recover(&self, procedure: &mut Procedure, lost: &[usize]) {
         let world = &self.world;
@@ -316,14 +331,17 @@ impl Disaster {
         let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
         let has_majority = 2 * left.len() > members.len();
         if has_majority {
-            lost.iter().for_each(|node| world.restart(*node));
+            lost.iter().for_each(|node| world.bring_back(*node));
         }
         let names: Vec<_> = lost.iter().copied().map(Knobs::host).collect();
         let give_up =
             |node: usize| Call::post("/operators", json!({ "command": "give-up", "store": self.stores[node] }));
         // A leader that has just lost its majority still answers, so only a decision shows that Prophet works.
         loop {
-            let recovered = procedure.send(&Call::post("/prophet", json!({ "lost": names }))).await;
+            // The administrator may ask any node, and stays with it.
+            let asked = (0..self.stores.len()).rev().find(|node| !lost.contains(node)).expect("a node is left");
+            let recover = Call::post("/prophet", json!({ "lost": names }));
+            let recovered = recover.at(world, world.client_address(asked), CTL_PATIENCE).await;
             let given_up = procedure.send(&give_up(lost[0])).await;
             if given_up.status() == Some(200) {
                 break;
@@ -334,7 +352,7 @@ impl Disaster {
             world.record().count("majorities of Prophet lost", 1);
             let survivor = world.resolve(Target::ProphetLeader);
             world.truth().members.retain(|node| !left.contains(node) || Some(*node) == survivor);
-            lost.iter().for_each(|node| world.restart(*node));
+            lost.iter().for_each(|node| world.bring_back(*node));
         }
         for node in lost {
             procedure.insist(&give_up(*node), |called| called.status() == Some(200)).await;

@@ -267,6 +267,19 @@ impl World {
         truth.members.extend((node < self.0.knobs.prophet_nodes).then_some(node));
     }
 
+    /// `node` is away, and neither a fault nor the healing starts it until [`Self::bring_back`].
+    pub fn keep_away(&self, node: usize) {
+        let before = std::mem::replace(&mut self.nodes()[node].state, State::Gone);
+        assert_eq!(before, State::Down, "node{node} still runs");
+    }
+
+    /// Starts a node that was kept away.
+    pub fn bring_back(&self, node: usize) {
+        let before = std::mem::replace(&mut self.nodes()[node].state, State::Down);
+        assert_eq!(before, State::Gone, "node{node} was not kept away");
+        self.restart(node);
+    }
+
     /// An administrator removes the store of `node`, which is to end from now on.
     pub fn dismiss(&self, node: usize) {
         let slot = &mut self.nodes()[node];
