@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use super::{Failure, Router, lock};
 use crate::{
     env::{Channel, Env},
@@ -20,9 +22,10 @@ impl<E: Env> Router<E> {
         }
         let members = lock(&self.address_book).members.clone();
         let (gone, left): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| lost.contains(&member.name));
-        for member in &gone {
+        // One silent member after the other would take longer than `matrixkv ctl` waits for the answer.
+        let answers = join_all(gone.iter().map(|member| self.ask_member(member, ProphetRequest::LogEnd))).await;
+        for (member, answer) in gone.iter().zip(answers) {
             // A node that lost its folder answers too, and is no member yet.
-            let answer = self.ask_member(member, ProphetRequest::LogEnd).await;
             if matches!(answer, Ok(ProphetReply::LogEnd(_) | ProphetReply::Later(_))) {
                 return Err(Failure::Invalid(format!("{} answers, so it is not lost", member.name)));
             }
