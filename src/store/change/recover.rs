@@ -16,10 +16,11 @@ use crate::{
 };
 
 impl Store {
-    /// The replicas with data that know no leader.
+    /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
     pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
         let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));
-        let found = serving.filter(|(_, group)| self.is_leaderless(group)).filter_map(|(_, group)| {
+        let is_reported = |shard, group| self.is_leaderless(group) || is_learner(group) && self.sought.contains(&shard);
+        let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
             Some(Leaderless { replica: group.replica(), shard, log_end: group.log_end() })
         });
@@ -69,7 +70,7 @@ impl Store {
         let is_older = |target: &Shard| machine.shard().epoch.losses() < target.epoch.losses();
         let is_chosen = shard != recovery.shard || group.replica() == recovery.replica;
         let target = recovery.into.iter().find(|target| target.id == shard);
-        is_chosen && target.is_some_and(is_older) && self.is_leaderless(group)
+        is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
     }
 
     /// Carries out the recoveries whose replicas have applied their logs.
@@ -144,4 +145,9 @@ impl Store {
         self.write_tombstone(source, old.replica(), batch);
         Ok(())
     }
+}
+
+/// Whether the replica is no voter. It does not notice that its leader has stepped down, since no candidate asks it.
+fn is_learner(group: &Group<KvMachine>) -> bool {
+    group.machine().is_some_and(|machine| machine.shard().voters().all(|peer| peer.replica != group.replica()))
 }
