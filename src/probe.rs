@@ -101,9 +101,14 @@ thread_local! {
 /// All probes of this build, reached or not, in the order of the sources.
 pub fn declared() -> Vec<Probe> {
     let mut probes: Vec<_> = inventory::iter::<Probe>.into_iter().copied().collect();
-    probes.extend(inventory::iter::<Family>.into_iter().flat_map(Family::probes));
+    probes.extend(requests());
     probes.sort();
     probes
+}
+
+/// The probes that stand for a route or a command.
+pub fn requests() -> Vec<Probe> {
+    inventory::iter::<Family>.into_iter().flat_map(Family::probes).collect()
 }
 
 /// Counts the probes that this thread reaches from now on.
