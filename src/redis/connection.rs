@@ -1,7 +1,6 @@
 //! A connection: requests arrive, alone or many at once, and are answered in their order.
 
 use std::{
-    collections::BTreeSet,
     io,
     pin::pin,
     sync::{
@@ -11,18 +10,17 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
-use futures_util::future::{Either, join_all, select};
+use bytes::BytesMut;
+use futures_util::future::{Either, select};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
     cursors::Cursors,
-    execute::{Batch, KEYS_AT_ONCE},
-    name::Name,
-    on_key::OnKey,
-    parse::{Command, OnKeys, parse},
+    execute::Batch,
+    parse::{Command, parse},
     resp::{Malformed, Reader, Reply, Request},
     session::{Session, Shared},
+    together::Together,
 };
 use crate::{
     env::{Env, within},
@@ -175,10 +173,10 @@ async fn write(
     }
 }
 
-/// Answers requests that arrived together. Commands run at once, except for those on a key that an earlier one writes.
+/// Answers requests that arrived together. Commands run at once, except for those on the key of an earlier one.
 async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch: &mut Batch<E>, output: &mut BytesMut) {
     let now = batch.front.env.unix_time().as_millis() as u64;
-    let (mut together, mut keys) = (Vec::new(), Keys::default());
+    let mut together = Together::default();
     for request in requests {
         let command = match request {
             Request::Args(args) => parse(&args, now),
@@ -188,20 +186,17 @@ async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch:
             }
         };
         match command {
-            Ok(Command::OnKeys(name, (on_keys, combine))) if !session.is_queueing() => {
-                if !keys.add(&on_keys) {
+            Ok(Command::OnKeys(name, on_keys)) if !session.is_queueing() => {
+                if !together.may_take(&on_keys) {
                     probe!("a pipeline has two commands on one key, and the second waits");
-                    run_together(std::mem::take(&mut together), batch, session.protocol(), output).await;
+                    std::mem::take(&mut together).run(batch, session.protocol(), output).await;
                     batch.go_on();
-                    keys = Keys::default();
-                    keys.add(&on_keys);
                 }
-                together.push((name, (on_keys, combine)));
+                together.add(name, on_keys);
             }
             other => {
-                run_together(std::mem::take(&mut together), batch, session.protocol(), output).await;
+                std::mem::take(&mut together).run(batch, session.protocol(), output).await;
                 batch.go_on();
-                keys = Keys::default();
                 let reply = match other {
                     Ok(command) => session.run(command, batch).await,
                     Err(why) => session.refuse(why),
@@ -213,60 +208,5 @@ async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch:
             }
         }
     }
-    run_together(together, batch, session.protocol(), output).await;
-}
-
-async fn run_together<E: Env>(commands: Vec<(Name, OnKeys)>, batch: &Batch<E>, protocol: u8, output: &mut BytesMut) {
-    let run = |(_, (keys, combine)): &(Name, OnKeys)| {
-        let (keys, combine) = (keys.clone(), *combine);
-        async move { batch.on_keys(&keys, combine).await.unwrap_or_else(|failure| batch.error(&failure)) }
-    };
-    let mut rest = &commands[..];
-    while !rest.is_empty() {
-        let (some, later) = rest.split_at(count_together(rest));
-        probe!(some.len() > 1, "commands of a pipeline run at once");
-        let replies = match some {
-            [command] => vec![run(command).await],
-            some => join_all(some.iter().map(run)).await,
-        };
-        for ((name, _), reply) in some.iter().zip(&replies) {
-            name.probe(reply);
-            reply.write(protocol, output);
-        }
-        rest = later;
-    }
-}
-
-/// How many of the next commands run at once: at least one, and no more keys than a connection may work on.
-fn count_together(commands: &[(Name, OnKeys)]) -> usize {
-    let mut keys = 0;
-    let fits = |(_, (on_keys, _)): &&(Name, OnKeys)| {
-        keys += on_keys.len();
-        keys <= KEYS_AT_ONCE
-    };
-    commands.iter().take_while(fits).count().max(1)
-}
-
-/// The keys of commands that run at once.
-#[derive(Default)]
-struct Keys {
-    read: BTreeSet<Bytes>,
-    written: BTreeSet<Bytes>,
-}
-
-impl Keys {
-    /// Adds the keys of another command. False if it has to wait for the others.
-    fn add(&mut self, keys: &[(Bytes, OnKey)]) -> bool {
-        let waits = |(key, command): &(Bytes, OnKey)| {
-            self.written.contains(key) || !command.is_read() && self.read.contains(key)
-        };
-        if keys.iter().any(waits) {
-            return false;
-        }
-        for (key, command) in keys {
-            let keys = if command.is_read() { &mut self.read } else { &mut self.written };
-            keys.insert(key.clone());
-        }
-        true
-    }
+    together.run(batch, session.protocol(), output).await;
 }

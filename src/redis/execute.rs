@@ -110,7 +110,7 @@ impl<E: Env> Batch<E> {
     }
 
     /// Counts the memory of a reply until the batch is answered. A read without memory did not happen.
-    fn hold(&self, reply: Reply, is_read: bool) -> Result<Reply, Failure> {
+    pub fn hold(&self, reply: Reply, is_read: bool) -> Result<Reply, Failure> {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         held.bytes += reply.bytes();
         if (held.bytes as u64) < COUNTED_BYTES_MIN {

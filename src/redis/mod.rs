@@ -19,5 +19,6 @@ mod parse;
 mod resp;
 mod server;
 mod session;
+mod together;
 
 pub use connection::serve;
