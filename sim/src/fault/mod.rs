@@ -14,6 +14,7 @@ mod folder;
 mod links;
 mod moment;
 mod network;
+mod old_messages;
 mod ports;
 mod power;
 mod procedure;
@@ -38,6 +39,7 @@ pub use self::{
     links::{BadLink, BadLinks, Worse},
     moment::{AtMoment, Harm, Rush},
     network::{CutOneWay, CutPair, Flapping, Isolate, Network, Reset, Split, Swizzle},
+    old_messages::{Meanwhile, OldMessages},
     ports::NewPorts,
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},
@@ -297,7 +299,7 @@ faults! {
     Restart, Kill, KillLoop, Pause, NewPorts,
     PowerLoss, PowerLossAll, ArmedCrash, CheckpointCrash,
     CutPair, CutOneWay, Isolate, Split, Reset, Swizzle, Flapping,
-    BadLinks, BadLink,
+    BadLinks, BadLink, OldMessages,
     DiskStall, SlowDisk, DiskError, DiskFull, FullStart, Overload,
     ClockJump, ClockDrift, ClockFreeze,
     Damage, BitFlip, EmptyFolder, OldFolder,

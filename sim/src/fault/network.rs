@@ -38,14 +38,14 @@ impl Network {
 }
 
 impl<C: Breakable> Site<C> {
-    fn cut(&self, directions: &[Direction]) {
+    pub(super) fn cut(&self, directions: &[Direction]) {
         for (from, to) in directions {
             *self.network.harm().cuts.entry((*from, *to)).or_default() += 1;
             self.cluster.cut(*from, *to);
         }
     }
 
-    fn mend(&self, directions: &[Direction]) {
+    pub(super) fn mend(&self, directions: &[Direction]) {
         for (from, to) in directions {
             let mut harm = self.network.harm();
             let faults = harm.cuts.get_mut(&(*from, *to)).expect("it was cut");
@@ -81,7 +81,7 @@ impl<C: Breakable> Site<C> {
     }
 
     /// All directions from and to a node.
-    fn around(&self, node: usize) -> Vec<Direction> {
+    pub(super) fn around(&self, node: usize) -> Vec<Direction> {
         self.others(&[node]).into_iter().flat_map(|other| [(node, other), (other, node)]).collect()
     }
 }

@@ -47,6 +47,8 @@ impl World {
         self.0.record.count("messages lost", net.lost + net.cut);
         self.0.record.count("messages doubled", net.duplicated);
         self.0.record.count("messages late", net.late);
+        self.0.record.count("messages held back", net.held);
+        self.0.record.count("old messages delivered", net.old);
         let disks: Vec<_> = self.nodes().iter().map(|node| node.disk.counters()).collect();
         self.0.record.count("syncs", disks.iter().map(|disk| disk.syncs).sum());
         self.0.record.count("errors of disks", disks.iter().map(|disk| disk.errors).sum());

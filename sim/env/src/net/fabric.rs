@@ -12,7 +12,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     connection::{Connection, Parcel},
-    datagram::session::{Endpoint, Packet},
+    datagram::{
+        old::OldEnvelopes,
+        session::{Endpoint, Packet},
+    },
     policy::{Direction, Fate, Links},
     stream::SimStream,
 };
@@ -40,6 +43,12 @@ pub struct NetCounters {
     pub overflowed: u64,
     /// Envelopes for an incarnation or a session that was over.
     pub stray: u64,
+    /// Envelopes that were held back.
+    pub held: u64,
+    /// Envelopes that were delivered long after their time: held ones, and copies.
+    pub old: u64,
+    /// Raft messages between replicas of shards that arrived as datagrams.
+    pub shard_messages: u64,
     pub refused: u64,
     pub streams: u64,
     pub streams_broken: u64,
@@ -88,6 +97,8 @@ pub(super) struct Fabric {
     pub(super) sockets: BTreeMap<(usize, u16), Socket>,
     pub(super) connections: BTreeMap<u64, Connection>,
     pub(super) endpoints: BTreeMap<u64, Endpoint>,
+    /// By receiving node, over all its incarnations.
+    pub(super) old: BTreeMap<usize, OldEnvelopes>,
     pub(super) queue: BTreeMap<(u64, u64), Event>,
     /// When the task that empties the queue will look again, and how to wake it before.
     pub(super) next_look: u64,
@@ -125,6 +136,7 @@ impl Fabric {
             sockets: BTreeMap::new(),
             connections: BTreeMap::new(),
             endpoints: BTreeMap::new(),
+            old: BTreeMap::new(),
             queue: BTreeMap::new(),
             next_look: u64::MAX,
             waker: None,
@@ -209,6 +221,11 @@ impl Fabric {
 
     pub(super) fn host(&mut self, node: usize) -> &mut Host {
         self.hosts.entry(node).or_default()
+    }
+
+    pub(super) fn old_envelopes(&mut self, node: usize) -> &mut OldEnvelopes {
+        let seed = self.seed;
+        self.old.entry(node).or_insert_with(|| OldEnvelopes::new(rng_for(seed, "old envelopes", &[node as u64])))
     }
 
     pub(super) fn is_off(&self, node: usize) -> bool {

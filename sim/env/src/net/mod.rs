@@ -35,7 +35,10 @@ pub use fabric::NetCounters;
 pub use policy::Policy;
 pub use stream::{SimListener, SimStream};
 
-use self::fabric::{Event, Fabric};
+use self::{
+    datagram::old::OldEnvelopes,
+    fabric::{Event, Fabric},
+};
 use super::{Clock, Trace, recording::NodeState};
 
 /// How a node dies.
@@ -83,10 +86,22 @@ impl Net {
         self.with(|fabric, now| fabric.mend(now, (from, to)));
     }
 
-    /// Ends all cuts, and gives every link the default policy.
+    /// From now on each datagram that reaches `node` is held back with this chance, until [`Self::deliver_old`].
+    pub fn hold(&self, node: usize, chance: f64) {
+        self.with(|fabric, _| fabric.old_envelopes(node).hold(chance));
+    }
+
+    /// Delivers to `node`, each with this chance and whatever is cut, the datagrams that were held back, and copies of
+    /// some that it got before.
+    pub fn deliver_old(&self, node: usize, chance: f64) {
+        self.with(|fabric, now| fabric.deliver_old(now, node, chance));
+    }
+
+    /// Ends all cuts, loses the datagrams that are held back, and gives every link the default policy.
     pub fn mend_all(&self) {
         self.with(|fabric, now| {
             fabric.links.all_cuts().into_iter().for_each(|direction| fabric.mend(now, direction));
+            fabric.old.values_mut().for_each(OldEnvelopes::stop_holding);
             fabric.links.reset_policies();
         });
     }

@@ -269,6 +269,30 @@ fn a_peer_that_outlives_its_connection_is_not_gone() {
 }
 
 #[test]
+fn old_datagrams_pass_a_cut_but_reach_no_later_incarnation() {
+    run_seed(SEED, || async {
+        let world = World::new(NetworkKind::Datagrams, 2);
+        let (a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
+        a.ask(1, 1);
+        b.expect(&["asked 1"]).await;
+        world.net.hold(1, 1.0);
+        a.ask(1, 2);
+        b.expect(&["nothing"]).await;
+        world.net.cut(0, 1);
+        b.expect(&["nothing"]).await;
+        world.net.deliver_old(1, 1.0);
+        b.expect(&["asked 1", "asked 2", "nothing"]).await;
+        world.net.deliver_old(1, 1.0);
+        b.expect(&["asked 1", "nothing"]).await;
+        world.kill(1, KillKind::Process);
+        Handle::current().restart(world.machines[1]);
+        let mut b = world.start(1, 2).await;
+        world.net.deliver_old(1, 1.0);
+        b.expect(&["nothing"]).await;
+    });
+}
+
+#[test]
 fn strangers_and_old_copies_are_refused_by_name() {
     story(3, |world| async move {
         let mut a = world.start(0, 5).await;

@@ -1,8 +1,9 @@
 //! The accepting side: inbound sessions (guests) and their packets.
 
+use bytes::Bytes;
 use matrixkv::{
     env::{
-        Channel, NetworkEvent, Via,
+        Channel, Via,
         link::{self, Hello, Refusal, body_bytes, judge},
     },
     wire::{self, Body, Envelope},
@@ -13,6 +14,7 @@ use super::{
         address::name,
         fabric::{Fabric, Socket},
     },
+    old::Arrival,
     session::{Destination, Endpoint, Guest, Packet, Payload},
 };
 
@@ -91,7 +93,7 @@ impl Fabric {
     }
 
     /// Handles an envelope from a guest.
-    fn receive(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, bytes: &[u8], packet: &Packet) {
+    fn receive(&mut self, now: u64, endpoint: u64, channels: &[Channel], hello: Hello, bytes: &Bytes, packet: &Packet) {
         let own = self.endpoints.get_mut(&endpoint).expect("the endpoint is bound");
         let node = own.node;
         let Some(number) = own.guest_of.get(&packet.session).copied() else {
@@ -112,7 +114,8 @@ impl Fabric {
             self.report_contact(endpoint, hello.identity);
         }
         let via = Via::Accepted(number);
-        self.report(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
+        let arrival = Arrival { from: packet.from, identity: hello.identity, channel, via, bytes: bytes.clone() };
+        self.hand_up(endpoint, arrival, sender, envelope.body);
     }
 
     /// An answer to a guest; lost without notice if it has left.

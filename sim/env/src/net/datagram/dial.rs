@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use matrixkv::{
     env::{
         Channel, Identity, NetworkEvent, Via,
@@ -17,6 +18,7 @@ use super::{
         fabric::{Event, Fabric},
         policy::Direction,
     },
+    old::Arrival,
     session::{Destination, Endpoint, Packet, Payload, Session, State, Waiting},
 };
 
@@ -140,7 +142,7 @@ impl Fabric {
         }
         match packet.payload {
             Payload::Welcome(hello, host) => self.welcomed(now, endpoint, number, hello, (host, packet.from)),
-            Payload::Envelope(hello, bytes) => self.answered(now, endpoint, number, hello, &bytes),
+            Payload::Envelope(hello, bytes) => self.answered(now, endpoint, number, hello, bytes),
             Payload::Refusal(why) => {
                 let peer = self.peer(endpoint, number);
                 self.report_refused(endpoint, peer, address, &[], format!("the other side refused: {why}"));
@@ -180,16 +182,19 @@ impl Fabric {
     }
 
     /// An envelope came back over a session.
-    fn answered(&mut self, now: u64, endpoint: u64, number: u64, hello: Hello, bytes: &[u8]) {
+    fn answered(&mut self, now: u64, endpoint: u64, number: u64, hello: Hello, bytes: Bytes) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
-        let State::Up { peer, .. } = &mut own.sessions.get_mut(&key).expect("a dialled session exists").state else {
+        let State::Up { peer, node: from, .. } =
+            &mut own.sessions.get_mut(&key).expect("a dialled session exists").state
+        else {
             return;
         };
-        let envelope: Envelope = wire::decode(bytes).expect("our own envelopes decode");
+        let envelope: Envelope = wire::decode(&bytes).expect("our own envelopes decode");
         let ours = own.identity.get();
         let checked = judge(&ours, &hello, &[key.0], &mut own.incarnations)
             .and_then(|()| link::check(&ours, &hello.identity, &own.incarnations, &envelope));
         let news = peer.cluster.is_none();
+        let from = *from;
         *peer = hello.identity;
         match checked {
             Ok(sender) => {
@@ -198,7 +203,8 @@ impl Fabric {
                 }
                 let (channel, address) = key;
                 let via = Via::Dialled { channel, address };
-                self.report(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
+                let arrival = Arrival { from, identity: hello.identity, channel, via, bytes };
+                self.hand_up(endpoint, arrival, sender, envelope.body);
             }
             Err(refusal) => self.refuse_answer(now, endpoint, number, hello, refusal),
         }

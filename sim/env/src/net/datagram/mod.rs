@@ -12,12 +12,14 @@
 //! Invariants:
 //! - every envelope is encoded when it is sent and decoded when it arrives, and goes with the identity that its sender
 //!   has at that moment, which is judged as the hello was;
-//! - an envelope for a session or an incarnation that is over is never handed up: it is answered with a reset;
+//! - an envelope for a session or an incarnation that is over is never handed up: it is answered with a reset. Only
+//!   [`old`] envelopes need no session;
 //! - `Dropped` gives back what was never sent; `PeerLost` comes after all `Dropped` of its session;
 //! - a session that broke is opened again at once, and `PeerGone` follows if that is reset or times out.
 
 mod accept;
 mod dial;
+pub(super) mod old;
 pub(super) mod session;
 
 use std::{io, sync::Arc};

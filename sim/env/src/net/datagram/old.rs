@@ -1,0 +1,174 @@
+//! Old envelopes: those that were held back on their way, and copies of those that were delivered. A fault delivers
+//! them much later.
+//!
+//! Invariants:
+//! - an old envelope passes the link's check of incarnations and clusters like any other, but needs no session: a node
+//!   may still read from a connection that its peer has long given up;
+//! - commands of an administrator and joins never come late. Prophet does not tell their copies apart, since no
+//!   connection makes any;
+//! - memory is bounded, and frequent envelopes do not push out rare ones: each [`Topic`] keeps a few of its own.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use matrixkv::{
+    env::{Channel, Identity, NetworkEvent, Sender, Via, link},
+    types::{Rng, ShardId},
+    wire::{self, Body, Envelope, RaftMessage, Request},
+};
+
+use super::super::fabric::Fabric;
+
+/// Copies of one topic. The newer half are its last envelopes, and the others are of any age.
+const COPIES_MAX: usize = 4;
+
+/// Topics of one receiver.
+const TOPICS_MAX: usize = 1024;
+
+/// Envelopes that are held back from one receiver.
+const HELD_MAX: usize = 512;
+
+/// Bytes of the longest envelope that may come late.
+const ENVELOPE_BYTES_MAX: usize = 32 << 10;
+
+/// An envelope that has reached the machine of its receiver.
+#[derive(Clone)]
+pub(super) struct Arrival {
+    /// The sending node.
+    pub from: usize,
+    /// The identity in the sender's hello.
+    pub identity: Identity,
+    pub channel: Channel,
+    pub via: Via,
+    pub bytes: Bytes,
+}
+
+/// The sending node, the shard and the kind of an envelope.
+type Topic = (usize, ShardId, Kind);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    /// The type of a raft message, and the magnitude of its length: a heartbeat that confirms reads is longer than one
+    /// that does not.
+    Raft(Option<u8>, Option<u32>),
+    Chunk,
+    ChunkAck,
+    Removal,
+    Alive,
+    Read,
+    Write,
+    /// Another request or an answer, by the magnitude of its length: an answer with orders is longer than one without.
+    Call(Channel, bool, u32),
+}
+
+/// The old envelopes of one receiver, each with the number of its arrival.
+pub(in crate::net) struct OldEnvelopes {
+    copies: BTreeMap<Topic, Vec<(u64, Arrival)>>,
+    held: Vec<(u64, Arrival)>,
+    /// The chance that an envelope is held back now.
+    hold: f64,
+    arrivals: u64,
+    rng: Rng,
+}
+
+impl OldEnvelopes {
+    pub(in crate::net) fn new(rng: Rng) -> Self {
+        OldEnvelopes { copies: BTreeMap::new(), held: Vec::new(), hold: 0.0, arrivals: 0, rng }
+    }
+
+    pub(in crate::net) fn hold(&mut self, chance: f64) {
+        self.hold = chance;
+    }
+
+    /// Holds nothing back from now on. The envelopes that were held are lost.
+    pub(in crate::net) fn stop_holding(&mut self) {
+        self.hold = 0.0;
+        self.held.clear();
+    }
+
+    /// Keeps the envelope, or a copy of it. Whether it is held back.
+    fn keep(&mut self, topic: Topic, arrival: Arrival) -> bool {
+        self.arrivals += 1;
+        if self.held.len() < HELD_MAX && self.rng.chance(self.hold) {
+            self.held.push((self.arrivals, arrival));
+            return true;
+        }
+        if self.copies.len() >= TOPICS_MAX && !self.copies.contains_key(&topic) {
+            let evicted = self.copies.keys().nth(self.rng.below(TOPICS_MAX as u64) as usize).copied();
+            self.copies.remove(&evicted.expect("there are so many"));
+        }
+        let copies = self.copies.entry(topic).or_default();
+        copies.push((self.arrivals, arrival));
+        if copies.len() > COPIES_MAX {
+            // Mostly the envelope goes that has just left the newer half, so that the older half grows old.
+            let older = COPIES_MAX / 2;
+            copies.remove(if self.rng.chance(0.9) { older } else { self.rng.below(older as u64) as usize });
+        }
+        false
+    }
+
+    /// Each old envelope with this chance, in the order of their arrival. A held one is given once.
+    fn pick(&mut self, chance: f64) -> Vec<Arrival> {
+        let rng = &mut self.rng;
+        let mut picked: Vec<_> = self.held.extract_if(.., |_| rng.chance(chance)).collect();
+        picked.extend(self.copies.values().flatten().filter(|_| rng.chance(chance)).cloned());
+        picked.sort_by_key(|(number, _)| *number);
+        picked.into_iter().map(|(_, arrival)| arrival).collect()
+    }
+}
+
+/// The topic of an envelope that may come late.
+fn topic(arrival: &Arrival, body: &Body) -> Option<Topic> {
+    let call = |is_answer| (ShardId::METADATA, Kind::Call(arrival.channel, is_answer, arrival.bytes.len().ilog2()));
+    let (shard, kind) = match body {
+        _ if arrival.bytes.len() > ENVELOPE_BYTES_MAX => return None,
+        Body::Request { request: Request::Join(_), .. } => return None,
+        Body::Request { request: Request::Prophet(request), .. } if request.changes_cluster() => return None,
+        Body::Raft(message) | Body::Member { message, .. } => (message.shard, raft_kind(message)),
+        Body::Chunk(_) => (ShardId::METADATA, Kind::Chunk),
+        Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
+        Body::Removed(removal) => (removal.shard, Kind::Removal),
+        Body::MemberRemoved(_) => (ShardId::METADATA, Kind::Removal),
+        Body::Alive { .. } => (ShardId::METADATA, Kind::Alive),
+        Body::Request { request: Request::Data(request), .. } => {
+            (request.shard, if request.op.is_read() { Kind::Read } else { Kind::Write })
+        }
+        Body::Request { .. } | Body::MemberCalls { .. } => call(false),
+        Body::Response { .. } => call(true),
+    };
+    Some((arrival.from, shard, kind))
+}
+
+/// The type is the first field of raft-rs's encoding, behind a byte for the field's number.
+fn raft_kind(RaftMessage { message, .. }: &RaftMessage) -> Kind {
+    Kind::Raft(message.get(1).copied(), message.len().checked_ilog2())
+}
+
+impl Fabric {
+    /// Hands an envelope up that has passed the checks of the link, unless it is held back.
+    pub(super) fn hand_up(&mut self, endpoint: u64, arrival: Arrival, sender: Sender, body: Body) {
+        let (channel, via, node) = (arrival.channel, arrival.via.clone(), self.endpoints[&endpoint].node);
+        if topic(&arrival, &body).is_some_and(|topic| self.old_envelopes(node).keep(topic, arrival)) {
+            self.counters.held += 1;
+            return;
+        }
+        self.counters.shard_messages += u64::from(matches!(body, Body::Raft(_)));
+        self.report(endpoint, NetworkEvent::Message { channel, sender, via, body });
+    }
+
+    /// Delivers each old envelope of `node` with this chance, whatever is cut.
+    pub(in crate::net) fn deliver_old(&mut self, now: u64, node: usize, chance: f64) {
+        let Some(endpoint) = self.endpoints_of(node).pop() else { return };
+        for Arrival { from, identity, channel, via, bytes } in self.old_envelopes(node).pick(chance) {
+            let own = &self.endpoints[&endpoint];
+            let envelope: Envelope = wire::decode(&bytes).expect("our own envelopes decode");
+            let Ok(sender) = link::check(&own.identity.get(), &identity, &own.incarnations, &envelope) else {
+                self.counters.stray += 1;
+                continue;
+            };
+            self.counters.old += 1;
+            self.trace.note(now, node, "<- node{}, old envelope {}", [from as u64, envelope.seq]);
+            self.report(endpoint, NetworkEvent::Message { channel, sender, via, body: envelope.body });
+        }
+    }
+}
