@@ -141,6 +141,10 @@ bugs! {
     ForgetWriteIds = "forget-write-ids",
     /// A deleted key does not remember its writes.
     ForgetIdsOfDeleted = "forget-write-ids-on-delete",
+    /// The followers of a killed leader wait for their election time-out.
+    IgnoreGone = "no-fast-failover",
+    /// A node that stops keeps its leaderships.
+    KeepLeaderships = "stop-without-hand-over",
     /// A store panics over each scan.
     PanicOverScan = "panic-over-scan",
     /// A follower takes and answers reads while a snapshot replaces its rows.

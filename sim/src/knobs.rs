@@ -7,6 +7,7 @@
 //! - each purpose has a generator of its own ([`seeded_rng`]), so that adding or removing a knob leaves the others as
 //!   they were.
 
+mod last_fault;
 mod show;
 mod workload;
 
@@ -19,6 +20,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub use last_fault::LastFault;
 pub use workload::{
     CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, USUAL_ANSWER, Workload, elements_of_set, leases,
 };
@@ -243,6 +245,10 @@ pub struct Knobs {
     /// are, so that they have few stale routes.
     #[serde(default)]
     pub is_inspected: bool,
+    /// The faults after the last reads, up to the first that does not pass. Without any, a leader is killed or loses
+    /// power.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub last_faults: Vec<LastFault>,
     /// How messages between nodes travel.
     pub transport: Transport,
     /// How envelopes travel while no fault says otherwise.
@@ -408,6 +414,7 @@ impl Knobs {
             has_users,
             changes_users: has_users,
             is_inspected: seeded_rng(seed, "inspected").chance(0.4),
+            last_faults: LastFault::draw(seed),
             transport: if net.chance(0.2) { Transport::Streams } else { Transport::Datagrams },
             links: draw_links(&mut net),
             starts: draw_starts(seed, nodes),
@@ -432,6 +439,7 @@ impl Knobs {
             disk_stall_max: millis(60_000),
             workloads: Workload::ALL.iter().copied().collect(),
             old_builds: false,
+            last_faults: Vec::new(),
             transport: Transport::Streams,
             starts: draw_starts(seed, 5),
             ..drawn

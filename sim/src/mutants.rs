@@ -61,6 +61,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::LeakHashOrder | Bug::LeakCounter | Bug::LeakClock => &[Repeatable],
         Bug::LingeringLearner => &[Converged],
         Bug::DownFromSaved => &[Converged],
+        Bug::IgnoreGone | Bug::KeepLeaderships => &[Converged],
         Bug::PanicOverScan => &[Panic, Converged],
         Bug::UseVersionEarly => &[Versions],
         Bug::ForgetUsers => &[Access, Invariant::Rights],

@@ -65,6 +65,7 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.rpc.lost(channel, &address);
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
+            NetworkEvent::PeerGone { .. } if planted(Bug::IgnoreGone) => {}
             NetworkEvent::PeerGone { channel, address } => {
                 self.report_to_store(channel, &address, store::Input::Gone);
             }

@@ -6,6 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::{Input, Send, Store, StoreReady, contained::contained_rows, disk_space, lifecycle::replica::State};
 use crate::{
     engine::{Batch, EngineError},
+    planted::{Bug, planted},
     probe::probe,
     raft::{GroupReady, Outgoing},
     shard::{Event, Reply, ShardView},
@@ -43,6 +44,7 @@ impl Store {
             // Voters whose leader was there ask for votes at once, instead of after an election time-out.
             Input::Gone(store) => self.with_each_active_group(|group| group.leader_is_gone(store)),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
+            Input::HandOver if planted(Bug::KeepLeaderships) => {}
             Input::HandOver => self.with_each_active_group(|group| {
                 group.hand_over();
                 true

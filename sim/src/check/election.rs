@@ -6,6 +6,7 @@
 //!   This check sees it at once.
 //!
 //! V: a leader that was elected in a calm, fully replicated cluster is answered by a majority, so it never gives up.
+//! And in such a cluster a group gets another leader only if the last one hands over.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +24,8 @@ pub struct Elections {
     votes: BTreeMap<ReplicaKey, Vote>,
     /// The terms that were won while the cluster was calm.
     won_in_calm: BTreeSet<(ShardId, u64)>,
+    /// The groups whose last leader has not begun to hand over.
+    settled: BTreeSet<ShardId>,
 }
 
 /// A term, and the vote in it.
@@ -47,6 +50,7 @@ impl Elections {
             }
             _ => {}
         }
+        let needless = self.needless(node, fact).filter(|_| is_calm);
         let found = match *fact {
             Fact::BecameLeader { shard, replica, term } => self.won(node, shard, replica, term),
             Fact::Opened { shard, replica, term, vote, .. } | Fact::Voted { shard, replica, term, vote } => {
@@ -54,7 +58,23 @@ impl Elections {
             }
             _ => None,
         };
-        found.map(|message| (Invariant::Election, message))
+        found.map(|message| (Invariant::Election, message)).or(needless)
+    }
+
+    /// An election that no leader asked for.
+    fn needless(&mut self, node: usize, fact: &Fact) -> Found {
+        match *fact {
+            Fact::Transferring { shard, .. } => _ = self.settled.remove(&shard),
+            Fact::BecameLeader { shard, replica, term } if !self.settled.insert(shard) => {
+                let message = format!("{shard}: {replica} on node{node} is elected in term {term}");
+                return Some((
+                    Invariant::Converged,
+                    message + ", although no fault is active and no leader handed over",
+                ));
+            }
+            _ => {}
+        }
+        None
     }
 
     /// Nothing that `node` had on disk is there.
@@ -125,6 +145,10 @@ mod tests {
         Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term }
     }
 
+    fn transferring() -> Fact {
+        Fact::Transferring { shard: ShardId(1), replica: ReplicaId(1), to: ReplicaId(2) }
+    }
+
     fn voted(term: u64, vote: u64) -> Fact {
         Fact::Voted { shard: ShardId(1), replica: ReplicaId(1), term, vote: ReplicaId(vote) }
     }
@@ -164,9 +188,20 @@ mod tests {
         let gave_up = |term| Fact::GaveUp { shard: ShardId(1), replica: ReplicaId(1), term };
         assert_eq!(elections.fact(0, &won(1, 1, 5), false), None);
         assert_eq!(elections.fact(0, &gave_up(5), true), None, "it may have been cut off when it was elected");
+        assert_eq!(elections.fact(0, &transferring(), true), None);
         assert_eq!(elections.fact(0, &won(1, 1, 6), true), None);
         assert_eq!(elections.fact(0, &gave_up(6), false), None);
         assert!(elections.fact(0, &gave_up(6), true).is_some());
+    }
+
+    #[test]
+    fn a_calm_group_changes_its_leader_only_by_a_transfer() {
+        let mut elections = Elections::default();
+        for fact in [won(1, 1, 5), transferring(), won(1, 2, 6)] {
+            assert_eq!(elections.fact(0, &fact, true), None, "{fact:?}");
+        }
+        assert_eq!(elections.fact(0, &won(1, 3, 7), false), None);
+        assert!(elections.fact(0, &won(1, 1, 8), true).is_some());
     }
 
     #[test]

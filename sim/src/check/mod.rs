@@ -14,6 +14,7 @@ pub mod down;
 pub mod durable;
 pub mod election;
 mod events;
+pub mod failover;
 mod fresh;
 pub mod idle;
 mod keys;
@@ -106,6 +107,8 @@ impl fmt::Display for Violation {
 pub struct Tally {
     /// Elections won.
     pub elections: u64,
+    /// Transfers of a leadership that began.
+    pub transfers: u64,
     /// Entries applied, on all replicas together.
     pub applied: u64,
     /// Snapshots installed.
@@ -466,6 +469,7 @@ impl Inner {
     fn count(&mut self, fact: &Fact) {
         match fact {
             Fact::BecameLeader { .. } => self.tally.elections += 1,
+            Fact::Transferring { .. } => self.tally.transfers += 1,
             Fact::GaveUp { .. } => self.tally.given_up += 1,
             Fact::WentQuiet { .. } => self.tally.quieted += 1,
             Fact::Applied { .. } => self.tally.applied += 1,

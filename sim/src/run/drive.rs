@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use madsim::{task::spawn, time::sleep};
 
-use super::course::{age, demand_full_replication, list_all_keys, read_all, under_faults};
+use super::{
+    course::{age, demand_full_replication, list_all_keys, read_all, under_faults},
+    last_faults::lose_leaders,
+};
 use crate::{
     check::{Invariant, converge, sums},
     cluster::{Cluster, inspector, probe, users},
-    env::KillKind,
+    knobs::{Transport, seeded_rng},
     nemesis::Tasks,
     plan::Plan,
     show,
-    target::Target,
     workload,
     world::{State, World},
 };
@@ -62,10 +64,17 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
         age(world, plan).await;
     }
     let reads_from = if converged { read_all(world, 0, "all nodes are up").await } else { None };
+    // In the other seeds the last faults meet shards that are awake.
+    if reads_from.is_some() && seeded_rng(world.knobs().seed, "quiet at the end").chance(0.5) {
+        demand_quiet(world).await;
+    }
     world.report_stores_down();
     world.record().observer.set_calm(None);
     if reads_from.is_some() && audit(world, plan).await {
-        lose_a_leader(world).await;
+        // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
+        if !world.lost_a_folder() && world.fewest_replicas() >= 3 {
+            lose_leaders(world).await;
+        }
         list_all_keys(world).await;
     }
     if converged {
@@ -147,18 +156,26 @@ async fn demand_nothing_under_way(world: &World) {
     }
 }
 
-/// V, third part: with one node gone for good, every other node still answers for every key, also if it last asked for
-/// the shard when only the lost node had it. A shard that has lost a voter before, or that has fewer than three, cannot
-/// be tested like this.
-async fn lose_a_leader(world: &World) {
-    let seed = world.knobs().seed;
-    let may_lose_one = !world.lost_a_folder() && world.fewest_replicas() >= 3;
-    let Some(node) = world.resolve(Target::Leader(seed)).filter(|_| may_lose_one) else { return };
-    let kill_kind = if seed.is_multiple_of(2) { KillKind::Process } else { KillKind::Power };
-    if world.kill(node, kill_kind).await {
-        world.record().count("leaders lost at the end", 1);
-        read_all(world, 1, &format!("node{node} is gone")).await;
+/// V: shards without requests go quiet, and stay so: for two election time-outs, in which a follower that still ticks
+/// would campaign, no replica gets a message. Only datagrams can be told apart on their way.
+async fn demand_quiet(world: &World) {
+    let knobs = world.knobs();
+    if knobs.quiet_after_ticks == 0 || knobs.transport != Transport::Datagrams || world.lost_a_folder() {
+        return;
     }
+    // Prophet may still be moving replicas and leaders.
+    let bound = 2 * converge::bound(knobs, knobs.tick * knobs.quiet_after_ticks as u32);
+    let (until, mut since, mut messages) = (world.now() + bound, world.now(), 0);
+    while world.now() < since + knobs.election_timeout() * 2 {
+        sleep(knobs.tick).await;
+        let before = std::mem::replace(&mut messages, world.net().counters().shard_messages);
+        since = if messages == before { since } else { world.now() };
+        if since > until {
+            let message = format!("{} after the last request the shards are not quiet", show::time(bound));
+            return world.record().violation(Invariant::Converged, world.now(), message);
+        }
+    }
+    world.record().count("idle clusters that were quiet", 1);
 }
 
 /// Every node stops when it is asked to.

@@ -8,6 +8,7 @@
 mod course;
 mod drive;
 mod early;
+mod last_faults;
 mod liveness;
 mod panic;
 mod report;

@@ -26,6 +26,7 @@ mod lifetime;
 mod monotonic;
 mod once;
 mod operate;
+mod prober;
 mod redis;
 mod registers;
 mod resp;
@@ -42,6 +43,7 @@ pub use all_keys::judge_all_keys;
 pub use beside::clients_beside;
 pub use burst::bursts;
 pub use foreign::answers;
+pub use prober::{Prober, Served};
 pub use registers::{clients, read_all, serve_all};
 
 use crate::{

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use matrixkv::planted::Bug;
 
 use crate::{
-    crashes, links, machines, moves, prophet, snapshots, splits,
+    crashes, links, liveness, machines, moves, prophet, snapshots, splits,
     support::{breaks, share},
     upgrades, workloads,
 };
@@ -24,6 +24,8 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::TrustCopies => machines::a_node_returns_with_an_old_copy,
         Bug::CheckSpaceOnce => machines::disks_are_full,
         Bug::CountRefused => machines::ten_times_the_clients_on_slow_disks,
+        Bug::IgnoreGone => liveness::a_killed_leader_is_replaced_before_a_time_out,
+        Bug::KeepLeaderships => liveness::a_node_that_stops_hands_over,
         Bug::RetryUnknown => links::writes_that_time_out_commit_late,
         Bug::AskTooSoon => links::reads_on_a_leader_that_has_committed_nothing,
         Bug::LoseVoteOnSplit => splits::leaders_die_while_their_shards_split,

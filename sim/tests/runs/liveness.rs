@@ -6,7 +6,7 @@ use crate::support::{at_least, busy, everywhere, millis, must_hold, must_hold_re
 use matrixkv::types::{Fact, ShardId};
 use matrixkv_sim::{
     fault::Isolate,
-    knobs::{KeyShape, Knobs},
+    knobs::{KeyShape, Knobs, LastFault, Links},
     plan::{Failing, Plan},
     target::Target,
 };
@@ -112,4 +112,28 @@ fn a_slow_leader_gives_up() {
         gave_up += report.counters.get("leaders that gave up");
     }
     assert!(gave_up >= 3, "{gave_up}");
+}
+
+/// A short run without other faults, on fast links and disks, so that the bounds are far below an election time-out.
+fn ends_with(seed: u64, fault: LastFault) {
+    let knobs = Knobs { clients: 2, think_max: millis(500), election_ticks: 14, ..everywhere(seed) };
+    let fast = (Duration::from_micros(50), Duration::from_micros(300));
+    let links = Links { latency: fast, ..knobs.links };
+    let knobs = Knobs { replicas: 3, last_faults: vec![fault], links, disk_latency: fast, ..knobs };
+    let report = must_hold(knobs, Plan::empty(secs(12)));
+    at_least(&report, &format!("failovers after {}", fault.name()), 1);
+}
+
+/// The followers of a killed leader ask for votes as soon as its port refuses them. Aims at the bounds in time. Seen to
+/// fail with the planted bug `no-fast-failover`.
+#[test]
+pub fn a_killed_leader_is_replaced_before_a_time_out() {
+    ends_with(62, LastFault::Kill);
+}
+
+/// A node that is asked to stop hands its leaderships over at once, and answers the writes in flight. Aims at the
+/// bounds in time. Seen to fail with the planted bug `stop-without-hand-over`.
+#[test]
+pub fn a_node_that_stops_hands_over() {
+    ends_with(63, LastFault::Stop);
 }

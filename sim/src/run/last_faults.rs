@@ -1,0 +1,256 @@
+//! The end of a simulated run: one node that leads has one fault at a time, and the others must take over within the
+//! bounds of [`failover`]. A node that is only cut off or paused is asked too, and gets old messages meanwhile.
+
+use std::{collections::BTreeMap, pin::pin, time::Duration};
+
+use futures_util::future::{join, select};
+use madsim::time::sleep;
+use matrixkv::types::ShardId;
+
+use super::course::read_all;
+use crate::{
+    check::{Invariant, Leadership, converge, failover},
+    cluster::{Cluster, probe},
+    env::KillKind,
+    knobs::{LastFault, Links, seeded_rng},
+    show,
+    target::Target,
+    workload::{Prober, Served},
+    world::{State, World},
+};
+
+/// How often the leaders are looked at.
+const GLANCE: Duration = Duration::from_millis(5);
+
+/// How often the run waits for leaderships to rest, before the fault comes all the same.
+const SETTLING_TRIES: usize = 100;
+
+/// The chance of each old message to be in a burst.
+const OLD_SHARE: f64 = 0.8;
+
+/// Bursts of old messages in an election time-out, and in all: no leader lasts longer without a majority.
+const BURSTS_PER_TIMEOUT: u32 = 3;
+const BURSTS: u32 = 4 * BURSTS_PER_TIMEOUT;
+
+/// One fault of one node.
+#[derive(Clone)]
+struct Trial {
+    world: World,
+    prober: Prober<World>,
+    fault: LastFault,
+    node: usize,
+}
+
+/// V, third part. With one node gone for good, every other node still answers for every key, also if it last asked for
+/// the shard when only the lost node had it. Each group must be able to spare a voter.
+pub(super) async fn lose_leaders(world: &World) {
+    let knobs = world.knobs();
+    // The bounds count on links that lose and delay nothing.
+    world.net().set_default_policy(Links { loss: 0.0, late: 0.0, ..knobs.links }.policy());
+    let usual = [if knobs.seed.is_multiple_of(2) { LastFault::Kill } else { LastFault::PowerLoss }];
+    let faults = if knobs.last_faults.is_empty() { &usual[..] } else { &knobs.last_faults };
+    let (prober, mut rng) = (Prober::new(world.clone()), seeded_rng(knobs.seed, "nodes of last faults"));
+    for fault in faults.iter().copied() {
+        wait_for_settled_leaders(world).await;
+        let target = if rng.chance(0.2) { Target::ProphetLeader } else { Target::Leader(rng.below(64)) };
+        let Some(node) = world.resolve(target) else { return };
+        let trial = Trial { world: world.clone(), prober: prober.clone(), fault, node };
+        if let Err(why) = world.watcher().spawn(trial.run()).await.expect("it does not panic") {
+            let message = format!("after one {} of node{node} in a whole cluster, {why}", fault.name());
+            return world.record().violation(Invariant::Converged, world.now(), message);
+        }
+        if !fault.passes() {
+            world.record().count("leaders lost at the end", 1);
+            read_all(world, 1, &format!("node{node} is gone")).await;
+            return;
+        }
+    }
+}
+
+/// Prophet may still be moving leaderships. A successor that dies in the midst of its election leaves voters that know
+/// no leader to miss, and they wait for their time-out.
+async fn wait_for_settled_leaders(world: &World) {
+    let changes = || {
+        let tally = world.record().observer.tally();
+        tally.elections + tally.transfers + tally.splits
+    };
+    for _ in 0..SETTLING_TRIES {
+        let before = changes();
+        sleep(failover::settling(world.knobs())).await;
+        if changes() == before {
+            return;
+        }
+    }
+}
+
+impl Trial {
+    async fn run(self) -> Result<(), String> {
+        let (world, node) = (&self.world, self.node);
+        let mut paused = None;
+        match self.fault {
+            LastFault::Stop => return self.stop().await,
+            LastFault::Isolate => self.cut_off(),
+            LastFault::Pause => paused = world.pause(node),
+            LastFault::Kill => _ = world.end(node, KillKind::Process),
+            LastFault::PowerLoss => _ = world.end(node, KillKind::Power),
+        }
+        let led = self.begin();
+        if !self.fault.passes() {
+            return self.demand_failover(led).await;
+        }
+        let (judged, harmed) = (pin!(self.demand_failover(led)), pin!(self.send_old_messages(paused)));
+        select(judged, harmed).await.factor_first().0?;
+        self.heal(paused).await
+    }
+
+    /// The node hands its leaderships over, and answers the requests in flight.
+    async fn stop(&self) -> Result<(), String> {
+        let (asked, is_asked) = tokio::sync::oneshot::channel();
+        let writes = self.prober.write_while(self.node, || {
+            // The receiver lives as long as this future.
+            let _ = asked.send(self.begin());
+            self.world.ask_to_stop(self.node);
+        });
+        let failover = async { self.demand_failover(is_asked.await.map_err(|_| "it was not stopped")?).await };
+        let (written, failover) = join(writes, failover).await;
+        written.and(failover)
+    }
+
+    /// Reports the fault. Gives the groups that the node leads, with their terms.
+    fn begin(&self) -> BTreeMap<ShardId, u64> {
+        let (observer, name) = (&self.world.record().observer, self.fault.name());
+        observer.fault(self.world.now(), Duration::ZERO, format!("{name}: node{}, at the end", self.node));
+        self.world.record().count(&format!("failovers after {name}"), 1);
+        let led = observer.leaders().into_iter().filter(|(_, leader)| leader.node == self.node);
+        // An administrator may have left Prophet with too few members to spare one.
+        let led = led.filter(|(shard, _)| *shard != ShardId::METADATA || self.world.members().len() >= 3);
+        led.map(|(shard, leader)| (shard, leader.term)).collect()
+    }
+
+    async fn demand_failover(&self, led: BTreeMap<ShardId, u64>) -> Result<(), String> {
+        let (world, knobs, began) = (&self.world, self.world.knobs(), self.world.now());
+        let bound = failover::service_bound(knobs, self.fault);
+        let until =
+            began + self.election_bound(ShardId::METADATA, failover::TERMS_MAX) + knobs.request_deadline + bound;
+        let deposed = self.fault.passes().then_some(self.node);
+        let healthy: Vec<_> = world.nodes_in(State::Up).into_iter().filter(|node| *node != self.node).collect();
+        let serving = pin!(self.prober.serve_each_key(&healthy, deposed, until));
+        let mut elections = vec![began];
+        let served = async { select(serving, pin!(self.note_elections(&led, &mut elections))).await.factor_first().0 };
+        let (elected, served) = join(self.demand_successors(led.clone()), served).await;
+        let mut last = began;
+        for Served { words, at, unanswered } in elected.and(served)? {
+            let elected = elections.iter().rfind(|elected| **elected <= at).expect("the first one is the fault");
+            let took = (at - *elected).saturating_sub(if self.fault.is_silent() { unanswered } else { Duration::ZERO });
+            if took * 2 > bound {
+                eprintln!(
+                    "SERVE {} {} {:.2} took {took:?}",
+                    knobs.seed,
+                    self.fault.name(),
+                    took.as_secs_f64() / bound.as_secs_f64()
+                );
+            } // TEMP
+            if took > bound {
+                let (took, bound) = (show::time(took), show::time(bound));
+                return Err(format!("{words} is served {took} after the last election, instead of {bound} at most"));
+            }
+            last = last.max(at);
+        }
+        world
+            .record()
+            .count(&format!("failovers after {} in ms", self.fault.name()), (last - began).as_millis() as u64);
+        Ok(())
+    }
+
+    /// Never ends. Notes each time that one of these shards gets a leader: the first successor may be deposed by a
+    /// candidate that had not heard of it.
+    async fn note_elections<T>(&self, led: &BTreeMap<ShardId, u64>, elections: &mut Vec<Duration>) -> T {
+        let mut terms = led.clone();
+        terms.remove(&ShardId::METADATA);
+        loop {
+            sleep(GLANCE).await;
+            for (shard, leader) in self.world.record().observer.leaders() {
+                if let Some(term) = terms.get_mut(&shard).filter(|term| **term < leader.term) {
+                    *term = leader.term;
+                    elections.push(self.world.now() - GLANCE);
+                }
+            }
+        }
+    }
+
+    /// Waits until other nodes lead the groups.
+    async fn demand_successors(&self, mut led: BTreeMap<ShardId, u64>) -> Result<(), String> {
+        let began = self.world.now();
+        while !led.is_empty() {
+            // A leader that is seen at the next glance was not there now.
+            let waited = self.world.now() - began;
+            sleep(GLANCE).await;
+            for (shard, Leadership { node, term }) in self.world.record().observer.leaders() {
+                let Some(before) = led.get(&shard) else { continue };
+                let has_successor = node != self.node;
+                let terms = if has_successor { (term - before).min(failover::TERMS_MAX) } else { failover::TERMS_MAX };
+                let bound = self.election_bound(shard, terms);
+                if has_successor && waited * 2 > bound {
+                    eprintln!(
+                        "ELECT {} {} {:.2} {shard} terms {terms} took {waited:?}",
+                        self.world.knobs().seed,
+                        self.fault.name(),
+                        waited.as_secs_f64() / bound.as_secs_f64()
+                    );
+                } // TEMP
+                if waited > bound {
+                    let (waited, bound) = (show::time(waited), show::time(bound));
+                    return Err(format!("{shard} has no new leader for {waited}, instead of {bound} at most"));
+                }
+                if has_successor {
+                    led.remove(&shard);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn election_bound(&self, shard: ShardId, terms: u64) -> Duration {
+        let knobs = self.world.knobs();
+        let is_known = shard != ShardId::METADATA && !self.world.has_changed_settings();
+        let voters = if is_known { knobs.replicas.min(knobs.nodes) } else { knobs.nodes };
+        failover::election_bound(knobs, self.fault, shard, voters, terms)
+    }
+
+    fn cut_off(&self) {
+        for other in (0..self.world.knobs().nodes).filter(|other| *other != self.node) {
+            self.world.net().cut(self.node, other);
+            self.world.net().cut(other, self.node);
+        }
+    }
+
+    /// Never ends. A paused node wakes up when others have had the time to take over and to write.
+    async fn send_old_messages<T>(&self, paused: Option<u64>) -> T {
+        let timeout = self.world.knobs().election_timeout();
+        if let Some(incarnation) = paused {
+            sleep(timeout * 5 / 2).await;
+            self.cut_off();
+            self.world.resume(self.node, incarnation);
+        }
+        for _ in 0..BURSTS {
+            sleep(timeout / BURSTS_PER_TIMEOUT).await;
+            self.world.net().deliver_old(self.node, OLD_SHARE);
+        }
+        std::future::pending().await
+    }
+
+    /// Makes the cluster whole and calm again, for the next fault.
+    async fn heal(&self, paused: Option<u64>) -> Result<(), String> {
+        let (world, knobs) = (&self.world, self.world.knobs());
+        paused.into_iter().for_each(|incarnation| world.resume(self.node, incarnation));
+        world.net().mend_all();
+        // A stream that was cut waits ever longer before it sends again.
+        world.break_connections();
+        sleep(knobs.election_timeout() * 2).await;
+        let bound = converge::bound(knobs, Duration::ZERO) * if world.has_changed_settings() { 2 } else { 1 };
+        let whole = probe::wait_until_fully_replicated(world, world.now() + bound).await;
+        whole
+            .map(drop)
+            .map_err(|why| format!("the cluster is not fully replicated within {}: {why}", show::time(bound)))
+    }
+}
