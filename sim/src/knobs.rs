@@ -48,6 +48,9 @@ pub const LONG_DOWN_TIME: Duration = Duration::from_secs(1800);
 /// `[limits] disk-reserve` of every node, where values are small.
 pub const DISK_RESERVE: u64 = 8 << 20;
 
+/// The keys of `[limits]` for [`Knobs::short_queues`].
+const SHORT_QUEUES: &str = "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\n";
+
 /// A generator for one purpose of `seed`, independent of all others.
 pub fn seeded_rng(seed: u64, purpose: &str) -> Rng {
     Rng::new(xxh3_64_with_seed(purpose.as_bytes(), seed))
@@ -158,6 +161,9 @@ pub struct Knobs {
     /// `[limits] requests-in-flight-max`.
     #[serde(default = "usual_requests")]
     pub requests_max: u64,
+    /// Whether the queues of a node are so short that faults fill them, and it takes few connections of one address.
+    #[serde(default)]
+    pub short_queues: bool,
     /// `[raft] tick-interval`.
     #[serde(with = "span")]
     pub tick: Duration,
@@ -373,6 +379,7 @@ impl Knobs {
                 &mut seeded_rng(seed, "requests"),
                 &[usual_requests(), usual_requests(), usual_requests(), 6],
             ),
+            short_queues: seeded_rng(seed, "queues").chance(0.25),
             tick: millis(pick(&mut raft, &[40, 60, 100])),
             heartbeat_ticks: raft.between(1, 3),
             election_ticks: raft.between(8, 14),
@@ -440,6 +447,7 @@ impl Knobs {
             workloads: Workload::ALL.iter().copied().collect(),
             old_builds: false,
             last_faults: Vec::new(),
+            short_queues: false,
             transport: Transport::Streams,
             starts: draw_starts(seed, 5),
             ..drawn
@@ -596,7 +604,8 @@ impl Knobs {
              [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
              journal-bytes-max = {journal}\n\
-             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n",
+             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}",
+            queues = if self.short_queues { SHORT_QUEUES } else { "" },
             labels =
                 if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },
             names = if self.zones > 0 { "[\"zone\"]" } else { "[]" },

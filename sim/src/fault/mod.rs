@@ -5,6 +5,7 @@
 //! they cannot be done to a machine that is in use.
 
 mod admin;
+mod bad_frames;
 mod breakable;
 mod clock;
 mod damage;
@@ -20,6 +21,7 @@ mod power;
 mod procedure;
 mod process;
 mod removal;
+mod rude_clients;
 mod settings;
 mod stranger;
 
@@ -30,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     admin::{Drain, Drained, Move, MoveKind, SplitAt, post},
+    bad_frames::BadFrames,
     breakable::Breakable,
     clock::{ClockDrift, ClockFreeze, ClockJump},
     damage::{BitFlip, Broken, Damage, Part},
@@ -44,6 +47,7 @@ pub use self::{
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},
     removal::{RemoveMember, RemoveStore},
+    rude_clients::RudeClients,
     settings::Configure,
     stranger::{Stranger, Who},
 };
@@ -305,7 +309,7 @@ faults! {
     Damage, BitFlip, EmptyFolder, OldFolder,
     SplitAt, Move, Drain, Configure, RemoveMember, RemoveStore, LoseMajority,
     AtMoment, Rush,
-    Stranger,
+    Stranger, BadFrames, RudeClients,
 }
 
 impl fmt::Display for Fault {

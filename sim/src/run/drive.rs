@@ -11,6 +11,7 @@ use super::{
 use crate::{
     check::{Invariant, converge, sums},
     cluster::{Cluster, inspector, probe, users},
+    fault::RudeClients,
     knobs::{Transport, seeded_rng},
     nemesis::Tasks,
     plan::Plan,
@@ -95,6 +96,7 @@ async fn recover(world: &World, plan: &Plan) -> bool {
     // A node shows the last leader that it heard of. By then a shard that had lost it has another one.
     world.sleep_until((world.now() + world.knobs().election_timeout() * ELECTIONS).min(plan.end_at)).await;
     world.calm_down();
+    send_rude_clients(world).await;
     true
 }
 
@@ -115,6 +117,15 @@ async fn audit(world: &World, plan: &Plan) -> bool {
     inspector::audit(world).await;
     let settled = probe::wait_until_fully_replicated(world, world.now() + bound(world, plan)).await;
     settled.map_err(|why| world.misleads(format!("the cluster does not settle after the last commands: {why}"))).is_ok()
+}
+
+/// In a calm cluster the answers to rude clients can be judged exactly. One of them waits for ten seconds, so only
+/// the seeds have them that also limit the connections of an address.
+async fn send_rude_clients(world: &World) {
+    let (mut rng, up) = (seeded_rng(world.knobs().seed, "rude clients"), world.nodes_in(State::Up));
+    if world.knobs().short_queues && world.record().observer.is_calm_since(world.now()) {
+        RudeClients { node: up[rng.below(up.len() as u64) as usize] }.visit_calm(world).await;
+    }
 }
 
 fn start_nodes(world: &World) {

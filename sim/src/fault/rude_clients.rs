@@ -1,0 +1,214 @@
+//! Clients that are slow, silent, wrong or too many. Each must get the answer that the docs name, and none changes a
+//! key. While faults act a node may also not answer at all; in a calm cluster it must, and at the right time.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use matrixkv::{
+    config::Limits,
+    env::{Env, within},
+    types::Rng,
+};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::{Drawn, FaultType, Injected, Site, draw_node, running};
+use crate::{
+    check::Invariant,
+    cluster::Cluster,
+    env::{SimEnv, SimStream},
+    knobs::Knobs,
+    show,
+    target::Target,
+    world::{FIRST_CLIENT, World},
+};
+
+/// The time for the way to a node and back, and for a read.
+const MARGIN: Duration = Duration::from_secs(1);
+
+/// Connections beyond the limit of one address. A higher limit than [`CROWD_MAX`] is not tried.
+const TOO_MANY: usize = 3;
+const CROWD_MAX: usize = 256;
+
+/// Rude clients of all kinds visit the HTTP port of a node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RudeClients {
+    /// Which node.
+    pub node: usize,
+}
+
+impl FaultType for RudeClients {
+    const NAMES: &'static [&'static str] = &["rude-clients"];
+
+    fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        RudeClients { node: draw_node(knobs, rng) }
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        vec![self.node]
+    }
+
+    fn words(&self) -> String {
+        format!("slow, silent and wrong requests at node{}", self.node)
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let Some(node) = running(&site.cluster, Target::Node(self.node)) else { return Injected::Skipped };
+        site.report(Duration::ZERO, &self.words());
+        self.visit(&site.cluster, node).await;
+        Injected::Yes
+    }
+}
+
+impl RudeClients {
+    /// Sends the clients to the node of a cluster that is calm from now on.
+    pub async fn visit_calm(&self, world: &World) {
+        self.visit(world, self.node).await;
+        world.record().count("rude clients in a calm cluster", 1);
+    }
+
+    async fn visit(&self, world: &World, node: usize) {
+        let own = world.clone();
+        let visiting = world.watcher().spawn(async move {
+            let visit = Visit::new(own, node);
+            if visit.is_calm {
+                visit.crowd().await;
+            }
+            join_all(visit.manners().iter().map(|manner| visit.judge(manner))).await;
+        });
+        visiting.await.expect("it does not panic");
+    }
+}
+
+/// The requests of one client, and their due end.
+struct Manner {
+    name: &'static str,
+    /// The pieces that it sends, with a pause between two.
+    pieces: Vec<String>,
+    /// Whether it closes its side then.
+    hangs_up: bool,
+    /// The status of the answer; `None` if the node closes the connection without one.
+    status: Option<u16>,
+    /// The time that the node must wait for more.
+    waits: Duration,
+}
+
+struct Visit {
+    world: World,
+    env: SimEnv,
+    node: usize,
+    limits: Limits,
+    /// The headers that every request needs.
+    headers: String,
+    is_calm: bool,
+}
+
+impl Visit {
+    fn new(world: World, node: usize) -> Self {
+        let is_calm = world.record().observer.is_calm_since(world.now());
+        // Behind all clients and the stranger. The calm visit has an address without the connections of earlier ones.
+        let env = world.env(FIRST_CLIENT + world.knobs().lanes() + 1 + usize::from(is_calm));
+        let address = world.client_address(node);
+        let token = address.rsplit_once('@').map(|(token, _)| format!("authorization: Bearer {token}\r\n"));
+        let headers = format!("host: node\r\nconnection: close\r\n{}", token.unwrap_or_default());
+        Visit { limits: world.config(node).limits, world, env, node, headers, is_calm }
+    }
+
+    fn manners(&self) -> Vec<Manner> {
+        let Limits { header_timeout, request_deadline, headers_max, header_bytes_max, body_bytes_max, .. } =
+            self.limits;
+        let get = format!("GET /get?key=rude HTTP/1.1\r\n{}", self.headers);
+        let put = |length: usize| format!("PUT /kv/rude HTTP/1.1\r\n{}content-length: {length}\r\n\r\n", self.headers);
+        let manner = |name, pieces, status| Manner { name, pieces, hangs_up: false, status, waits: Duration::ZERO };
+        let mut manners = vec![
+            Manner { waits: header_timeout, ..manner("sends nothing", Vec::new(), None) },
+            Manner { waits: header_timeout, ..manner("does not end its headers", vec![get.clone()], None) },
+            Manner {
+                waits: request_deadline,
+                ..manner("does not end its body", vec![put(9), "half".into()], Some(408))
+            },
+            Manner { hangs_up: true, ..manner("hangs up in its body", vec![put(9), "half".into()], Some(400)) },
+            manner("sends its request in pieces", vec![get[..9].into(), get[9..].into(), "\r\n".into()], Some(200)),
+            manner("does not speak HTTP", vec!["\u{1}\u{2} hello\r\n\r\n".into()], Some(400)),
+            manner("sends too many headers", vec![format!("{get}{}\r\n", "a: b\r\n".repeat(headers_max))], Some(431)),
+            manner("sends an endless header", vec![format!("{get}a: {}", "b".repeat(header_bytes_max))], Some(431)),
+        ];
+        // This one takes memory that the other clients may need while faults make their requests wait.
+        if self.is_calm {
+            let too_long = vec![put(body_bytes_max + 1), "x".repeat(body_bytes_max + 1)];
+            manners.push(manner("sends too long a body", too_long, Some(413)));
+        }
+        manners
+    }
+
+    async fn judge(&self, manner: &Manner) {
+        let began = self.world.now();
+        let answer = within(&self.env, manner.waits + MARGIN * 2, self.behave(manner)).await.flatten();
+        let took = self.world.now() - began;
+        let is_right = match answer {
+            _ if self.is_calm => answer == Some(manner.status) && (manner.waits..manner.waits + MARGIN).contains(&took),
+            // The node may be overloaded, may not know the user yet, or may have a clock that jumps.
+            Some(Some(status)) => Some(status) == manner.status || [401, 408, 503].contains(&status),
+            Some(None) | None => true,
+        };
+        if !is_right {
+            let answer = match answer {
+                Some(Some(status)) => format!("answers {status}"),
+                Some(None) => "closes the connection".into(),
+                None => "has not answered".into(),
+            };
+            self.complain(format!("{answer} after {}, to a client that {}", show::time(took), manner.name));
+        }
+    }
+
+    /// The status of the answer, or `None` inside if the connection ends without one.
+    async fn behave(&self, manner: &Manner) -> Option<Option<u16>> {
+        let mut stream = self.connect().await?;
+        for piece in &manner.pieces {
+            // A node may answer and close before it has read all.
+            let _ = stream.write_all(piece.as_bytes()).await;
+            self.env.sleep(MARGIN / 20).await;
+        }
+        if manner.hangs_up {
+            stream.shutdown().await.ok()?;
+        }
+        Some(status(&mut stream).await)
+    }
+
+    async fn connect(&self) -> Option<SimStream> {
+        self.env.connect(&self.world.http_address(self.node)).await.ok()
+    }
+
+    /// Exactly the connections over the limit of one address are closed, and their places are free again afterwards.
+    async fn crowd(&self) {
+        let most = self.limits.connections_per_client_max;
+        if most > CROWD_MAX {
+            return;
+        }
+        for _ in 0..2 {
+            let mut streams = join_all((0..most + TOO_MANY).map(|_| self.connect())).await;
+            let ends = streams.iter_mut().flatten().map(|stream| within(&self.env, MARGIN / 4, status(stream)));
+            let closed = join_all(ends).await.into_iter().flatten().count();
+            if closed != TOO_MANY {
+                return self.complain(format!(
+                    "takes {most} connections of one address, and closes {closed} of {}",
+                    most + TOO_MANY
+                ));
+            }
+            drop(streams);
+            self.env.sleep(MARGIN / 4).await;
+        }
+    }
+
+    fn complain(&self, what: String) {
+        self.world.record().violation(Invariant::Converged, self.world.now(), format!("node{} {what}", self.node));
+    }
+}
+
+/// The status of the answer; `None` if the stream ends before.
+async fn status(stream: &mut SimStream) -> Option<u16> {
+    let mut line = [0; "HTTP/1.1 200".len()];
+    stream.read_exact(&mut line).await.ok()?;
+    String::from_utf8_lossy(&line).rsplit(' ').next()?.parse().ok()
+}
