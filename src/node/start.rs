@@ -52,6 +52,8 @@ struct Node<E: Env> {
     parts: Arc<Parts<E>>,
     /// Gets a message when the API has answered its last request.
     served: mpsc::Receiver<()>,
+    /// Prophet's members and their leader, if this node is one of them.
+    discovered: watch::Receiver<Discovery>,
 }
 
 impl<E: Env> Node<E> {
@@ -113,8 +115,9 @@ impl<E: Env> Node<E> {
         parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let ask = copies::ask(parts.clone(), own_versions, asked);
         parts.spawn("ask whether this is an old copy", ask);
+        let (discovery, discovered) = watch::channel(Discovery::default());
         if parts.config.prophet.prophet_node {
-            start_prophet(&parts, contacted, stop.clone()).await?;
+            start_prophet(&parts, contacted, discovery, stop.clone()).await?;
         }
         parts.spawn("store", run_store(parts.clone()));
         let (done, served) = mpsc::channel(1);
@@ -132,22 +135,31 @@ impl<E: Env> Node<E> {
             let _ = done.send(()).await;
         });
         parts.env.spawn("first ready", log_when_ready(parts.env.clone(), parts.router.clone(), http_address));
-        Ok(Node { parts, served })
+        Ok(Node { parts, served, discovered })
     }
 
     /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
     async fn wind_down(&mut self) {
         tracing::info!("stopping");
-        self.parts.inboxes.to_prophet(prophet::Input::HandOver);
         probe!(self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
-        self.parts.inboxes.to_store(store::Input::HandOver);
         let handed_over = async {
-            while self.parts.router.leads_with_others().await {
+            // The order is repeated: a leader may find no follower that has answered lately, a transfer may fail, and
+            // Prophet may give this node another leadership.
+            while self.leads_prophet_with_others() || self.parts.router.leads_with_others().await {
+                self.parts.inboxes.to_prophet(prophet::Input::HandOver);
+                self.parts.inboxes.to_store(store::Input::HandOver);
                 self.parts.env.sleep(POLL).await;
             }
         };
         within(&self.parts.env, HAND_OVER, handed_over).await;
         within(&self.parts.env, DRAIN, self.served.recv()).await;
+    }
+
+    /// Whether this node leads Prophet, and another member could.
+    fn leads_prophet_with_others(&self) -> bool {
+        let (Discovery { leader, members, .. }, own) = (&*self.discovered.borrow(), self.parts.identity.get().node);
+        let leads = members.iter().any(|member| member.id == *leader && member.node == own);
+        leads && members.iter().any(|member| member.voter && member.id != *leader)
     }
 }
 
@@ -155,9 +167,10 @@ impl<E: Env> Node<E> {
 async fn start_prophet<E: Env>(
     parts: &Arc<Parts<E>>,
     contact: watch::Receiver<Option<Identity>>,
+    discovery: watch::Sender<Discovery>,
     stop: Stop,
 ) -> Result<(), NodeError> {
-    let (discovery, discovered) = watch::channel(Discovery::default());
+    let discovered = discovery.subscribe();
     let listener = listen(&parts.env, &parts.config.client_url_bind_address()).await?;
     let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
     parts.env.spawn("discovery", async move {

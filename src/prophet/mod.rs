@@ -175,7 +175,7 @@ impl Prophet {
             Input::Called { from, is_passed_on } => self.called(from, is_passed_on),
             Input::Removed(replica) => self.removed_from_group(replica),
             Input::CalledFrom(other) => self.called_from(other),
-            Input::HandOver => self.group.hand_over(),
+            Input::HandOver => _ = self.group.keep_handing_over(),
         }
         self.notice_leadership();
     }

@@ -45,10 +45,7 @@ impl Store {
             Input::Gone(store) => self.with_each_active_group(|group| group.leader_is_gone(store)),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
             Input::HandOver if planted(Bug::KeepLeaderships) => {}
-            Input::HandOver => self.with_each_active_group(|group| {
-                group.hand_over();
-                true
-            }),
+            Input::HandOver => self.with_each_active_group(|group| group.keep_handing_over()),
         }
     }
 

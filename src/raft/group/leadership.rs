@@ -172,6 +172,21 @@ impl<M: Machine> Group<M> {
         }
     }
 
+    /// As [`Self::hand_over`], for the repeated order of a node that stops. Says whether a transfer began.
+    pub fn keep_handing_over(&mut self) -> bool {
+        // A second successor would split the votes with the first.
+        if self.has_successor() || self.hand_overs >= HAND_OVERS_MAX {
+            return false;
+        }
+        self.hand_over();
+        self.hand_overs += u8::from(self.has_successor());
+        self.has_successor()
+    }
+
+    fn has_successor(&self) -> bool {
+        self.successor.is_some() || self.raft.raft.lead_transferee.is_some()
+    }
+
     /// A leader may find its own removal in the log, proposed by an earlier leader. raft-rs would let it lead on
     /// without progress of its own, and panic at the next acknowledgement. So it sends the commit index once more and
     /// steps down.

@@ -48,6 +48,8 @@ const BULK_BYTES: usize = 256 << 10;
 const APPLY_BYTES_MAX: u64 = 8 << 20;
 /// A leader refuses proposals while this many times `compact_bytes` are uncommitted.
 const UNCOMMITTED: u64 = 4;
+/// Transfers of one replica while its node stops. Nodes that stop together would hand a group back and forth.
+const HAND_OVERS_MAX: u8 = 2;
 /// Senders outside of the descriptor whose stores are remembered.
 const STRANGERS_MAX: usize = 64;
 /// A snapshot without progress for this many election time-outs is lost, and is sent again.
@@ -158,6 +160,8 @@ pub struct Group<M: Machine> {
     /// The tick at which the leader's process was found to be gone, or handed over to this replica, until there is
     /// another leader.
     leader_gone_at: Option<u64>,
+    /// The transfers that this replica has begun because its node stops.
+    hand_overs: u8,
     /// On a follower: the last index that every replica has, by its leader.
     heard_replicated: u64,
     /// The commit index of the last [`Fact::Committed`].
@@ -279,6 +283,7 @@ impl<M: Machine> Group<M> {
             successor: None,
             read_bytes_max: u64::MAX,
             leader_gone_at: None,
+            hand_overs: 0,
             heard_replicated: 0,
             reported_commit: 0,
             snapshots: Snapshots::default(),
