@@ -26,6 +26,9 @@ pub struct Elections {
     won_in_calm: BTreeSet<(ShardId, u64)>,
     /// The groups whose last leader has not begun to hand over.
     settled: BTreeSet<ShardId>,
+    /// Leaders of a calm cluster to which no transfer was reported so far. The old leader reports it after a commit,
+    /// which may end after the election.
+    unasked: BTreeMap<ShardId, (ReplicaId, u64)>,
 }
 
 /// A term, and the vote in it.
@@ -50,7 +53,7 @@ impl Elections {
             }
             _ => {}
         }
-        let needless = self.needless(node, fact).filter(|_| is_calm);
+        let needless = self.follow_transfers(fact, is_calm);
         let found = match *fact {
             Fact::BecameLeader { shard, replica, term } => self.won(node, shard, replica, term),
             Fact::Opened { shard, replica, term, vote, .. } | Fact::Voted { shard, replica, term, vote } => {
@@ -61,20 +64,28 @@ impl Elections {
         found.map(|message| (Invariant::Election, message)).or(needless)
     }
 
-    /// An election that no leader asked for.
-    fn needless(&mut self, node: usize, fact: &Fact) -> Found {
+    /// Finds an election that no leader asked for, when the next one of its group shows that no report will come.
+    fn follow_transfers(&mut self, fact: &Fact, is_calm: bool) -> Found {
         match *fact {
+            Fact::Transferring { shard, to, .. } if self.unasked.get(&shard).is_some_and(|(won, _)| *won == to) => {
+                self.unasked.remove(&shard);
+            }
             Fact::Transferring { shard, .. } => _ = self.settled.remove(&shard),
-            Fact::BecameLeader { shard, replica, term } if !self.settled.insert(shard) => {
-                let message = format!("{shard}: {replica} on node{node} is elected in term {term}");
-                return Some((
-                    Invariant::Converged,
-                    message + ", although no fault is active and no leader handed over",
-                ));
+            Fact::BecameLeader { shard, replica, term } => {
+                let earlier = self.unasked.remove_entry(&shard);
+                if !self.settled.insert(shard) && is_calm {
+                    self.unasked.insert(shard, (replica, term));
+                }
+                return earlier.map(|earlier| (Invariant::Converged, unasked(earlier)));
             }
             _ => {}
         }
         None
+    }
+
+    /// At the end of a run: an election that no leader asked for.
+    pub(super) fn needless(&mut self) -> Option<String> {
+        self.unasked.pop_first().map(unasked)
     }
 
     /// Nothing that `node` had on disk is there.
@@ -121,6 +132,10 @@ impl Elections {
     }
 }
 
+fn unasked((shard, (replica, term)): (ShardId, (ReplicaId, u64))) -> String {
+    format!("{shard}: {replica} was elected in term {term}, although no fault was active and no leader handed over")
+}
+
 impl fmt::Display for Vote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.to {
@@ -145,8 +160,8 @@ mod tests {
         Fact::BecameLeader { shard: ShardId(shard), replica: ReplicaId(replica), term }
     }
 
-    fn transferring() -> Fact {
-        Fact::Transferring { shard: ShardId(1), replica: ReplicaId(1), to: ReplicaId(2) }
+    fn transferring(to: u64) -> Fact {
+        Fact::Transferring { shard: ShardId(1), replica: ReplicaId(1), to: ReplicaId(to) }
     }
 
     fn voted(term: u64, vote: u64) -> Fact {
@@ -188,7 +203,6 @@ mod tests {
         let gave_up = |term| Fact::GaveUp { shard: ShardId(1), replica: ReplicaId(1), term };
         assert_eq!(elections.fact(0, &won(1, 1, 5), false), None);
         assert_eq!(elections.fact(0, &gave_up(5), true), None, "it may have been cut off when it was elected");
-        assert_eq!(elections.fact(0, &transferring(), true), None);
         assert_eq!(elections.fact(0, &won(1, 1, 6), true), None);
         assert_eq!(elections.fact(0, &gave_up(6), false), None);
         assert!(elections.fact(0, &gave_up(6), true).is_some());
@@ -197,11 +211,14 @@ mod tests {
     #[test]
     fn a_calm_group_changes_its_leader_only_by_a_transfer() {
         let mut elections = Elections::default();
-        for fact in [won(1, 1, 5), transferring(), won(1, 2, 6)] {
+        for fact in [won(1, 1, 5), transferring(2), won(1, 2, 6), won(1, 3, 7), transferring(3)] {
             assert_eq!(elections.fact(0, &fact, true), None, "{fact:?}");
         }
-        assert_eq!(elections.fact(0, &won(1, 3, 7), false), None);
-        assert!(elections.fact(0, &won(1, 1, 8), true).is_some());
+        assert_eq!(elections.fact(0, &won(1, 2, 8), false), None);
+        assert_eq!(elections.needless(), None);
+        assert_eq!(elections.fact(0, &won(1, 1, 9), true), None);
+        assert!(elections.fact(0, &won(1, 2, 10), true).is_some_and(|(_, message)| message.contains("term 9")));
+        assert!(elections.needless().is_some_and(|message| message.contains("term 10")));
     }
 
     #[test]

@@ -416,6 +416,11 @@ impl Observer {
         self.lock().elections.leaders().collect()
     }
 
+    /// An election of the calm cluster that no leader asked for. To be asked when the nodes have stopped.
+    pub fn needless_election(&self) -> Option<String> {
+        self.lock().elections.needless()
+    }
+
     /// The number of learners on `node`, according to the facts.
     pub fn learners_on(&self, node: usize) -> usize {
         self.lock().ranges.learners_on(node)

@@ -82,6 +82,9 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
         stop_nodes(world).await;
         recount(world);
     }
+    if let Some(message) = world.record().observer.needless_election() {
+        world.record().violation(Invariant::Converged, world.now(), message);
+    }
     world.report_counters();
     End { simulated: world.now(), reads_from }
 }

@@ -142,14 +142,6 @@ impl Trial {
         for Served { words, at, unanswered } in elected.and(served)? {
             let elected = elections.iter().rfind(|elected| **elected <= at).expect("the first one is the fault");
             let took = (at - *elected).saturating_sub(if self.fault.is_silent() { unanswered } else { Duration::ZERO });
-            if took * 2 > bound {
-                eprintln!(
-                    "SERVE {} {} {:.2} took {took:?}",
-                    knobs.seed,
-                    self.fault.name(),
-                    took.as_secs_f64() / bound.as_secs_f64()
-                );
-            } // TEMP
             if took > bound {
                 let (took, bound) = (show::time(took), show::time(bound));
                 return Err(format!("{words} is served {took} after the last election, instead of {bound} at most"));
@@ -190,14 +182,6 @@ impl Trial {
                 let has_successor = node != self.node;
                 let terms = if has_successor { (term - before).min(failover::TERMS_MAX) } else { failover::TERMS_MAX };
                 let bound = self.election_bound(shard, terms);
-                if has_successor && waited * 2 > bound {
-                    eprintln!(
-                        "ELECT {} {} {:.2} {shard} terms {terms} took {waited:?}",
-                        self.world.knobs().seed,
-                        self.fault.name(),
-                        waited.as_secs_f64() / bound.as_secs_f64()
-                    );
-                } // TEMP
                 if waited > bound {
                     let (waited, bound) = (show::time(waited), show::time(bound));
                     return Err(format!("{shard} has no new leader for {waited}, instead of {bound} at most"));

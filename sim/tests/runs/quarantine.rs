@@ -35,6 +35,7 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
         prophet_nodes: 3,
         changes_users: false,
         is_inspected: false,
+        last_faults: Vec::new(),
         ..Knobs::draw_plain(seed)
     }
 }
@@ -83,7 +84,7 @@ fn a_damaged_replica_is_made_anew_on_its_own_store() {
 fn nothing_is_damaged_while_a_damaged_replica_is_not_replaced() {
     for seed in 87..90 {
         let knobs = Knobs { clients: 2, think_max: Duration::from_secs(4), ..calm(seed, 5) };
-        let plan = (0..10).fold(Plan::empty(LENGTH), |plan, n| {
+        let plan = (0..20).fold(Plan::empty(LENGTH), |plan, n| {
             let damage = Damage { node: Target::Node(4), group: n, what: Broken::Row };
             plan.with(Duration::from_secs(14) + Duration::from_millis(700) * n as u32, damage)
         });
