@@ -15,8 +15,7 @@ use crate::{
     knobs::{Transport, seeded_rng},
     nemesis::Tasks,
     plan::Plan,
-    show,
-    workload,
+    show, workload,
     world::{State, World},
 };
 
