@@ -149,7 +149,7 @@ impl Logs {
     /// If `message` says that replicas differ, puts the odd replica and the first key that differs before it.
     pub(super) fn blame(&self, message: &mut String, keys: &Keys) {
         let Some(&(shard, index)) = self.disputes.get(message) else { return };
-        let (_, reports) = &self.steps[&(shard, index)];
+        let Some((_, reports)) = self.steps.get(&(shard, index)) else { return };
         let by_rolling = sides(reports, |step| Some(step.rolling));
         let sides = if by_rolling.len() > 1 { by_rolling } else { sides(reports, |step| step.data) };
         let [most, next, ..] = &sides[..] else { return };
