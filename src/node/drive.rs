@@ -284,7 +284,7 @@ mod tests {
             watch: Watch::default(),
             folder: folder.clone(),
             disk_reserve: 0,
-            flush: Flusher::default(),
+            flush: Flusher::new("store.redb"),
             metrics: Arc::default(),
         };
         let watch = setup.watch.clone();
