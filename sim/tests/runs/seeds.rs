@@ -2,10 +2,12 @@
 //! change of the core makes other runs of them; new ones are looked for by `matrixkv-sim hunt`. Seeds that failed once
 //! are plans under `sim/tests/regressions/`.
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, sync::Mutex, time::Duration};
 
+use matrixkv::probe::{self, Probe};
 use matrixkv_sim::{
     plan::Profile,
+    record::Counters,
     run::{LENGTH, Options, Verdict, run},
 };
 
@@ -14,27 +16,41 @@ use crate::support::share;
 type Seeds = [(&'static str, Range<u64>); 5];
 const SEEDS: Seeds =
     [("all", 0..4), ("calm", 100..102), ("storm", 200..202), ("disk", 300..302), ("membership", 400..402)];
-const MORE_SEEDS: Seeds =
-    [("all", 4..18), ("calm", 102..108), ("storm", 202..208), ("disk", 302..308), ("membership", 402..408)];
+
+/// Ordinary seeds alone, so that they show what those reach.
+const MORE_SEEDS: Range<u64> = 4..42;
+
+/// The situations that these seeds may miss. A sweep of 500 must reach them all.
+const UNREACHED_MAX: usize = 12;
 
 #[test]
 fn fixed_seeds_pass() {
-    must_pass(&SEEDS);
+    must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().map(|seed| (*profile, seed))));
 }
 
+/// A new route or command fails this test until a workload or a fault draws it.
 #[test]
 #[ignore = "takes a minute: run by `.ci/run`"]
-fn more_fixed_seeds_pass() {
-    must_pass(&MORE_SEEDS);
+fn more_fixed_seeds_pass_and_draw_every_route_and_command() {
+    let counters = must_pass(MORE_SEEDS.map(|seed| ("all", seed)));
+    let unreached = |probes: Vec<Probe>| -> Vec<_> {
+        probes.iter().map(|probe| probe.situation).filter(|situation| counters.reaches(situation).runs == 0).collect()
+    };
+    assert_eq!(unreached(probe::requests()), [""; 0], "no seed has drawn these");
+    let rare = unreached(probe::declared());
+    assert!(rare.len() <= UNREACHED_MAX, "{} probes were not reached: {rare:#?}", rare.len());
 }
 
-fn must_pass(seeds: &Seeds) {
-    let seeds = seeds.iter().flat_map(|(profile, seeds)| seeds.clone().map(|seed| (*profile, seed)));
+/// The counters of all runs together.
+fn must_pass(seeds: impl Iterator<Item = (&'static str, u64)>) -> Counters {
+    let counters = Mutex::new(Counters::default());
     share(seeds.collect(), |(name, seed)| {
         let profile: Profile = name.parse().expect("it comes with the simulator");
         let report = run(Options::of_profile(seed, LENGTH, &profile));
         assert_eq!(report.verdict(), Verdict::Passed, "profile {name}: {report}");
+        counters.lock().expect("no holder panics").add_all(&report.counters);
     });
+    counters.into_inner().expect("no holder panics")
 }
 
 /// Determinism within one process; `matrixkv-sim twice` compares processes and builds.
