@@ -24,6 +24,10 @@ hunt minutes="60" *more:
     cargo build --release -p matrixkv-sim
     nice target/release/matrixkv-sim hunt --minutes {{minutes}} {{more}}
 
+# Orders of messages, faults and requests on a few stores, for so many CPU minutes; a failure becomes a story
+explore minutes="5" *more:
+    cargo run --release -p matrixkv-sim -- explore --minutes {{minutes}} {{more}}
+
 # Many seeds: just sweep 0..1000
 sweep seeds *more:
     cargo run --release -p matrixkv-sim -- sweep --seeds {{seeds}} {{more}}

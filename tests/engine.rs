@@ -1,6 +1,6 @@
 //! The engine: what is committed is there after opening again, and a batch reads as the map that it stands for.
 
-#[path = "support/memory.rs"]
+#[path = "../sim/src/story/memory.rs"]
 mod memory;
 
 use std::{collections::BTreeMap, path::Path};

@@ -1,7 +1,7 @@
 //! A fixed load on the centre: three stores as plain values, with an engine each. Every answer is checked, and
 //! `.ci/instructions.sh` counts the instructions that run in [`counted`].
 
-#[path = "support/memory.rs"]
+#[path = "../sim/src/story/memory.rs"]
 mod memory;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};

@@ -6,7 +6,7 @@ mod garble;
 mod garbled;
 #[path = "prophet/members.rs"]
 mod members;
-#[path = "support/memory.rs"]
+#[path = "../sim/src/story/memory.rs"]
 mod memory;
 #[path = "prophet/recovery.rs"]
 mod recovery;

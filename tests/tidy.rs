@@ -65,6 +65,8 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "shrink",
             "sweep",
             "steer",
+            "story",
+            "explore",
             "mutants",
             "replay",
             "chaos",

@@ -4,6 +4,7 @@
 pub mod chaos;
 pub mod check;
 pub mod cluster;
+pub mod explore;
 pub mod fault;
 pub mod foreign;
 pub mod history;
@@ -23,6 +24,7 @@ pub mod show;
 pub mod shrink;
 mod span;
 pub mod steer;
+pub mod story;
 pub mod sweep;
 pub mod target;
 pub mod transactions;

@@ -5,59 +5,23 @@ use matrixkv::{
     config::Config,
     shard::KvMachine,
     store::Input,
-    types::{CallId, Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
+    types::{CallId, Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{
-        Body, DataRequest, HeldView, Op, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId, StoreOrders, decode,
-        encode,
+        Body, DataRequest, HeldView, Op, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId, StoreOrders, encode,
     },
 };
+use matrixkv_sim::story::Cluster;
 use proptest::prelude::*;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType, Snapshot};
 
-use crate::{
-    cluster::Cluster,
-    garble::{arrives, cases, garbled},
-};
-
-/// Copies of one message.
-const COPIES: u64 = 4;
-/// The most bytes that are changed in one copy.
-const BYTES_MAX: u64 = 3;
-
-/// Copies of a message with changed bytes; only those that decode and are sound.
-pub fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
-    let body = match input {
-        Input::Raft(message) => Body::Raft(message.clone()),
-        Input::Chunk(chunk) => Body::Chunk(chunk.clone()),
-        Input::ChunkAck(ack) => Body::ChunkAck(*ack),
-        Input::Removed(removal) => Body::Removed(*removal),
-        _ => return Vec::new(),
-    };
-    let bytes = encode(&body);
-    let garbled = (0..COPIES).filter_map(|_| {
-        let mut bytes = bytes.clone();
-        for _ in 0..rng.between(1, BYTES_MAX) {
-            // The first byte is the codec's version.
-            let at = rng.between(1, bytes.len() as u64 - 1) as usize;
-            bytes[at] = rng.below(256) as u8;
-        }
-        match decode(&bytes).ok().filter(Body::is_sound)? {
-            Body::Raft(message) => Some(Input::Raft(message)),
-            Body::Chunk(chunk) => Some(Input::Chunk(chunk)),
-            Body::ChunkAck(ack) => Some(Input::ChunkAck(ack)),
-            Body::Removed(removal) => Some(Input::Removed(removal)),
-            _ => None,
-        }
-    });
-    garbled.collect()
-}
+use crate::garble::{arrives, cases, garbled};
 
 /// A replica may be quarantined for it; its store goes on.
 #[test]
 fn garbled_messages_end_no_store() {
     for seed in 0..200 {
-        let (mut cluster, mut output) = (Cluster::default(), String::new());
+        let mut cluster = Cluster::default();
         let garble = format!("garble {seed}");
         let story = [
             "stores 4",
@@ -78,14 +42,14 @@ fn garbled_messages_end_no_store() {
             "get 1 a",
             "deliver",
         ];
-        story.iter().for_each(|line| cluster.command(line, &mut output));
+        story.iter().for_each(|line| cluster.command(line));
     }
 }
 
 /// A cluster after these commands.
 fn cluster(commands: &[&str]) -> Cluster {
-    let mut cluster = Cluster::default();
-    ["hush"].iter().chain(commands).for_each(|line| cluster.command(line, &mut String::new()));
+    let mut cluster = Cluster::with_output();
+    ["hush"].iter().chain(commands).for_each(|line| cluster.command(line));
     cluster
 }
 
@@ -94,7 +58,7 @@ fn range(start: &str, end: &str) -> KeyRange {
 }
 
 fn request(cluster: &mut Cluster, op: Op) -> DataRequest {
-    match cluster.new_request(op) {
+    match cluster.new_request(1, op) {
         Input::Request { request, .. } => request,
         other => panic!("{other:?}"),
     }
@@ -102,13 +66,14 @@ fn request(cluster: &mut Cluster, op: Op) -> DataRequest {
 
 /// Store 1 takes a request. Returns the output.
 fn ask(cluster: &mut Cluster, asked: DataRequest) -> String {
-    let (mut input, mut output) = (cluster.new_request(asked.op.clone()), String::new());
+    let mut input = cluster.new_request(1, asked.op.clone());
     if let Input::Request { request, .. } = &mut input {
         *request = asked;
     }
-    cluster.input(1, input, &mut output);
-    cluster.command("deliver", &mut output);
-    output
+    cluster.take_output();
+    cluster.input(1, input);
+    cluster.command("deliver");
+    cluster.take_output()
 }
 
 /// Store 1 writes the second key of each of its shards, if the shard has one.
@@ -169,7 +134,7 @@ fn a_removal_of_an_impossible_replica_ends_no_store() {
     for replica in [ReplicaId::NONE, ReplicaId(u64::MAX)] {
         let removal = Removal { shard: ShardId(7), replica, epoch: Epoch { conf_ver: 9, version: 9 } };
         if Body::Removed(removal).is_sound() {
-            cluster.input(1, Input::Removed(removal), &mut String::new());
+            cluster.input(1, Input::Removed(removal));
         }
     }
     assert_eq!(cluster.store(1).status().quarantined.len(), 1);
@@ -185,7 +150,7 @@ fn create(cluster: &mut Cluster, shards: &[(u64, KeyRange)]) {
     let (version, folder) = Default::default();
     let (stores, members, recover, seek) = Default::default();
     let orders = StoreOrders { stores, members, create, recover, seek, version, folder, settings };
-    cluster.input(1, Input::StoreOrders(orders), &mut String::new());
+    cluster.input(1, Input::StoreOrders(orders));
 }
 
 #[test]
@@ -214,9 +179,9 @@ fn a_snapshot_of_other_keys_than_it_names_is_refused() {
     let head = RaftMessage { shard: id, from: peer(2), to: peer(1), epoch, range: named, quiet: None, message };
     let snapshot = SnapshotId { incarnation: Incarnation(1), number: 1 };
     let chunk = Box::new(SnapshotChunk::new(snapshot, 0, true, head, &[]));
-    let mut output = String::new();
     // The first one creates the replica.
-    (0..2).for_each(|_| cluster.input(1, Input::Chunk(chunk.clone()), &mut output));
+    (0..2).for_each(|_| cluster.input(1, Input::Chunk(chunk.clone())));
+    let output = cluster.take_output();
     assert!(output.contains("snapshot Refused"), "{output}");
     assert_serves(&mut cluster);
 }

@@ -1,15 +1,12 @@
 //! Stories on a cluster that is turned by hand. Each text file of this folder has commands, and below `---` the output
 //! of the stores. `STORY=split cargo test --test stories` runs those with that word in their name. `BLESS=1` records
-//! the output; read the difference before you accept it.
+//! the output; read the difference before you accept it. `docs/explorer.md` lists the commands.
 
 #![allow(clippy::disallowed_methods, reason = "a test reads its stories")]
 
-mod cluster;
 #[path = "../support/garble.rs"]
 mod garble;
 mod garbled;
-#[path = "../support/memory.rs"]
-mod memory;
 #[path = "../support/skipped.rs"]
 mod skipped;
 
@@ -18,8 +15,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cluster::Cluster;
 use matrixkv::planted::{Bug, CAN_PLANT, plant};
+use matrixkv_sim::story;
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stories");
 
@@ -30,16 +27,8 @@ fn file(name: &str) -> PathBuf {
 /// A story as its file has it, and with the output of this build.
 fn run(name: &str) -> (String, String) {
     let expected = fs::read_to_string(file(name)).unwrap();
-    let script = expected.split("\n---\n").next().unwrap().trim_end();
-    let mut cluster = Cluster::default();
-    let mut output = String::new();
-    for line in script.lines() {
-        output.push_str(&format!("> {line}\n"));
-        if !line.starts_with('#') && !line.is_empty() {
-            cluster.command(line, &mut output);
-        }
-    }
-    let actual = format!("{script}\n---\n{output}");
+    let (actual, verdict) = story::run(&expected);
+    assert!(verdict.violations.is_empty() && !verdict.is_undecided, "{name} fails its checks\n{actual}");
     (expected, actual)
 }
 

@@ -2,6 +2,7 @@
 //! planted bugs, measure Prophet.
 
 mod chaos;
+mod explore;
 mod histories;
 mod hunt;
 mod output;
@@ -71,6 +72,10 @@ enum Command {
     },
     /// Run fresh seeds, and save the plan of each one that fails
     Hunt(hunt::Hunt),
+    /// Search orders of messages, faults and requests on a few stores; exit status 1 if a schedule fails
+    Explore(explore::Explore),
+    /// Run a story, such as one that `explore` wrote, and print its output; exit status 1 if a check fails
+    Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
     Twice(Compare),
     /// Check histories for linearizability: history.jsonl, Jepsen's history.edn or register log, or a kv map. One with
@@ -170,6 +175,8 @@ pub fn main() -> ExitCode {
         }
         Command::Twice(compare) => twice(compare),
         Command::Hunt(hunt) => hunt::hunt(&hunt),
+        Command::Explore(arguments) => explore::explore(&arguments),
+        Command::Story(story) => explore::story(&story),
         Command::Check(check) => return histories::check(&check),
         Command::Convert(convert) => histories::convert(&convert),
         Command::Mutants(options) => mutants(options),

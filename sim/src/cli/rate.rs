@@ -51,7 +51,7 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
 }
 
 /// The processor time of this process so far, all threads together.
-fn processor_seconds() -> Result<f64, String> {
+pub(super) fn processor_seconds() -> Result<f64, String> {
     /// Linux counts processor time in these, whatever its own clock ticks in.
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").map_err(|error| format!("/proc/self/stat: {error}"))?;

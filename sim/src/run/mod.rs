@@ -10,7 +10,7 @@ mod drive;
 mod early;
 mod last_faults;
 mod liveness;
-mod panic;
+pub(crate) mod panic;
 mod report;
 mod results;
 

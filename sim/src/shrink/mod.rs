@@ -10,7 +10,7 @@
 
 mod judge;
 mod passes;
-mod subsets;
+pub(crate) mod subsets;
 
 use matrixkv::planted::Bug;
 

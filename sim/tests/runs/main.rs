@@ -7,6 +7,7 @@
 mod bugs;
 mod causes;
 mod crashes;
+mod explorer;
 mod links;
 mod liveness;
 mod machines;

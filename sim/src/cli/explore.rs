@@ -1,0 +1,101 @@
+//! The schedule explorer, and the stories that it writes.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use matrixkv::planted::{Bug, plant};
+use matrixkv_sim::{
+    explore::{Options, ROUND, Search, shrink},
+    story,
+};
+
+use super::{plans, rate::processor_seconds};
+
+#[derive(Args)]
+pub struct Explore {
+    /// Decides all schedules
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
+    /// After how many CPU minutes to stop, all jobs together
+    #[arg(long, default_value_t = 5.0)]
+    minutes: f64,
+    /// Stop after so many schedules instead, rounded up to a multiple of 50
+    #[arg(long, conflicts_with = "minutes")]
+    schedules: Option<u64>,
+    /// How many at a time; it does not change what is found
+    #[arg(long, default_value_t = super::cores())]
+    jobs: usize,
+    /// A bug to plant; needs --features planted
+    #[arg(long)]
+    bug: Option<String>,
+    /// Draw each schedule anew, instead of going on from those that reached rare situations
+    #[arg(long)]
+    unsteered: bool,
+    /// Print how many schedules reached each probe
+    #[arg(long)]
+    probes: bool,
+    /// Where the story of a failure is written [default: failed-schedule-SEED.txt]
+    #[arg(long, value_name = "FILE")]
+    keep: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub struct Story {
+    /// A file like those in tests/stories/
+    file: PathBuf,
+    /// A bug to plant; needs --features planted
+    #[arg(long)]
+    bug: Option<String>,
+}
+
+fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
+    name.map(super::bug).transpose()
+}
+
+/// Searches until a schedule fails or the limit is reached; whether none failed.
+pub fn explore(arguments: &Explore) -> Result<bool, String> {
+    let Explore { seed, minutes, schedules, jobs, .. } = *arguments;
+    let bug = bug(arguments.bug.as_deref())?;
+    let mut search = Search::new(Options { seed, bug, jobs, is_steered: !arguments.unsteered });
+    let began = processor_seconds()?;
+    let (failure, seconds) = loop {
+        let failure = search.round();
+        let seconds = processor_seconds()? - began;
+        if failure.is_some() || schedules.map_or(seconds >= minutes * 60.0, |most| search.schedules >= most) {
+            break (failure, seconds);
+        }
+    };
+    if arguments.probes {
+        search.probes.iter().for_each(|(probe, schedules)| println!("{schedules:>8}  {probe}"));
+    }
+    println!(
+        "seed {seed}: {} schedules in {seconds:.1} CPU seconds, {:.0} per CPU minute; {} probes and {} situations reached, {} undecided",
+        search.schedules,
+        search.schedules as f64 * 60.0 / seconds.max(0.01),
+        search.probes.len(),
+        search.situations(),
+        search.undecided
+    );
+    let Some(failure) = failure else { return Ok(true) };
+    println!("schedule {} FAILED after {} commands: {}", failure.number, failure.lines.len(), failure.violation);
+    let file = shrink(&failure, bug);
+    let path = arguments.keep.clone().unwrap_or_else(|| format!("failed-schedule-{seed}.txt").into());
+    plans::write(&path, &file)?;
+    println!("\n{}", file.split_once("\n---\n").map_or(&*file, |(_, output)| output));
+    let planted = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
+    println!("kept as a story: matrixkv-sim story {}{planted}", path.display());
+    let steering = if arguments.unsteered { " --unsteered" } else { "" };
+    let schedules = failure.number.next_multiple_of(ROUND);
+    println!("again: matrixkv-sim explore --seed {seed} --schedules {schedules}{steering}{planted}");
+    Ok(false)
+}
+
+/// Prints a story with the output of this build; whether it passes its checks.
+pub fn story(arguments: &Story) -> Result<bool, String> {
+    let path = &arguments.file;
+    let file = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    plant(bug(arguments.bug.as_deref())?);
+    let (output, verdict) = story::run(&file);
+    print!("{output}");
+    Ok(verdict.violations.is_empty() && !verdict.is_undecided)
+}

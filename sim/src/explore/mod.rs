@@ -1,0 +1,109 @@
+//! The schedule explorer: a seeded search for bugs that need messages in one exact order. A schedule is a story (see
+//! [`crate::story`]) that is written while it runs: [`moves`] chooses each next command by the state of the stores.
+//! [`corpus`] keeps the beginnings that reached rare situations, and later schedules go on from them. [`shrink`] makes
+//! a short story of a failure.
+//!
+//! Invariant: the schedules depend on the seed alone, and not on the number of jobs.
+
+mod corpus;
+mod mix;
+mod moves;
+mod schedule;
+mod shrink;
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use matrixkv::{
+    planted::{Bug, plant},
+    probe::Counts,
+    types::Rng,
+};
+
+pub use self::shrink::shrink;
+use self::{
+    corpus::{Corpus, Start},
+    schedule::Outcome,
+};
+use crate::{check::Violation, knobs::seeded_rng, sweep::for_each};
+
+/// Schedules that run before the search learns from them. It is fixed, so that the number of jobs changes no result.
+pub const ROUND: u64 = 50;
+
+/// The settings of a search.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Decides all schedules.
+    pub seed: u64,
+    /// A bug to plant.
+    pub bug: Option<Bug>,
+    /// How many schedules run at a time.
+    pub jobs: usize,
+    /// Whether schedules go on from earlier ones that reached rare situations.
+    pub is_steered: bool,
+}
+
+/// A schedule that violates an invariant.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// Its number in the search, from 1 on.
+    pub number: u64,
+    /// Its commands.
+    pub lines: Vec<String>,
+    /// Its first violation.
+    pub violation: Violation,
+}
+
+/// A search under way.
+pub struct Search {
+    options: Options,
+    rng: Rng,
+    corpus: Corpus,
+    /// Schedules that have run.
+    pub schedules: u64,
+    /// Schedules for which the linearizability checker ran out of its budget.
+    pub undecided: u64,
+    /// The number of schedules that reached each probe.
+    pub probes: Counts,
+}
+
+impl Search {
+    /// A search that has run nothing yet.
+    pub fn new(options: Options) -> Search {
+        let rng = seeded_rng(options.seed, "explore");
+        Search { options, rng, corpus: Corpus::default(), schedules: 0, undecided: 0, probes: Counts::new() }
+    }
+
+    /// The number of different situations, and sequences of them, that schedules have reached.
+    pub fn situations(&self) -> usize {
+        self.corpus.len()
+    }
+
+    /// Runs [`ROUND`] schedules, and gives the first that fails.
+    pub fn round(&mut self) -> Option<Failure> {
+        let starts: Vec<_> = (0..ROUND).map(|_| (self.next_start(), self.rng.fork())).collect();
+        let outcomes = Mutex::new(BTreeMap::new());
+        for_each(&(0..ROUND), self.options.jobs, |place| {
+            let (start, rng) = &starts[place as usize];
+            plant(self.options.bug);
+            let outcome = moves::play(start, rng.clone());
+            outcomes.lock().expect("no worker panics").insert(place, outcome);
+        });
+        let outcomes = outcomes.into_inner().expect("no worker panics").into_values();
+        outcomes.fold(None, |first, outcome| first.or(self.learn(outcome)))
+    }
+
+    fn next_start(&mut self) -> Start {
+        if self.options.is_steered { self.corpus.choose(&mut self.rng) } else { Start::Fresh }
+    }
+
+    fn learn(&mut self, outcome: Outcome) -> Option<Failure> {
+        self.schedules += 1;
+        self.undecided += u64::from(outcome.is_undecided);
+        outcome.probes.iter().for_each(|probe| *self.probes.entry(probe).or_default() += 1);
+        if let Some(violation) = outcome.violation {
+            return Some(Failure { number: self.schedules, lines: outcome.played.lines, violation });
+        }
+        self.corpus.learn(outcome.played, outcome.features);
+        None
+    }
+}

@@ -1,0 +1,141 @@
+//! Moves of many steps. Each makes a kind of situation that single random steps would seldom add up to, and leaves its
+//! details to chance.
+
+use super::{Player, command};
+use crate::{
+    explore::mix::{Move, any, pick},
+    story::Filter,
+};
+
+impl Player {
+    /// A store misses what the others do, and then meets them again with its old state and its old messages.
+    pub(super) fn absence(&mut self, store: u64) {
+        self.leave_unfinished(store);
+        let (to, from) = (Filter::to(store), Filter { from: Some(store), ..Filter::default() });
+        let holds = pick(&mut self.rng, &[&[][..], &[], &[], &[to], &[from], &[to, from]]).to_vec();
+        holds.iter().for_each(|hold| command!(self, "hold {hold}"));
+        if holds.is_empty() {
+            command!(self, "cut {store}");
+        }
+        // A store without ticks never notices that it is alone.
+        let is_paused = self.rng.chance(0.6);
+        if is_paused {
+            command!(self, "pause {store}");
+        }
+        self.go_on_without(store);
+        self.focus = store;
+        for _ in 0..self.rng.below(4) {
+            match self.rng.below(3) {
+                0 if self.mix.moves.has(Move::Repeat) => self.repeat(store),
+                _ => self.request_to(store),
+            }
+        }
+        if holds.is_empty() {
+            command!(self, "mend {store}");
+        }
+        for hold in holds {
+            if self.rng.chance(0.3) {
+                command!(self, "drop {hold}");
+            }
+            command!(self, "release {hold}");
+        }
+        let ticks = pick(&mut self.rng, &[1, 3, 5]);
+        self.travel(&format!("run {ticks}"));
+        if is_paused {
+            command!(self, "resume {store}");
+        }
+    }
+
+    /// The store is in the middle of a request, and the messages that are on their way to or from it come much later.
+    fn leave_unfinished(&mut self, store: u64) {
+        if self.rng.chance(0.6) {
+            if self.rng.chance(0.7) {
+                self.request_to(store)
+            } else {
+                self.request()
+            }
+            command!(self, "deliver {}", self.rng.below(5));
+        }
+        for filter in [Filter::to(store), Filter { from: Some(store), ..Filter::default() }] {
+            if self.cluster().moving().iter().any(|message| filter.covers(*message)) && self.rng.chance(0.6) {
+                command!(self, "delay {filter}");
+            }
+        }
+    }
+
+    /// The others elect a leader if they need one, and write, split or move replicas.
+    fn go_on_without(&mut self, store: u64) {
+        let key = self.key();
+        if self.leader(key) == store && self.rng.chance(0.9) {
+            let is_reported = self.rng.chance(0.6);
+            if is_reported {
+                self.report_gone(store);
+            }
+            self.travel(if is_reported { "run 4" } else { "run 25" });
+        }
+        for _ in 0..self.rng.between(1, 3) {
+            self.focus = self.any_store();
+            let next = pick(&mut self.rng, &[Move::Writes, Move::Writes, Move::Split, Move::Relocate, Move::Run]);
+            if self.rng.chance(0.2) {
+                self.moves(2);
+            } else {
+                self.make(if self.mix.moves.has(next) { next } else { Move::Writes });
+            }
+        }
+    }
+
+    /// Prophet's steps that move a replica, with other moves between them. A replica may return to its old store.
+    pub(super) fn relocate(&mut self) {
+        let key = self.key();
+        let leader = self.leader(key);
+        let Some(route) = self.cluster().route(leader, key.as_bytes()) else { return };
+        let mut free = self.layout.stores.clone();
+        free.retain(|store| route.shard.peers.iter().all(|peer| peer.store.0 != *store));
+        let old = pick(&mut self.rng, &route.shard.peers).store.0;
+        let steps = match any(&mut self.rng, &free).filter(|_| route.shard.peers.len() < 3 || self.rng.chance(0.7)) {
+            Some(new) => [("add", new), ("promote", new), ("remove", old)],
+            None => [("remove", old), ("add", old), ("promote", old)],
+        };
+        for (step, store) in steps {
+            let leader = self.leader(key);
+            command!(self, "change {leader} {key} {step} {store}");
+            self.travel(if step == "add" { "run 4" } else { "deliver" });
+            if self.rng.chance(0.3) {
+                self.moves(1);
+            }
+        }
+    }
+
+    /// `message` is about to arrive. Something happens to it, or to one of its two stores.
+    pub(super) fn interfere(&mut self, message: Filter) {
+        let is_store = |id: &u64| self.layout.stores.contains(id);
+        let Some(receiver) = message.to.filter(is_store) else { return };
+        self.focus = message.from.filter(is_store).filter(|_| self.rng.chance(0.25)).unwrap_or(receiver);
+        match self.rng.below(10) {
+            0..=3 => self.collide(receiver),
+            4 => command!(self, "delay {message}"),
+            5 if self.mix.moves.has(Move::Drop) => command!(self, "drop {message}"),
+            6 | 7 if self.mix.moves.has(Move::Crash) => self.crash(self.focus),
+            8 => self.moves(2),
+            _ => command!(self, "deliver 1"),
+        }
+    }
+
+    /// The store gets new messages, late ones and requests in a single turn, and more requests between its next turns.
+    fn collide(&mut self, store: u64) {
+        command!(self, "slow {store}");
+        if self.cluster().held().iter().any(|message| message.to == Some(store)) && self.rng.chance(0.7) {
+            command!(self, "release * {store} *");
+        }
+        command!(self, "deliver 1");
+        for _ in 0..self.rng.below(4) {
+            match self.rng.below(4) {
+                0 if self.mix.moves.has(Move::Repeat) => self.repeat(store),
+                0 | 1 => self.request_to(store),
+                2 => command!(self, "turn {store} 1"),
+                _ => command!(self, "deliver 1"),
+            }
+        }
+        command!(self, "quick {store}");
+    }
+}

@@ -1,0 +1,135 @@
+//! A schedule while it is written: each command runs at once, and the situations that it reaches are noted.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+    time::Duration,
+};
+
+use matrixkv::probe;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::mix::{Layout, Mix};
+use crate::{
+    check::{Feature, Violation},
+    story::Cluster,
+};
+
+/// Stories use engines again, so these probes depend on the schedules that other jobs have run.
+static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
+    let probes = probe::declared().into_iter().filter(|probe| probe.file.contains("src/engine/"));
+    probes.map(|probe| probe.situation).collect()
+});
+
+/// The commands of a schedule that has run, without the healing, and the settings from which they were drawn.
+pub(super) struct Played {
+    pub layout: Layout,
+    pub mix: Mix,
+    pub lines: Vec<String>,
+}
+
+/// The features of a schedule, each with the number of commands that it took to reach it.
+pub(super) type Features = BTreeMap<Feature, usize>;
+
+pub(super) struct Outcome {
+    /// With a violation, its commands include the healing.
+    pub played: Played,
+    pub violation: Option<Violation>,
+    pub is_undecided: bool,
+    pub features: Features,
+    pub probes: BTreeSet<&'static str>,
+}
+
+pub(super) struct Schedule {
+    pub cluster: Cluster,
+    lines: Vec<String>,
+    /// The time after each command.
+    ends: Vec<Duration>,
+    features: Features,
+    probes: BTreeSet<&'static str>,
+    /// The probes of the last command that reached any.
+    last_probes: Vec<Feature>,
+}
+
+impl Schedule {
+    pub fn new() -> Schedule {
+        probe::listen();
+        probe::take();
+        let (lines, ends, features, probes, last_probes) = Default::default();
+        Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes }
+    }
+
+    /// The number of commands so far.
+    pub fn len(&self) -> usize {
+        self.lines.len()
+    }
+
+    /// Runs a command, unless a check has failed.
+    pub fn run(&mut self, line: String) {
+        if self.cluster.is_violated() {
+            return;
+        }
+        self.cluster.try_command(&line);
+        self.lines.push(line);
+        self.ends.push(self.cluster.now());
+        self.note_probes();
+        self.note_meetings();
+    }
+
+    /// The commands so far.
+    pub fn lines(&self) -> &[String] {
+        &self.lines
+    }
+
+    /// A held message and one that is about to arrive at the same store may meet there. Their kinds are a feature.
+    fn note_meetings(&mut self) {
+        let [held, moving] = [self.cluster.held(), self.cluster.moving()]
+            .map(|messages| messages.into_iter().map(|message| (message.to, message.kind)).collect::<BTreeSet<_>>());
+        for (to, late) in held {
+            for (_, next) in moving.iter().filter(|(other, _)| *other == to) {
+                let kinds = [late, *next].map(|kind| kind.map_or(0, |kind| kind as u8));
+                self.features.entry(xxh3_64_with_seed(&kinds, 0)).or_insert(self.lines.len());
+            }
+        }
+    }
+
+    /// Each probe is a feature, and so is each pair of probes in one command or in two that follow each other.
+    fn note_probes(&mut self) {
+        let mut reached = probe::take();
+        reached.retain(|probe, _| !OF_THE_ENGINE.contains(probe));
+        if reached.is_empty() {
+            return;
+        }
+        self.probes.extend(reached.keys());
+        let hashes: Vec<_> = reached.keys().map(|probe| xxh3_64_with_seed(probe.as_bytes(), 0)).collect();
+        for probe in reached.keys() {
+            for other in [&0].into_iter().chain(&self.last_probes).chain(&hashes) {
+                self.features.entry(xxh3_64_with_seed(probe.as_bytes(), *other)).or_insert(self.lines.len());
+            }
+        }
+        self.last_probes = hashes;
+    }
+
+    /// Heals the cluster, and judges the schedule.
+    pub fn finish(mut self, layout: Layout, mix: Mix) -> Outcome {
+        let length = self.len();
+        self.run("heal".into());
+        let Schedule { cluster, mut lines, ends, mut features, probes, .. } = self;
+        let verdict = cluster.verdict();
+        let violation = verdict.violations.into_iter().next();
+        if violation.is_none() {
+            lines.truncate(length);
+        }
+        features
+            .extend(verdict.reached.into_iter().map(|(facts, at)| (facts, ends.partition_point(|end| *end < at) + 1)));
+        // No schedule can go on from the middle of its healing.
+        features.retain(|_, commands| *commands <= length);
+        Outcome {
+            played: Played { layout, mix, lines },
+            violation,
+            is_undecided: verdict.is_undecided,
+            features,
+            probes,
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Makes a history for the linearizability checker of the requests in a story, and judges the parts of the answers that
+//! a history lacks: versions, conditions, lifetimes, and the answers to copies of a write.
+//!
+//! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
+//! first page. The end of a lifetime is a removal that is never answered, as in `workload::lifetime`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use matrixkv::wire::{
+    Change, DataReply, Edit, Exported, Fetched, Judged, Lifetime, Op, Update, Updated, Versioned, When,
+};
+
+use crate::history::{Event, EventType, Function, Value};
+
+const NANOS_PER_MILLI: u64 = 1_000_000;
+
+/// A request to a store.
+pub(super) struct Request {
+    pub store: u64,
+    pub op: Op,
+    /// The time at which it was sent.
+    pub at: u64,
+    /// The answer with its time.
+    pub answer: Option<(u64, DataReply)>,
+    /// Whether the store still owes an answer.
+    pub is_open: bool,
+}
+
+/// The content of a key; `None` where it is missing.
+type Content = Option<String>;
+
+/// A request that was not refused, together with its copies.
+struct Call<'a> {
+    ticket: usize,
+    request: &'a Request,
+    /// The change, if it is a write.
+    update: Option<Update>,
+    /// The first answer that says what happened, with its time.
+    answer: Option<(u64, &'a DataReply)>,
+}
+
+/// The version of its key that an answer shows.
+pub(super) fn version(reply: &DataReply) -> Option<u64> {
+    match reply {
+        DataReply::Versioned(Some(Versioned { version, .. })) | DataReply::Fetched(Some(Fetched { version, .. })) => {
+            Some(*version)
+        }
+        _ => judged(reply)?.version,
+    }
+}
+
+fn judged(reply: &DataReply) -> Option<Judged> {
+    match reply {
+        DataReply::Judged(judged) | DataReply::Updated(Updated { judged, .. }) => Some(*judged),
+        _ => None,
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Any write as an [`Update`].
+fn update(op: &Op) -> Option<Update> {
+    let of = |when: &When, change: &Change, lifetime: &Lifetime| {
+        let edit = if let Change::Put(value) = change { Edit::Put(value.clone()) } else { Edit::Remove };
+        Some(Update { when: *when, edit, lifetime: *lifetime })
+    };
+    match op {
+        Op::Set { value, .. } => of(&When::Always, &Change::Put(value.clone()), &Lifetime::Forever),
+        Op::Delete { .. } => of(&When::Always, &Change::Remove, &Lifetime::Forever),
+        Op::Write { when, change, .. } => of(when, change, &Lifetime::Forever),
+        Op::WriteOnce { when, change, lifetime, .. } => of(when, change, lifetime),
+        Op::Update { update, .. } => Some(update.clone()),
+        _ => None,
+    }
+}
+
+impl Call<'_> {
+    fn key(&self) -> &[u8] {
+        self.request.op.key()
+    }
+
+    fn version(&self) -> Option<u64> {
+        version(self.answer?.1)
+    }
+
+    /// The change, unless it is known not to have happened.
+    fn change(&self) -> Option<&Update> {
+        let is_void = self.answer.and_then(|(_, reply)| judged(reply)).is_some_and(|judged| !judged.is_done);
+        self.update.as_ref().filter(|_| !is_void)
+    }
+
+    /// The value that it puts.
+    fn put(&self) -> Option<&Bytes> {
+        let Edit::Put(value) = &self.change()?.edit else { return None };
+        Some(value)
+    }
+
+    /// The value that belongs to [`Self::version`], if the call shows it.
+    fn value(&self) -> Option<&Bytes> {
+        match self.answer?.1 {
+            DataReply::Versioned(Some(Versioned { value, .. })) | DataReply::Fetched(Some(Fetched { value, .. })) => {
+                Some(value)
+            }
+            _ => self.put(),
+        }
+    }
+
+    /// The content before a write, if the answer has it.
+    fn old(&self) -> Option<Content> {
+        let (Op::Update { wants_old: true, .. }, DataReply::Updated(updated)) = (&self.request.op, self.answer?.1)
+        else {
+            return None;
+        };
+        Some(updated.old.as_deref().map(text))
+    }
+}
+
+/// The history of `requests`, and the first contradiction among their answers that the history does not show.
+pub(super) fn history(requests: &[Request]) -> (Vec<Event>, Option<String>) {
+    let mut history = History::default();
+    let calls = history.calls(requests);
+    calls.iter().for_each(|call| history.learn(call));
+    for call in &calls {
+        match &call.update {
+            Some(update) => history.write(call, update),
+            None => history.read(call, &calls),
+        }
+        history.judge_version(call, &calls);
+    }
+    // An answer in the same nanosecond as a request came in that request's turn, or later.
+    history.events.sort_by_key(|event| (event.time, event.event_type != EventType::Invoke));
+    (history.events, history.contradiction)
+}
+
+#[derive(Default)]
+struct History {
+    events: Vec<Event>,
+    /// All keys that were written to.
+    keys: BTreeSet<String>,
+    /// Keys whose value may have another lifetime than the put which wrote it.
+    edited: BTreeSet<String>,
+    /// By key and version.
+    values: BTreeMap<(String, u64), String>,
+    contradiction: Option<String>,
+}
+
+impl History {
+    fn contradict(&mut self, call: &Call, why: String) {
+        self.contradiction.get_or_insert(format!("request {} for key {}: {why}", call.ticket, text(call.key())));
+    }
+
+    fn calls<'a>(&mut self, requests: &'a [Request]) -> Vec<Call<'a>> {
+        let mut calls: Vec<Call> = Vec::new();
+        for (ticket, request) in (1..).zip(requests) {
+            let answer = match &request.answer {
+                Some((_, DataReply::Refused(_))) => continue,
+                Some((_, DataReply::Unknown(_))) | None => None,
+                Some((at, reply)) => Some((*at, reply)),
+            };
+            let call = Call { ticket, request, update: update(&request.op), answer };
+            let has_id = matches!(request.op, Op::WriteOnce { .. });
+            match calls.iter_mut().find(|first| has_id && first.request.op == request.op) {
+                Some(first) => self.merge(first, &call),
+                None => calls.push(call),
+            }
+        }
+        calls
+    }
+
+    /// A write with an id acts once, before the first answer to any of its copies. All get the same answer.
+    fn merge<'a>(&mut self, first: &mut Call<'a>, copy: &Call<'a>) {
+        if first.answer.zip(copy.answer).is_some_and(|((_, one), (_, other))| one != other) {
+            self.contradict(copy, format!("it is a copy of request {}, and has another answer", first.ticket));
+        }
+        first.answer = first.answer.into_iter().chain(copy.answer).min_by_key(|(at, _)| *at);
+    }
+
+    fn learn(&mut self, call: &Call) {
+        let key = text(call.key());
+        if let Some(Update { edit, lifetime, .. }) = call.change() {
+            self.keys.insert(key.clone());
+            if *edit != Edit::Remove && (call.put().is_none() || *lifetime == Lifetime::Keep) {
+                self.edited.insert(key.clone());
+            }
+        }
+        let Some((version, value)) = call.version().zip(call.value().map(|value| text(value))) else { return };
+        if let Some(other) = self.values.insert((key, version), value.clone()).filter(|other| *other != value) {
+            self.contradict(call, format!("version {version} has the values {other} and {value}"));
+        }
+    }
+
+    /// The content of the call's key while it has this version, if any answer shows it.
+    fn content(&self, call: &Call, version: Option<u64>) -> Option<Content> {
+        let Some(version) = version else { return Some(None) };
+        self.values.get(&(text(call.key()), version)).cloned().map(Some)
+    }
+
+    /// Versions do not go back, and each write makes a new one.
+    fn judge_version(&mut self, call: &Call, calls: &[Call]) {
+        let Some(own) = call.version() else { return };
+        let is_before = |other: &&Call| other.answer.is_some_and(|(at, _)| at < call.request.at);
+        let before = calls.iter().filter(is_before).filter(|other| other.key() == call.key());
+        let Some((highest, ticket)) = before.filter_map(|other| Some((other.version()?, other.ticket))).max() else {
+            return;
+        };
+        if own < highest || own == highest && call.change().is_some() {
+            self.contradict(call, format!("it has version {own}, after request {ticket} had version {highest}"));
+        }
+    }
+
+    /// Adds an operation with the times of `call`. `result` is the value in its answer.
+    fn add(&mut self, call: &Call, key: String, f: Function, argument: Value, result: Content) {
+        let (process, node) = (self.events.len() as u64, Some(call.request.store));
+        let event =
+            Event { process, event_type: EventType::Invoke, f, key, value: argument, time: call.request.at, node };
+        if let Some((time, _)) = call.answer {
+            self.events.push(Event { event_type: EventType::Ok, value: Value::Text(result), time, ..event.clone() });
+        }
+        self.events.push(event);
+    }
+
+    fn add_read(&mut self, call: &Call, key: String, found: Content) {
+        self.add(call, key, Function::Get, Value::Text(None), found);
+    }
+
+    fn read(&mut self, call: &Call, calls: &[Call]) {
+        let Some((_, reply)) = call.answer else { return };
+        let key = text(call.key());
+        match (&call.request.op, reply) {
+            (_, DataReply::Value(value)) => self.add_read(call, key, value.as_deref().map(text)),
+            (_, DataReply::Versioned(_) | DataReply::Fetched(_)) => {
+                self.add_read(call, key, call.value().map(|value| text(value)));
+                self.judge_lifetime(call, calls);
+            }
+            (Op::Scan { range, .. }, DataReply::Rows { rows, next }) => {
+                self.read_rows(call, call, rows, next.as_deref().unwrap_or(&range.end));
+            }
+            (Op::Export { view, .. }, DataReply::Exported(Exported { rows, end, next })) => {
+                let holds_view = |other: &&Call| match other.answer {
+                    Some((_, DataReply::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
+                    _ => false,
+                };
+                let first_page = calls.iter().find(holds_view).unwrap_or(call);
+                self.read_rows(call, first_page, rows, next.as_ref().map_or(end, |(next, _)| next));
+            }
+            _ => {}
+        }
+    }
+
+    /// `page` has read the keys from its own up to `end`, at the time of `moment`.
+    fn read_rows(&mut self, page: &Call, moment: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) {
+        let is_inside = |key: &[u8]| page.key() <= key && (end.is_empty() || key < end);
+        if !rows.is_sorted_by(|a, b| a.0 < b.0) || !rows.iter().all(|(key, _)| is_inside(key)) {
+            self.contradict(page, "its rows are out of order, or outside of its range".into());
+        }
+        let keys = self.keys.iter().filter(|key| is_inside(key.as_bytes()));
+        let mut found: BTreeMap<_, _> = keys.map(|key| (key.clone(), None)).collect();
+        found.extend(rows.iter().map(|(key, value)| (text(key), Some(text(value)))));
+        found.into_iter().for_each(|(key, value)| self.add_read(moment, key, value));
+    }
+
+    /// The lifetime that is left fits a write of that value.
+    fn judge_lifetime(&mut self, call: &Call, calls: &[Call]) {
+        let Some((at, DataReply::Fetched(Some(Fetched { millis_left, value, .. })))) = call.answer else { return };
+        let fits = |write: &Call| match (write.change().map(|update| update.lifetime), millis_left) {
+            (Some(Lifetime::Millis(millis)), Some(left)) => {
+                let passed = at.saturating_sub(write.request.at).div_ceil(NANOS_PER_MILLI) + 1;
+                (millis.saturating_sub(passed)..=millis).contains(left)
+            }
+            (lifetime, left) => lifetime == Some(Lifetime::Forever) && left.is_none(),
+        };
+        let mut writes = calls.iter().filter(|write| write.key() == call.key() && write.put() == Some(value));
+        if !self.edited.contains(&text(call.key())) && !writes.any(fits) {
+            let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
+            self.contradict(call, format!("the value {} stays {left}, which fits no write of it", text(value)));
+        }
+    }
+
+    fn write(&mut self, call: &Call, Update { when, edit, lifetime }: &Update) {
+        let key = text(call.key());
+        if call.change().is_none() {
+            return self.void_write(call, *when);
+        }
+        let required = match when {
+            When::Absent => Some(None),
+            When::Version(version) => self.content(call, Some(*version)),
+            When::Always | When::Present => None,
+        };
+        let is_unmet = |old: &Content| required.as_ref().map_or(*when != When::Always && old.is_none(), |it| it != old);
+        if call.old().is_some_and(|old| is_unmet(&old)) {
+            self.contradict(call, "it is done, although its condition did not hold".into());
+        }
+        let (f, argument) = match (edit, call.old().or(required)) {
+            (Edit::Put(new), Some(old)) => (Function::Cas, Value::Pair([old, Some(text(new))])),
+            (Edit::Put(new), None) => (Function::Set, Value::Text(Some(text(new)))),
+            (Edit::Remove, Some(old)) => (Function::Cas, Value::Pair([old, None])),
+            (Edit::Remove, None) => (Function::Delete, Value::Text(None)),
+            (Edit::Append(tail), Some(old)) => {
+                let new = old.clone().unwrap_or_default() + &text(tail);
+                (Function::Cas, Value::Pair([old, Some(new)]))
+            }
+            (Edit::Append(tail), None) => (Function::Append, Value::Text(Some(text(tail)))),
+            (Edit::Add(number), _) => (Function::Add, Value::Text(Some(number.to_string()))),
+            (Edit::Keep, Some(old)) => (Function::Cas, Value::Pair([old.clone(), old])),
+            (Edit::Keep, None) => return self.end_lifetime(call, *lifetime),
+        };
+        let sum = match call.answer {
+            Some((_, DataReply::Updated(updated))) if f == Function::Add => Some(updated.number.to_string()),
+            _ => None,
+        };
+        self.add(call, key, f, argument, sum);
+        self.end_lifetime(call, *lifetime);
+    }
+
+    /// A write whose condition did not hold has read the key.
+    fn void_write(&mut self, call: &Call, when: When) {
+        if when.holds(call.version()) {
+            self.contradict(call, "it is not done, although its condition held".into());
+        }
+        if let Some(found) = call.old().or_else(|| self.content(call, call.version())) {
+            self.add_read(call, text(call.key()), found);
+        }
+    }
+
+    fn end_lifetime(&mut self, call: &Call, lifetime: Lifetime) {
+        let Lifetime::Millis(millis) = lifetime else { return };
+        let key = text(call.key());
+        let (f, value) = match call.put().filter(|_| !self.edited.contains(&key)) {
+            Some(value) => (Function::Cas, Value::Pair([Some(text(value)), None])),
+            None => (Function::Delete, Value::Text(None)),
+        };
+        let (process, time) = (self.events.len() as u64, call.request.at + millis * NANOS_PER_MILLI);
+        self.events.push(Event { process, event_type: EventType::Invoke, f, key, value, time, node: None });
+    }
+}

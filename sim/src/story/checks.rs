@@ -1,0 +1,74 @@
+//! The checks of a story with `check`. They are those of a seed: the observer hears every fact, and the answers go to
+//! the linearizability checker.
+
+use matrixkv::{store::inspect, types::Fact};
+
+use super::{Cluster, Verdict, answers};
+use crate::check::{
+    Invariant, Observer, Violation,
+    linear::{self, Judgement},
+    matching::Kept,
+};
+
+/// In the messages of the checks, the number of a node is the id of its store.
+#[derive(Default)]
+pub(super) struct Checks {
+    pub observer: Observer,
+}
+
+impl Cluster {
+    pub(super) fn observe(&self, id: u64, fact: &Fact) {
+        self.checks.iter().for_each(|checks| checks.observer.fact(id as usize, self.now(), fact));
+    }
+
+    /// Reports a violation, if the story has checks.
+    pub(super) fn violation(&self, invariant: Invariant, message: String) {
+        if let Some(checks) = &self.checks {
+            checks.observer.violation(invariant, self.now(), message);
+        }
+    }
+
+    /// The sums of a store's replicas are those of their rows, in every story.
+    pub(super) fn recount(&self, id: u64) {
+        let node = &self.nodes[&id];
+        for shard in node.store.recount(&node.disk.view()).unwrap() {
+            let message = format!("the sums of {shard} on store {id} are not those of its rows");
+            assert!(self.checks.is_some(), "{message}");
+            self.violation(Invariant::Applied, message);
+        }
+    }
+
+    /// Logs match, no two replicas of a store overlap, and every row has an owner.
+    fn inspect_disks(&self) {
+        let mut logs = Kept::default();
+        for (id, node) in &self.nodes {
+            let view = node.disk.view();
+            match logs.read(*id as usize, &view).and_then(|()| inspect(&view)) {
+                Ok(found) => {
+                    found.faults.iter().for_each(|why| self.violation(Invariant::Ranges, format!("store {id}: {why}")));
+                }
+                Err(error) => self.violation(Invariant::Applied, format!("store {id} cannot be read: {error}")),
+            }
+        }
+        logs.judge().into_iter().for_each(|why| self.violation(Invariant::LogMatching, why));
+    }
+
+    /// Ends the story, and judges its answers and its disks.
+    pub fn verdict(self) -> Verdict {
+        let mut verdict = Verdict::default();
+        if let Some(Checks { observer }) = &self.checks {
+            let (history, contradiction) = answers::history(&self.requests.all);
+            match linear::check(&history) {
+                Judgement::Linearizable => {}
+                Judgement::Violated(finding) => observer.finding(Invariant::Linearizable, self.now(), finding),
+                Judgement::Undecided(_) => verdict.is_undecided = true,
+            }
+            contradiction.into_iter().for_each(|why| self.violation(Invariant::Linearizable, why));
+            self.inspect_disks();
+            verdict.violations = observer.finish().0;
+            verdict.reached = observer.take_reached();
+        }
+        verdict.violations.extend(self.panic.clone().map(|why| Violation::new(Invariant::Panic, self.now(), why)));
+        verdict
+    }
+}

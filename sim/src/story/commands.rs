@@ -1,0 +1,146 @@
+//! Reads the commands of a story.
+
+use matrixkv::{
+    store::Input,
+    types::{Rng, StoreId},
+};
+
+use super::{Cluster, Filter, Kind, Pace, checks::Checks, turns::WAVES_MAX};
+
+/// The words of a command. A story is a test, so a word that is missing or wrong causes a panic.
+pub(super) struct Words<'a>(Vec<&'a str>);
+
+impl<'a> Words<'a> {
+    pub fn get(&self, place: usize) -> Option<&'a str> {
+        self.0.get(place).copied()
+    }
+
+    pub fn word(&self, place: usize) -> &'a str {
+        self.get(place).unwrap_or_else(|| panic!("{}: word {place} is missing", self.0.join(" ")))
+    }
+
+    pub fn number(&self, place: usize) -> u64 {
+        self.word(place).parse().unwrap_or_else(|_| panic!("{}: word {place} is no number", self.0.join(" ")))
+    }
+
+    /// The number at `place`, if there is one.
+    pub fn optional(&self, place: usize) -> Option<u64> {
+        self.get(place)?.parse().ok()
+    }
+
+    /// The numbers from `place` on, up to the first other word.
+    pub fn numbers(&self, place: usize) -> Vec<u64> {
+        (place..).map_while(|place| self.optional(place)).collect()
+    }
+
+    /// The place of the word after `keyword`.
+    pub fn after(&self, keyword: &str) -> Option<usize> {
+        self.0.iter().rposition(|word| *word == keyword).map(|place| place + 1)
+    }
+
+    /// `FROM TO KIND` after the first word, each of which may be `*`.
+    fn filter(&self) -> Filter {
+        let store = |place| (self.word(place) != "*").then(|| self.number(place));
+        Filter { from: store(1), to: store(2), kind: (self.word(3) != "*").then(|| kind(self.word(3))) }
+    }
+
+    /// The kinds after `until`.
+    fn until(&self) -> Vec<Kind> {
+        self.after("until").map_or(Vec::new(), |place| self.0[place..].iter().copied().map(kind).collect())
+    }
+}
+
+fn kind(word: &str) -> Kind {
+    word.parse().unwrap_or_else(|_| panic!("no such kind of message: {word}"))
+}
+
+impl Cluster {
+    /// Carries out one line of a story.
+    pub fn command(&mut self, line: &str) {
+        let words = Words(line.split_whitespace().collect());
+        if words.get(0).is_none_or(|first| first.starts_with('#')) {
+            return;
+        }
+        let is_known = self.set_up(&words) || self.drive(&words) || self.disturb(&words) || self.request(&words);
+        assert!(is_known, "no such command: {line}");
+    }
+
+    /// The commands that make the cluster, stand for Prophet, or show something. False for all others.
+    fn set_up(&mut self, words: &Words) -> bool {
+        match words.word(0) {
+            "check" => self.checks = Some(Checks::default()),
+            "knob" => self.settings.set(words.word(1), words.number(2)),
+            "quiet" | "appends" => self.settings.set(words.word(0), words.number(1)),
+            "stores" => (1..=words.number(1)).for_each(|id| self.add(id)),
+            "shard" => {
+                let absent = words.after("but").map_or(Vec::new(), |place| words.numbers(place));
+                self.create_whole(&words.numbers(1), &absent);
+            }
+            "halves" => self.create_halves(&words.numbers(1)),
+            "upgrade" => self.upgrade(),
+            "order" => self.order(words.number(1), words.word(2), words.number(3), words.optional(4)),
+            "change" => self.change(words.number(1), words.word(2), words.word(3), words.number(4)),
+            "recover" => self.recover(words.number(1), words.word(2)),
+            "left" => self.show_disk(words.number(1)),
+            "rows" => self.show_rows(words.number(1)),
+            "hush" => self.is_hushed = true,
+            "loud" => self.is_hushed = false,
+            _ => return false,
+        }
+        true
+    }
+
+    /// The commands that make time pass, messages travel and stores turn. False for all others.
+    fn drive(&mut self, words: &Words) -> bool {
+        match words.word(0) {
+            "tick" => {
+                let stores = words.numbers(2);
+                (0..words.number(1)).for_each(|_| stores.iter().for_each(|id| self.tick(*id)));
+            }
+            "wait" => self.now += words.number(1) * 1_000_000,
+            "deliver" => drop(self.deliver(words.optional(1).unwrap_or(WAVES_MAX), &words.until())),
+            "run" => self.run(words.number(1), &words.until()),
+            "turn" => self.turn_by_hand(words.number(1), words.number(2)),
+            "slow" => self.set_pace(words.number(1), Pace::Slow),
+            "busy" => self.set_pace(words.number(1), Pace::Busy),
+            "quick" => self.set_pace(words.number(1), Pace::Quick),
+            "pause" => self.node(words.number(1)).is_paused = true,
+            "resume" => self.node(words.number(1)).is_paused = false,
+            "heal" => self.heal(),
+            _ => return false,
+        }
+        true
+    }
+
+    /// The faults. False for all other commands.
+    fn disturb(&mut self, words: &Words) -> bool {
+        let other = || StoreId(words.number(2));
+        match words.word(0) {
+            "cut" => drop(self.network.cut.insert(words.number(1))),
+            "mend" => drop(self.network.cut.remove(&words.number(1))),
+            "hold" => self.network.hold(words.filter()),
+            "delay" => self.network.delay(words.filter()),
+            "release" => self.network.release(words.filter()),
+            "drop" => self.network.discard(words.filter()),
+            "pass" => self.pass(words.filter(), words.optional(4).unwrap_or(1)),
+            "record" => self.network.recorded = Some(Vec::new()),
+            "duplicate" => self.repeat(Filter::to(words.number(1)), None),
+            "repeat" => self.repeat(words.filter(), words.optional(4)),
+            "lose" => self.network.lost_chunk = Some(words.number(1) as u32),
+            "deaf" => self.network.deaf_from = Some(words.number(1) as u32),
+            "hearing" => self.network.deaf_from = None,
+            "overtake" => self.network.must_overtake = true,
+            "garble" => self.network.garble = Some(Rng::new(words.number(1))),
+            "restart" => self.restart(words.number(1)),
+            "die" => self.die(words.number(1)),
+            "blackout" => self.blackout(words.number(1)),
+            "gone" => self.input(words.number(1), Input::Gone(other())),
+            "unreachable" => self.input(words.number(1), Input::Unreachable(other())),
+            "hand-over" => self.input(words.number(1), Input::HandOver),
+            "free" => self.set_free_bytes(words.number(1), words.number(2)),
+            "damage" => self.damage(words.number(1), words.word(2)),
+            _ => return false,
+        }
+        true
+    }
+}

@@ -1,0 +1,69 @@
+//! The commands that damage the rows of a store, and those that show them.
+
+use bytes::Bytes;
+use matrixkv::{
+    engine::{Batch, Table, group_key, log_key},
+    raft::GroupRow,
+    store::{Rescued, rescue},
+    wire::{RaftMessage, SnapshotId, decode, encode},
+};
+use protobuf::Message as _;
+
+use super::{Cluster, RIGHT, SHARD};
+
+impl Cluster {
+    pub(super) fn damage(&mut self, id: u64, what: &str) {
+        let node = self.node(id);
+        let mut batch = Batch::new(node.disk.view());
+        let row = GroupRow::read(batch.view(), SHARD).unwrap().unwrap();
+        let last = batch.scan(Table::Log, &log_key(SHARD, 0), &log_key(RIGHT, 0)).unwrap().last();
+        let rubbish = Bytes::from_static(b"rubbish");
+        match what {
+            "row" => batch.put(Table::Group, group_key(SHARD), rubbish),
+            "entry" => batch.put(Table::Log, last.expect("there is an entry").unwrap().0, rubbish),
+            "applied" => {
+                let row = GroupRow { applied: row.truncated - 1, ..row };
+                batch.put(Table::Group, group_key(SHARD), encode(&row).into());
+            }
+            "value" => {
+                node.is_damaged = true;
+                batch.put(Table::Data, b"z".to_vec(), rubbish);
+            }
+            "install" => batch.put(Table::Install, group_key(SHARD), rubbish),
+            "snapshot" => {
+                let row = batch.get(Table::Install, &group_key(SHARD)).unwrap().expect("it is being installed");
+                // As the store writes it: raft's message, which snapshot it is, where its rows are, how far it is.
+                let (mut head, id, stage, is_cleared): (RaftMessage, SnapshotId, u64, bool) = decode(&row).unwrap();
+                let mut inner = raft::eraftpb::Message::parse_from_bytes(&head.message).unwrap();
+                inner.mut_snapshot().data = rubbish;
+                head.message = inner.write_to_bytes().unwrap().into();
+                batch.put(Table::Install, group_key(SHARD), encode(&(head, id, stage, is_cleared)).into());
+            }
+            other => panic!("no such damage: {other}"),
+        }
+        node.disk.commit(batch);
+    }
+
+    pub(super) fn show_disk(&mut self, id: u64) {
+        let view = self.node(id).disk.view();
+        let count = |table| view.scan(table, &[], &[]).unwrap().count();
+        let [replicas, log, installs, stages, data] =
+            [Table::Group, Table::Log, Table::Install, Table::Stage, Table::Data].map(count);
+        self.write_line(|| format!("  {id} has {replicas} replicas, {log} entries, {installs} installations"));
+        self.write_line(|| format!("  {id} has {data} rows, and {stages} put aside"));
+    }
+
+    pub(super) fn show_rows(&mut self, id: u64) {
+        for shard in self.store(id).status().routes.into_iter().map(|route| route.shard) {
+            self.write_line(|| format!("  {id} has {} {:?} with {:?}", shard.id, shard.range, shard.peers));
+        }
+        let view = self.node(id).disk.view();
+        let write_row = |row| match row {
+            Rescued::Row(key, value) => {
+                self.write_line(|| format!("  {id} has {}={}", key.escape_ascii(), value.escape_ascii()));
+            }
+            other => panic!("{other:?}"),
+        };
+        rescue(&view, write_row).unwrap();
+    }
+}

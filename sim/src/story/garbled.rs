@@ -1,0 +1,40 @@
+//! Garbled copies of the messages between stores, for the command `garble`.
+
+use matrixkv::{
+    store::Input,
+    types::Rng,
+    wire::{Body, decode, encode},
+};
+
+/// Copies of one message.
+const COPIES: u64 = 4;
+/// The most bytes that are changed in one copy.
+const BYTES_MAX: u64 = 3;
+
+/// Copies of a message with changed bytes; only those that decode and are sound.
+pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
+    let body = match input {
+        Input::Raft(message) => Body::Raft(message.clone()),
+        Input::Chunk(chunk) => Body::Chunk(chunk.clone()),
+        Input::ChunkAck(ack) => Body::ChunkAck(*ack),
+        Input::Removed(removal) => Body::Removed(*removal),
+        _ => return Vec::new(),
+    };
+    let bytes = encode(&body);
+    let garbled = (0..COPIES).filter_map(|_| {
+        let mut bytes = bytes.clone();
+        for _ in 0..rng.between(1, BYTES_MAX) {
+            // The first byte is the codec's version.
+            let at = rng.between(1, bytes.len() as u64 - 1) as usize;
+            bytes[at] = rng.below(256) as u8;
+        }
+        match decode(&bytes).ok().filter(Body::is_sound)? {
+            Body::Raft(message) => Some(Input::Raft(message)),
+            Body::Chunk(chunk) => Some(Input::Chunk(chunk)),
+            Body::ChunkAck(ack) => Some(Input::ChunkAck(ack)),
+            Body::Removed(removal) => Some(Input::Removed(removal)),
+            _ => None,
+        }
+    });
+    garbled.collect()
+}

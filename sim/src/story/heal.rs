@@ -1,0 +1,125 @@
+//! The command `heal`: all faults end, and V is demanded of the stores.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use matrixkv::{
+    store::Input,
+    types::{Fact, Part, StoreId},
+    wire::{DataReply, Fetched, Op},
+};
+
+use super::{
+    Cluster, Pace,
+    requests::Router,
+    turns::{DISK_BYTES, WAVES_MAX},
+};
+use crate::check::{Invariant, Observer};
+
+/// Ticks within which each demand must be met. A store holds the view of an abandoned export for 100.
+const TICKS_MAX: u64 = 400;
+
+/// Milliseconds for which a key may stay after its lifetime.
+const GRACE_MILLIS: u64 = 5000;
+
+impl Cluster {
+    /// Every request gets an answer, every replica catches up without being asked for anything, and no work is left.
+    /// Then every key is read, lifetimes end, and every shard takes a write.
+    pub(super) fn heal(&mut self) {
+        let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
+        self.end_faults();
+        observer.demand_nothing_under_way(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
+        // Stores that are turned by hand make no calls.
+        self.stores().iter().for_each(|id| self.observe(*id, &Fact::Unfinished { part: Part::Calls, counts: vec![] }));
+        self.demand(|cluster| cluster.unfinished(&observer));
+        let written = self.requests.all.iter().filter(|request| !request.op.is_read());
+        let keys: BTreeSet<_> = written.map(|request| Bytes::copy_from_slice(request.op.key())).collect();
+        keys.iter().for_each(|key| self.read_everywhere(key));
+        for key in self.first_keys() {
+            self.serve(&Op::Set { key, value: "healed".into() });
+        }
+        self.demand(|cluster| cluster.unfinished(&observer));
+    }
+
+    fn end_faults(&mut self) {
+        self.network.heal();
+        self.requests.router = Router::Asked;
+        for id in self.stores() {
+            self.node(id).is_paused = false;
+            self.set_pace(id, Pace::Quick);
+            self.set_free_bytes(id, DISK_BYTES);
+        }
+        // The connections to a store that restarted are broken, and the others notice that sooner or later.
+        for restarted in self.stores().into_iter().filter(|id| self.nodes[id].incarnation > 1).collect::<Vec<_>>() {
+            let others = self.stores().into_iter().filter(|id| *id != restarted);
+            others.for_each(|id| self.input(id, Input::Unreachable(StoreId(restarted))));
+        }
+        self.deliver(WAVES_MAX, &[]);
+    }
+
+    /// Time passes until `unmet` has no complaint.
+    fn demand(&mut self, mut unmet: impl FnMut(&mut Cluster) -> Option<String>) {
+        for tick in 0..=TICKS_MAX {
+            let Some(why) = unmet(self).filter(|_| !self.is_violated()) else { return };
+            if tick == TICKS_MAX {
+                return self.violation(Invariant::Converged, format!("after {TICKS_MAX} ticks without a fault {why}"));
+            }
+            self.run(1, &[]);
+        }
+    }
+
+    /// Goes on with the exports, and names work that is not done.
+    fn unfinished(&mut self, observer: &Observer) -> Option<String> {
+        self.exporters().into_iter().for_each(|id| self.ask_next_page(id));
+        let open = (1..).zip(&self.requests.all).find(|(_, request)| request.is_open);
+        let open = open.map(|(ticket, request)| format!("store {} has not answered request {ticket}", request.store));
+        open.or_else(|| observer.leak()).or_else(|| observer.laggard()).or_else(|| observer.lingering())
+    }
+
+    /// Reads `key` through each store. If it has a lifetime, it is gone soon after that.
+    fn read_everywhere(&mut self, key: &Bytes) {
+        let fetch = Op::Fetch { key: key.clone() };
+        let found = self.serve(&fetch);
+        self.stores().into_iter().for_each(|id| self.ask(id, Op::Read { key: key.clone() }));
+        self.deliver(WAVES_MAX, &[]);
+        let Some(DataReply::Fetched(Some(Fetched { millis_left: Some(millis), .. }))) = found else { return };
+        self.now += millis * 1_000_000;
+        let end = self.now + GRACE_MILLIS * 1_000_000;
+        while !self.is_violated() && self.serve(&fetch) != Some(DataReply::Fetched(None)) {
+            if self.now > end {
+                let why = format!("key {} is still there {GRACE_MILLIS} ms after its lifetime", key.escape_ascii());
+                return self.violation(Invariant::Converged, why);
+            }
+            self.run(2, &[]);
+        }
+    }
+
+    /// A key of each shard.
+    fn first_keys(&self) -> BTreeSet<Bytes> {
+        let routes = self.nodes.values().flat_map(|node| node.store.status().routes);
+        let starts = routes.map(|route| route.shard.range.start);
+        starts.map(|start| if start.is_empty() { "0".into() } else { start.into() }).collect()
+    }
+
+    /// Sends `op` to the leader until it is done, and gives the answer.
+    fn serve(&mut self, op: &Op) -> Option<DataReply> {
+        let mut done = None;
+        self.demand(|cluster| {
+            let key = op.key().escape_ascii();
+            let Some(leader) = cluster.leaders(op.key()).pop() else {
+                return Some(format!("the shard of key {key} has no leader"));
+            };
+            cluster.ask(leader, op.clone());
+            cluster.deliver(WAVES_MAX, &[]);
+            match cluster.requests.all.last().and_then(|request| request.answer.clone()) {
+                Some((_, DataReply::Refused(why))) => Some(format!("store {leader} refuses key {key}: {why}")),
+                Some((_, DataReply::Unknown(_))) | None => Some(format!("store {leader} does not serve key {key}")),
+                Some((_, reply)) => {
+                    done = Some(reply);
+                    None
+                }
+            }
+        });
+        done
+    }
+}

@@ -1,0 +1,274 @@
+//! The messages on their way between the stores of a story.
+
+use std::{collections::BTreeSet, fmt};
+
+use matrixkv::{
+    store::Input,
+    types::Rng,
+    wire::{SnapshotAck, SnapshotState},
+};
+use protobuf::Message as _;
+use raft::eraftpb::{self, MessageType};
+
+use super::Cluster;
+
+/// Messages that are recorded at most, the first ones.
+const RECORDED_MAX: usize = 256;
+
+/// The kind of a message.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString, strum::VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
+#[allow(missing_docs, reason = "they have the names of raft's messages and of a store's inputs")]
+pub enum Kind {
+    Append,
+    AppendAck,
+    Heartbeat,
+    HeartbeatAck,
+    PreVote,
+    PreVoteAck,
+    Vote,
+    VoteAck,
+    ReadIndex,
+    ReadIndexAck,
+    TimeoutNow,
+    Chunk,
+    ChunkAck,
+    Removed,
+    Alive,
+    Order,
+    SplitIds,
+    Other,
+}
+
+impl Kind {
+    fn of(input: &Input) -> Kind {
+        match input {
+            Input::Raft(message) => Kind::of_raft(&message.message),
+            Input::Chunk(_) => Kind::Chunk,
+            Input::ChunkAck(_) => Kind::ChunkAck,
+            Input::Removed(_) => Kind::Removed,
+            Input::Alive { .. } => Kind::Alive,
+            Input::ShardOrders(_) => Kind::Order,
+            Input::SplitIds { .. } => Kind::SplitIds,
+            _ => Kind::Other,
+        }
+    }
+
+    fn of_raft(message: &bytes::Bytes) -> Kind {
+        match eraftpb::Message::parse_from_carllerche_bytes(message).expect("a store has encoded it").get_msg_type() {
+            MessageType::MsgAppend => Kind::Append,
+            MessageType::MsgAppendResponse => Kind::AppendAck,
+            MessageType::MsgHeartbeat => Kind::Heartbeat,
+            MessageType::MsgHeartbeatResponse => Kind::HeartbeatAck,
+            MessageType::MsgRequestPreVote => Kind::PreVote,
+            MessageType::MsgRequestPreVoteResponse => Kind::PreVoteAck,
+            MessageType::MsgRequestVote => Kind::Vote,
+            MessageType::MsgRequestVoteResponse => Kind::VoteAck,
+            MessageType::MsgReadIndex => Kind::ReadIndex,
+            MessageType::MsgReadIndexResp => Kind::ReadIndexAck,
+            MessageType::MsgTimeoutNow => Kind::TimeoutNow,
+            _ => Kind::Other,
+        }
+    }
+}
+
+/// Chooses messages. `None` stands for any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Filter {
+    /// The sending store; Prophet is 0.
+    pub from: Option<u64>,
+    /// The receiving store.
+    pub to: Option<u64>,
+    /// The kind.
+    pub kind: Option<Kind>,
+}
+
+impl Filter {
+    /// All messages to a store.
+    pub fn to(store: u64) -> Filter {
+        Filter { to: Some(store), ..Filter::default() }
+    }
+
+    /// Whether it chooses all messages that `other` chooses.
+    pub fn covers(self, other: Filter) -> bool {
+        fn covers<T: PartialEq>(own: Option<T>, other: Option<T>) -> bool {
+            own.is_none() || own == other
+        }
+        covers(self.from, other.from) && covers(self.to, other.to) && covers(self.kind, other.kind)
+    }
+}
+
+/// As in a command: `1 * append`.
+impl fmt::Display for Filter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fn word(part: Option<impl ToString>) -> String {
+            part.map_or("*".into(), |part| part.to_string())
+        }
+        write!(f, "{} {} {}", word(self.from), word(self.to), word(self.kind))
+    }
+}
+
+pub(super) struct Message {
+    pub from: u64,
+    pub to: u64,
+    pub input: Input,
+    kind: Kind,
+    is_held: bool,
+}
+
+impl Message {
+    /// The narrowest filter that chooses it.
+    fn filter(&self) -> Filter {
+        Filter { from: Some(self.from), to: Some(self.to), kind: Some(self.kind) }
+    }
+
+    /// `None` for the answer to a call, which arrives once, and for messages whose copies would change nothing.
+    fn copy(&self) -> Option<Message> {
+        let input = match &self.input {
+            Input::Raft(message) => Input::Raft(message.clone()),
+            Input::Chunk(chunk) => Input::Chunk(chunk.clone()),
+            Input::ChunkAck(ack) => Input::ChunkAck(*ack),
+            Input::Removed(removal) => Input::Removed(*removal),
+            Input::ShardOrders(orders) => Input::ShardOrders(orders.clone()),
+            _ => return None,
+        };
+        Some(Message { input, ..*self })
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Network {
+    /// In the order in which they were sent.
+    queue: Vec<Message>,
+    /// New messages that one of these chooses are held.
+    holds: Vec<Filter>,
+    /// Stores whose messages are lost, in both directions.
+    pub cut: BTreeSet<u64>,
+    /// The messages that have arrived since `record`.
+    pub recorded: Option<Vec<Message>>,
+    /// The next chunk with this number is lost.
+    pub lost_chunk: Option<u32>,
+    /// Acknowledgements of so many chunks or more are lost.
+    pub deaf_from: Option<u32>,
+    /// Whether the next two chunks that travel together change places.
+    pub must_overtake: bool,
+    /// Makes garbled copies of each message.
+    pub garble: Option<Rng>,
+}
+
+impl Network {
+    pub fn send(&mut self, from: u64, to: u64, input: Input) {
+        let message = Message { from, to, kind: Kind::of(&input), input, is_held: false };
+        let is_held = self.holds.iter().any(|hold| hold.covers(message.filter()));
+        self.queue.push(Message { is_held, ..message });
+    }
+
+    /// Holds these messages back, and those that are sent later.
+    pub fn hold(&mut self, filter: Filter) {
+        self.delay(filter);
+        self.holds.push(filter);
+    }
+
+    /// Holds these messages back. Later ones overtake them.
+    pub fn delay(&mut self, filter: Filter) {
+        self.chosen(filter).for_each(|message| message.is_held = true);
+    }
+
+    pub fn release(&mut self, filter: Filter) {
+        self.chosen(filter).for_each(|message| message.is_held = false);
+        self.holds.retain(|hold| !filter.covers(*hold));
+    }
+
+    pub fn discard(&mut self, filter: Filter) {
+        self.queue.retain(|message| !filter.covers(message.filter()));
+    }
+
+    fn chosen(&mut self, filter: Filter) -> impl Iterator<Item = &mut Message> {
+        self.queue.iter_mut().filter(move |message| filter.covers(message.filter()))
+    }
+
+    /// Ends all faults. Held messages are on their way again.
+    pub fn heal(&mut self) {
+        self.release(Filter::default());
+        *self = Network { queue: std::mem::take(&mut self.queue), ..Network::default() };
+    }
+
+    /// Whether a message of one of these kinds will arrive with the next wave.
+    pub fn is_moving(&self, kinds: &[Kind]) -> bool {
+        self.queue.iter().any(|message| kinds.contains(&message.kind) && self.will_arrive(message))
+    }
+
+    fn will_arrive(&self, message: &Message) -> bool {
+        !message.is_held && !self.cut.contains(&message.from) && !self.cut.contains(&message.to)
+    }
+
+    /// Takes out all messages that are not held.
+    pub fn take_wave(&mut self) -> Vec<Message> {
+        let mut messages: Vec<_> = self.queue.extract_if(.., |message| !message.is_held).collect();
+        let pair = messages.windows(2).position(|pair| pair.iter().all(|message| message.kind == Kind::Chunk));
+        if let Some(first) = pair.filter(|_| self.must_overtake) {
+            self.must_overtake = false;
+            messages.swap(first, first + 1);
+        }
+        messages
+    }
+
+    /// Takes out the `nth` of these messages, counted from 1.
+    pub fn take_one(&mut self, filter: Filter, nth: u64) -> Option<Message> {
+        let mut places = (0..self.queue.len()).filter(|place| filter.covers(self.queue[*place].filter()));
+        let place = places.nth(nth.checked_sub(1)? as usize)?;
+        Some(self.queue.remove(place))
+    }
+
+    /// The name of a snapshot's message, if it is one to be lost.
+    pub fn loses(&mut self, input: &Input) -> Option<&'static str> {
+        match input {
+            Input::Chunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
+            Input::ChunkAck(SnapshotAck { state: SnapshotState::Has(number), .. }) => {
+                self.deaf_from.filter(|from| number >= from).map(|_| "acknowledgement")
+            }
+            _ => None,
+        }
+    }
+
+    pub fn record(&mut self, message: &Message) {
+        if let Some(recorded) = self.recorded.as_mut().filter(|recorded| recorded.len() < RECORDED_MAX) {
+            recorded.extend(message.copy());
+        }
+    }
+
+    /// Copies of these recorded messages.
+    pub fn copies(&self, filter: Filter) -> Vec<Message> {
+        let recorded = self.recorded.iter().flatten();
+        recorded.filter(|message| filter.covers(message.filter())).filter_map(Message::copy).collect()
+    }
+}
+
+impl Cluster {
+    /// Whether nothing gets to or from that store.
+    pub fn is_cut(&self, id: u64) -> bool {
+        self.network.cut.contains(&id)
+    }
+
+    /// A filter for each message that will arrive with the next wave.
+    pub fn moving(&self) -> Vec<Filter> {
+        self.network.queue.iter().filter(|message| self.network.will_arrive(message)).map(Message::filter).collect()
+    }
+
+    /// A filter for each message that is held back.
+    pub fn held(&self) -> Vec<Filter> {
+        self.network.queue.iter().filter(|message| message.is_held).map(Message::filter).collect()
+    }
+
+    /// The filters by which new messages are held back.
+    pub fn holds(&self) -> &[Filter] {
+        &self.network.holds
+    }
+
+    /// A filter for each message that can be repeated.
+    pub fn recorded(&self) -> Vec<Filter> {
+        self.network.recorded.iter().flatten().map(Message::filter).collect()
+    }
+}

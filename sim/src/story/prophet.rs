@@ -1,0 +1,172 @@
+//! Prophet's part in a story: the orders that commands give in its name, and its answers to the stores.
+
+use std::collections::BTreeMap;
+
+use matrixkv::{
+    store::{Input, Send},
+    types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    wire::{MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
+};
+
+use super::{Cluster, RIGHT, SHARD};
+
+/// Prophet as the sender of a message.
+const PROPHET: u64 = 0;
+
+/// New ids are above this, and so above those of the first shards and replicas.
+const FIRST_ID: u64 = 100;
+
+/// The state of Prophet in a story with checks.
+#[derive(Default)]
+pub(super) struct Prophet {
+    /// The newest descriptors, by the heartbeats of leaders.
+    shards: BTreeMap<ShardId, Shard>,
+    ids_given: u64,
+}
+
+impl Prophet {
+    fn new_id(&mut self) -> u64 {
+        self.ids_given += 1;
+        FIRST_ID + self.ids_given
+    }
+
+    fn learn(&mut self, shard: Shard) {
+        if self.shards.get(&shard.id).is_none_or(|known| known.epoch.is_older_than(shard.epoch)) {
+            self.shards.insert(shard.id, shard);
+        }
+    }
+
+    fn removal(&self, MembershipAsk { shard, replica, conf_ver }: MembershipAsk) -> Option<Removal> {
+        let known = self.shards.get(&shard)?;
+        let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
+        is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
+    }
+}
+
+/// The first replica on a store has ten times its id.
+fn peer(store: u64, role: PeerRole) -> Peer {
+    Peer { replica: ReplicaId(store * 10), store: StoreId(store), role }
+}
+
+impl Cluster {
+    /// Empty orders.
+    fn orders(&self, version: ClusterVersion) -> StoreOrders {
+        StoreOrders {
+            stores: vec![],
+            members: vec![],
+            create: vec![],
+            recover: vec![],
+            seek: vec![],
+            version,
+            folder: version,
+            settings: Box::new(self.settings.config.settings.clone()),
+        }
+    }
+
+    /// Creates a shard of all keys. Its replicas on the stores in `absent` are not created.
+    pub(super) fn create_whole(&mut self, on: &[u64], absent: &[u64]) {
+        let peers = on.iter().chain(absent).map(|id| peer(*id, PeerRole::Voter)).collect();
+        self.create(SHARD, KeyRange::all(), peers, on);
+    }
+
+    pub(super) fn create_halves(&mut self, on: &[u64]) {
+        self.requests.has_halves = true;
+        let halves = KeyRange::all().cut(&[b"m".to_vec()]);
+        let peers: Vec<_> = on.iter().map(|id| peer(*id, PeerRole::Voter)).collect();
+        let right = peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 1), ..*peer }).collect();
+        self.create(SHARD, halves[0].clone(), peers, on);
+        self.create(RIGHT, halves[1].clone(), right, on);
+    }
+
+    fn create(&mut self, id: ShardId, range: KeyRange, peers: Vec<Peer>, on: &[u64]) {
+        let shard = Shard { id, range, epoch: Epoch::FIRST, peers };
+        for &id in on {
+            let orders = StoreOrders { create: vec![shard.clone()], ..self.orders(ClusterVersion::FIRST) };
+            self.input(id, Input::StoreOrders(orders));
+        }
+    }
+
+    pub(super) fn upgrade(&mut self) {
+        for id in self.stores() {
+            self.input(id, Input::StoreOrders(self.orders(ClusterVersion::FOLLOWER_READS)));
+        }
+    }
+
+    pub(super) fn recover(&mut self, id: u64, key: &str) {
+        let ranges = KeyRange::all().cut(&[key.into()]);
+        let epoch = Epoch::FIRST.after_loss();
+        let into = ranges.into_iter().zip([SHARD, ShardId(9)]).map(|(range, shard)| {
+            let replica = ReplicaId(100 + shard.0);
+            Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
+        });
+        let recovery = Recovery { shard: SHARD, replica: ReplicaId(id * 10), into: into.collect() };
+        let orders = StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) };
+        self.input(id, Input::StoreOrders(orders));
+    }
+
+    /// Store `id` gets an order for its first shard at once, about a replica with a fixed id on store `on`.
+    pub(super) fn order(&mut self, id: u64, what: &str, on: u64, conf_ver: Option<u64>) {
+        let second = Peer { replica: ReplicaId(on * 10 + 7), ..peer(on, PeerRole::Learner) };
+        let step = match what {
+            "learner" => ShardStep::Put(peer(on, PeerRole::Learner)),
+            "voter" => ShardStep::Put(peer(on, PeerRole::Voter)),
+            "remove" => ShardStep::Remove(peer(on, PeerRole::Voter)),
+            "again" => ShardStep::Put(second),
+            "drop" => ShardStep::Remove(second),
+            "lead" => ShardStep::Lead(peer(on, PeerRole::Voter)),
+            other => panic!("no such order: {other}"),
+        };
+        let shard = self.store(id).status().routes.remove(0).shard;
+        let conf_ver = conf_ver.unwrap_or(shard.epoch.conf_ver);
+        self.input(id, Input::ShardOrders(vec![ShardOrder { shard: shard.id, conf_ver, step }]));
+    }
+
+    /// Prophet sends store `id` an order for the shard of `key`, about the replica on store `on`. It decides on the
+    /// descriptor that store `id` has, and sends nothing if the change does not fit it.
+    pub(super) fn change(&mut self, id: u64, key: &str, what: &str, on: u64) {
+        let Some(shard) = self.route(id, key.as_bytes()).map(|route| route.shard) else { return };
+        let step = match (what, shard.peer_on(StoreId(on)).copied()) {
+            ("add", None) => {
+                ShardStep::Put(Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(on, PeerRole::Learner) })
+            }
+            ("promote", Some(peer)) if peer.role == PeerRole::Learner => {
+                ShardStep::Put(Peer { role: PeerRole::Voter, ..peer })
+            }
+            ("remove", Some(peer)) => ShardStep::Remove(peer),
+            ("lead", Some(peer)) if peer.role == PeerRole::Voter => ShardStep::Lead(peer),
+            ("add" | "promote" | "remove" | "lead", _) => return,
+            (other, _) => panic!("no such change: {other}"),
+        };
+        let order = ShardOrder { shard: shard.id, conf_ver: shard.epoch.conf_ver, step };
+        self.network.send(PROPHET, id, Input::ShardOrders(vec![order]));
+    }
+
+    /// Without checks Prophet answers only the question for the ids of a split, and always with the same ones.
+    pub(super) fn send_to_prophet(&mut self, id: u64, send: Send) {
+        match send {
+            Send::AskSplitIds { shard, replicas } => {
+                let ids = Some(self.split_ids(replicas.into()));
+                self.network.send(PROPHET, id, Input::SplitIds { shard, ids });
+            }
+            _ if self.checks.is_none() || self.is_cut(id) => {}
+            Send::StoreHeartbeat(_) => {
+                self.network.send(PROPHET, id, Input::StoreOrders(self.orders(ClusterVersion::BUILD)));
+            }
+            Send::ShardHeartbeats(heartbeats) => {
+                heartbeats.into_iter().for_each(|heartbeat| self.prophet.learn(heartbeat.route.shard));
+            }
+            Send::AskMembership(asks) => {
+                let removals = asks.into_iter().filter_map(|ask| self.prophet.removal(ask));
+                removals.for_each(|removal| self.network.send(PROPHET, id, Input::Removed(removal)));
+            }
+            _ => {}
+        }
+    }
+
+    fn split_ids(&mut self, replicas: u64) -> (ShardId, Vec<ReplicaId>) {
+        if self.checks.is_none() {
+            return (ShardId(9), (1..=replicas).map(|n| ReplicaId(10 * n + 1)).collect());
+        }
+        (ShardId(self.prophet.new_id()), (0..replicas).map(|_| ReplicaId(self.prophet.new_id())).collect())
+    }
+}

@@ -1,0 +1,209 @@
+//! The requests of a story, and their answers.
+
+use bytes::Bytes;
+use matrixkv::{
+    store::{Input, Ticket},
+    types::{Epoch, Incarnation, KeyRange, ShardRoute, StoreId},
+    wire::{Change, DataReply, DataRequest, Edit, Exported, HeldView, Lifetime, Op, Refusal, Update, When, WriteId},
+};
+
+use super::{
+    Cluster, RIGHT, SHARD,
+    answers::{self, Request},
+    commands::Words,
+    settings::SELDOM,
+    turns::WAVES_MAX,
+};
+use crate::check::Invariant;
+
+/// The source of the shard and epoch that a request names.
+#[derive(Default)]
+pub(super) enum Router {
+    /// The shards as they were created.
+    #[default]
+    First,
+    /// The routes of that store.
+    Store(u64),
+    /// The routes of the store that is asked.
+    Asked,
+    /// The routes that a store once had.
+    Remembered(Vec<ShardRoute>),
+}
+
+#[derive(Default)]
+pub(super) struct Requests {
+    /// The first one has ticket 1.
+    pub all: Vec<Request>,
+    pub router: Router,
+    /// Whether the cluster began with two shards.
+    pub has_halves: bool,
+    /// The next page of each export that has more.
+    pub next_pages: Vec<(Bytes, HeldView)>,
+}
+
+impl Requests {
+    /// A store has restarted, and will answer none of its requests.
+    pub fn give_up(&mut self, store: u64) {
+        self.all.iter_mut().filter(|request| request.store == store).for_each(|request| request.is_open = false);
+    }
+
+    /// The version of `key` in the answer to the last request that got one.
+    fn seen(&self, key: &[u8]) -> Option<u64> {
+        let of_key = self.all.iter().rev().filter(|request| request.op.key() == key);
+        of_key.filter_map(|request| request.answer.as_ref()).find_map(|(_, reply)| answers::version(reply))
+    }
+}
+
+impl Cluster {
+    /// The commands that send requests. False for all others.
+    pub(super) fn request(&mut self, words: &Words) -> bool {
+        match words.word(0) {
+            "learn" => self.requests.router = words.optional(1).map_or(Router::Asked, Router::Store),
+            "remember" => self.requests.router = Router::Remembered(self.store(words.number(1)).status().routes),
+            "page" => self.ask_next_page(words.number(1)),
+            "late" => {
+                let mut request = self.new_request(words.number(1), set(words.word(2), words.word(3)));
+                request.deduct_wait(self.clock(words.number(1)) + SELDOM);
+                self.input(words.number(1), request);
+            }
+            "compact" => {
+                for i in 0..words.number(2) {
+                    self.ask(words.number(1), set("x", &i.to_string()));
+                    self.deliver(WAVES_MAX, &[]);
+                }
+            }
+            _ => return self.op(words).map(|op| self.ask(words.number(1), op)).is_some(),
+        }
+        true
+    }
+
+    /// The operation of a command `NAME STORE KEY ...`.
+    fn op(&self, words: &Words) -> Option<Op> {
+        let key = bytes(words.get(2)?);
+        let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
+        let lifetime =
+            words.after("for").map(|place| words.optional(place).map_or(Lifetime::Forever, Lifetime::Millis));
+        Some(match words.word(0) {
+            "get" => Op::Get { key },
+            "read" => Op::Read { key },
+            "fetch" => Op::Fetch { key },
+            "set" => set(words.word(2), words.word(3)),
+            "delete" => Op::Delete { key },
+            "write" => Op::Write { key, when, change: Change::Put(bytes(words.word(3))) },
+            "remove" => Op::Write { key, when, change: Change::Remove },
+            "once" => {
+                let change = if words.word(3) == "remove" { Change::Remove } else { Change::Put(bytes(words.word(3))) };
+                let lifetime = lifetime.unwrap_or(Lifetime::Forever);
+                let id = WriteId::of(words.word(5).as_bytes(), when, &change, lifetime);
+                Op::WriteOnce { key, when, change, lifetime, id }
+            }
+            "edit" => {
+                let update = Update { when, edit: edit(words), lifetime: lifetime.unwrap_or(Lifetime::Keep) };
+                Op::Update { key, update, wants_old: true }
+            }
+            "scan" => {
+                let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
+                let range = KeyRange { start: key.to_vec(), end };
+                Op::Scan { range, rows_max: words.number(3) as u32, bytes_max: u32::MAX }
+            }
+            "export" => {
+                let store = StoreId(words.number(1));
+                let incarnation = Incarnation(self.nodes[&store.0].incarnation);
+                let view = words.optional(3).map(|number| HeldView { store, incarnation, number });
+                Op::Export { from: key, view, bytes_max: 1 }
+            }
+            "split" => Op::Split { key },
+            _ => return None,
+        })
+    }
+
+    fn when(&self, key: &[u8], word: &str) -> When {
+        match word {
+            "absent" => When::Absent,
+            "present" => When::Present,
+            "seen" => self.requests.seen(key).map_or(When::Absent, When::Version),
+            version => When::Version(version.parse().unwrap_or_else(|_| panic!("no such condition: {version}"))),
+        }
+    }
+
+    /// Asks for the next page of the oldest export of that store, if there is one.
+    pub(super) fn ask_next_page(&mut self, id: u64) {
+        if let Some(place) = self.requests.next_pages.iter().position(|(_, view)| view.store.0 == id) {
+            let (from, view) = self.requests.next_pages.remove(place);
+            self.ask(id, Op::Export { from, view: Some(view), bytes_max: 1 });
+        }
+    }
+
+    /// The stores with an export that has more pages.
+    pub fn exporters(&self) -> Vec<u64> {
+        self.requests.next_pages.iter().map(|(_, view)| view.store.0).collect()
+    }
+
+    pub(super) fn ask(&mut self, id: u64, op: Op) {
+        let request = self.new_request(id, op);
+        self.input(id, request);
+    }
+
+    /// A request for store `id`, with the next ticket.
+    pub fn new_request(&mut self, id: u64, op: Op) -> Input {
+        let first = if self.requests.has_halves && op.key() >= &b"m"[..] { RIGHT } else { SHARD };
+        let route = match &self.requests.router {
+            Router::First => None,
+            Router::Store(router) => self.route(*router, op.key()),
+            Router::Asked => self.route(id, op.key()),
+            Router::Remembered(routes) => routes.iter().find(|route| route.shard.range.contains(op.key())).cloned(),
+        };
+        let (shard, epoch) = route.map_or((first, Epoch::FIRST), |route| (route.shard.id, route.shard.epoch));
+        // Its input takes the next nanosecond, so it comes after all answers so far.
+        let at = self.now + 1;
+        self.requests.all.push(Request { store: id, op: op.clone(), at, answer: None, is_open: true });
+        let ticket = Ticket(self.requests.all.len() as u64);
+        Input::Request { ticket, arrived: self.clock(id), request: DataRequest { shard, epoch, timeout: SELDOM, op } }
+    }
+
+    /// The shard of `key`, as that store knows it.
+    pub fn route(&self, id: u64, key: &[u8]) -> Option<ShardRoute> {
+        self.store(id).status().routes.into_iter().find(|route| route.shard.range.contains(key))
+    }
+
+    /// The stores that lead the shard of `key` for all they know, the one with the newest range and term last.
+    pub fn leaders(&self, key: &[u8]) -> Vec<u64> {
+        let routes = self.nodes.keys().filter_map(|id| Some((*id, self.route(*id, key)?)));
+        let mut leaders: Vec<_> =
+            routes.filter(|(id, route)| route.leader.is_some_and(|peer| peer.store.0 == *id)).collect();
+        leaders.sort_by_key(|(_, route)| (route.shard.epoch.version, route.term));
+        leaders.into_iter().map(|(id, _)| id).collect()
+    }
+
+    pub(super) fn take_answer(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
+        match &reply {
+            DataReply::Exported(Exported { next, .. }) => self.requests.next_pages.extend(next.clone()),
+            DataReply::Refused(Refusal::Panicked(why)) => self.violation(Invariant::Panic, why.clone()),
+            _ => {}
+        }
+        let request = &mut self.requests.all[ticket as usize - 1];
+        request.is_open = false;
+        if request.answer.replace((self.now, reply)).is_some() {
+            self.violation(Invariant::Linearizable, format!("request {ticket} is answered a second time"));
+        }
+    }
+}
+
+fn bytes(word: &str) -> Bytes {
+    Bytes::copy_from_slice(word.as_bytes())
+}
+
+fn set(key: &str, value: &str) -> Op {
+    Op::Set { key: bytes(key), value: bytes(value) }
+}
+
+fn edit(words: &Words) -> Edit {
+    match words.word(3) {
+        "put" => Edit::Put(bytes(words.word(4))),
+        "append" => Edit::Append(bytes(words.word(4))),
+        "add" => Edit::Add(words.word(4).parse().expect("`add` takes a number")),
+        "keep" => Edit::Keep,
+        "remove" => Edit::Remove,
+        other => panic!("no such edit: {other}"),
+    }
+}

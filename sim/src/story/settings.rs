@@ -1,0 +1,108 @@
+//! The settings of the stores in a story.
+
+use std::time::Duration;
+
+use matrixkv::{
+    config::{ClusterSettings, Config},
+    raft::GroupConfig,
+    store::StoreConfig,
+};
+
+/// Longer than any story lasts.
+pub(super) const SELDOM: Duration = Duration::from_secs(1 << 20);
+
+/// The time between two ticks.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+
+/// Bytes that a store keeps free, once it knows what its disk has.
+const RESERVE: u64 = 1600;
+
+/// The settings for stores that are opened from now on.
+pub(super) struct Settings {
+    pub config: StoreConfig,
+    /// Chooses the stores' election time-outs.
+    pub seed: u64,
+    /// Milliseconds by which the clock of each store is ahead of that of the store before it.
+    pub skew: u64,
+    /// Whether `blackout` loses the commits without a sync. That costs a copy of all rows before each of them.
+    pub loses_unsynced: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        let group = GroupConfig {
+            heartbeat_ticks: 2,
+            election_ticks: 10,
+            max_size_per_msg: 1 << 20,
+            max_inflight_msgs: 16,
+            batch_bytes_max: 1 << 16,
+            max_entry_bytes: 1 << 20,
+            compact_threshold: 8,
+            keep_replicated: 1,
+            compact_bytes: 1 << 20,
+            proposals_max: 100,
+            reads_max: 100,
+            quiet_after_ticks: 0,
+            sends_commits: false,
+            tick: TICK,
+        };
+        let settings = ClusterSettings {
+            max_peer_down_time: SELDOM * 5,
+            max_store_down_time: SELDOM * 5,
+            shard_capacity: 1 << 20,
+            ..Config::default().cluster
+        };
+        let config = StoreConfig {
+            group,
+            store_heartbeat: SELDOM,
+            shard_heartbeat: SELDOM,
+            settings,
+            key_bytes_max: 64,
+            value_bytes_max: 1024,
+            requests_max: 100,
+            requests_bytes_max: 1 << 30,
+            answers_bytes_max: 1 << 20,
+            snapshot_chunk_bytes: 68,
+            snapshots_max: 64,
+            snapshot_chunks_max: 4,
+            disk_reserve: RESERVE,
+            membership_check: SELDOM,
+        };
+        Settings { config, seed: 0, skew: 0, loses_unsynced: false }
+    }
+}
+
+impl Settings {
+    /// Sets a knob by its name in a story.
+    pub fn set(&mut self, knob: &str, value: u64) {
+        let config = &mut self.config;
+        match knob {
+            "seed" => self.seed = value,
+            "skew" => self.skew = value,
+            "unsynced" => self.loses_unsynced = value > 0,
+            "quiet" => config.group.quiet_after_ticks = value,
+            "election" => config.group.election_ticks = value as usize,
+            "appends" => config.group.max_size_per_msg = value,
+            "inflight" => config.group.max_inflight_msgs = value as usize,
+            "batch" => config.group.batch_bytes_max = value,
+            "compact" => config.group.compact_threshold = value,
+            "compact-bytes" => config.group.compact_bytes = value,
+            "keep" => config.group.keep_replicated = value,
+            "pending" => (config.group.proposals_max, config.group.reads_max) = (value as usize, value as usize),
+            "requests" => config.requests_max = value as usize,
+            "answers" => config.answers_bytes_max = value,
+            "chunk" => config.snapshot_chunk_bytes = value,
+            "chunks" => config.snapshot_chunks_max = value as u32,
+            "snapshots" => config.snapshots_max = value as usize,
+            "capacity" => config.settings.shard_capacity = value,
+            other => panic!("no such knob: {other}"),
+        }
+    }
+
+    /// The configuration of a store. With `has_prophet` it reports to Prophet each second.
+    pub fn config(&self, has_prophet: bool) -> StoreConfig {
+        let interval = if has_prophet { Duration::from_secs(1) } else { SELDOM };
+        let config = self.config.clone();
+        StoreConfig { store_heartbeat: interval, shard_heartbeat: interval, membership_check: interval, ..config }
+    }
+}

@@ -1,0 +1,286 @@
+//! The driver of the stores: it gives them inputs, turns them, sends their messages, and restarts them.
+
+use matrixkv::{
+    engine::Batch,
+    store::{Input, Send, Store},
+    types::{Fact, Incarnation, Instant, Rng, StoreId},
+};
+
+use super::{Cluster, Filter, Kind, disk::Disk, garbled, network::Message, settings::TICK, words};
+
+/// More turns than any story needs: a store that has work for ever has a bug.
+const TURNS_MAX: usize = 2000;
+/// More waves of messages than any story needs: a cluster that talks for ever has a bug.
+pub(super) const WAVES_MAX: u64 = 2000;
+
+/// The size of each disk.
+pub(super) const DISK_BYTES: u64 = 1 << 30;
+
+/// When a store makes its turns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// After each input, until it has nothing to do.
+    Quick,
+    /// Once after each wave of messages, so that a turn has several inputs.
+    Busy,
+    /// Only when a command demands it, and after each tick in a story with checks.
+    Slow,
+}
+
+pub(super) struct Node {
+    pub disk: Disk,
+    pub store: Store,
+    pub incarnation: u64,
+    pub pace: Pace,
+    free_bytes: u64,
+    /// Whether `run` gives it no ticks.
+    pub is_paused: bool,
+    /// Whether its rows were damaged, so that they differ from its counters.
+    pub is_damaged: bool,
+}
+
+impl Cluster {
+    pub(super) fn node(&mut self, id: u64) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no store {id}"))
+    }
+
+    /// The ids of all stores.
+    pub fn stores(&self) -> Vec<u64> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// When that store makes its turns.
+    pub fn pace(&self, id: u64) -> Pace {
+        self.nodes[&id].pace
+    }
+
+    /// Whether `run` gives that store no ticks.
+    pub fn is_paused(&self, id: u64) -> bool {
+        self.nodes[&id].is_paused
+    }
+
+    pub(super) fn add(&mut self, id: u64) {
+        let disk = Disk::new(self.settings.loses_unsynced);
+        let store = self.open(id, 1, &disk);
+        self.nodes.insert(
+            id,
+            Node {
+                disk,
+                store,
+                incarnation: 1,
+                pace: Pace::Quick,
+                free_bytes: DISK_BYTES,
+                is_paused: false,
+                is_damaged: false,
+            },
+        );
+    }
+
+    fn open(&self, id: u64, incarnation: u64, disk: &Disk) -> Store {
+        let config = self.settings.config(self.checks.is_some());
+        let rng = Rng::new(id + 100 * self.settings.seed);
+        Store::open(StoreId(id), Incarnation(incarnation), config, rng, &disk.view()).unwrap()
+    }
+
+    pub(super) fn restart(&mut self, id: u64) {
+        let incarnation = self.node(id).incarnation + 1;
+        let store = self.open(id, incarnation, &self.nodes[&id].disk);
+        let node = self.node(id);
+        node.disk.sync();
+        (node.store, node.incarnation) = (store, incarnation);
+        self.requests.give_up(id);
+        self.checks.iter().for_each(|checks| checks.observer.started(id as usize));
+        self.turn_if_quick(id);
+    }
+
+    /// The store begins a turn, and dies when its first messages have left and nothing of the turn is on its disk.
+    pub(super) fn die(&mut self, id: u64) {
+        self.begin_last_turn(id);
+        self.restart(id);
+    }
+
+    /// As [`Self::die`], and the commits since the last sync are lost too.
+    pub(super) fn blackout(&mut self, id: u64) {
+        self.begin_last_turn(id);
+        self.node(id).disk.lose_power();
+        self.restart(id);
+    }
+
+    fn begin_last_turn(&mut self, id: u64) {
+        let node = self.node(id);
+        let ready = node.store.ready(&mut Batch::new(node.disk.view())).unwrap();
+        ready.facts.iter().filter(|fact| fact.is_early()).for_each(|fact| self.observe(id, fact));
+        ready.send_before_commit.into_iter().for_each(|send| self.dispatch(id, send));
+    }
+
+    pub(super) fn set_pace(&mut self, id: u64, pace: Pace) {
+        self.node(id).pace = pace;
+        self.turn_if_quick(id);
+    }
+
+    pub(super) fn set_free_bytes(&mut self, id: u64, available: u64) {
+        self.node(id).free_bytes = available;
+        self.input(id, Input::Space { capacity: DISK_BYTES, available });
+    }
+
+    /// Gives a store an input.
+    pub fn input(&mut self, id: u64, input: Input) {
+        self.now += 1;
+        self.step(id, input);
+        self.turn_if_quick(id);
+    }
+
+    fn step(&mut self, id: u64, input: Input) {
+        let now = self.clock(id);
+        self.node(id).store.step(now, input);
+    }
+
+    /// The time on the clock of that store.
+    pub(super) fn clock(&self, id: u64) -> Instant {
+        Instant(self.now + id * self.settings.skew * 1_000_000)
+    }
+
+    /// A real driver turns after each tick, however slow it is. A story with checks must do the same.
+    pub(super) fn tick(&mut self, id: u64) {
+        self.input(id, Input::Tick);
+        if self.checks.is_some() {
+            self.turn(id);
+        }
+    }
+
+    fn turn_if_quick(&mut self, id: u64) {
+        if self.pace(id) == Pace::Quick {
+            assert!((0..TURNS_MAX).any(|_| !self.turn(id)), "store {id} has work for ever");
+        }
+    }
+
+    pub(super) fn turn_by_hand(&mut self, id: u64, turns: u64) {
+        if !(0..turns).all(|_| self.turn(id)) {
+            self.write_line(|| format!("  {id} has nothing to do"));
+        }
+    }
+
+    /// False if there is nothing to do.
+    fn turn(&mut self, id: u64) -> bool {
+        // A garbled entry may split with any counters.
+        let is_garbled = self.network.garble.is_some();
+        let node = self.node(id);
+        if !node.store.has_work() {
+            return false;
+        }
+        let mut batch = Batch::new(node.disk.view());
+        let ready = node.store.ready(&mut batch).unwrap();
+        let has_changes = !batch.is_empty();
+        let is_synced = batch.must_sync();
+        if has_changes {
+            node.disk.commit(batch);
+        }
+        let released = node.store.advance();
+        if has_changes && !is_garbled && !node.is_damaged {
+            self.recount(id);
+        }
+        // New entries count as durable only if their batch was synced, whatever the store believes.
+        for fact in ready.facts.iter().filter(|fact| is_synced || !matches!(fact, Fact::Logged { is_new: true, .. })) {
+            self.output.iter_mut().for_each(|output| words::write_fact(id, fact, output));
+            self.observe(id, fact);
+        }
+        for send in ready.send_before_commit.into_iter().chain(ready.send_after_commit).chain(released) {
+            self.dispatch(id, send);
+        }
+        if has_changes && self.checks.is_some() {
+            // A real driver reports the free space after each commit. That gives a new store its first time.
+            let available = self.node(id).free_bytes;
+            self.step(id, Input::Space { capacity: DISK_BYTES, available });
+        }
+        true
+    }
+
+    fn dispatch(&mut self, id: u64, send: Send) {
+        if let Some(output) = self.output.as_mut().filter(|_| !self.is_hushed || !matches!(send, Send::Raft { .. })) {
+            words::write_send(id, &send, output);
+        }
+        let (to, input) = match send {
+            Send::Raft { to, message, .. } => (to, Input::Raft(message)),
+            Send::Chunk { to, chunk } => (to, Input::Chunk(chunk)),
+            Send::ChunkAck { to, ack } => (to, Input::ChunkAck(ack)),
+            Send::Removed { to, removal } => (to, Input::Removed(removal)),
+            // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
+            Send::Alive { to, without } if self.checks.is_some() => (to, Input::Alive { store: StoreId(id), without }),
+            Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
+            other => return self.send_to_prophet(id, other),
+        };
+        self.network.send(id, to.0, input);
+    }
+
+    /// Time passes for so many ticks, and messages travel. It ends early when one of a kind in `until` is on its way.
+    pub(super) fn run(&mut self, ticks: u64, until: &[Kind]) {
+        for _ in 0..ticks {
+            if self.deliver(WAVES_MAX, until) {
+                return;
+            }
+            self.now += TICK.as_nanos() as u64;
+            for id in self.stores() {
+                if !self.is_paused(id) {
+                    self.tick(id);
+                }
+            }
+            if self.network.is_moving(until) {
+                return;
+            }
+        }
+        self.deliver(WAVES_MAX, until);
+    }
+
+    /// Messages travel in waves: those that are on their way arrive, then those that they caused. True if it ends early
+    /// because one of a kind in `until` is on its way.
+    pub(super) fn deliver(&mut self, waves: u64, until: &[Kind]) -> bool {
+        for _ in 0..waves {
+            let messages = self.network.take_wave();
+            let mut has_moved = !messages.is_empty();
+            messages.into_iter().for_each(|message| self.travel(message));
+            for id in self.stores() {
+                has_moved |= self.pace(id) == Pace::Busy && self.turn(id);
+            }
+            if !has_moved || self.network.is_moving(until) {
+                return has_moved;
+            }
+        }
+        assert!(waves < WAVES_MAX, "the cluster talks for ever");
+        false
+    }
+
+    fn travel(&mut self, message: Message) {
+        if let Some(what) = self.network.loses(&message.input) {
+            self.write_line(|| format!("  the {what} is lost"));
+        } else if !self.is_cut(message.from) && !self.is_cut(message.to) {
+            self.arrive(message);
+        }
+    }
+
+    fn arrive(&mut self, message: Message) {
+        // A replica that was removed does not know its own store any more: replies to it are dropped.
+        if !self.nodes.contains_key(&message.to) {
+            return;
+        }
+        let garbled = self.network.garble.as_mut().map(|rng| garbled::copies(&message.input, rng)).unwrap_or_default();
+        garbled.into_iter().for_each(|copy| self.input(message.to, copy));
+        self.network.record(&message);
+        self.input(message.to, message.input);
+    }
+
+    /// The `nth` of these messages arrives before all others, even if it is held or its link is cut.
+    pub(super) fn pass(&mut self, filter: Filter, nth: u64) {
+        if let Some(message) = self.network.take_one(filter, nth) {
+            self.arrive(message);
+        }
+    }
+
+    /// These recorded messages arrive once more, even over a cut; or only the `nth` of them.
+    pub(super) fn repeat(&mut self, filter: Filter, nth: Option<u64>) {
+        for (number, message) in (1..).zip(self.network.copies(filter)) {
+            if nth.is_none_or(|nth| nth == number) {
+                self.input(message.to, message.input);
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The output of a story: messages, facts and answers in words.
+
+use std::fmt::Write;
+
+use matrixkv::{
+    store::Send,
+    types::Fact,
+    wire::{DataReply, Exported, Fetched, Judged, RaftMessage, Refusal, Updated, Versioned},
+};
+use protobuf::Message as _;
+
+pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
+    match send {
+        Send::Raft { to, message, .. } => writeln!(out, "  {id} -> {}: {}", to.0, describe(message)).unwrap(),
+        Send::Chunk { to, chunk } => {
+            let last = if chunk.is_last { ", the last one" } else { "" };
+            writeln!(out, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();
+        }
+        Send::ChunkAck { to, ack } => writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.state).unwrap(),
+        Send::Reply { ticket, reply } => writeln!(out, "  {id}: request {} {}", ticket.0, answer(reply)).unwrap(),
+        Send::Removed { to, removal } => {
+            writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap()
+        }
+        Send::AskSplitIds { shard, .. } => writeln!(out, "  {id} asks for ids to split {shard}").unwrap(),
+        Send::ShardHeartbeats(heartbeats) => {
+            for (replica, silent) in heartbeats.iter().flat_map(|heartbeat| &heartbeat.down) {
+                writeln!(out, "  {id} tells Prophet: {replica} has been silent for {silent:?}").unwrap();
+            }
+        }
+        Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
+    }
+}
+
+fn describe(message: &RaftMessage) -> String {
+    let inner = raft::eraftpb::Message::parse_from_bytes(&message.message).unwrap();
+    let mut text =
+        format!("{:?} term {} index {} commit {}", inner.get_msg_type(), inner.term, inner.index, inner.commit);
+    if !inner.entries.is_empty() {
+        write!(text, " entries {}", inner.entries.len()).unwrap();
+    }
+    if inner.reject {
+        text.push_str(" rejected");
+    }
+    text
+}
+
+pub(super) fn write_fact(id: u64, fact: &Fact, out: &mut String) {
+    match fact {
+        Fact::Opened { index, .. } => writeln!(out, "  {id} opened at {index}").unwrap(),
+        Fact::BecameLeader { term, .. } => writeln!(out, "  {id} leads term {term}").unwrap(),
+        Fact::Applied { index, term, .. } => writeln!(out, "  {id} applied {index} of term {term}").unwrap(),
+        Fact::Installed { index, .. } => writeln!(out, "  {id} installed a snapshot at {index}").unwrap(),
+        Fact::Split { left, right, .. } => {
+            writeln!(out, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
+        }
+        Fact::Destroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
+        Fact::Quarantined { replica, why, .. } => writeln!(out, "  {id} quarantines {replica}: {why}").unwrap(),
+        _ => {}
+    }
+}
+
+fn answer(reply: &DataReply) -> String {
+    match reply {
+        DataReply::Value(Some(value)) => format!("read {}", value.escape_ascii()),
+        DataReply::Value(None) => "found nothing".into(),
+        DataReply::Written => "is written".into(),
+        DataReply::Versioned(None) => "found nothing".into(),
+        DataReply::Versioned(Some(Versioned { version, value })) => {
+            format!("read {} of version {version}", value.escape_ascii())
+        }
+        DataReply::Judged(Judged { is_done, version }) => {
+            let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
+            format!("{}; the key {now}", if *is_done { "is done" } else { "changes nothing" })
+        }
+        DataReply::Fetched(None) => "found nothing".into(),
+        DataReply::Fetched(Some(Fetched { version, millis_left, value })) => {
+            let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
+            format!("read {} of version {version}, which stays {left}", value.escape_ascii())
+        }
+        DataReply::Updated(Updated { judged: Judged { version, .. }, old, number }) => {
+            let old = old.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
+            let version = version.unwrap_or_default();
+            format!("wrote version {version} in place of {old}, with the number {number}")
+        }
+        DataReply::Rows { rows, .. } => format!("read {} rows", rows.len()),
+        DataReply::Exported(Exported { rows, next, .. }) => {
+            let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
+            format!(
+                "exported {}{}",
+                rows.collect::<String>(),
+                if next.is_some() { "and has more" } else { "to the end" }
+            )
+        }
+        DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
+        DataReply::Refused(refusal) => format!("refused: {refusal}"),
+        DataReply::Unknown(why) => format!("unknown: {why}"),
+    }
+}
