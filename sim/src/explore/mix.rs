@@ -185,6 +185,11 @@ impl<T: Copy + PartialEq> Weights<T> {
 const ROUTINE: [Kind; 6] =
     [Kind::Append, Kind::AppendAck, Kind::Heartbeat, Kind::HeartbeatAck, Kind::Alive, Kind::Other];
 
+/// All other kinds.
+pub(super) fn rare_kinds() -> Vec<Kind> {
+    Kind::VARIANTS.iter().copied().filter(|kind| !ROUTINE.contains(kind)).collect()
+}
+
 /// How often a schedule does what.
 #[derive(Clone)]
 pub(super) struct Mix {

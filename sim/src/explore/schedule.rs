@@ -26,10 +26,25 @@ pub(super) struct Played {
     pub layout: Layout,
     pub mix: Mix,
     pub lines: Vec<String>,
+    /// The number of commands at its beginning that are those of an earlier schedule.
+    pub repeated: usize,
+}
+
+/// The sources of features. Some have far more features than others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Family {
+    /// A probe.
+    Probe,
+    /// Two probes in one command, or in two that follow each other.
+    Probes,
+    /// Three facts in a row.
+    Facts,
+    /// The kinds of a held message and of one that is about to arrive at the same store.
+    Meeting,
 }
 
 /// The features of a schedule, each with the number of commands that it took to reach it.
-pub(super) type Features = BTreeMap<Feature, usize>;
+pub(super) type Features = BTreeMap<(Family, Feature), usize>;
 
 pub(super) struct Outcome {
     /// With a violation, its commands include the healing.
@@ -81,19 +96,20 @@ impl Schedule {
         &self.lines
     }
 
-    /// A held message and one that is about to arrive at the same store may meet there. Their kinds are a feature.
+    /// A meeting at a store that owes an answer differs from one at a store that does not.
     fn note_meetings(&mut self) {
         let [held, moving] = [self.cluster.held(), self.cluster.moving()]
             .map(|messages| messages.into_iter().map(|message| (message.to, message.kind)).collect::<BTreeSet<_>>());
         for (to, late) in held {
             for (_, next) in moving.iter().filter(|(other, _)| *other == to) {
                 let kinds = [late, *next].map(|kind| kind.map_or(0, |kind| kind as u8));
-                self.features.entry(xxh3_64_with_seed(&kinds, 0)).or_insert(self.lines.len());
+                let owes_answer = to.is_some_and(|to| self.cluster.owes_answer(to));
+                let feature = xxh3_64_with_seed(&kinds, owes_answer.into());
+                self.features.entry((Family::Meeting, feature)).or_insert(self.lines.len());
             }
         }
     }
 
-    /// Each probe is a feature, and so is each pair of probes in one command or in two that follow each other.
     fn note_probes(&mut self) {
         let mut reached = probe::take();
         reached.retain(|probe, _| !OF_THE_ENGINE.contains(probe));
@@ -102,16 +118,18 @@ impl Schedule {
         }
         self.probes.extend(reached.keys());
         let hashes: Vec<_> = reached.keys().map(|probe| xxh3_64_with_seed(probe.as_bytes(), 0)).collect();
-        for probe in reached.keys() {
-            for other in [&0].into_iter().chain(&self.last_probes).chain(&hashes) {
-                self.features.entry(xxh3_64_with_seed(probe.as_bytes(), *other)).or_insert(self.lines.len());
+        for (probe, hash) in reached.keys().zip(&hashes) {
+            self.features.entry((Family::Probe, *hash)).or_insert(self.lines.len());
+            for other in self.last_probes.iter().chain(&hashes) {
+                let pair = xxh3_64_with_seed(probe.as_bytes(), *other);
+                self.features.entry((Family::Probes, pair)).or_insert(self.lines.len());
             }
         }
         self.last_probes = hashes;
     }
 
     /// Heals the cluster, and judges the schedule.
-    pub fn finish(mut self, layout: Layout, mix: Mix) -> Outcome {
+    pub fn finish(mut self, layout: Layout, mix: Mix, repeated: usize) -> Outcome {
         let length = self.len();
         self.run("heal".into());
         let Schedule { cluster, mut lines, ends, mut features, probes, .. } = self;
@@ -120,12 +138,16 @@ impl Schedule {
         if violation.is_none() {
             lines.truncate(length);
         }
-        features
-            .extend(verdict.reached.into_iter().map(|(facts, at)| (facts, ends.partition_point(|end| *end < at) + 1)));
+        features.extend(
+            verdict
+                .reached
+                .into_iter()
+                .map(|(facts, at)| ((Family::Facts, facts), ends.partition_point(|end| *end < at) + 1)),
+        );
         // No schedule can go on from the middle of its healing.
         features.retain(|_, commands| *commands <= length);
         Outcome {
-            played: Played { layout, mix, lines },
+            played: Played { layout, mix, lines, repeated },
             violation,
             is_undecided: verdict.is_undecided,
             features,

@@ -134,6 +134,11 @@ impl Cluster {
         }
     }
 
+    /// Whether that store has a request that it has not answered.
+    pub fn owes_answer(&self, id: u64) -> bool {
+        self.requests.all.iter().any(|request| request.store == id && request.is_open)
+    }
+
     /// The stores with an export that has more pages.
     pub fn exporters(&self) -> Vec<u64> {
         self.requests.next_pages.iter().map(|(_, view)| view.store.0).collect()

@@ -3,7 +3,7 @@
 
 use super::{Player, command};
 use crate::{
-    explore::mix::{Move, any, pick},
+    explore::mix::{Move, any, pick, rare_kinds},
     story::Filter,
 };
 
@@ -39,8 +39,9 @@ impl Player {
             }
             command!(self, "release {hold}");
         }
+        // All that is unusual about a return is worth a stop.
         let ticks = pick(&mut self.rng, &[1, 3, 5]);
-        self.travel(&format!("run {ticks}"));
+        self.travel_until(&format!("run {ticks}"), &rare_kinds(), 0.7);
         if is_paused {
             command!(self, "resume {store}");
         }

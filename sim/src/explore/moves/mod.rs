@@ -13,7 +13,7 @@ use super::{
     mix::{Layout, Mix, Move, any, pick},
     schedule::{Outcome, Played, Schedule},
 };
-use crate::story::Cluster;
+use crate::story::{Cluster, Kind};
 
 /// No move begins after so many commands.
 const COMMANDS_MAX: usize = 300;
@@ -57,11 +57,14 @@ pub(super) fn play(start: &Start, mut rng: Rng) -> Outcome {
     let focus = pick(&mut rng, &layout.stores);
     let mut player = Player { schedule: Schedule::new(), rng, layout, mix, focus, depth: 0 };
     player.replay(&lines);
-    match start {
-        Start::Fresh => player.begin(),
+    let repeated = match start {
+        Start::Fresh => {
+            player.begin();
+            0
+        }
         Start::After(earlier, commands) => player.go_on_from(earlier, *commands),
-    }
-    player.schedule.finish(player.layout, player.mix)
+    };
+    player.schedule.finish(player.layout, player.mix, repeated)
 }
 
 impl Player {
@@ -91,12 +94,14 @@ impl Player {
     }
 
     /// Repeats the first `commands` of an earlier schedule, and goes on at random. It may stop just short of their end,
-    /// or put a few moves in between: a situation that is nearly the same as a rare one is rare too.
-    fn go_on_from(&mut self, earlier: &Played, commands: usize) {
+    /// or put a few moves in between: a situation that is nearly the same as a rare one is rare too. Gives the
+    /// number of commands before the first difference.
+    fn go_on_from(&mut self, earlier: &Played, commands: usize) -> usize {
         let lines = &earlier.lines[self.layout.commands.min(commands)..commands];
-        let left_out = pick(&mut self.rng, &[0, 2, 8, lines.len() as u64]);
+        let left_out = pick(&mut self.rng, &[0, 0, 2, 8, lines.len() as u64]);
         let (before, after) = lines.split_at(lines.len().saturating_sub(self.rng.between(0, left_out) as usize));
         self.replay(before);
+        let repeated = self.schedule.len();
         if !after.is_empty() {
             self.deviate();
             self.replay(after);
@@ -104,6 +109,7 @@ impl Player {
         self.deviate();
         let moves = pick(&mut self.rng, &[0, 3, 8]);
         self.moves(moves);
+        repeated
     }
 
     /// Interferes with a message that is on its way, or makes a few moves.
@@ -194,15 +200,19 @@ impl Player {
 
     /// Runs `deliver` or `run`. It may stop when a message of a chosen kind is on its way, interfere, and go on.
     fn travel(&mut self, command: &str) {
+        self.travel_until(command, &self.mix.stops.clone(), self.mix.stop_chance);
+    }
+
+    fn travel_until(&mut self, command: &str, stops: &[Kind], chance: f64) {
         let mut until = String::new();
-        self.mix.stops.iter().for_each(|kind| write!(until, " {kind}").expect("a string takes all"));
+        stops.iter().for_each(|kind| write!(until, " {kind}").expect("a string takes all"));
         for _ in 0..4 {
-            if until.is_empty() || self.is_over() || !self.rng.chance(self.mix.stop_chance) {
+            if until.is_empty() || self.is_over() || !self.rng.chance(chance) {
                 break;
             }
             command!(self, "{command} until{until}");
             let mut stopped = self.cluster().moving();
-            stopped.retain(|message| message.kind.is_some_and(|kind| self.mix.stops.contains(&kind)));
+            stopped.retain(|message| message.kind.is_some_and(|kind| stops.contains(&kind)));
             let Some(message) = any(&mut self.rng, &stopped) else { return };
             self.interfere(message);
             if self.rng.chance(0.2) {

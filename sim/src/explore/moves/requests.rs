@@ -34,7 +34,7 @@ impl Player {
 
     /// Writes that are done one after the other, so that the log grows.
     pub(super) fn writes(&mut self) {
-        for _ in 0..pick(&mut self.rng, &[1, 2, 4, 7, 12]) {
+        for _ in 0..pick(&mut self.rng, &[1, 2, 4, 8, 8, 13]) {
             let key = self.key();
             let leader = self.leader(key);
             self.write(leader, key);
