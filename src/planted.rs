@@ -151,6 +151,36 @@ bugs! {
     ReadDuringInstall = "read-during-install",
     /// A leader starts the round for a follower's read under the follower's own context, also for a duplicate.
     ReuseReadContext = "reuse-read-context",
+    /// A turn that changes term or vote, and appends no entry, is committed without a sync.
+    VoteWithoutSync = "vote-without-sync",
+    /// A read on a follower joins the ReadIndex that is under way, instead of waiting for the next one.
+    JoinReadIndex = "join-read-index-under-way",
+    /// A replica that was absent once when its group went quiet counts as absent whenever the group is quiet.
+    StayAbsent = "stay-absent-when-quiet",
+    /// The leader of a split does not subtract the changes between the preparation and the view that it counts.
+    CountChangesTwice = "count-split-changes-twice",
+    /// An installation does not write down that the old rows are gone, so a restart removes the new ones too.
+    ClearAgain = "clear-again-after-restart",
+    /// A destroyed replica leaves its hard state to the next replica of its shard on this store.
+    LeaveHardState = "leave-hard-state-behind",
+    /// The flush that a start takes up again gets the mark of the whole journal, not that of its own segment.
+    ResumeWithLastMark = "resume-flush-with-last-mark",
+    /// Only the router's last try decides whether a write that it has repeated may have happened.
+    ForgetUnsureTry = "forget-unsure-try",
+    /// A scan that has found rows and goes on in the next shard forgets the end of its range.
+    ScanPastEnd = "scan-past-its-end",
+    /// A shard that has lost its majority counts its versions on from those of the replica that is left.
+    ReuseVersions = "reuse-versions-after-recovery",
+    /// A new leader looks for keys with a lifetime before it has applied the entries of earlier leaders.
+    WalkTooSoon = "walk-before-own-term",
+    /// An export whose view is gone goes on in a new view, instead of being refused.
+    ResumeLostExport = "resume-lost-export",
+    /// A command of a pipeline that had to wait for its key does not make later commands on that key wait.
+    OvertakeInPipeline = "overtake-in-pipeline",
+    /// A Redis connection keeps the rights that its user had at `AUTH`.
+    KeepLogin = "keep-rights-of-login",
+    /// Prophet expects a store's heartbeats at the interval of the present settings, not at the one it promised.
+    IgnorePromise = "ignore-promised-heartbeat",
 }
 
 /// Whether this build can plant bugs.

@@ -208,6 +208,7 @@ impl<E: Env> Router<E> {
                 tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
                 "a retry is refused after a try that may have happened"
             );
+            tries.may_be_done &= !planted(Bug::ForgetUnsureTry);
             tries.may_be_done |= matches!(next, Next::Unsure(_));
             match next {
                 Next::Done(value) => return Ok(value),
@@ -231,6 +232,8 @@ impl<E: Env> Router<E> {
         let (mut rows, mut bytes, mut start) = (Vec::new(), 0, range.start);
         loop {
             let part = KeyRange { start, end: range.end.clone() };
+            let is_endless = planted(Bug::ScanPastEnd) && !rows.is_empty();
+            let part = if is_endless { KeyRange { start: part.start, end: Vec::new() } } else { part };
             // With a few bytes left the next part would hardly get past the rows of deleted keys.
             let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
             let rows_left = (rows_max - rows.len()) as u32;

@@ -18,7 +18,10 @@ use super::{
     memory::Memory,
     record::{self, AllChanges, Changes},
 };
-use crate::probe::probe;
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+};
 
 /// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
 const SHARE_MAX: f64 = 0.75;
@@ -45,6 +48,7 @@ pub(super) fn recover(
         memory.add(rows);
         if segments.peek().is_some() {
             probe!("a start goes on with an interrupted flush");
+            let mark = if planted(Bug::ResumeWithLastMark) { journal.mark() } else { mark };
             memory.freeze(mark);
         }
     }

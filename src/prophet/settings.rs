@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::{Command, MetaMachine, Prophet, Ticket};
 use crate::{
     config::HEARTBEATS_IN_DOWN_TIME,
+    planted::{Bug, planted},
     types::StoreId,
     wire::{ProphetReply, StoreInfo, StoreState},
 };
@@ -43,6 +44,7 @@ impl Prophet {
     /// The silence after which the store is Down.
     pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
         let promised = self.view.stores.get(&store.id).map_or(store.heartbeat(), |heard| heard.info.heartbeat());
+        let promised = if planted(Bug::IgnorePromise) { self.store_heartbeat_interval() } else { promised };
         meta.settings().max_store_down_time.max(promised.saturating_mul(HEARTBEATS_IN_DOWN_TIME))
     }
 

@@ -134,6 +134,9 @@ impl Log {
         for index in self.truncated + 1..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
+        if planted(Bug::LeaveHardState) {
+            return;
+        }
         batch.delete(Table::Hard, group_key(self.shard));
     }
 

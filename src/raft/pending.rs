@@ -88,6 +88,13 @@ impl Reads {
         context
     }
 
+    /// For a planted bug: the queued reads join the round that is under way, if there is one.
+    pub fn join_last_round(&mut self) {
+        if let Some((_, tokens)) = self.asked.values_mut().next_back() {
+            tokens.append(&mut self.queued);
+        }
+    }
+
     /// The context of the round that a leader starts for a follower's context. The network may duplicate the follower's
     /// request. Under the same context, late answers to its first round would confirm all reads that have come since.
     pub fn round_for_follower(&mut self, context: &[u8]) -> Bytes {

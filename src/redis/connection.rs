@@ -25,6 +25,7 @@ use super::{
 use crate::{
     env::{Env, within},
     front::{BodyMemory, Caller, Front, Full, Share, accept},
+    planted::{Bug, planted},
     probe::probe,
     types::Role,
 };
@@ -187,12 +188,16 @@ async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch:
         };
         match command {
             Ok(Command::OnKeys(name, on_keys)) if !session.is_queueing() => {
-                if !together.may_take(&on_keys) {
+                let waits = !together.may_take(&on_keys);
+                if waits {
                     probe!("a pipeline has two commands on one key, and the second waits");
                     std::mem::take(&mut together).run(batch, session.protocol(), output).await;
                     batch.go_on();
                 }
                 together.add(name, on_keys);
+                if waits && planted(Bug::OvertakeInPipeline) {
+                    together.forget_keys();
+                }
             }
             other => {
                 std::mem::take(&mut together).run(batch, session.protocol(), output).await;

@@ -24,6 +24,7 @@ use crate::{
     client::Failure,
     env::Env,
     front::{Caller, Front, Token},
+    planted::{Bug, planted},
     types::Role,
     wire::number,
 };
@@ -89,6 +90,9 @@ impl<E: Env> Session<E> {
 
     /// The node, for the user of this connection.
     pub fn front(&self) -> Front<E> {
+        if planted(Bug::KeepLogin) && self.has_token() && matches!(self.front.caller, Caller::User(_)) {
+            return self.front.clone();
+        }
         self.front.for_token(self.token.as_ref())
     }
 
@@ -244,6 +248,9 @@ impl<E: Env> Session<E> {
         if !matches!(caller, Caller::Stranger(_)) {
             // The first user may be added while this connection is open.
             self.token = Some(token);
+            if planted(Bug::KeepLogin) {
+                self.front = self.front.for_token(self.token.as_ref());
+            }
         }
         match caller {
             Caller::User(_) => {}

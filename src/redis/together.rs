@@ -40,6 +40,11 @@ impl Together {
         self.commands.push((name, command));
     }
 
+    /// For a planted bug: later commands do not wait for these.
+    pub fn forget_keys(&mut self) {
+        self.places.clear();
+    }
+
     /// Runs the commands, and writes their replies.
     pub async fn run<E: Env>(self, batch: &Batch<E>, protocol: u8, output: &mut BytesMut) {
         let mut rest = &self.commands[..];

@@ -134,6 +134,11 @@ impl KvMachine {
         KvMachine { time, ..self }
     }
 
+    /// For a planted bug: this machine, going on with the versions of `other`.
+    pub fn with_revision_of(self, other: &KvMachine) -> KvMachine {
+        KvMachine { revision: other.revision, ..self }
+    }
+
     /// Whether the counters are what the rows say.
     pub fn is_counted_right(&self, view: &View) -> Result<bool, EngineError> {
         let range = &self.shard.range;

@@ -54,6 +54,22 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             return None;
         }
+        // `just evidence` hunts these with ordinary seeds, which is what they measure.
+        Bug::VoteWithoutSync
+        | Bug::JoinReadIndex
+        | Bug::StayAbsent
+        | Bug::CountChangesTwice
+        | Bug::ClearAgain
+        | Bug::LeaveHardState
+        | Bug::ResumeWithLastMark
+        | Bug::ForgetUnsureTry
+        | Bug::ScanPastEnd
+        | Bug::ReuseVersions
+        | Bug::WalkTooSoon
+        | Bug::ResumeLostExport
+        | Bug::OvertakeInPipeline
+        | Bug::KeepLogin
+        | Bug::IgnorePromise => return None,
         // Rows of clients are never empty, since a value has a head.
         Bug::ReplayEmptyAsRemoved => return None,
         // `.ci/leaks.sh` shows these: they change the trace and nothing else.

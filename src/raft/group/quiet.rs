@@ -72,7 +72,11 @@ impl<M: Machine> Group<M> {
         if after == 0 || !self.leads() || self.ticks - self.quiescence.idle_since < after || !self.is_settled(lost) {
             return;
         }
-        self.quiescence.absent = self.replicas_on(lost);
+        let absent = self.replicas_on(lost);
+        let absent_before = std::mem::replace(&mut self.quiescence.absent, absent);
+        if planted(Bug::StayAbsent) {
+            self.quiescence.absent.extend(absent_before);
+        }
         probe!(!self.quiescence.absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiet, self.quiescence.is_announcing) = (true, true);
         self.next_ready.facts.push(Fact::WentQuiet { shard: self.shard, replica: self.row.replica });

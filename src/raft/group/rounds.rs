@@ -105,6 +105,9 @@ impl<M: Machine> Group<M> {
         );
         probe!(self.raft.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
+        if planted(Bug::JoinReadIndex) && !self.leads() {
+            self.reads.join_last_round();
+        }
         Ok(())
     }
 

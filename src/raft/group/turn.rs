@@ -160,7 +160,10 @@ impl<M: Machine> Group<M> {
         // membership may not, or the restarted replica would ask for votes of replicas that are gone. Events may not
         // either, since the store handles each once.
         let changes_only_rows = out.events.is_empty() && members == self.row.conf_state() && !has_unapplied_conf_change;
-        if changes_only_rows && !batch_must_sync && !ready.must_sync() {
+        let must_sync = ready.must_sync();
+        let is_log_unchanged = || self.raft.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty();
+        let must_sync = must_sync && !(planted(Bug::VoteWithoutSync) && is_log_unchanged());
+        if changes_only_rows && !batch_must_sync && !must_sync {
             batch.skip_sync();
         }
         self.outstanding = Some(ready);

@@ -7,6 +7,7 @@
 
 use crate::{
     engine::{Batch, EngineError, Table},
+    planted::{Bug, planted},
     probe::probe,
     raft::Group,
     shard::{KvMachine, Sums},
@@ -131,6 +132,7 @@ impl Store {
                 self.write_tombstone(id, replica, batch);
             }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time());
+            let successor = if planted(Bug::ReuseVersions) { successor.with_revision_of(machine) } else { successor };
             old.write_successor(id, peer, &successor, batch);
             self.create_with_data(shard, None);
             ranges.push(shared);

@@ -311,6 +311,7 @@ impl Store {
             return Ok(());
         }
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
+        let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
         (job.stage, job.since) = (Stage::Splitting(new), self.now);
         self.out.facts.push(Fact::SplitProposed { shard });
         self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left });

@@ -175,6 +175,7 @@ impl Store {
     /// After a turn of `shard`: a new leader begins its walk.
     pub(super) fn look_for_lifetimes(&mut self, shard: ShardId) {
         let has_all = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
+        let has_all = has_all || planted(Bug::WalkTooSoon);
         if has_all
             && self.has_lifetimes(shard)
             && let Some((clock, machine)) = self.clock(shard)

@@ -17,7 +17,7 @@ use crate::{
     shard::{NotOwned, ShardView},
     store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
     types::ShardId,
-    wire::{DataReply, Exported, HeldView, Refusal},
+    wire::{DataReply, Exported, HeldView, Op, Refusal},
 };
 
 /// Ticks after which a view is given up if no page is asked for, ten seconds by default.
@@ -106,6 +106,14 @@ impl Store {
             self.reply_now(ticket, DataReply::Refused(Refusal::Unavailable("this page was asked for again".into())));
         }
         Ok(())
+    }
+
+    /// For a planted bug: a later page whose view is not held here becomes the first page of another export.
+    pub(in crate::store) fn without_lost_view(&self, op: Op) -> Op {
+        let Op::Export { from, view, bytes_max } = op else { return op };
+        let is_held =
+            |held: &HeldView| *held == self.held_view(held.number) && self.exports.under_way.contains_key(&held.number);
+        Op::Export { from, view: view.filter(is_held), bytes_max }
     }
 
     /// Reads the pages that were asked for, as far as this turn's memory goes.

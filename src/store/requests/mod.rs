@@ -44,6 +44,7 @@ impl Store {
             return Err(Refusal::Unavailable("the request waited in this store until its sender gave up".into()));
         }
         self.check_limits(&op)?;
+        let op = if planted(Bug::ResumeLostExport) { self.without_lost_view(op) } else { op };
         if let Op::Export { from, view: Some(view), bytes_max } = op {
             return self.go_on_exporting(ticket, view, from, bytes_max);
         }

@@ -53,6 +53,7 @@ impl Installing {
         if !self.to_clear.is_empty() {
             return Ok(false);
         }
+        self.is_cleared |= planted(Bug::ClearAgain);
         if !self.is_cleared {
             self.is_cleared = true;
             self.write(batch);
