@@ -64,6 +64,8 @@ pub(super) struct Schedule {
     probes: BTreeSet<&'static str>,
     /// The probes of the last command that reached any.
     last_probes: Vec<Feature>,
+    /// The number of commands up to that one.
+    last_probes_at: usize,
 }
 
 impl Schedule {
@@ -71,7 +73,7 @@ impl Schedule {
         probe::listen();
         probe::take();
         let (lines, ends, features, probes, last_probes) = Default::default();
-        Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes }
+        Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes, last_probes_at: 0 }
     }
 
     /// The number of commands so far.
@@ -89,6 +91,11 @@ impl Schedule {
         self.ends.push(self.cluster.now());
         self.note_probes();
         self.note_meetings();
+    }
+
+    /// Whether the last command has reached a probe.
+    pub fn has_just_reached_a_probe(&self) -> bool {
+        self.last_probes_at == self.lines.len()
     }
 
     /// The commands so far.
@@ -126,6 +133,7 @@ impl Schedule {
             }
         }
         self.last_probes = hashes;
+        self.last_probes_at = self.lines.len();
     }
 
     /// Heals the cluster, and judges the schedule.

@@ -7,6 +7,9 @@ use crate::{
     story::Filter,
 };
 
+/// The turns for which an ambush waits.
+const AMBUSH_TURNS_MAX: usize = 20;
+
 impl Player {
     /// A store misses what the others do, and then meets them again with its old state and its old messages.
     pub(super) fn absence(&mut self, store: u64) {
@@ -39,12 +42,40 @@ impl Player {
             }
             command!(self, "release {hold}");
         }
-        // All that is unusual about a return is worth a stop.
-        let ticks = pick(&mut self.rng, &[1, 3, 5]);
-        self.travel_until(&format!("run {ticks}"), &rare_kinds(), 0.7);
+        if self.has_late_messages(store) && self.rng.chance(0.7) {
+            self.ambush(store);
+        } else {
+            // All that is unusual about a return is worth a stop.
+            let ticks = pick(&mut self.rng, &[1, 3, 5]);
+            self.travel_until(&format!("run {ticks}"), &rare_kinds(), 0.7);
+        }
         if is_paused {
             command!(self, "resume {store}");
         }
+    }
+
+    fn has_late_messages(&self, store: u64) -> bool {
+        self.cluster().held().iter().any(|message| message.to == Some(store))
+    }
+
+    /// The store goes on turn by turn. Its late messages arrive just after a turn that has reached a probe.
+    fn ambush(&mut self, store: u64) {
+        command!(self, "slow {store}");
+        for _ in 0..AMBUSH_TURNS_MAX {
+            let others = self.layout.stores.iter().filter(|other| **other != store).map(|other| format!(" {other}"));
+            let others: String = others.collect();
+            if self.cluster().moving().is_empty() {
+                command!(self, "tick 1{others}");
+            }
+            command!(self, "deliver 1");
+            command!(self, "turn {store} 1");
+            if self.schedule.has_just_reached_a_probe() && self.rng.chance(0.5) {
+                command!(self, "release * {store} *");
+                command!(self, "deliver 1");
+                break;
+            }
+        }
+        command!(self, "quick {store}");
     }
 
     /// The store is in the middle of a request, and the messages that are on their way to or from it come much later.
@@ -122,19 +153,24 @@ impl Player {
         }
     }
 
-    /// The store gets new messages, late ones and requests in a single turn, and more requests between its next turns.
+    /// The store turns step by step. New messages, late ones and requests arrive before any of its next turns.
     fn collide(&mut self, store: u64) {
         command!(self, "slow {store}");
-        if self.cluster().held().iter().any(|message| message.to == Some(store)) && self.rng.chance(0.7) {
-            command!(self, "release * {store} *");
-        }
-        command!(self, "deliver 1");
-        for _ in 0..self.rng.below(4) {
-            match self.rng.below(4) {
-                0 if self.mix.moves.has(Move::Repeat) => self.repeat(store),
-                0 | 1 => self.request_to(store),
-                2 => command!(self, "turn {store} 1"),
-                _ => command!(self, "deliver 1"),
+        let turns = pick(&mut self.rng, &[1, 2, 3, 5]);
+        let late_turn = self.rng.below(turns + 1);
+        for turn in 0..turns {
+            if turn == late_turn && self.has_late_messages(store) {
+                command!(self, "release * {store} *");
+            }
+            command!(self, "deliver {}", pick(&mut self.rng, &[1, 1, 2]));
+            for _ in 0..pick(&mut self.rng, &[0, 0, 1, 2]) {
+                match self.rng.below(3) {
+                    0 if self.mix.moves.has(Move::Repeat) => self.repeat(store),
+                    _ => self.request_to(store),
+                }
+            }
+            if turn + 1 < turns {
+                command!(self, "turn {store} 1");
             }
         }
         command!(self, "quick {store}");
