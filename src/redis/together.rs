@@ -1,10 +1,10 @@
 //! The commands of a pipeline that run at once.
 //!
 //! Invariant: commands on one key take effect in their order. That holds for reads too: two of them could go to
-//! different replicas, and the second would miss a write that the first has seen. So a read waits for another one of
-//! its key, unless it is the same command. Then both get one reply.
+//! different replicas, and the second would miss a write that the first has seen. So a read waits for an earlier one of
+//! its key, while those of other keys go on. Equal reads get one reply.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -12,37 +12,50 @@ use futures_util::future::join_all;
 use super::{
     execute::{Batch, KEYS_AT_ONCE},
     name::Name,
+    on_key::OnKey,
     parse::OnKeys,
     resp::Reply,
 };
 use crate::{env::Env, probe::probe};
 
-/// Commands of which none has to wait for another.
+/// Commands of which none writes a key of another.
 #[derive(Default)]
 pub(super) struct Together {
     commands: Vec<(Name, OnKeys)>,
-    /// For each key the place of the first command on it.
-    places: BTreeMap<Bytes, usize>,
+    read: BTreeSet<Bytes>,
+    written: BTreeSet<Bytes>,
+}
+
+/// When a command runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Start {
+    /// After the commands of so many waves.
+    Wave(usize),
+    /// Never: it gets the reply of the equal command at this place.
+    Like(usize),
 }
 
 impl Together {
     /// Whether a further command may run with these.
-    pub fn may_take(&self, command: &OnKeys) -> bool {
-        let (keys, _) = command;
-        let Some(place) = keys.iter().find_map(|(key, _)| self.places.get(key)) else { return true };
-        keys.iter().all(|(_, on_key)| on_key.is_read()) && self.commands[*place].1 == *command
+    pub fn may_take(&self, (keys, _): &OnKeys) -> bool {
+        let waits = |(key, command): &(Bytes, OnKey)| {
+            self.written.contains(key) || !command.is_read() && self.read.contains(key)
+        };
+        !keys.iter().any(waits)
     }
 
     pub fn add(&mut self, name: Name, command: OnKeys) {
-        for (key, _) in &command.0 {
-            self.places.entry(key.clone()).or_insert(self.commands.len());
+        for (key, command) in &command.0 {
+            let keys = if command.is_read() { &mut self.read } else { &mut self.written };
+            keys.insert(key.clone());
         }
         self.commands.push((name, command));
     }
 
     /// For a planted bug: later commands do not wait for these.
     pub fn forget_keys(&mut self) {
-        self.places.clear();
+        self.read.clear();
+        self.written.clear();
     }
 
     /// Runs the commands, and writes their replies.
@@ -53,7 +66,7 @@ impl Together {
             probe!(some.len() > 1, "commands of a pipeline run at once");
             let replies = match some {
                 [(_, command)] => vec![run_one(command.clone(), batch).await],
-                some => run_at_once(some, batch).await,
+                some => run_in_waves(some, batch).await,
             };
             for ((name, _), reply) in some.iter().zip(&replies) {
                 name.probe(reply);
@@ -68,23 +81,42 @@ async fn run_one<E: Env>((keys, combine): OnKeys, batch: &Batch<E>) -> Reply {
     batch.on_keys(&keys, combine).await.unwrap_or_else(|failure| batch.error(&failure))
 }
 
-/// Runs the first of equal commands, and gives its reply to the others.
-async fn run_at_once<E: Env>(commands: &[(Name, OnKeys)], batch: &Batch<E>) -> Vec<Reply> {
-    let (mut earlier_ones, mut firsts) = (Vec::new(), Vec::new());
-    for (place, (_, command)) in commands.iter().enumerate() {
-        let earlier = commands[..place].iter().position(|(_, other)| other == command);
-        firsts.extend(earlier.is_none().then(|| run_one(command.clone(), batch)));
-        earlier_ones.push(earlier);
+async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], batch: &Batch<E>) -> Vec<Reply> {
+    let starts = starts(commands);
+    let mut replies = vec![Reply::Nil; commands.len()];
+    for wave in 0.. {
+        let places: Vec<_> = (0..commands.len()).filter(|place| starts[*place] == Start::Wave(wave)).collect();
+        if places.is_empty() {
+            break;
+        }
+        let running: Vec<_> = places.iter().map(|place| run_one(commands[*place].1.clone(), batch)).collect();
+        places.into_iter().zip(join_all(running).await).for_each(|(place, reply)| replies[place] = reply);
     }
-    let mut firsts = join_all(firsts).await.into_iter();
-    let mut replies: Vec<Reply> = Vec::with_capacity(commands.len());
-    for earlier in earlier_ones {
-        replies.push(match earlier {
-            Some(place) => batch.hold(replies[place].clone(), true).unwrap_or_else(|failure| batch.error(&failure)),
-            None => firsts.next().expect("each first command has run"),
-        });
+    for (place, start) in starts.into_iter().enumerate() {
+        if let Start::Like(first) = start {
+            replies[place] = batch.hold(replies[first].clone(), true).unwrap_or_else(|failure| batch.error(&failure));
+        }
     }
     replies
+}
+
+fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
+    // For each key the place and the wave of the last read of it.
+    let mut last: BTreeMap<&Bytes, (usize, usize)> = BTreeMap::new();
+    let mut starts = Vec::with_capacity(commands.len());
+    for (place, (_, command)) in commands.iter().enumerate() {
+        let keys = || command.0.iter().filter(|(_, on_key)| on_key.is_read()).map(|(key, _)| key);
+        let latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
+        let start = match latest {
+            Some((before, _)) if commands[before].1 == *command => Start::Like(before),
+            latest => Start::Wave(latest.map_or(0, |(_, wave)| wave + 1)),
+        };
+        if let Start::Wave(wave) = start {
+            last.extend(keys().map(|key| (key, (place, wave))));
+        }
+        starts.push(start);
+    }
+    starts
 }
 
 /// How many of the next commands run at once: at least one, and no more keys than a connection may work on.
@@ -112,13 +144,17 @@ mod tests {
     }
 
     #[test]
-    fn a_command_waits_for_every_other_one_on_its_key() {
+    fn a_command_waits_for_the_earlier_ones_on_its_key_and_for_no_others() {
         let mut together = Together::default();
-        for (name, on_keys) in ["GET a", "INCR b", "GET a"].map(command) {
+        let texts = ["GET a", "TTL a", "GET b", "TTL b", "TTL b", "INCR c", "MGET a d", "GET d", "MGET a d", "GET b"];
+        for (name, on_keys) in texts.map(command) {
             assert!(together.may_take(&on_keys));
             together.add(name, on_keys);
         }
-        for text in ["STRLEN a", "MGET a", "MGET c a", "SET a 1", "INCR b", "GET b"] {
+        let mut expected = [0, 1, 0, 1, 1, 0, 2, 3, 4, 2].map(Start::Wave);
+        expected[4] = Start::Like(3);
+        assert_eq!(starts(&together.commands), expected);
+        for text in ["SET a 1", "INCR c", "GET c", "MGET e c"] {
             assert!(!together.may_take(&command(text).1), "{text}");
         }
     }
