@@ -146,8 +146,8 @@ impl<E: Env> Node<E> {
             // The order is repeated: a leader may find no follower that has answered lately, a transfer may fail, and
             // Prophet may give this node another leadership.
             while self.leads_prophet_with_others() || self.parts.router.leads_with_others().await {
-                self.parts.inboxes.to_prophet(prophet::Input::HandOver);
-                self.parts.inboxes.to_store(store::Input::HandOver);
+                self.parts.inboxes.to_prophet(prophet::Input::KeepHandingOver);
+                self.parts.inboxes.to_store(store::Input::KeepHandingOver);
                 self.parts.env.sleep(POLL).await;
             }
         };

@@ -56,6 +56,8 @@ pub enum Input {
     CalledFrom(ClusterId),
     /// The node stops: transfer the leadership.
     HandOver,
+    /// The node still leads while it stops: try again if no transfer is under way, twice at most.
+    KeepHandingOver,
 }
 
 impl Input {

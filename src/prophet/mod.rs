@@ -175,7 +175,8 @@ impl Prophet {
             Input::Called { from, is_passed_on } => self.called(from, is_passed_on),
             Input::Removed(replica) => self.removed_from_group(replica),
             Input::CalledFrom(other) => self.called_from(other),
-            Input::HandOver => _ = self.group.keep_handing_over(),
+            Input::HandOver => self.group.hand_over(),
+            Input::KeepHandingOver => _ = self.group.keep_handing_over(),
         }
         self.notice_leadership();
     }

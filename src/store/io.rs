@@ -72,6 +72,8 @@ pub enum Input {
     },
     /// The node stops: transfer all leaderships.
     HandOver,
+    /// The node still leads while it stops: try again where no transfer is under way, twice at most for a replica.
+    KeepHandingOver,
 }
 
 impl Input {

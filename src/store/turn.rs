@@ -44,8 +44,12 @@ impl Store {
             // Voters whose leader was there ask for votes at once, instead of after an election time-out.
             Input::Gone(store) => self.with_each_active_group(|group| group.leader_is_gone(store)),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
-            Input::HandOver if planted(Bug::KeepLeaderships) => {}
-            Input::HandOver => self.with_each_active_group(|group| group.keep_handing_over()),
+            Input::HandOver => self.with_each_active_group(|group| {
+                group.hand_over();
+                true
+            }),
+            Input::KeepHandingOver if planted(Bug::KeepLeaderships) => {}
+            Input::KeepHandingOver => self.with_each_active_group(|group| group.keep_handing_over()),
         }
     }
 
