@@ -17,7 +17,7 @@ pub struct Explore {
     #[arg(long, default_value_t = 0)]
     seed: u64,
     /// After how many CPU minutes to stop, all jobs together
-    #[arg(long, default_value_t = 5.0)]
+    #[arg(long, default_value_t = 5.0, value_parser = minutes)]
     minutes: f64,
     /// Stop after so many schedules instead, rounded up to a multiple of 50
     #[arg(long, conflicts_with = "minutes")]
@@ -46,6 +46,11 @@ pub struct Story {
     /// A bug to plant; needs --features planted
     #[arg(long)]
     bug: Option<String>,
+}
+
+fn minutes(text: &str) -> Result<f64, String> {
+    let minutes = text.parse().ok().filter(|minutes: &f64| minutes.is_finite() && *minutes >= 0.0);
+    minutes.ok_or_else(|| "a number of minutes is valid, such as 5 or 0.5".into())
 }
 
 fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
@@ -96,6 +101,9 @@ pub fn story(arguments: &Story) -> Result<bool, String> {
     let file = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
     plant(bug(arguments.bug.as_deref())?);
     let (output, verdict) = story::run(&file);
+    if let Some(mistake) = verdict.mistake {
+        return Err(format!("{}: {}", path.display(), mistake.escape_debug()));
+    }
     print!("{output}");
     Ok(verdict.violations.is_empty() && !verdict.is_undecided)
 }

@@ -50,6 +50,14 @@ impl<'a> Words<'a> {
     }
 }
 
+/// The words of a panic without its place, if a wrong command has caused it and not a store.
+pub(super) fn mistake(panic: &str) -> Option<&str> {
+    const MISTAKES: [&str; 6] =
+        ["no such ", " is missing", " is no number", "there is no store", "needs `check`", "takes a number"];
+    let (why, place) = panic.lines().next()?.rsplit_once(" (")?;
+    (place.contains("src/story/") && MISTAKES.iter().any(|words| why.contains(words))).then_some(why)
+}
+
 fn kind(word: &str) -> Kind {
     word.parse().unwrap_or_else(|_| panic!("no such kind of message: {word}"))
 }
@@ -62,7 +70,7 @@ impl Cluster {
             return;
         }
         let is_known = self.set_up(&words) || self.drive(&words) || self.disturb(&words) || self.request(&words);
-        assert!(is_known, "no such command: {line}");
+        assert!(is_known, "no such command, or not with these words: {line}");
     }
 
     /// The commands that make the cluster, stand for Prophet, or show something. False for all others.

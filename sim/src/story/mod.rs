@@ -73,18 +73,24 @@ pub struct Verdict {
     pub is_undecided: bool,
     /// The sequences of facts that occurred.
     pub reached: Reached,
+    /// The line of the story that is no command, and why. Then nothing was judged.
+    pub mistake: Option<String>,
 }
 
 /// Runs the commands of a story's file. Gives the file with the output of this build, and the verdict.
 pub fn run(file: &str) -> (String, Verdict) {
+    let file = file.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
     let script = file.split(DIVIDER).next().unwrap_or_default().trim_end();
     let mut cluster = Cluster::with_output();
-    for line in script.lines() {
+    let mut mistake = None;
+    for (number, line) in (1..).zip(script.lines()) {
         cluster.write_line(|| format!("> {line}"));
         cluster.try_command(line);
+        mistake = mistake.or_else(|| Some(format!("line {number}: {}", commands::mistake(cluster.panic.as_ref()?)?)));
     }
+    let mistake = mistake.or_else(|| cluster.nodes.is_empty().then(|| "it has no command `stores N`".into()));
     let mut output = cluster.take_output();
-    let verdict = cluster.verdict();
+    let verdict = Verdict { mistake, ..cluster.verdict() };
     output.extend(verdict.violations.iter().map(|violation| format!("{violation}\n")));
     (format!("{script}{DIVIDER}{output}"), verdict)
 }
@@ -132,6 +138,23 @@ impl Cluster {
         if let Some(output) = &mut self.output {
             output.push_str(&line());
             output.push('\n');
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::run;
+
+    #[test]
+    fn a_story_may_be_saved_on_windows_and_a_wrong_line_is_named() {
+        let story = "stores 1\nshard 1\ntick 20 1\n---\nold output\n";
+        let (output, verdict) = run(story);
+        assert!(output.contains("leads term") && verdict.mistake.is_none(), "{output}");
+        assert_eq!(run(&format!("\u{feff}{}", story.replace('\n', "\r\n"))).0, output);
+        for (wrong, why) in [("stores 1\nfrob", "line 2: no such command"), ("stores x", "line 1: "), ("", "stores N")]
+        {
+            assert!(run(wrong).1.mistake.is_some_and(|mistake| mistake.contains(why)), "{wrong}");
         }
     }
 }
