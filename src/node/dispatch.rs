@@ -84,16 +84,17 @@ impl<E: Env> Dispatcher<E> {
 
     /// Reports to the store what happened to a raft connection.
     fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
-        if channel == Channel::Raft
-            && let Some(store) = self.store_at(address)
-        {
-            self.parts.inboxes.to_store(input(store));
+        if channel == Channel::Raft {
+            for store in self.stores_at(address) {
+                self.parts.inboxes.to_store(input(store));
+            }
         }
     }
 
-    fn store_at(&self, raft_address: &str) -> Option<StoreId> {
+    /// A node that lost its data folder has a new store at the address of its old one.
+    fn stores_at(&self, raft_address: &str) -> Vec<StoreId> {
         let address_book = self.parts.address_book.lock().expect("no holder panics");
-        address_book.stores.values().find(|store| store.raft_address == raft_address).map(|store| store.id)
+        address_book.stores.values().filter(|store| store.raft_address == raft_address).map(|store| store.id).collect()
     }
 
     /// The name of a node with a store, for logs.
