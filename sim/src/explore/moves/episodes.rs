@@ -105,6 +105,11 @@ impl Player {
             }
             self.travel(if is_reported { "run 4" } else { "run 25" });
         }
+        // A long absence outlasts the log.
+        if self.rng.chance(0.3) {
+            let leader = self.leader(key);
+            command!(self, "compact {leader} {}", pick(&mut self.rng, &[10, 18, 28]));
+        }
         for _ in 0..self.rng.between(1, 3) {
             self.focus = self.any_store();
             let next = pick(&mut self.rng, &[Move::Writes, Move::Writes, Move::Split, Move::Relocate, Move::Run]);
