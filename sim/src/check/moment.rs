@@ -27,6 +27,8 @@ pub enum Moment {
     Promoted,
     /// The first replica has applied a membership change that removes a voter.
     Removed,
+    /// A replica has put a later part of a snapshot aside. Such a snapshot takes several turns to install.
+    ReceivingMore,
 }
 
 impl Moment {
@@ -36,6 +38,7 @@ impl Moment {
         match fact {
             Fact::SplitProposed { .. } => Some(Moment::Proposed),
             Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),
+            Fact::Staged { .. } => Some(Moment::ReceivingMore),
             Fact::Installing { .. } => Some(Moment::Installing),
             Fact::Voting { .. } => Some(Moment::Voting),
             Fact::Transferring { .. } => Some(Moment::Transferring),
@@ -60,6 +63,7 @@ impl fmt::Display for Moment {
             Moment::Proposed => "a split is proposed",
             Moment::Applied => "a split is applied",
             Moment::Receiving => "a snapshot begins to arrive",
+            Moment::ReceivingMore => "a later part of a snapshot arrives",
             Moment::Installing => "a snapshot begins to replace data",
             Moment::Voting => "a vote is being written",
             Moment::Transferring => "a leader begins to hand over",

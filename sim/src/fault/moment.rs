@@ -83,6 +83,12 @@ impl AtMoment {
         AtMoment { moment: Moment::Transferring, delay: draw_soon(rng, 5), victim: None, harm, lasts }
     }
 
+    /// The next disk operations stage the other chunks, and then install the rows slice by slice.
+    fn draw_at_chunk(rng: &mut Rng, lasts: Duration) -> Self {
+        let harm = Harm::ArmedCrash(rng.between(1, 12));
+        AtMoment { moment: Moment::ReceivingMore, delay: Duration::ZERO, victim: None, harm, lasts }
+    }
+
     /// A commit has a record, its sync, and the head of the journal. Later operations belong to the next one.
     fn draw_at_vote(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = Harm::ArmedCrash(rng.between(1, 4));
@@ -91,13 +97,14 @@ impl AtMoment {
 }
 
 impl FaultType for AtMoment {
-    const NAMES: &'static [&'static str] = &["at-moment", "at-vote", "at-transfer"];
+    const NAMES: &'static [&'static str] = &["at-moment", "at-vote", "at-transfer", "at-chunk"];
     const WAITS: bool = true;
 
     fn name(&self) -> &'static str {
         match self.moment {
             Moment::Voting => "at-vote",
             Moment::Transferring => "at-transfer",
+            Moment::ReceivingMore => "at-chunk",
             _ => "at-moment",
         }
     }
@@ -106,6 +113,7 @@ impl FaultType for AtMoment {
         match name {
             "at-vote" => AtMoment::draw_at_vote(rng, down),
             "at-transfer" => AtMoment::draw_at_transfer(rng, lasts),
+            "at-chunk" => AtMoment::draw_at_chunk(rng, down),
             _ => AtMoment::draw_any(knobs, rng),
         }
     }

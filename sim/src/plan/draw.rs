@@ -12,6 +12,9 @@ use crate::{
     target::Target,
 };
 
+/// The time without other faults before a damage.
+const CALM: Duration = Duration::from_secs(6);
+
 impl Plan {
     /// The plan of the knobs' seed for a run of `length`, with the faults of `profile`.
     pub fn draw(knobs: &Knobs, length: Duration, profile: &Profile) -> Self {
@@ -43,6 +46,7 @@ impl Plan {
         }
         plan.keep_majorities();
         plan.keep_replicas(knobs);
+        plan.make_calm_before_damage();
         plan
     }
 
@@ -97,6 +101,17 @@ impl Plan {
             Fault::Configure(change) => change.replicas().is_none_or(|replicas| bearable.contains(&replicas)),
             _ => true,
         });
+    }
+
+    /// Damage waits for a fully replicated cluster, which it would hardly ever find among other faults. So those just
+    /// before the last damage are left out.
+    fn make_calm_before_damage(&mut self) {
+        let is_damage = |fault: &Fault| matches!(fault, Fault::Damage(_) | Fault::BitFlip(_));
+        let Some(last) = self.faults.iter().rfind(|timed| is_damage(&timed.fault)).map(|timed| timed.at) else {
+            return;
+        };
+        let (from, until) = (last.saturating_sub(CALM), last + CALM / 2);
+        self.faults.retain(|Timed { at, fault }| is_damage(fault) || *at + fault.lasts() < from || *at > until);
     }
 
     /// Leaves the faults of `kind` out where there is one of the others.
