@@ -68,7 +68,7 @@ impl Cluster {
             }
             "compact" => {
                 for i in 0..words.number(2) {
-                    self.ask(words.number(1), set("x", &i.to_string()));
+                    self.ask(words.number(1), set(words.get(3).unwrap_or("x"), &i.to_string()));
                     self.deliver(WAVES_MAX, &[]);
                 }
             }

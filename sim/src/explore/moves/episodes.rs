@@ -58,22 +58,31 @@ impl Player {
         self.cluster().held().iter().any(|message| message.to == Some(store))
     }
 
-    /// The store goes on turn by turn. Its late messages arrive just after a turn that has reached a probe.
+    /// The store goes on turn by turn. Its late messages arrive together with a rare message, or just after a turn that
+    /// has reached a probe.
     fn ambush(&mut self, store: u64) {
+        let others = self.layout.stores.iter().filter(|other| **other != store);
+        let others: String = others.map(|other| format!(" {other}")).collect();
+        // Without a preference the first rare message would nearly always be the one.
+        let awaited: Vec<_> = rare_kinds().into_iter().filter(|_| self.rng.chance(0.7)).collect();
+        let is_awaited =
+            |message: &Filter| message.to == Some(store) && message.kind.is_some_and(|kind| awaited.contains(&kind));
+        let chance_at_probe = pick(&mut self.rng, &[0.0, 0.0, 0.4]);
         command!(self, "slow {store}");
         for _ in 0..AMBUSH_TURNS_MAX {
-            let others = self.layout.stores.iter().filter(|other| **other != store).map(|other| format!(" {other}"));
-            let others: String = others.collect();
-            if self.cluster().moving().is_empty() {
-                command!(self, "tick 1{others}");
-            }
-            command!(self, "deliver 1");
-            command!(self, "turn {store} 1");
-            if self.schedule.has_just_reached_a_probe() && self.rng.chance(0.5) {
+            let moving = self.cluster().moving();
+            let is_time = moving.iter().any(is_awaited) && self.rng.chance(0.6)
+                || self.schedule.has_just_reached_a_probe() && self.rng.chance(chance_at_probe);
+            if is_time {
                 command!(self, "release * {store} *");
                 command!(self, "deliver 1");
                 break;
             }
+            if moving.is_empty() {
+                command!(self, "tick 1{others}");
+            }
+            command!(self, "deliver 1");
+            command!(self, "turn {store} 1");
         }
         command!(self, "quick {store}");
     }
@@ -86,12 +95,29 @@ impl Player {
             } else {
                 self.request()
             }
-            command!(self, "deliver {}", self.rng.below(5));
+            if self.rng.chance(0.5) {
+                self.delay_rare_answer(store);
+            } else {
+                command!(self, "deliver {}", self.rng.below(5));
+            }
         }
         for filter in [Filter::to(store), Filter { from: Some(store), ..Filter::default() }] {
             if self.cluster().moving().iter().any(|message| filter.covers(*message)) && self.rng.chance(0.6) {
                 command!(self, "delay {filter}");
             }
+        }
+    }
+
+    /// Messages travel until a rare one is on its way to the store, and that one comes much later.
+    fn delay_rare_answer(&mut self, store: u64) {
+        let rare = rare_kinds();
+        for _ in 0..5 {
+            let mut moving = self.cluster().moving();
+            moving.retain(|message| message.to == Some(store) && message.kind.is_some_and(|kind| rare.contains(&kind)));
+            if let Some(message) = any(&mut self.rng, &moving) {
+                return command!(self, "delay {message}");
+            }
+            command!(self, "deliver 1");
         }
     }
 
@@ -106,9 +132,9 @@ impl Player {
             self.travel(if is_reported { "run 4" } else { "run 25" });
         }
         // A long absence outlasts the log.
-        if self.rng.chance(0.3) {
+        if self.rng.chance(0.4) {
             let leader = self.leader(key);
-            command!(self, "compact {leader} {}", pick(&mut self.rng, &[10, 18, 28]));
+            command!(self, "compact {leader} {} {key}", pick(&mut self.rng, &[10, 18, 28]));
         }
         for _ in 0..self.rng.between(1, 3) {
             self.focus = self.any_store();
