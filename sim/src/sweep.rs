@@ -28,6 +28,9 @@ const SEEDS_TO_JUDGE: u64 = 100;
 /// From how many ordinary seeds on every probe must have been reached. The rarest come in one seed of a hundred.
 const SEEDS_TO_REACH_ALL: u64 = 500;
 
+/// The probes that need two messages in one turn. The explorer reaches them, and seeds need not.
+const LEFT_TO_THE_EXPLORER: [&str; 1] = ["a confirmed read waits while a snapshot is installed"];
+
 /// How often a sweep without a terminal prints its progress.
 const LINE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -142,7 +145,12 @@ impl Sums {
         if is_ordinary && self.seeds >= SEEDS_TO_REACH_ALL {
             let never =
                 |Probe { situation, file, line }| format!("no seed reached this probe: {situation} ({file}:{line})");
-            complaints.extend(self.unreached().into_iter().map(never));
+            complaints.extend(
+                self.unreached()
+                    .into_iter()
+                    .filter(|probe| !LEFT_TO_THE_EXPLORER.contains(&probe.situation))
+                    .map(never),
+            );
         }
         let (done, all) = self.counters.operations();
         if done * 2 < all {

@@ -23,7 +23,7 @@ use crate::{
     },
     cluster::{
         Cluster,
-        call::{Call, encoded},
+        call::{Call, Called, encoded},
         probe,
     },
     env::KillKind,
@@ -87,6 +87,8 @@ struct Disaster {
     values: [Register<Option<String>>; 2],
     /// The witness has every write that was acknowledged by this time.
     kept_until: Duration,
+    /// The highest version that a read of the first key has shown.
+    version: Option<u64>,
 }
 
 impl FaultType for LoseMajority {
@@ -133,6 +135,7 @@ impl FaultType for LoseMajority {
             behind.inspect(|node| procedure.world.restart(*node));
             disaster.recover(&mut procedure, &lost).await;
             disaster.read_witness(&procedure).await;
+            disaster.write_witness(&mut procedure).await;
         });
         Injected::Yes
     }
@@ -142,7 +145,8 @@ impl Disaster {
     /// Waits until the cluster stands, and makes the witness.
     async fn prepare(world: &World) -> Disaster {
         let values = [Register::new(None), Register::new(None)];
-        let mut disaster = Disaster { world: world.clone(), stores: Vec::new(), values, kept_until: Duration::ZERO };
+        let mut disaster =
+            Disaster { world: world.clone(), stores: Vec::new(), values, kept_until: Duration::ZERO, version: None };
         while disaster.stores.len() < world.knobs().nodes {
             match store_of(world, disaster.stores.len()).await {
                 Some(store) => disaster.stores.push(store),
@@ -180,6 +184,8 @@ impl Disaster {
                 return false;
             }
         }
+        let read = read_first_key().to_any(&self.world, self.world.now().as_millis() as u64).await;
+        self.version = self.version.max(version(&read));
         true
     }
 
@@ -386,6 +392,27 @@ impl Disaster {
             }
         }
     }
+
+    /// A version only grows, also past the versions of writes that were lost.
+    async fn write_witness(&self, procedure: &mut Procedure) {
+        let Some(before) = self.version else { return };
+        let is_done = |called: &Called| called.status() == Some(200);
+        procedure.insist(&Call::post("/set", json!({ "key": KEYS[0], "value": "recovered" })), is_done).await;
+        let read = procedure.insist(&read_first_key(), is_done).await;
+        if let Some(after) = version(&read).filter(|after| *after <= before) {
+            let message = format!("{} had version {before}, and a write after the recovery got {after}", KEYS[0]);
+            self.world.record().violation(Invariant::Keys, self.world.now(), message);
+        }
+    }
+}
+
+fn read_first_key() -> Call {
+    Call::get(format!("/get?key={}", encoded(KEYS[0])))
+}
+
+/// The version in the answer to a read. A cluster with older builds shows none.
+fn version(called: &Called) -> Option<u64> {
+    called.0.as_ref().ok()?.version()
 }
 
 fn is_witness(shard: &Shard) -> bool {
