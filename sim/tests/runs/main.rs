@@ -21,3 +21,7 @@ mod splits;
 mod support;
 mod upgrades;
 mod workloads;
+
+/// With the system's allocator a run spends a sixth of its time there.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
