@@ -239,6 +239,9 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
     })
 }
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Seen to fail when a sync that failed is tried again and believed, and when the journal begins anew before a
 /// checkpoint is durable.
 #[test]

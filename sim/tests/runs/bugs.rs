@@ -30,7 +30,6 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::AskTooSoon => links::reads_on_a_leader_that_has_committed_nothing,
         Bug::LoseVoteOnSplit => splits::leaders_die_while_their_shards_split,
         Bug::DropRangeCheck | Bug::EndAtEmptyPage | Bug::PanicOverScan => splits::stale_routes_everywhere,
-        Bug::CountSplitKey => splits::shards_split_while_a_follower_is_away,
         Bug::HonourAnyDestroy | Bug::ComeBack => moves::removed_replicas_are_gone_whatever_they_heard,
         Bug::ReadAfterRemoval => moves::leaders_are_removed,
         Bug::LingeringLearner => moves::a_learner_is_removed_while_it_is_away,
@@ -50,6 +49,8 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision => return None,
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
+        // The explorer finds this, see `explorer.rs`.
+        Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.
         Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             return None;

@@ -29,11 +29,12 @@ fn schedules_pass_and_do_not_depend_on_the_jobs() {
     assert_eq!(one, two);
 }
 
-/// A wrong read, a broken invariant of the observer, a wrong version, a copy that acts again, and a replica that stays.
+/// A wrong read, a broken invariant of the observer, a wrong version, a copy that acts again, a replica that stays,
+/// and wrong sums after a split.
 #[test]
 fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {
-    for bug in [Bug::ReadWithoutQuorum, Bug::ForgetVote, Bug::LoseRevision, Bug::ForgetWriteIds, Bug::LingeringLearner]
-    {
+    use Bug::*;
+    for bug in [ReadWithoutQuorum, ForgetVote, LoseRevision, ForgetWriteIds, LingeringLearner, CountSplitKey] {
         let failure = search(Some(bug), 2, 5000).1.unwrap_or_else(|| panic!("{} is not found", bug.name()));
         assert!(may_break(bug, failure.violation.invariant), "{}: {}", bug.name(), failure.violation);
         let file = shrink(&failure, Some(bug));

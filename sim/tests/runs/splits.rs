@@ -48,7 +48,7 @@ pub fn leaders_die_while_their_shards_split() {
 /// shards and unknown child shards reach them as entries and as snapshots, in any order. Aims at consistent ranges and
 /// members, identical replicas. Seen to fail when a replica is created where another one still holds its keys.
 #[test]
-pub fn shards_split_while_a_follower_is_away() {
+fn shards_split_while_a_follower_is_away() {
     for seed in [36, 136] {
         let knobs = Knobs { compact_threshold: 4, ..patient(splitting(seed)) };
         let links = Links { late: 0.3, late_by: millis(200), ..knobs.links };
