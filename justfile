@@ -124,7 +124,7 @@ down:
 story:
     bash docker/story.sh
 
-# The verdict on this commit, as CI gives it: 20 minutes at the most
+# The verdict on this commit, as CI gives it: 25 minutes at the most
 ci:
     bash .ci/run
 

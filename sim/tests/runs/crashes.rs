@@ -41,7 +41,7 @@ pub fn leader_killed_with_proposals_in_flight() {
 /// A node loses power between any two of its disk operations, votes and appends among them. Aims at durability and
 /// election safety. Seen to fail with the planted bug `skip-sync`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn power_lost_inside_disk_operations() {
     let crash = |n| ArmedCrash { node: Target::Node(n as usize % 4), operation: 1 + n as u64 * 7, down: millis(400) };
     must_hold(busy(2), repeated(secs(6), millis(1500), 15, crash), "armed-crash", 8);
@@ -131,7 +131,7 @@ pub fn all_nodes_lose_power_at_once() {
 /// Nodes are restarted one after the other, sooner than any of them has caught up. Aims at identical replicas. Seen to
 /// fail with the planted bug `apply-twice-after-restart`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn rolling_restarts() {
     let restart = |n| Restart { node: Target::Node(n as usize % 5), down: millis(150) };
     must_hold(splitting(7), repeated(secs(6), millis(500), 50, restart), "restart", 40);
@@ -172,7 +172,7 @@ pub fn leader_cut_off_with_clients_on_its_side() {
 /// A majority and a minority, clients on both. Aims at linearizability. Seen to fail with the planted bug
 /// `read-without-quorum`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn majority_and_minority_with_clients_on_both() {
     for seed in [10, 110, 210] {
         let split = |n| Split { side: vec![n as usize % 4, (n as usize + 1) % 4], lasts: secs(3) };
@@ -185,7 +185,7 @@ pub fn majority_and_minority_with_clients_on_both() {
 /// checks its quorum nor counts its rounds (either is enough): followers then campaign only when they lose their
 /// connections to it, after six seconds, and every key must be served before that.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
     // The runs are identical until the fault, so in one of them the deaf node leads the shard.
     for node in 0..5 {
@@ -325,7 +325,7 @@ pub fn late_joiners_are_taken_in() {
 /// loses the connection to its leader campaigns at once, without a pre-vote; and when a follower wakes because it
 /// misses another follower, since its quiet leader sends no heartbeats.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn broken_connections_change_no_leader() {
     let (datagrams, streams) = (Transport::Datagrams, Transport::Streams);
     for (seed, transport) in [(53, datagrams), (153, streams), (156, streams), (161, streams)] {

@@ -70,7 +70,7 @@ pub fn one_clock_is_wrong() {
 /// A write or a sync fails once, at any place; the node stops at once, and what it had acknowledged is there. Aims at
 /// durability. Seen to fail when an error of a commit is passed over.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_sync_fails_once() {
     let error = |n: u32| DiskError {
         node: Target::Node(n as usize % 4),
@@ -86,7 +86,7 @@ pub fn a_sync_fails_once() {
 /// them. Aims at liveness. Seen to fail when it restarts only nodes that are down already (seed 1798400202505 of
 /// `disk`).
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn disks_err_as_all_is_healed() {
     let mut errors = 0;
     for n in 0..10 {
@@ -195,7 +195,7 @@ pub fn nodes_start_on_full_disks() {
 /// linearizability, durability, election safety. Seen to fail when blocks are read without their checksum, and when a
 /// journal that lacks what was durable is opened.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_bit_flips_at_rest() {
     let noticed = |part, seeds: std::ops::Range<u64>| -> u64 {
         let noticed = seeds.map(|seed| {
