@@ -262,7 +262,6 @@ impl<M: Machine> Group<M> {
                 command,
                 change,
             }));
-            probe!(is_change && !M::accepted(&reply), "a committed membership change is void");
             if is_change && M::accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.row.set_conf_state(&conf);
