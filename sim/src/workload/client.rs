@@ -85,6 +85,8 @@ pub(super) struct Client<G: Cluster> {
     connections: BTreeMap<usize, (Connection, Duration)>,
     /// The same, for the Redis protocol. The lock only lets a task hold `&self` while it waits: streams are not `Sync`.
     redis: Mutex<BTreeMap<usize, Used<G::Env>>>,
+    /// When the last request over HTTP had its connection, if it got one.
+    pub sent_at: Option<Duration>,
     /// The program that speaks with a store that is not MatrixKV.
     pub program: Option<Program>,
 }
@@ -122,6 +124,7 @@ impl<G: Cluster> Client<G> {
             clocks: FastClocks::default(),
             connections,
             redis: Mutex::default(),
+            sent_at: None,
             program: None,
         }
     }
@@ -266,16 +269,19 @@ impl<G: Cluster> Client<G> {
     ) -> Option<Result<Response<Bytes>, RequestError>> {
         let env = self.env.clone();
         let connection = self.connections.remove(&node).map(|(connection, _)| connection);
+        let mut sent_at = None;
         let answer = async {
             let mut connection = match connection {
                 Some(connection) => connection,
                 None => Connection::open(&env, &self.cluster.client_address(node)).await?,
             };
+            sent_at = Some(self.cluster.now());
             let answer = connection.exchange(method, path, headers, body).await?;
             Ok::<_, RequestError>((connection, answer))
         };
-        let answered = self.in_time(answer).await?;
-        Some(answered.map(|(connection, answer)| {
+        let answered = self.in_time(answer).await;
+        self.sent_at = sent_at;
+        Some(answered?.map(|(connection, answer)| {
             self.connections.insert(node, (connection, self.cluster.now()));
             answer
         }))

@@ -201,8 +201,8 @@ impl<G: Cluster> Lane<G> {
         let words = format!("{method} {path}{named} {}", show::bytes(&sent));
         let answer = self.client.request(self.node, method, &path, &headers, &sent).await;
         // A scan has the deadline for each of its shards.
-        if !path.starts_with("/scan") {
-            self.client.demand_in_time(self.node, asked, deadline, || words.clone());
+        if let Some(sent_at) = self.client.sent_at.filter(|_| !path.starts_with("/scan")) {
+            self.client.demand_in_time(self.node, sent_at, deadline, || words.clone());
         }
         let (answer, end) = match answer {
             Some(Ok(answer)) => {
