@@ -1,7 +1,7 @@
 //! The schedule explorer: a seeded search for bugs that need messages in one exact order. A schedule is a story (see
 //! [`crate::story`]) that is written while it runs: [`moves`] chooses each next command by the state of the stores.
-//! [`corpus`] keeps the beginnings that reached rare situations, and later schedules go on from them. [`shrink`] makes
-//! a short story of a failure.
+//! [`corpus`] keeps the beginnings that reached rare situations, and later schedules go on from them. [`shrink()`]
+//! makes a short story of a failure.
 //!
 //! Invariant: the schedules depend on the seed alone, and not on the number of jobs.
 
