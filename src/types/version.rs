@@ -29,8 +29,11 @@ impl ClusterVersion {
     /// Writes with an id, of which copies change nothing: `wire::Op::WriteOnce`.
     pub const WRITE_IDS: ClusterVersion = ClusterVersion(6);
 
+    /// Nodes report their troubles and their replicas to Prophet, and pass messages on for each other.
+    pub const REPORTS: ClusterVersion = ClusterVersion(7);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::WRITE_IDS;
+    pub const BUILD: ClusterVersion = ClusterVersion::REPORTS;
 }
 
 impl Default for ClusterVersion {
