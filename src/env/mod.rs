@@ -23,7 +23,8 @@ use tokio::{
 
 pub use disk::{Disk, File, Lock, SharedLock, Space};
 pub use network::{
-    Channel, Identity, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, Sender, SharedIdentity, Via,
+    Channel, Identity, LinkFailure, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, Sender, SharedIdentity,
+    Via,
 };
 
 pub use signal::{Raise, Signal};
@@ -84,6 +85,11 @@ pub trait Env: Clone + Send + Sync + 'static {
     /// Bytes of this process in RAM; zero if that is not known.
     fn memory(&self) -> u64 {
         0
+    }
+
+    /// The earliest end of a certificate in this node's chain, as time since 1970. `None` without TLS.
+    fn certificate_end(&self) -> Option<Duration> {
+        None
     }
 
     /// Takes a fact of a state machine. Only the simulator uses it.

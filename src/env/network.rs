@@ -1,8 +1,11 @@
 //! Envelopes between nodes, and what the network reports about them.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use crate::{
@@ -158,6 +161,24 @@ pub trait Network: Clone + Send + Sync + 'static {
 
     /// Sends `body` back to the sender of an envelope. It is lost if that connection is gone.
     fn reply(&self, via: &Via, body: Body);
+
+    /// The addresses that this node wants to reach and cannot, ordered by channel and address.
+    fn failures(&self) -> Vec<LinkFailure> {
+        Vec::new()
+    }
+}
+
+/// An address that a node has messages for, and no working connection to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkFailure {
+    /// The channel.
+    pub channel: Channel,
+    /// `host:port`.
+    pub address: String,
+    /// The cause of the last failed try, in words for administrators.
+    pub why: String,
+    /// The time since the first of the tries that failed in a row.
+    pub lasted: Duration,
 }
 
 /// A report of the network to the node.
