@@ -45,6 +45,9 @@ const REDIS: u16 = 7;
 /// A down-time that no run sees the end of.
 pub const LONG_DOWN_TIME: Duration = Duration::from_secs(1800);
 
+/// An interval between the heartbeats of a store that is longer than the shortest down-times.
+pub const RARE_HEARTBEAT: Duration = Duration::from_secs(3);
+
 /// `[limits] disk-reserve` of every node, where values are small.
 pub const DISK_RESERVE: u64 = 8 << 20;
 

@@ -230,6 +230,11 @@ impl Observer {
         self.lock().ranges.reported(shard, epoch).cloned()
     }
 
+    /// The node that has opened `replica` since its last start.
+    pub fn node_of(&self, shard: ShardId, replica: ReplicaId) -> Option<usize> {
+        self.lock().ranges.node_of(shard, replica)
+    }
+
     /// The replica that has won `term` in `shard`, if any has.
     pub fn winner(&self, shard: ShardId, term: u64) -> Option<ReplicaId> {
         self.lock().elections.winner(shard, term)

@@ -46,6 +46,11 @@ impl Progress {
         self.applied.retain(|(home, _), _| *home != node);
     }
 
+    /// Whether the replica of `shard` on `node` has data that it could serve.
+    pub fn has_data(&self, node: usize, shard: ShardId) -> bool {
+        self.applied.get(&(node, shard)).is_some_and(|applied| *applied > 0)
+    }
+
     /// Whether the replica of `shard` on `node` has every change that a client may have seen.
     pub fn has_all(&self, node: usize, shard: ShardId) -> bool {
         // A replica without data stands at index 0.

@@ -75,6 +75,11 @@ impl Ranges {
         members.map(|((node, _), replica)| (*node, *replica)).collect()
     }
 
+    /// The node that has opened `replica` since its last start.
+    pub(super) fn node_of(&self, shard: ShardId, replica: ReplicaId) -> Option<usize> {
+        self.living.iter().find(|(key, living)| (key.1, **living) == (shard, replica)).map(|((node, _), _)| *node)
+    }
+
     /// The newest descriptor of `shard`.
     pub(super) fn newest(&self, shard: ShardId) -> Option<&Shard> {
         self.newest.get(&shard)

@@ -2,6 +2,7 @@
 //! both in the same way.
 
 pub mod call;
+pub mod health;
 pub mod inspector;
 mod mistakes;
 pub mod probe;

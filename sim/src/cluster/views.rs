@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::{
     PATIENCE,
     call::{Call, Called},
+    health,
 };
 use crate::{
     check::settings::LIMITS,
@@ -67,7 +68,7 @@ fn number(value: &Value) -> Result<u64, String> {
 pub async fn look(world: &World, node: usize, path: &str) {
     let look = Look { world, node, began: world.now() };
     let call = Call::get(if path == "/explain" { look.explain_path() } else { path.to_owned() });
-    let called = call.to(world, node).await;
+    let called = if path == "/status" { health::ask(world, node, None).await } else { call.to(world, node).await };
     if let Err(why) = look.judge(path, &called) {
         world.misleads(format!("{why}: node{node} answers {call} with {called}"));
     }

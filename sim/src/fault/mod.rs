@@ -24,6 +24,7 @@ mod removal;
 mod rude_clients;
 mod settings;
 mod stranger;
+mod upkeep;
 
 use std::{fmt, time::Duration};
 
@@ -50,6 +51,7 @@ pub use self::{
     rude_clients::RudeClients,
     settings::Configure,
     stranger::{Stranger, Who},
+    upkeep::Upkeep,
 };
 pub(crate) use self::{links::check_links, moment::draw_soon, network::heal_links};
 use crate::{
@@ -308,7 +310,7 @@ faults! {
     ClockJump, ClockDrift, ClockFreeze,
     Damage, BitFlip, EmptyFolder, OldFolder,
     SplitAt, Move, Drain, Configure, RemoveMember, RemoveStore, LoseMajority,
-    AtMoment, Rush,
+    AtMoment, Rush, Upkeep,
     Stranger, BadFrames, RudeClients,
 }
 

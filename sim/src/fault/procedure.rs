@@ -54,6 +54,13 @@ impl Procedure {
         self.world.sleep(AGAIN).await;
     }
 
+    /// The next one of the nodes that run.
+    pub fn next_node(&mut self) -> Option<usize> {
+        let up = self.world.nodes_up();
+        self.requests += 1;
+        self.requests.checked_rem(up.len() as u64).map(|place| up[place as usize])
+    }
+
     /// Sends `call` to the next node.
     pub async fn send(&mut self, call: &Call) -> Called {
         self.requests += 1;

@@ -5,7 +5,7 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Knobs, pick, seeded_rng, sparse_pause};
+use super::{Knobs, LONG_DOWN_TIME, RARE_HEARTBEAT, pick, seeded_rng, sparse_pause};
 
 /// About how long an answer takes; a client pauses for half of its longest pause.
 pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
@@ -86,6 +86,11 @@ impl Knobs {
         // Minutes are cheap where shards are few and quiet.
         let is_cheap = self.shard_capacity > 1024 && self.quiet_after_ticks > 0;
         self.ages = is_cheap && self.has_redis() && !self.is_overloaded_on_purpose() && rng.chance(0.25);
+        // Heartbeats that are rarer than elections and restarts, as they are by default.
+        if rng.chance(0.12) {
+            self.store_heartbeat = RARE_HEARTBEAT;
+            (self.peer_down_time, self.store_down_time) = (LONG_DOWN_TIME, LONG_DOWN_TIME);
+        }
         // About one request in fifty writes a large value.
         let large_values = self.clients as f64 / (self.think_max / 2 + USUAL_ANSWER).as_secs_f64() / 50.0;
         self.large_value_bytes = self.large_value_bytes.min((LARGE_BYTES_MAX / large_values) as usize);

@@ -7,7 +7,7 @@ use matrixkv::types::Rng;
 
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
-    fault::{CONTACT_MARGIN, EMPTY_PATIENCE, Fault, Isolate, Kill, Kind, Pause, needs_no_link},
+    fault::{CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, Upkeep, needs_no_link},
     knobs::{Knobs, seeded_rng},
     target::Target,
 };
@@ -37,6 +37,7 @@ impl Plan {
             let lasts = plan.heal_at - until;
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
         }
+        plan.keep_health_in_reach();
         plan.drop_beside("old-folder", &["empty-folder"]);
         plan.make_quiet(knobs);
         if knobs.replicas < 3 {
@@ -73,6 +74,17 @@ impl Plan {
         let loss = self.faults.iter().find(|timed| timed.fault.loses_a_folder())?;
         let until = loss.at + EMPTY_PATIENCE + loss.fault.lasts() + knobs.founding_wait + CONTACT_MARGIN;
         Some(Quiet { from: loss.at, until })
+    }
+
+    /// An administrator who waits for a healthy cluster needs one that comes to be so. And the cluster can promise
+    /// nothing of a second voter that is lost while a disk is replaced.
+    fn keep_health_in_reach(&mut self) {
+        for kind in ["empty-folder", "old-folder", "bit-flip", "lose-majority", "remove-member"] {
+            self.drop_beside(kind, Upkeep::NAMES);
+        }
+        for kind in ["damage", "remove-replica", "new-ports"] {
+            self.drop_beside(kind, &["replace-disks"]);
+        }
     }
 
     /// With one replica damaged, or one node lost for good, no other voter may go before that was replaced.

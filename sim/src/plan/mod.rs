@@ -18,8 +18,9 @@
 //!   lost folders and damaged replicas, because the node may be lost for good;
 //! - at most one node of a drawn plan moves to other ports (`NewPorts`), since the configuration of those that run
 //!   names the old ones;
-//! - an administrator's procedures (`RemoveMember`, `RemoveStore`, `LoseMajority`) go on beside other faults and beyond
-//!   the healing, one at a time. They are not in a plan in which a node is lost or moves in another way;
+//! - an administrator's procedures (`RemoveMember`, `RemoveStore`, `LoseMajority`, `Upkeep`) go on beside other faults
+//!   and beyond the healing, one at a time. They are not in a plan in which a node is lost or moves in another
+//!   way;
 //! - `max-replicas` is not set below three in a plan that takes a voter away, or in which a minority fails;
 //! - before a minority fails for good, no voter was lost ([`Liveness`]);
 //! - a disk that fills up keeps enough space for writes that cannot be refused (half of the nodes' reserve);

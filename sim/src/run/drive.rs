@@ -6,6 +6,7 @@ use madsim::{task::spawn, time::sleep};
 
 use super::{
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults},
+    diagnosis::shorten_down_time,
     last_faults::lose_leaders,
 };
 use crate::{
@@ -67,6 +68,9 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     // In the other seeds the last faults meet shards that are awake.
     if reads_from.is_some() && seeded_rng(world.knobs().seed, "quiet at the end").chance(0.5) {
         demand_quiet(world).await;
+    }
+    if reads_from.is_some() {
+        shorten_down_time(world).await;
     }
     world.report_stores_down();
     world.record().observer.set_calm(None);

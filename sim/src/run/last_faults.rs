@@ -7,7 +7,7 @@ use futures_util::future::{join, select};
 use madsim::time::sleep;
 use matrixkv::types::ShardId;
 
-use super::course::read_all;
+use super::{course::read_all, diagnosis};
 use crate::{
     check::{Invariant, Leadership, converge, failover},
     cluster::{Cluster, probe},
@@ -96,11 +96,21 @@ impl Trial {
         }
         let led = self.begin();
         if !self.fault.passes() {
-            return self.demand_failover(led).await;
+            self.demand_failover(led).await?;
+            return self.demand_diagnosis().await;
         }
         let (judged, harmed) = (pin!(self.demand_failover(led)), pin!(self.send_old_messages(paused)));
         select(judged, harmed).await.factor_first().0?;
+        self.demand_diagnosis().await?;
         self.heal(paused).await
+    }
+
+    /// The others name the node, and one that is cut off is not ready.
+    async fn demand_diagnosis(&self) -> Result<(), String> {
+        let (world, node) = (&self.world, self.node);
+        let asked = (node + 1 + world.knobs().seed as usize % (world.knobs().nodes - 1)) % world.knobs().nodes;
+        diagnosis::demand_named(world, asked, node).await?;
+        if self.fault == LastFault::Isolate { diagnosis::demand_not_ready(world, node).await } else { Ok(()) }
     }
 
     /// The node hands its leaderships over, and answers the requests in flight.

@@ -1,0 +1,85 @@
+//! `GET /status` is true. "Healthy" means that any one node can be lost next, and "can stop" that this one can. Both
+//! are judged by the replicas that were out of service from the request to its answer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use matrixkv::types::{ReplicaId, ShardId};
+
+use super::{
+    call::{Call, Called},
+    views::elements,
+};
+use crate::{
+    knobs::Knobs,
+    world::{State, World},
+};
+
+/// The voters of a group at one moment.
+#[derive(PartialEq)]
+struct Voters {
+    /// The nodes of those that run and have data.
+    serving: Vec<usize>,
+    /// The others, each with the incarnation of its node if it has one.
+    missing: BTreeSet<(ReplicaId, Option<u64>)>,
+}
+
+impl Voters {
+    /// Whether most voters are in service without `node`, or without any one node.
+    fn can_spare(&self, node: Option<usize>) -> bool {
+        let lost = usize::from(node.is_none_or(|node| self.serving.contains(&node)));
+        2 * self.serving.len().saturating_sub(lost) > self.serving.len() + self.missing.len()
+    }
+}
+
+fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
+    let observer = &world.record().observer;
+    let groups = observer.descriptors().into_iter().map(|shard| {
+        let mut voters = Voters { serving: Vec::new(), missing: BTreeSet::new() };
+        for peer in shard.voters() {
+            let home = observer.node_of(shard.id, peer.replica);
+            let runs = |node: &usize| matches!(world.state(*node), State::Up | State::Stopping);
+            match home.filter(runs).filter(|node| world.truth().progress.has_data(*node, shard.id)) {
+                Some(node) => voters.serving.push(node),
+                None => _ = voters.missing.insert((peer.replica, home.map(|node| world.incarnation(node)))),
+            }
+        }
+        (shard.id, voters)
+    });
+    groups.collect()
+}
+
+/// Asks `node` for the status, and whether `to_stop` may stop. Judges the answer.
+pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
+    let question = to_stop.map_or_else(String::new, |node| format!("?can-stop={}", Knobs::host(node)));
+    let (call, before, began) = (Call::get(format!("/status{question}")), all_voters(world), world.now());
+    let called = call.to(world, node).await;
+    let (view, after) = (called.json(), all_voters(world));
+    // A cluster of older builds is judged by heartbeats, which are seconds old.
+    if called.status() != Some(200) || world.knobs().old_builds {
+        return called;
+    }
+    let unchanged = || before.iter().filter(|(shard, voters)| after.get(shard) == Some(voters));
+    let weakest = |node| unchanged().find(|(_, voters)| !voters.can_spare(node));
+    let is_redundant = view["healthy"] == true && view["replicas"].as_u64() >= Some(3);
+    let lie = (is_redundant.then(|| weakest(None)).flatten())
+        .or_else(|| (view["can-stop"]["yes"] == true).then(|| weakest(to_stop)).flatten());
+    if let Some((shard, Voters { serving, missing })) = lie {
+        let missing = missing.len();
+        world.misleads(format!(
+            "{shard} has voters in service on the nodes {serving:?} and misses {missing}, and node{node} answers {call} \
+             with {called}"
+        ));
+    }
+    let is_whole = world.truth().is_calm_since(began) && !world.lost_a_folder();
+    if let Some(problem) = troubles(&called).into_iter().find(|what| is_whole && !what.contains(" shards ")) {
+        world.misleads(format!("node{node} reports of a calm cluster that {problem}"));
+    }
+    called
+}
+
+/// The problems in an answer that are more than notices.
+pub fn troubles(called: &Called) -> Vec<String> {
+    let view = called.json();
+    let troubles = elements(&view["problems"]).iter().filter(|problem| problem["severity"] != "notice");
+    troubles.filter_map(|problem| problem["what"].as_str()).map(str::to_owned).collect()
+}

@@ -1,0 +1,126 @@
+//! An administrator restarts nodes or replaces their disks, one after the other, as docs/operations.md describes it. The
+//! cluster's own answers decide when the next node may go. Other faults go on meanwhile.
+
+use std::time::Duration;
+
+use matrixkv::types::Rng;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Breakable, Drawn, FaultType, Injected, Site, draw_node,
+    procedure::{LASTS, Procedure},
+};
+use crate::{
+    cluster::{Cluster, call::Call, health},
+    knobs::Knobs,
+    show, span,
+    world::World,
+};
+
+/// Nodes go one after the other, each as soon as the cluster says that it may.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Upkeep {
+    /// Which nodes, in this order.
+    pub nodes: Vec<usize>,
+    /// Whether each comes back with an empty folder.
+    #[serde(default)]
+    pub replaces_disks: bool,
+    /// Whether the administrator asks if the node can stop, and not if the cluster is healthy.
+    #[serde(default)]
+    pub asks_for_node: bool,
+    /// How long each is away.
+    #[serde(with = "span")]
+    pub down: Duration,
+}
+
+impl FaultType for Upkeep {
+    const NAMES: &'static [&'static str] = &["rolling-restart", "replace-disks"];
+    const WAITS: bool = true;
+    const TAKES_A_VOTER: bool = true;
+
+    fn name(&self) -> &'static str {
+        Self::NAMES[usize::from(self.replaces_disks)]
+    }
+
+    /// The shorter a node is away, the older are the heartbeats that call it alive.
+    fn draw(name: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let first = draw_node(knobs, rng);
+        let nodes = (first..first + knobs.nodes.min(3)).map(|node| node % knobs.nodes).collect();
+        Upkeep { nodes, replaces_disks: name == Self::NAMES[1], asks_for_node: rng.chance(0.5), down: down / 4 }
+    }
+
+    fn lasts(&self) -> Duration {
+        (LASTS + self.down) * self.nodes.len() as u32
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        self.nodes.clone()
+    }
+
+    fn words(&self) -> String {
+        show::nodes(&self.nodes)
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let (world, upkeep) = (&site.cluster, self.clone());
+        Procedure::wait_for_turn(world).await;
+        if world.fewest_replicas() < 3 || self.replaces_disks && world.knobs().old_builds {
+            return Injected::Skipped;
+        }
+        let what = if self.replaces_disks { "replaces the disks of" } else { "restarts" };
+        site.report(Duration::ZERO, &format!("an administrator {what} {}, one after the other", self.words()));
+        Procedure::begin(world, async move |mut procedure| {
+            for node in &upkeep.nodes {
+                procedure.wait_for_leave(upkeep.asks_for_node.then_some(*node)).await;
+                upkeep.take_down(&procedure, *node).await;
+                procedure.wait_until_ready(*node).await;
+            }
+        });
+        Injected::Yes
+    }
+}
+
+impl Upkeep {
+    async fn take_down(&self, procedure: &Procedure, node: usize) {
+        let world = &procedure.world;
+        let text = format!("{}: node{node} goes for {}", self.name(), show::time(self.down));
+        world.record().observer.fault(world.now(), self.down, text);
+        if self.replaces_disks {
+            procedure.wipe(node).await;
+        } else if world.ask_to_stop(node) {
+            world.wait_until_gone(node).await;
+        }
+        world.sleep(self.down).await;
+        world.restart(node);
+        world.record().count(if self.replaces_disks { "disks replaced" } else { "nodes restarted in turn" }, 1);
+    }
+}
+
+impl Procedure {
+    /// Waits until the cluster calls itself healthy, or says that `to_stop` can stop.
+    async fn wait_for_leave(&mut self, to_stop: Option<usize>) {
+        loop {
+            let Some(node) = self.next_node() else {
+                self.wait("waits for a node that runs".into()).await;
+                continue;
+            };
+            let called = health::ask(&self.world, node, to_stop).await;
+            let view = called.json();
+            if (if to_stop.is_some() { &view["can-stop"]["yes"] } else { &view["healthy"] }) == true {
+                return;
+            }
+            self.wait(format!("waits until a node may go, and gets {called}")).await;
+        }
+    }
+
+    async fn wait_until_ready(&self, node: usize) {
+        loop {
+            let called = Call::get("/ready").to(&self.world, node).await;
+            if called.status() == Some(200) {
+                return;
+            }
+            self.wait(format!("waits until node{node} is ready, and gets {called}")).await;
+        }
+    }
+}

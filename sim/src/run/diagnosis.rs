@@ -1,0 +1,72 @@
+//! The cluster's diagnosis where the truth is known exactly: a whole and calm cluster has one fault, or none.
+
+use std::time::Duration;
+
+use madsim::time::sleep;
+
+use crate::{
+    cluster::{call::Call, health, views::elements},
+    fault::Configure,
+    knobs::{Knobs, RARE_HEARTBEAT},
+    show,
+    world::World,
+};
+
+/// The pause between two questions.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// The time within which a lasting fault is named: the stores miss each other, and elections end.
+fn bound(knobs: &Knobs) -> Duration {
+    knobs.election_timeout() * 6 + Duration::from_secs(5)
+}
+
+/// Only `faulty` has a fault, which lasts. The status through `asked` must come to name it, and no other node, and no
+/// outage. Until then it must not be healthy, unless the cluster can do without that node.
+pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> Result<(), String> {
+    let (bound, name) = (bound(world.knobs()), Knobs::host(faulty));
+    let until = world.now() + bound;
+    loop {
+        let called = health::ask(world, asked, None).await;
+        let view = called.json();
+        let problems = elements(&view["problems"]);
+        let is_named = problems.iter().any(|problem| problem["what"].as_str().is_some_and(|what| what.contains(&name)));
+        let is_real = |what: &String| what.contains(&name) || !what.contains("node");
+        let has_outage = problems.iter().any(|problem| problem["severity"] == "outage");
+        if is_named && !has_outage && health::troubles(&called).iter().all(is_real) {
+            world.record().count("faults that the status named", 1);
+            return Ok(());
+        }
+        if world.now() > until {
+            return Err(format!("for {} node{asked} answers GET /status with {called}", show::time(bound)));
+        }
+        sleep(AGAIN).await;
+    }
+}
+
+/// A node that is cut off from all others serves no shard, and must come to say so.
+pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), String> {
+    let bound = bound(world.knobs());
+    let until = world.now() + bound;
+    while Call::get("/ready").to(world, node).await.status() != Some(503) {
+        if world.now() > until {
+            return Err(format!("it is ready for {}", show::time(bound)));
+        }
+        sleep(AGAIN).await;
+    }
+    Ok(())
+}
+
+/// A down-time that is shorter than the interval between heartbeats makes no store of a calm cluster Down.
+pub(super) async fn shorten_down_time(world: &World) {
+    if world.knobs().store_heartbeat < RARE_HEARTBEAT || world.lost_a_folder() {
+        return;
+    }
+    let held_down = || world.record().observer.tally().stores_down;
+    let before = held_down();
+    let change = Configure { key: "max-container-down-time".into(), value: "2s".into(), is_invalid: false };
+    change.send(world, world.knobs().seed).await;
+    sleep(world.knobs().store_heartbeat + AGAIN).await;
+    if held_down() > before {
+        world.misleads("a shorter down-time makes a healthy store Down".into());
+    }
+}
