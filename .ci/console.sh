@@ -27,3 +27,6 @@ shows "#nodes" "node2" || fail "the lost node is not among the nodes"
 [ -z "${PICTURE:-}" ] || driver GET "$session/screenshot" | base64 -d >"$PICTURE"
 errors=$(driver POST "$session/se/log" '{"type": "browser"}')
 [ "$errors" = "[]" ] || fail "errors in the browser: $errors"
+if shows "#nodes .away" "replicas"; then fail "the lost node has old figures"; fi
+kill_hard 0
+within 10 "the page says that its own node is away" shows "#away" "is unknown"

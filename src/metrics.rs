@@ -15,7 +15,7 @@ use prometheus_client::{
 
 use crate::{
     types::{DiskFact, Fact, ShardId},
-    wire::Health,
+    wire::{Health, Severity},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -27,6 +27,11 @@ struct RequestLabels {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StateLabel {
     state: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct SeverityLabel {
+    severity: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -58,6 +63,7 @@ pub struct Metrics {
     prophet_silence: Gauge<f64, std::sync::atomic::AtomicU64>,
     cluster_shards: States,
     cluster_stores: States,
+    cluster_problems: Family<SeverityLabel, Gauge>,
     operators: Family<OperatorLabels, Counter>,
 }
 
@@ -87,6 +93,7 @@ impl Default for Metrics {
             prophet_silence: Gauge::default(),
             cluster_shards: States::default(),
             cluster_stores: States::default(),
+            cluster_problems: Family::default(),
             operators: Family::default(),
         };
         metrics.register();
@@ -132,6 +139,8 @@ impl Metrics {
         );
         all.register("cluster_shards", "Shards of the cluster; only on Prophet's leader", self.cluster_shards.clone());
         all.register("cluster_stores", "Stores of the cluster; only on Prophet's leader", self.cluster_stores.clone());
+        let problems = "Problems that `ctl status` shows; only on Prophet's leader";
+        all.register("cluster_problems", problems, self.cluster_problems.clone());
         all.register("operators", "Operators that ended, while this node led Prophet", self.operators.clone());
     }
 
@@ -179,6 +188,7 @@ impl Metrics {
     pub fn cluster(&self, health: Option<&Health>) {
         let Some(health) = health else {
             self.cluster_shards.clear();
+            self.cluster_problems.clear();
             return self.cluster_stores.clear();
         };
         let shards = [
@@ -189,6 +199,10 @@ impl Metrics {
         ];
         set(&self.cluster_shards, shards.map(|(state, count)| (state, count as u64)));
         set(&self.cluster_stores, [("up", health.stores as u64), ("silent", health.stores_silent as u64)]);
+        for (severity, kind) in [("outage", Severity::Outage), ("risk", Severity::Risk), ("notice", Severity::Notice)] {
+            let count = health.problems.iter().filter(|problem| problem.severity == kind).count();
+            self.cluster_problems.get_or_create(&SeverityLabel { severity }).set(count as i64);
+        }
     }
 
     /// The metrics as text, with the values that are read when Prometheus asks.

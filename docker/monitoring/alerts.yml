@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: "{{ $value }} shards have too few replicas, and nothing has mended that for 10 minutes"
           remedy: "Start the missing nodes, or add new ones."
+      - alert: MatrixKVNotHealthy
+        expr: sum(max by (severity) (matrixkv_cluster_problems{severity=~"outage|risk"})) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has not been healthy for 5 minutes"
+          remedy: "`matrixkv ctl status` says what is wrong and what to do."
       - alert: MatrixKVProphetSilent
         expr: matrixkv_prophet_silence_seconds > 60
         labels: { severity: critical }

@@ -10,6 +10,8 @@ tests:
         values: "0 0 3x20"
       - series: 'matrixkv_cluster_shards{state="leaderless", instance="node0:8080"}'
         values: "0x22"
+      - series: 'matrixkv_cluster_problems{severity="risk", instance="node0:8080"}'
+        values: "0 0 2x40"
       - series: 'matrixkv_prophet_silence_seconds{instance="node3:8080"}'
         values: "0 0 15+15x20"
       - series: 'matrixkv_disk_available_bytes{instance="node1:8080"}'
@@ -41,6 +43,13 @@ tests:
             exp_annotations:
               summary: "node3:8080 has not heard of Prophet for 1m 45s"
               remedy: "Prophet needs most of its members: `matrixkv ctl status` names the silent ones."
+      - eval_time: 6m
+        alertname: MatrixKVNotHealthy
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The cluster has not been healthy for 5 minutes"
+              remedy: "`matrixkv ctl status` says what is wrong and what to do."
       - eval_time: 6m
         alertname: MatrixKVDiskAlmostFull
         exp_alerts:

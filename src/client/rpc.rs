@@ -12,7 +12,7 @@ use std::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    env::{Channel, Env, Network, Via, within},
+    env::{Channel, Env, LinkFailure, Network, Via, within},
     probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
@@ -120,6 +120,11 @@ impl<E: Env> Rpc<E> {
             Some(Ok(response)) => Ok(response),
             Some(Err(_)) | None => Err(CallError::Lost),
         }
+    }
+
+    /// The addresses that this node cannot reach.
+    pub fn failures(&self) -> Vec<LinkFailure> {
+        self.network.failures()
     }
 
     /// The number of calls on `channel` that wait for an answer.

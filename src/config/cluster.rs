@@ -174,8 +174,12 @@ impl ClusterSettings {
 
     /// The heartbeat interval of a store whose file says `configured`. It is shorter if a down-time is short.
     pub fn heartbeat(&self, configured: Duration) -> Duration {
-        let down_time = self.max_peer_down_time.min(self.max_store_down_time);
-        configured.min((down_time / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
+        configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
+    }
+
+    /// The silence after which a replica is replaced: the shorter one of the two down-times.
+    pub fn down_time(&self) -> Duration {
+        self.max_peer_down_time.min(self.max_store_down_time)
     }
 }
 

@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::parse::ApiError;
 use crate::{
     client::{Answer, Check, ClusterStatus, Failure},
+    health::Diagnosis,
     types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
     wire::{Health, Value, Versioned},
 };
@@ -182,15 +183,32 @@ impl ShardView {
 
 /// `/status`.
 #[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub(super) struct Status {
     healthy: bool,
     #[serde(flatten)]
     health: Health,
+    silent_store_ids: Vec<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    can_stop: Option<CanStop>,
+}
+
+#[derive(Serialize)]
+struct CanStop {
+    node: String,
+    yes: bool,
+    obstacles: Vec<String>,
 }
 
 impl Status {
-    pub fn new(health: Health) -> Status {
-        Status { healthy: health.is_healthy(), health }
+    /// An error if the cluster has no node `to_stop`.
+    pub fn new(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<Status, ApiError> {
+        let can_stop = to_stop.map(|node| match diagnosis.obstacles(&node) {
+            Some(obstacles) => Ok(CanStop { node, yes: obstacles.is_empty(), obstacles }),
+            None => Err(ApiError::new(StatusCode::NOT_FOUND, "", format!("no node {node:?} is known"))),
+        });
+        let (health, silent_store_ids) = (diagnosis.health(), diagnosis.silent_stores().map(|store| store.0).collect());
+        Ok(Status { healthy: health.is_healthy(), health, silent_store_ids, can_stop: can_stop.transpose()? })
     }
 }
 

@@ -177,8 +177,15 @@ async fn shards<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
     }
 }
 
-async fn status<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &answers::Status::new(front.router.health().await))
+async fn status<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+    let to_stop = match parse::node_to_stop(&uri) {
+        Ok(node) => node,
+        Err(error) => return plain_error(&error),
+    };
+    match answers::Status::new(&front.router.diagnose().await, to_stop) {
+        Ok(status) => json(StatusCode::OK, &status),
+        Err(error) => plain_error(&error),
+    }
 }
 
 async fn stores<E: Env>(Authorized(front): Authorized<E>) -> Response {
@@ -198,7 +205,10 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
         Ok(is_verbose) => is_verbose,
         Err(error) => return plain_error(&error),
     };
-    let checks = front.router.checks();
+    let mut checks = front.router.checks();
+    if checks.iter().all(|check| !check.is_needed || check.trouble.is_none()) {
+        checks.push(front.router.check_service().await);
+    }
     let (status, ready) = answers::Ready::new(&checks, is_verbose);
     json(status, &ready)
 }

@@ -79,11 +79,11 @@ async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
 /// Events for all that has changed. Begins with a comment, so that a page that is gone is noticed.
 async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
     let mut text = ":\n\n".to_owned();
-    let (cluster, health, operators) =
-        join3(front.router.status(), front.router.health(), operate::known_operators(front)).await;
+    let (cluster, diagnosis, operators) =
+        join3(front.router.status(), front.router.diagnose(), operate::known_operators(front)).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));
-    add(&mut text, sent, "status", &Status::new(health));
+    add(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));
     if let Ok(operators) = operators {
         add(&mut text, sent, "operators", &operators);
     }

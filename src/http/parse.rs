@@ -118,6 +118,15 @@ pub(super) fn is_verbose(uri: &Uri) -> Result<bool, ApiError> {
     }
 }
 
+/// `GET /status?can-stop=NODE`.
+pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
+    let mut nodes = query(uri)?.into_iter().filter(|(name, _)| name == "can-stop").map(|(_, node)| node);
+    match (nodes.next(), nodes.next()) {
+        (node, None) => Ok(node),
+        _ => Err(ApiError::bad("", "can-stop takes one node: stop one after the other")),
+    }
+}
+
 /// The parameters, percent-decoded. A plus sign is a space, as HTML forms write it and curl's `--data-urlencode`
 /// expects; a plus itself is `%2B`.
 pub(super) fn query(uri: &Uri) -> Result<Vec<(String, String)>, ApiError> {

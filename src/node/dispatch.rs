@@ -169,7 +169,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Prophet(_) => Response::Prophet(ProphetReply::Later(why.into())),
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
-            Request::LastVersion | Request::NewVersion => return,
+            Request::LastVersion | Request::NewVersion | Request::Checkup => return,
         };
         self.parts.network.reply(via, Body::Response { call, response });
     }
@@ -191,6 +191,7 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::Routes) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
             }
+            (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
             (Channel::Client, Request::LastVersion) => {
                 let response = match self.is_gone(sender.identity.node) {
                     true => Response::GivenUp,
@@ -245,6 +246,7 @@ impl<E: Env> Dispatcher<E> {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Routes => drop(reply.send(self.routes())),
+            Request::Checkup => self.parts.check_up(ReplyTo::Local(reply)),
             Request::Prophet(_) | Request::Join(_) => unreachable!("requests for Prophet go to Prophet's addresses"),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }
@@ -275,6 +277,7 @@ impl<E: Env> Outbox<E> {
             Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
             Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
             Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
+            Send::Checkup { ticket, checkup } => self.parts.answer_checkup(ticket.0, Some(*checkup)),
             // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
             Send::StoreHeartbeat(stats) => {
                 let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;

@@ -19,6 +19,11 @@ impl Inboxes {
         self.store.get().is_some_and(|inbox| inbox.send(input.bytes(), input))
     }
 
+    /// Whether this node is a member of Prophet, or is to be one.
+    pub fn has_prophet(&self) -> bool {
+        self.prophet.get().is_some_and(|inbox| !inbox.queue.is_closed())
+    }
+
     /// False if this node is no member of Prophet, or its inbox is full.
     pub fn to_prophet(&self, input: prophet::Input) -> bool {
         self.prophet.get().is_some_and(|inbox| inbox.send(input.bytes(), input))

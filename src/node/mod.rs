@@ -6,6 +6,7 @@
 //! - a disk that fails or hangs ends the node.
 
 mod ballast;
+mod checkup;
 mod copies;
 mod dedup;
 mod discovery;

@@ -1,6 +1,6 @@
 //! Prophet on this node, from its membership ([`super::founding`]) to its removal.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 
@@ -23,9 +23,6 @@ use crate::{
     types::{ClusterId, Instant, ReplicaId},
     wire::{Body, Response},
 };
-
-/// The interval at which Prophet's leader measures the cluster. It looks at all shards.
-const SURVEY_EVERY: Duration = Duration::from_secs(10);
 
 impl Driven for Prophet {
     type Input = Input;
@@ -97,15 +94,10 @@ impl<E: Env> ProphetTask<E> {
             flush: Flusher::new(PROPHET_FILE),
             metrics: self.parts.metrics.clone(),
         };
-        let (mut status, mut next_survey) = Default::default();
+        let mut status = Default::default();
         let deliver = |prophet: &Prophet, sends: Vec<Send>| {
             sends.into_iter().for_each(|send| carry_out(&self.parts.network, &self.parts.prophet_tickets, send));
             publish(prophet, &mut status, &self.discovery);
-            let now = self.parts.env.now();
-            if now >= next_survey {
-                next_survey = now + SURVEY_EVERY;
-                self.parts.metrics.cluster(prophet.survey().as_ref());
-            }
         };
         let prophet = drive(self.parts.env.clone(), engine, prophet, inbox, setup, deliver).await?;
         match prophet.ended() {

@@ -9,8 +9,8 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder, inboxes::Inboxes,
-    parts::Parts, prophet::ProphetTask, store::run_store, tickets::Tickets, versions::LastVersions,
+    NodeError, NodeOptions, Stop, checkup, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder,
+    inboxes::Inboxes, parts::Parts, prophet::ProphetTask, store::run_store, tickets::Tickets, versions::LastVersions,
 };
 use crate::{
     client::{Discovery, ProphetClient, Router, Rpc},
@@ -171,6 +171,7 @@ async fn start_prophet<E: Env>(
     stop: Stop,
 ) -> Result<(), NodeError> {
     let discovered = discovery.subscribe();
+    parts.env.spawn("survey", checkup::survey(parts.clone(), discovery.subscribe()));
     let listener = listen(&parts.env, &parts.config.client_url_bind_address()).await?;
     let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
     parts.env.spawn("discovery", async move {

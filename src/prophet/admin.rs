@@ -28,12 +28,18 @@ impl Prophet {
         {
             return Some(ProphetReply::Later(why));
         }
+        if let AdminRequest::TransferLeader(shard, store) = request
+            && self.is_out_of_touch(shard, store)
+        {
+            return Some(ProphetReply::Later(format!("the replica on {} does not answer", self.name_of(store))));
+        }
         let done = match request {
             AdminRequest::TransferLeader(shard, store) => self.transfer_leader(shard, store),
             AdminRequest::AddReplica(shard, store) => self.add_replica(shard, store),
             AdminRequest::RemoveReplica(shard, store) => self.remove_replica(shard, store),
             AdminRequest::Drain(store) => self.check_drain(store).map(|()| Some((store, StoreState::Draining))),
             AdminRequest::Undrain(store) => self.check_undrain(store).map(|()| Some((store, StoreState::Up))),
+            AdminRequest::RemoveStore(store) if self.known_store(store) == Ok(StoreState::Removed) => Ok(None),
             AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
             AdminRequest::GiveUp(store) if self.is_gone(store) => Ok(None),
             AdminRequest::GiveUp(store) => self.check_loss(store).map(|()| Some((store, StoreState::Lost))),
@@ -61,6 +67,18 @@ impl Prophet {
     fn known_store(&self, store: StoreId) -> Result<StoreState, String> {
         let info = self.meta().and_then(|meta| meta.stores().get(&store));
         info.map(|info| info.state).ok_or_else(|| format!("there is no {store}"))
+    }
+
+    /// Whether the shard has a replica on `store` that Prophet or the shard's leader misses.
+    fn is_out_of_touch(&self, shard: ShardId, store: StoreId) -> bool {
+        self.view.shards.get(&shard).is_some_and(|heartbeat| {
+            let is_missed = |peer: &Peer| heartbeat.silence(peer.replica).is_some();
+            heartbeat
+                .route
+                .shard
+                .peer_on(store)
+                .is_some_and(|peer| is_missed(peer) || self.contact(store) != Contact::Answers)
+        })
     }
 
     fn transfer_leader(&mut self, shard: ShardId, store: StoreId) -> Result<Option<(StoreId, StoreState)>, String> {
@@ -155,9 +173,7 @@ impl Prophet {
     }
 
     fn check_removal(&self, store: StoreId) -> Result<(), String> {
-        if self.known_store(store)? == StoreState::Removed {
-            return Ok(());
-        }
+        self.known_store(store)?;
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
         let heard = self.view.load(store).replicas;

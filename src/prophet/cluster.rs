@@ -169,7 +169,8 @@ impl Cluster<'_> {
         self.view.stores.get(&store).is_none_or(|heard| heard.info.capacity == 0 || heard.info.available > 0)
     }
 
-    fn is_full(&self, store: StoreId) -> bool {
+    /// Whether the store has too little space for a new replica.
+    pub(super) fn is_full(&self, store: StoreId) -> bool {
         self.fullness(store) > self.settings.low_space_ratio
     }
 

@@ -213,8 +213,10 @@ impl Prophet {
 
     /// Proposes that a store which was silent for too long is Down, and that one which is back is Up.
     pub(super) fn judge_stores(&mut self) {
+        let successors = self.successors();
+        successors.iter().for_each(|(old, new)| self.retire(*old, *new));
         let Some(meta) = self.meta() else { return };
-        let judged = meta.stores().values().filter_map(|store| {
+        let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.view.silence(store.id, self.now);
             let unheard = planted(Bug::DownFromSaved) && !self.view.stores.contains_key(&store.id);
             let is_down = silence > self.store_down_time(meta, store) || unheard;

@@ -1,12 +1,17 @@
-//! The cluster's health by heartbeats. Each question looks at all shards.
+//! Prophet's part of a diagnosis, and the cluster's health by heartbeats alone, which nodes of older builds ask for.
+//! Each question looks at all shards.
 
 use std::time::Duration;
 
-use super::{Prophet, operator::Kind};
+use super::{
+    Prophet,
+    checker::{Verdict, replicas},
+    operator::Kind,
+};
 use crate::{
     health::{Contact, Leader, Observed, ObservedStore, ShardCounts},
-    types::{Peer, Shard, StoreId},
-    wire::{Health, StoreInfo},
+    types::{Peer, PeerRole, Shard, ShardId, StoreId},
+    wire::{Health, Oversight, StoreInfo, StoreState},
 };
 
 /// After this time without a heartbeat, and three heartbeats of a quiet shard, a shard counts as leaderless.
@@ -18,7 +23,40 @@ impl Prophet {
         (self.group.leads() && self.meta().is_some()).then(|| self.health())
     }
 
-    pub(super) fn health(&self) -> Health {
+    pub(super) fn oversight(&self) -> Oversight {
+        let meta = self.meta().expect("checked by request");
+        Oversight {
+            routes: self.routes(),
+            stores: self.stores(),
+            members: meta.members(),
+            silent_members: self.group.status().silent,
+            settings: meta.settings().clone(),
+            repairs: self.has_heard_enough().then(|| self.view.operators.count(Kind::Repair)),
+            blocked: self.beyond_repair(),
+        }
+    }
+
+    /// The first shard whose repair needs an administrator. One that waits for its turn, for a snapshot or for the
+    /// first heartbeat of a store is repaired by itself.
+    fn beyond_repair(&self) -> Option<(ShardId, String)> {
+        let cluster = self.look()?;
+        let takes_replicas = |store: &&StoreInfo| {
+            store.state == StoreState::Up && self.contact(store.id) == Contact::Answers && !cluster.is_full(store.id)
+        };
+        let takers: Vec<StoreId> = cluster.stores.values().filter(takes_replicas).map(|store| store.id).collect();
+        self.view.blocked.keys().filter_map(|shard| self.view.shards.get(shard)).find_map(|heartbeat| {
+            let shard = &heartbeat.route.shard;
+            let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
+            let has_place = has_learner || takers.iter().any(|store| shard.peer_on(*store).is_none());
+            if has_place && cluster.settings.repair_limit > 0 {
+                return None;
+            }
+            let Verdict::Blocked(why) = replicas::check(&cluster, heartbeat) else { return None };
+            Some((shard.id, why))
+        })
+    }
+
+    fn health(&self) -> Health {
         let (meta, silent) = (self.meta().expect("checked by request"), self.group.status().silent);
         let stores = self.stores().into_iter().filter(|store| !store.state.is_gone());
         let members = meta.members().into_iter().filter(|member| member.voter).map(|member| {
@@ -26,15 +64,14 @@ impl Prophet {
             (member.name, silence.map_or(Contact::Answers, |(_, silence)| Contact::Silent(Some(*silence))))
         });
         let leader = if self.has_heard_enough() {
-            let blocked = self.view.blocked.first_key_value().map(|(shard, why)| (*shard, why.clone()));
-            Leader::Acts { repairs: self.view.operators.count(Kind::Repair), blocked }
+            Leader::Acts { repairs: self.view.operators.count(Kind::Repair), blocked: self.beyond_repair() }
         } else {
             Leader::Waits
         };
         let mut shards = ShardCounts::new(meta.settings().max_replicas);
         meta.shards().values().for_each(|shard| self.count(shard, &mut shards));
         let stores = stores.map(|info| (info.id, self.observe(info))).collect();
-        let down_time = meta.settings().max_store_down_time;
+        let down_time = meta.settings().down_time();
         Observed { leader, stores, members: members.collect(), shards, down_time }.health()
     }
 
@@ -58,7 +95,10 @@ impl Prophet {
             // A new leader of Prophet lacks the heartbeats of some shards.
             None => self.now.since(self.view.since) <= self.patience(),
         };
-        shards.add(shard, has_leader, |peer| answers(peer) && !self.view.is_quarantined(known.id, peer));
+        let follows =
+            |peer: &Peer| !has_leader || heartbeat.is_none_or(|heard| heard.caught_up.contains(&peer.replica));
+        let serves = |peer: &Peer| answers(peer) && !self.view.is_quarantined(known.id, peer);
+        shards.add_with_laggards(shard, has_leader, serves, follows);
     }
 
     /// A new leader of Prophet waits for a store as if it had just been heard.

@@ -30,6 +30,7 @@ mod removal;
 mod requests;
 pub mod scheduler;
 mod settings;
+mod successors;
 mod survivor;
 mod version;
 mod view;

@@ -67,7 +67,8 @@ impl Prophet {
             ProphetRequest::Users { known } => ProphetReply::Users(self.users_unless(known)),
             ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
             ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
-            ProphetRequest::Health => ProphetReply::Health(self.health()),
+            ProphetRequest::Health => ProphetReply::Health(self.survey().expect("checked by request")),
+            ProphetRequest::Oversight => ProphetReply::Oversight(Box::new(self.oversight())),
             ProphetRequest::LogEnd | ProphetRequest::GoOnAlone(_) => unreachable!("any member answers these"),
         })
     }
@@ -312,7 +313,7 @@ impl Prophet {
             .collect()
     }
 
-    fn cluster(&self) -> ProphetReply {
+    pub(super) fn routes(&self) -> Vec<ShardRoute> {
         let meta = self.meta().expect("checked by request");
         // A dead store cannot report that it lost its leaderships.
         let is_alive = |leader: &Peer| self.view.is_alive(leader.store, self.now);
@@ -322,9 +323,14 @@ impl Prophet {
             }
             None => ShardRoute { shard: shard.clone(), leader: None, term: 0 },
         });
+        routes.collect()
+    }
+
+    fn cluster(&self) -> ProphetReply {
+        let meta = self.meta().expect("checked by request");
         ProphetReply::Cluster {
             cluster: meta.cluster(),
-            routes: routes.collect(),
+            routes: self.routes(),
             stores: self.stores(),
             members: meta.members(),
             leader: self.group.replica(),

@@ -25,6 +25,8 @@ pub struct HeardStore {
     pub without: Vec<ShardId>,
     /// The time of the heartbeat.
     pub at: Instant,
+    /// The time of the first heartbeat of this incarnation.
+    pub(super) first_at: Instant,
     saved: bool,
 }
 
@@ -78,8 +80,10 @@ impl ClusterView {
         let StoreHeartbeat { info, mut quarantined, leaderless, without } = heartbeat;
         quarantined.sort_unstable();
         let (id, reported) = (info.id, quarantined.clone());
-        let before =
-            self.stores.insert(id, HeardStore { info, quarantined, leaderless, without, at: now, saved: false });
+        let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
+        let first_at = known.map_or(now, |known| known.first_at);
+        let heard = HeardStore { info, quarantined, leaderless, without, at: now, first_at, saved: false };
+        let before = self.stores.insert(id, heard);
         before.map(|heard| heard.quarantined).unwrap_or_default() != reported
     }
 

@@ -1,11 +1,11 @@
-//! Ticks, and heartbeats to Prophet. A new leader, a changed descriptor or a learner that caught up is reported at the
-//! next tick. Regular heartbeats make up for lost ones.
+//! Ticks, and heartbeats to Prophet. A new leader, a changed descriptor and a replica that has caught up or fallen
+//! behind are reported at the next tick. Regular heartbeats make up for lost ones.
 
 use std::time::Duration;
 
 use super::{
-    Send, Store, StoreStats,
-    lifecycle::replica::{Open, State},
+    Send, Store, StoreStats, Ticket,
+    lifecycle::replica::{Announced, Open, State},
     route,
 };
 use crate::{
@@ -13,8 +13,8 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::KvMachine,
-    types::{Fact, Instant, Part, PeerRole},
-    wire::ShardHeartbeat,
+    types::{Fact, Instant, Part},
+    wire::{ShardHeartbeat, StoreCheckup},
 };
 
 /// A quiet shard is reported this many times less often.
@@ -80,6 +80,20 @@ impl Store {
         }));
     }
 
+    /// Answers with the state of this moment. No shard wakes for it.
+    pub(super) fn check_up(&mut self, ticket: Ticket) {
+        let led = self.replicas.groups().filter(|(_, group)| group.leads());
+        let checkup = Box::new(StoreCheckup {
+            id: self.id,
+            led: led.filter_map(|(_, group)| heartbeat(group)).collect(),
+            leaderless: self.leaderless().into_iter().map(|replica| replica.shard).collect(),
+            quarantined: self.quarantined_reported().into_iter().map(|(shard, _)| shard).collect(),
+            neighbours: self.peers.heard(),
+            available: (self.disk_space.capacity > 0).then(|| self.disk_space.beyond(self.config.disk_reserve)),
+        });
+        self.out.send_before_commit.push(Send::Checkup { ticket, checkup });
+    }
+
     /// Prophet sent the settings of the cluster. A shorter interval begins now; a longer one only after the next
     /// heartbeat, which Prophet already expects.
     pub(super) fn apply_settings(&mut self, settings: ClusterSettings) {
@@ -135,17 +149,16 @@ impl Store {
                 continue;
             }
             // The store's heartbeat stands for quiet shards, in which nothing changes.
-            if group.is_quiet() && !quiet_too && announced.is_some() {
+            let is_quiet = group.is_quiet();
+            if is_quiet && !quiet_too && announced.as_ref().is_some_and(|announced| announced.is_quiet) {
                 continue;
             }
             let Some(heartbeat) = heartbeat(group) else { continue };
-            let learners = heartbeat.route.shard.peers.iter().filter(|peer| peer.role == PeerRole::Learner);
-            let ready = learners.map(|peer| peer.replica).filter(|id| heartbeat.caught_up.contains(id)).collect();
-            let news = (heartbeat.route.term, heartbeat.route.shard.epoch, ready);
-            if all || quiet_too || announced.as_ref() != Some(&news) {
-                *announced = Some(news);
+            let news = (heartbeat.route.term, heartbeat.route.shard.epoch, heartbeat.caught_up.clone());
+            if all || quiet_too || announced.as_ref().is_none_or(|announced| announced.news != news) {
                 heartbeats.push(heartbeat);
             }
+            *announced = Some(Announced { news, is_quiet });
         }
         // An empty heartbeat fetches Prophet's orders.
         let is_due = now >= self.due.fetch || now < self.due.busy_until;

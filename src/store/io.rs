@@ -8,7 +8,7 @@ use crate::{
     types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
         DataReply, DataRequest, Leaderless, MembershipAsk, RaftMessage, Removal, ShardHeartbeat, ShardOrder,
-        SnapshotAck, SnapshotChunk, StoreOrders,
+        SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
 
@@ -74,6 +74,8 @@ pub enum Input {
     HandOver,
     /// The node still leads while it stops: try again where no transfer is under way, twice at most for a replica.
     KeepHandingOver,
+    /// A node asks for the state of this store.
+    Checkup(Ticket),
 }
 
 impl Input {
@@ -157,6 +159,13 @@ pub enum Send {
     },
     /// The status of some replicas changed.
     Status(StatusChange),
+    /// The answer to [`Input::Checkup`].
+    Checkup {
+        /// The sender of the question.
+        ticket: Ticket,
+        /// The answer.
+        checkup: Box<StoreCheckup>,
+    },
 }
 
 /// The part of a heartbeat that the store itself knows. The driver adds addresses and labels.

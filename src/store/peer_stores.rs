@@ -32,6 +32,11 @@ pub(super) struct PeerStores {
 }
 
 impl PeerStores {
+    /// Each of the stores, with whether it is heard.
+    pub fn heard(&self) -> Vec<(StoreId, bool)> {
+        self.neighbours.iter().map(|store| (*store, !self.lost.contains(store))).collect()
+    }
+
     fn name_of(&self, store: StoreId) -> String {
         self.names.get(&store).cloned().unwrap_or_else(|| store.to_string())
     }

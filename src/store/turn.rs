@@ -39,6 +39,7 @@ impl Store {
             Input::SplitIds { shard, ids } => self.split_ids(shard, ids),
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
+            Input::Checkup(ticket) => self.check_up(ticket),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
             // Voters whose leader was there ask for votes at once, instead of after an election time-out.

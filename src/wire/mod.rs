@@ -23,7 +23,7 @@ pub use data::{
     Value, Versioned, When, WriteId,
 };
 pub use edit::number;
-pub use health::{Health, Problem, Severity};
+pub use health::{Checkup, Health, Oversight, Problem, Severity, StoreCheckup};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MemberInfo, MembershipAsk, OperatorInfo, ProphetReply,
     ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders,
@@ -166,6 +166,8 @@ pub enum Request {
     LastVersion,
     /// From a node whose folder continues that version: the receiver remembers the sender's version instead.
     NewVersion,
+    /// To any node: its state at this moment. Since [`crate::types::ClusterVersion::REPORTS`].
+    Checkup,
 }
 
 /// A response.
@@ -188,4 +190,6 @@ pub enum Response {
     LastVersion(Option<FolderVersion>),
     /// To [`Request::LastVersion`]: an administrator gave up the sender's store, and its shards went on without it.
     GivenUp,
+    /// To [`Request::Checkup`].
+    Checkup(Box<Checkup>),
 }

@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-use super::{Health, Removal};
+use super::{Health, Oversight, Removal};
 
 /// A store that missed this many heartbeats counts as silent.
 const HEARTBEATS_MISSED: u32 = 3;
@@ -57,6 +57,11 @@ impl StoreInfo {
     /// The node's name and the store's id, for logs.
     pub fn full_name(&self) -> String {
         format!("{} ({})", self.name, self.id)
+    }
+
+    /// Its node's name and address. A new data folder of the same node has the same.
+    pub fn seat(&self) -> (&str, &str) {
+        (&self.name, &self.raft_address)
     }
 
     /// The time until its next heartbeat.
@@ -253,6 +258,8 @@ pub enum ProphetRequest {
     PutUser(User),
     /// Removes the user of that name.
     RemoveUser(String),
+    /// The leader's part of a diagnosis. Since [`ClusterVersion::REPORTS`].
+    Oversight,
 }
 
 impl ProphetRequest {
@@ -340,6 +347,8 @@ pub enum ProphetReply {
     Unknown(String),
     /// To [`ProphetRequest::Users`]: all users, by name; `None` if the sender knows them.
     Users(Option<Vec<User>>),
+    /// To [`ProphetRequest::Oversight`].
+    Oversight(Box<Oversight>),
 }
 
 /// The answer to a store's heartbeat.

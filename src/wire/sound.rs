@@ -30,7 +30,7 @@ impl Body {
                 Request::Data(DataRequest { epoch: known, op, .. }) => epoch(*known) && operation(op),
                 Request::Prophet(request) => prophet_request(request),
                 Request::Join(request) => member(&request.member),
-                Request::Routes | Request::LastVersion | Request::NewVersion => true,
+                Request::Routes | Request::LastVersion | Request::NewVersion | Request::Checkup => true,
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -38,6 +38,9 @@ impl Body {
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp => true,
+                Response::Checkup(checkup) => {
+                    checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
+                }
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },
         }

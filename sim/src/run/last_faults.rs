@@ -45,6 +45,7 @@ struct Trial {
 /// the shard when only the lost node had it. Each group must be able to spare a voter.
 pub(super) async fn lose_leaders(world: &World) {
     let knobs = world.knobs();
+    world.truth().calm_since = None;
     // The bounds count on links that lose and delay nothing.
     world.net().set_default_policy(Links { loss: 0.0, late: 0.0, ..knobs.links }.policy());
     let usual = [if knobs.seed.is_multiple_of(2) { LastFault::Kill } else { LastFault::PowerLoss }];

@@ -49,8 +49,16 @@ pub enum Output {
 /// The commands. A STORE is the name of its node or the number of the store.
 #[derive(Debug, Subcommand)]
 pub enum CtlCommand {
-    /// Say whether the cluster is healthy; if not, what is wrong and what to do. Exit code 5 if it is not
+    /// [`Self::Diagnose`] without its option, for programs that call [`super::ctl`].
+    #[command(skip)]
     Status,
+    /// Say whether the cluster is healthy; if not, what is wrong and what to do. Exit code 5 if it is not
+    #[command(name = "status")]
+    Diagnose {
+        /// Say instead whether this node may stop now, and all shards and Prophet keep a majority. Exit code 5 if not
+        #[arg(long, value_name = "NODE")]
+        can_stop: Option<String>,
+    },
     /// Show the shard that holds KEY, and the nodes with its replicas
     Where {
         /// The key.
@@ -174,7 +182,7 @@ pub enum CtlCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Wait until every shard has its voters on stores in use, shards and leaders are even, and nothing moves any more
+    /// Wait until the cluster is healthy, every shard has its voters, shards and leaders are even, and nothing moves
     Settled {
         /// Voters of each shard
         #[arg(long, default_value_t = 3)]

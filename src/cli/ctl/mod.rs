@@ -108,7 +108,15 @@ async fn own_node<E: Env>(env: &E) -> String {
 async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
     let get = async |path: &str| ask(env, nodes, "GET", path, &[]).await;
     match command {
-        CtlCommand::Status => print_answer(get("/status").await, show::status),
+        CtlCommand::Status | CtlCommand::Diagnose { can_stop: None } => {
+            print_answer(get("/status").await, show::status)
+        }
+        CtlCommand::Diagnose { can_stop: Some(node) } => {
+            let answer = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
+            let is_missing = matches!(answer, Ok(Answer { status: 404, .. }));
+            let end = print_answer(answer, |body| show::can_stop(body, &node));
+            if is_missing { End::Missing } else { end }
+        }
         CtlCommand::Set { key, value } => {
             let body = serde_json::json!({ "key": key, "value": value }).to_string();
             print_answer(ask(env, nodes, "POST", "/set", body.as_bytes()).await, |_| format!("{key} is written").into())

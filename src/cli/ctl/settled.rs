@@ -1,4 +1,5 @@
-//! `ctl settled`: waits until the cluster is fully replicated, balanced and calm, and reports how long that took.
+//! `ctl settled`: waits until the cluster is healthy, fully replicated, balanced and calm, and reports how long that
+//! took.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +9,13 @@ use std::{
 use serde::Deserialize;
 
 use super::{End, ask};
-use crate::{cli::out::print_line, client::http::Answer, env::Env, types::Instant};
+use crate::{
+    cli::out::print_line,
+    client::http::Answer,
+    env::Env,
+    types::Instant,
+    wire::{Health, Severity},
+};
 
 /// The interval at which the cluster is looked at.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -124,6 +131,10 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let others = demand.stores.filter(|wanted| *wanted != up.len() as u64);
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     let wrong = others.or(replicated).or(busy).or_else(|| judge_shares(&shards, &up, demand.even));
+    let wrong = match wrong {
+        Some(why) => Some(why),
+        None => judge_health(get(env, nodes, "/status").await?, demand.replicas),
+    };
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })
 }
 
@@ -135,6 +146,12 @@ async fn get<E: Env, T: for<'a> Deserialize<'a>>(env: &E, nodes: &[String], path
         Ok(Answer { status, .. }) => Err(format!("{path} is answered with {status}")),
         Err(error) => Err(error.to_string()),
     }
+}
+
+/// An administrator who waits for fewer replicas than the cluster wants knows of that risk.
+fn judge_health(health: Health, replicas: usize) -> Option<String> {
+    let bearable = if replicas < health.replicas { Severity::Risk } else { Severity::Notice };
+    health.problems.into_iter().find(|problem| problem.severity < bearable).map(|problem| problem.what)
 }
 
 fn judge_shards(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option<String> {

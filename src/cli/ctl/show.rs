@@ -80,6 +80,18 @@ pub(super) fn status(body: &[u8]) -> Shown {
     Shown { lines, end: if is_healthy { End::Done } else { End::Unhealthy }, part: None }
 }
 
+/// `/status?can-stop=NODE`.
+pub(super) fn can_stop(body: &[u8], node: &str) -> Shown {
+    let answer = parse(body);
+    let obstacles = list(&answer["can-stop"]["obstacles"]).iter().map(|why| format!("  {}", text(why)));
+    let (verdict, end) = match answer["can-stop"]["yes"].as_bool() {
+        Some(true) => (format!("{node} can stop now"), End::Done),
+        Some(false) => (format!("{node} must NOT stop now:"), End::Unhealthy),
+        None => ("the node that was asked runs an older build, which cannot say; ask another one".into(), End::NotDone),
+    };
+    Shown { lines: std::iter::once(verdict).chain(obstacles).collect(), end, part: None }
+}
+
 /// `/shards`.
 pub(super) fn shards(body: &[u8], names: &Names) -> Shown {
     table_of(list(&parse(body)["shards"]), names).into()

@@ -1,4 +1,4 @@
-//! The cluster's health: Prophet's diagnosis, or one from the answers of the other nodes.
+//! Diagnoses the cluster: asks Prophet which nodes and shards there are, then asks each node for its state.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,68 +7,116 @@ use futures_util::future::{join, join_all};
 use super::{Router, lock};
 use crate::{
     env::{Channel, Env, within},
-    health::{Contact, Leader, Observed, ObservedStore, ShardCounts},
-    types::StoreId,
-    wire::{Health, ProphetReply, ProphetRequest, Request, StoreInfo},
+    health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
+    types::{ClusterVersion, StoreId},
+    wire::{Health, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
 };
 
 /// The time for Prophet. It is enough for some silent members and the leader's answer.
-const PROPHET_PATIENCE: Duration = Duration::from_secs(4);
+const PROPHET_PATIENCE: Duration = Duration::from_millis(3500);
 /// The time for another node.
-const PEER_PATIENCE: Duration = Duration::from_millis(800);
+const PEER_PATIENCE: Duration = Duration::from_secs(1);
+/// The pauses before further looks at shards that seem to have trouble. A hand-over or a split is over by then.
+const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
 
 impl<E: Env> Router<E> {
     /// The cluster's health.
     pub async fn health(&self) -> Health {
-        match within(&self.env, PROPHET_PATIENCE, self.prophet.ask(ProphetRequest::Health)).await {
-            Some(Ok(ProphetReply::Health(health))) => health,
-            _ => self.call_others().await.health(),
+        self.diagnose().await.health()
+    }
+
+    /// The cluster's health, and which nodes may stop.
+    pub async fn diagnose(&self) -> Diagnosis {
+        let began = self.env.now();
+        let overseen = within(&self.env, PROPHET_PATIENCE, self.oversee()).await;
+        let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
+        let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
+        let mut diagnosis = self.call_all(overseen.map(|(oversight, _)| oversight)).await.diagnose();
+        for pause in LOOK_AGAIN {
+            let stores = diagnosis.to_ask_again();
+            if stores.is_empty() || self.env.now().since(began) + pause > PROPHET_PATIENCE {
+                break;
+            }
+            self.env.sleep(pause).await;
+            diagnosis.look_again(self.call_stores(stores).await);
+        }
+        by_heartbeats.into_iter().for_each(|health| diagnosis.add_heartbeats(health));
+        diagnosis
+    }
+
+    /// Prophet's part. In a cluster with older builds that is its own judgement by heartbeats, too.
+    async fn oversee(&self) -> Result<(Oversight, Option<Health>), String> {
+        if self.store().is_none() {
+            self.prophet.ask(ProphetRequest::Settings).await?;
+            return Err("this node is not registered yet".into());
+        }
+        let has_checkups = self.knows(ClusterVersion::REPORTS);
+        match self.prophet.ask(if has_checkups { ProphetRequest::Oversight } else { ProphetRequest::Health }).await? {
+            ProphetReply::Oversight(oversight) => Ok((*oversight, None)),
+            ProphetReply::Health(health) => {
+                let status = self.status().await;
+                let settings = lock(&self.address_book).settings.clone().ok_or("no heartbeat was answered yet")?;
+                let (routes, stores, members) = (status.routes, status.stores, status.members);
+                let (silent_members, repairs, blocked) = (Vec::new(), Some(0), None);
+                Ok((Oversight { routes, stores, members, silent_members, settings, repairs, blocked }, Some(health)))
+            }
+            _ => Err("its reply has an unexpected type".into()),
         }
     }
 
-    /// Calls all stores and all members of Prophet.
-    async fn call_others(&self) -> Observed {
-        let address_book = lock(&self.address_book).clone();
-        let (routes, heard) = {
-            let state = lock(&self.state);
-            (state.cache.all(), state.prophet_heard)
+    /// Calls the nodes that Prophet has named, or those that this node remembers.
+    async fn call_all(&self, oversight: Result<Oversight, String>) -> RollCall {
+        let prophet_cause = oversight.as_ref().err().cloned();
+        let (leader, settings, routes, mut stores, members, silent) = match oversight {
+            Ok(Oversight { routes, stores, members, silent_members, settings, repairs, blocked }) => {
+                let leader = repairs.map_or(Leader::Waits, |repairs| Leader::Acts { repairs, blocked });
+                (leader, Some(settings), routes, stores, members, silent_members)
+            }
+            Err(_) => {
+                let (known, state) = (lock(&self.address_book).clone(), lock(&self.state));
+                let leader = Leader::Silent(state.prophet_heard.map(|heard| self.env.now().since(heard)));
+                let stores = known.stores.into_values().map(|store| StoreInfo { heard_ms_ago: None, ..store });
+                (leader, known.settings, state.cache.all(), stores.collect(), known.members, Vec::new())
+            }
         };
-        let stores = address_book.stores.into_values().filter(|store| !store.state.is_gone());
-        let stores: Vec<StoreInfo> = stores.collect();
+        stores.retain(|store| !store.state.is_gone());
+        let members = join_all(members.into_iter().filter(|member| member.voter).map(async |member| {
+            let silence = silent.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
+            let answer = self.call_member(&member, silence.is_some()).await;
+            (member, answer, silence)
+        }));
+        let (stores, members) = join(self.call_stores(stores), members).await;
+        let stores = stores.into_iter().map(|(info, answer)| (info.id, (info, answer))).collect();
+        let unreachable = self.rpc.failures().into_iter().map(|link| (link.address, link.why)).collect();
+        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable }
+    }
+
+    async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {
+        let request = if self.knows(ClusterVersion::REPORTS) { Request::Checkup } else { Request::LastVersion };
         // A node that came back with an empty folder is a new store at the old address.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
-        let stores = join_all(stores.into_iter().map(async |info| {
-            let address = &info.client_address;
-            let answers = last.get(address) == Some(&info.id)
-                && (self.rpc.is_own(address) || self.answers(Channel::Client, address, Request::LastVersion).await);
-            let replicas = routes.iter().filter(|route| route.shard.peer_on(info.id).is_some()).count() as u64;
-            (info.id, ObservedStore { info, contact: contact(answers), replicas, quarantined: 0 })
-        }));
-        let members = address_book.members.into_iter().filter(|member| member.voter);
-        let members = join_all(members.map(async |member| {
-            let request = Request::Prophet(ProphetRequest::Settings);
-            (member.name, contact(self.answers(Channel::Prophet, &member.rpc_address, request).await))
-        }));
-        let (stores, members) = join(stores, members).await;
-        let stores: BTreeMap<StoreId, ObservedStore> = stores.into_iter().collect();
-        let settings = address_book.settings;
-        let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
-        for route in &routes {
-            let answers = |store| stores.get(&store).is_some_and(|store| store.contact == Contact::Answers);
-            shards.add(&route.shard, true, |peer| answers(peer.store));
+        let answers = stores.into_iter().map(async |info| {
+            let answer =
+                match self.rpc.call(Channel::Client, &info.client_address, request.clone(), PEER_PATIENCE).await {
+                    Ok(Response::Checkup(checkup)) => Answer::Checkup(checkup),
+                    Ok(_) if last[&info.client_address] == info.id => Answer::Present,
+                    _ => Answer::Missing,
+                };
+            (info, answer)
+        });
+        join_all(answers).await
+    }
+
+    /// A member that knows no leader has lost touch, or its data folder.
+    async fn call_member(&self, member: &MemberInfo, is_missed: bool) -> MemberAnswer {
+        let request = Request::Prophet(ProphetRequest::Settings);
+        match self.rpc.call(Channel::Prophet, &member.rpc_address, request, PEER_PATIENCE).await {
+            Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {
+                MemberAnswer::TakesPart
+            }
+            Ok(_) => MemberAnswer::Apart,
+            Err(_) => MemberAnswer::Missing,
         }
-        let leader = Leader::Silent(heard.map(|heard| self.env.now().since(heard)));
-        let down_time = settings.map_or(Duration::ZERO, |settings| settings.max_store_down_time);
-        Observed { leader, stores, members, shards, down_time }
     }
-
-    async fn answers(&self, channel: Channel, address: &str, request: Request) -> bool {
-        self.rpc.call(channel, address, request, PEER_PATIENCE).await.is_ok()
-    }
-}
-
-/// It is not known since when a node is silent.
-fn contact(answers: bool) -> Contact {
-    if answers { Contact::Answers } else { Contact::Silent(None) }
 }

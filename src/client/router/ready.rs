@@ -1,9 +1,25 @@
-//! Whether a load balancer should send requests to this node. It should as long as the node can pass them on: a shard
-//! without a leader or a silent Prophet is the same trouble on every node, and must not take all of them out of service
-//! at once.
+//! Whether a load balancer should send requests to this node. It should as long as the node can serve some shard: one
+//! shard without a leader or a silent Prophet is the same trouble on every node, and must not take all of them out of
+//! service at once.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::future::select_ok;
 
 use super::{Router, lock};
-use crate::env::Env;
+use crate::{
+    env::{Env, within},
+    types::ShardRoute,
+    wire::Op,
+};
+
+/// The time for a read that shows that the node serves. A load balancer often waits for one second.
+const READ_PATIENCE: Duration = Duration::from_millis(800);
+/// Shards that are read for that, at most.
+const READS_MAX: usize = 8;
 
 /// One thing that was looked at.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +71,27 @@ impl<E: Env> Router<E> {
                 leaderless.map(|route| format!("{} has no leader that this node can hear", route.shard.id)),
             ),
         ]
+    }
+
+    /// Whether this node can serve any shard. A replica of its own that knows a leader shows that; otherwise it reads.
+    pub async fn check_service(&self) -> Check {
+        let keys = {
+            let state = lock(&self.state);
+            if state.local.values().any(|route| route.leader.is_some()) {
+                return Check { name: "shards", is_needed: true, trouble: None };
+            }
+            // Shards on the same stores fail together.
+            let stores = |route: &ShardRoute| route.shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>();
+            let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
+            keys.collect::<BTreeMap<_, _>>().into_values()
+        };
+        let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|key| {
+            let key = if key.is_empty() { vec![0] } else { key };
+            Box::pin(self.execute(Op::Get { key: key.into() }))
+        });
+        let serves = within(&self.env, READ_PATIENCE, select_ok(reads)).await.is_some_and(|read| read.is_ok());
+        let trouble = (!serves).then(|| "no shard can be read through this node".to_owned());
+        Check { name: "shards", is_needed: true, trouble }
     }
 
     /// Whether this node can pass requests on; else why not.

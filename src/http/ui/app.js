@@ -6,6 +6,9 @@ const COLOURS = ["#2f7ed8", "#e08214", "#1b9e77", "#9b59b6", "#c2416b", "#7a8b00
 const OPERATORS_SHOWN = 12;
 const names = new Map(); // by the number of the store
 const colours = new Map(); // by the name of the node
+const ANSWER_WITHIN_MS = 4000;
+let silentStores = [];
+let lastStores = [];
 
 // An element with a class, a text or children.
 function make(tag, name, ...children) {
@@ -37,10 +40,27 @@ function bytes(count) {
   return `${count.toFixed(count < 10 && unit ? 1 : 0)} ${units[unit]}`;
 }
 
+function showTitle() {
+  document.title = at("away").hidden && at("verdict").className === "good" ? "MatrixKV" : "⚠ MatrixKV";
+}
+
+// All that the page shows comes from one node. Without that node it is old.
+function showAway(isAway) {
+  if (at("away").hidden !== isAway) return;
+  at("away").hidden = !isAway;
+  at("away").textContent = `${location.host} has not answered since ${new Date().toLocaleTimeString()}. `
+    + "The state of the cluster is unknown, and all below is old. Open the console of another node.";
+  at("link").textContent = isAway ? "trying again …" : `live from ${location.host}`;
+  document.body.classList.toggle("old", isAway);
+  showTitle();
+}
+
 function showStatus(status) {
   at("verdict").textContent = status.healthy ? "The cluster is healthy" : "The cluster is not healthy";
   at("verdict").className = status.healthy ? "good" : "bad";
-  document.title = status.healthy ? "MatrixKV" : "⚠ MatrixKV";
+  showTitle();
+  silentStores = status["silent-store-ids"];
+  showStores({ stores: lastStores });
   at("figures").textContent = `Stores in use: ${status.stores} · shards: ${status.shards} · replicas wanted: ${status.replicas}`;
   at("problems").replaceChildren(...status.problems.map(problem => {
     const since = problem["since-ms"] === null ? "" : ` (for ${time(problem["since-ms"])})`;
@@ -53,6 +73,7 @@ function showStatus(status) {
 }
 
 function showStores({ stores }) {
+  lastStores = stores;
   const shown = stores.filter(store => store.state !== "removed").sort((a, b) => a.name.localeCompare(b.name));
   stores.forEach(store => names.set(store["store-id"], store.name));
   at("nodes").replaceChildren(...shown.map(store => {
@@ -60,9 +81,10 @@ function showStores({ stores }) {
     Object.assign(space, { max: store.capacity || 1, value: Math.max(0, store.capacity - store.available), high: store.capacity * 0.8 });
     space.title = `${bytes(store.available)} of ${bytes(store.capacity)} are free`;
     const state = store.state === "up" ? "" : ` (${store.state})`;
-    const node = make("li", store.silent ? "away" : "", make("b", "", store.name), state,
-      make("small", "", `${store["shard-count"]} replicas, leads ${store["leader-count"]}`),
-      make("small", "", `${bytes(store.available)} free`), space);
+    const isSilent = silentStores.includes(store["store-id"]);
+    const figures = [make("small", "", `${store["shard-count"]} replicas, leads ${store["leader-count"]}`),
+      make("small", "", `${bytes(store.available)} free`), space];
+    const node = make("li", isSilent ? "away" : "", make("b", "", store.name), state, ...(isSilent ? [] : figures));
     node.style.setProperty("--of", colourOf(store["store-id"]));
     return node;
   }));
@@ -126,7 +148,16 @@ function listen() {
     events.addEventListener(name, event => update(JSON.parse(event.data)));
   }
   events.onopen = () => { at("link").textContent = `live from ${location.host}`; };
-  events.onerror = () => { at("link").textContent = `${location.host} does not answer; trying again …`; };
+  events.addEventListener("status", () => showAway(false));
+  events.onerror = () => showAway(true);
+  return events;
+}
+
+// A frozen node breaks no connection, and a browser gives up on one that was refused with a status.
+function listenAgain() {
+  showAway(true);
+  events.close();
+  events = listen();
 }
 
 // The metrics of this node, from the text for Prometheus.
@@ -137,13 +168,14 @@ let before;
 async function measure() {
   const buckets = new Map();
   try {
-    for (const line of (await (await fetch("../metrics")).text()).split("\n")) {
+    for (const line of (await (await fetch("../metrics", { signal: AbortSignal.timeout(ANSWER_WITHIN_MS) })).text()).split("\n")) {
       const found = BUCKET.exec(line);
       if (found) buckets.set(found[1], (buckets.get(found[1]) ?? 0) + Number(found[2]));
     }
   } catch {
-    return; // `events` says that the node is away.
+    return listenAgain();
   }
+  if (events.readyState === EventSource.CLOSED) listenAgain();
   const now = performance.now();
   if (before) {
     const since = [...buckets].map(([limit, count]) => [Number(limit), count - (before.buckets.get(limit) ?? 0)]);
@@ -203,7 +235,7 @@ at("try").addEventListener("submit", event => {
   run(event.submitter?.name ?? "get");
 });
 
-listen();
+let events = listen();
 measure();
 setInterval(measure, 1000);
 

@@ -103,7 +103,7 @@ impl<M: Machine> Group<M> {
     /// Transfers the leadership to `replica`, if it is a voter that can be reached.
     pub fn transfer(&mut self, replica: ReplicaId) {
         let may_lead = self.row.voters.contains(&replica.0) && !self.quorum.unreachable.contains(&replica.0);
-        if self.leads() && may_lead {
+        if self.leads() && may_lead && !self.is_silent(replica.0) {
             self.begin_transfer(replica);
         }
     }

@@ -328,7 +328,8 @@ impl<M: Machine> Group<M> {
                 let progress = raft.prs().get(id).expect("listed just now");
                 let (silent, is_silent) = (self.silence(id), self.is_silent(id));
                 let is_near = progress.matched >= kept_from && progress.state != raft::ProgressState::Snapshot;
-                if id == raft.id || is_near && !is_silent && !self.is_slow(id) {
+                let answers = !is_silent && !self.is_slow(id) && !self.quorum.unreachable.contains(&id);
+                if id == raft.id || is_near && answers {
                     status.caught_up.push(ReplicaId(id));
                 } else if is_silent {
                     status.silent.push((ReplicaId(id), self.config.tick * silent as u32));

@@ -12,8 +12,13 @@ use crate::{
     wire::{RaftMessage, SnapshotId},
 };
 
-/// Term, epoch and learners that have caught up, as Prophet heard them last. A change is reported at the next tick.
-pub type Announced = (u64, Epoch, Vec<ReplicaId>);
+/// A shard as Prophet heard of it last.
+pub struct Announced {
+    /// Term, epoch and the replicas that have caught up. A change is reported at the next tick.
+    pub news: (u64, Epoch, Vec<ReplicaId>),
+    /// Whether the shard was quiet, so that nothing changes before it wakes.
+    pub is_quiet: bool,
+}
 
 /// A replica on this store.
 #[derive(strum::EnumDiscriminants)]

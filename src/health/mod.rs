@@ -1,14 +1,19 @@
 //! Diagnoses a cluster for administrators: what is wrong, the most urgent first, since when, what is being done about
 //! it, and what they must do.
 //!
-//! Prophet's leader observes the cluster by heartbeats. If it does not answer, a node observes the cluster by calling
-//! the others.
+//! The node that is asked calls all others ([`RollCall`]), since heartbeats are too old to say that a node may stop.
+//! `ctl status`, `ctl settled`, the console and the metrics all show that diagnosis.
+
+mod nodes;
+mod roll_call;
+mod shards;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+pub use self::roll_call::{Answer, Diagnosis, MemberAnswer, RollCall};
 use crate::{
     types::{Peer, Shard, ShardId, StoreId},
     wire::{Health, Problem, Severity, StoreInfo, StoreState},
@@ -16,6 +21,9 @@ use crate::{
 
 /// A list names at most this many nodes.
 const NAMES_MAX: usize = 5;
+
+/// A group with fewer voters cannot lose one.
+const REDUNDANT: usize = 3;
 
 /// The state of a repair without a leader of Prophet that could begin it.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
@@ -42,6 +50,7 @@ pub struct ObservedStore {
 }
 
 /// Prophet's leader.
+#[derive(Clone)]
 pub enum Leader {
     /// It repairs shards.
     Acts {
@@ -68,6 +77,16 @@ pub struct Observed {
     pub shards: ShardCounts,
     /// `max-container-down-time`: after this silence the replicas of a store are replaced.
     pub down_time: Duration,
+}
+
+/// The further findings of a [`RollCall`].
+#[derive(Default)]
+struct Findings {
+    /// The reason why a store does not answer.
+    causes: BTreeMap<StoreId, String>,
+    /// The reason why Prophet does not answer.
+    prophet_cause: Option<String>,
+    problems: Vec<Problem>,
 }
 
 /// Shards with the same trouble.
@@ -100,15 +119,31 @@ impl ShardCounts {
 
     /// Counts a shard; `serves` tells whether a replica is in service.
     pub fn add(&mut self, shard: &Shard, has_leader: bool, serves: impl Fn(&Peer) -> bool) {
+        self.add_with_laggards(shard, has_leader, serves, |_| true);
+    }
+
+    /// As [`Self::add`]. A replica that `runs` keeps its shard available, but it is in service only if it is also known
+    /// that it `follows` its leader.
+    pub fn add_with_laggards(
+        &mut self,
+        shard: &Shard,
+        has_leader: bool,
+        runs: impl Fn(&Peer) -> bool,
+        follows: impl Fn(&Peer) -> bool,
+    ) {
         self.all += 1;
         let voters = shard.voters().count();
-        let missing: Vec<StoreId> = shard.voters().filter(|peer| !serves(peer)).map(|peer| peer.store).collect();
+        let is_unavailable = 2 * shard.voters().filter(|peer| runs(peer)).count() <= voters;
+        let missing = shard.voters().filter(|peer| !(runs(peer) && (is_unavailable || follows(peer))));
+        let missing: Vec<StoreId> = missing.map(|peer| peer.store).collect();
         let serving = voters - missing.len();
-        let troubled = if 2 * serving <= voters {
+        // Three of four voters are as many as wanted, and can spare none.
+        let is_fragile = self.wanted >= REDUNDANT && 2 * serving <= voters + 2;
+        let troubled = if is_unavailable {
             &mut self.unavailable
         } else if !has_leader {
             &mut self.leaderless
-        } else if serving < self.wanted {
+        } else if serving < self.wanted || is_fragile {
             &mut self.short
         } else {
             return;
@@ -122,12 +157,19 @@ impl ShardCounts {
 impl Observed {
     /// The diagnosis.
     pub fn health(&self) -> Health {
-        let shards = [self.unavailable(), self.leaderless(), self.prophet(), self.short()].into_iter().flatten();
+        self.health_with(Findings::default())
+    }
+
+    fn health_with(&self, Findings { causes, prophet_cause, problems: more }: Findings) -> Health {
+        let shards = [self.unavailable(), self.leaderless(), self.prophet(prophet_cause), self.short()];
+        let shards = shards.into_iter().flatten();
         let members = self.members.iter().filter_map(|(name, contact)| self.member(name, *contact));
         let stores = self.stores.values().flat_map(|store| {
-            [self.silent(store), full(store), quarantined(store), draining(store)].into_iter().flatten()
+            [self.silent(store, causes.get(&store.info.id)), full(store), quarantined(store), draining(store)]
+                .into_iter()
+                .flatten()
         });
-        let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(self.mixed()).collect();
+        let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(more).chain(self.mixed()).collect();
         problems.sort_by_key(|problem| problem.severity);
         let ShardCounts { wanted, all, unavailable, leaderless, short } = &self.shards;
         Health {
@@ -171,14 +213,14 @@ impl Observed {
         let Troubled { count, first, .. } = &self.shards.leaderless;
         first.map(|first| Problem {
             severity: Severity::Outage,
-            what: format!("{count} of {} shards have no leader that Prophet knows of", self.shards.all),
+            what: format!("{count} of {} shards have no leader", self.shards.all),
             since_ms: None,
             under_way: "their replicas elect one, which takes seconds".into(),
             remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", first.0),
         })
     }
 
-    fn prophet(&self) -> Option<Problem> {
+    fn prophet(&self, cause: Option<String>) -> Option<Problem> {
         let silence = match self.leader {
             Leader::Acts { .. } => return None,
             Leader::Waits => {
@@ -194,7 +236,9 @@ impl Observed {
         };
         let silent = self.members.iter().filter(|(_, contact)| *contact != Contact::Answers);
         let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).collect();
-        let (what, remedy) = if 2 * silent.len() >= self.members.len() {
+        let (what, remedy) = if self.members.is_empty() {
+            (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node")
+        } else if 2 * silent.len() >= self.members.len() {
             let (lost, all) = (silent.len(), self.members.len());
             (format!(": {lost} of its {all} members do not answer: {}", list(&silent)), "start these nodes again")
         } else {
@@ -213,12 +257,20 @@ impl Observed {
         let Troubled { count, missing, .. } = &self.shards.short;
         let wanted = self.shards.wanted;
         let usable = self.usable().count();
+        let answers = |store: &StoreId| self.stores.get(store).is_some_and(|store| store.contact == Contact::Answers);
+        let is_awaited =
+            |store: &StoreId| self.stores.get(store).is_some_and(|store| store.info.state == StoreState::Up);
         let under_way = match &self.leader {
             Leader::Acts { repairs: 1.., .. } => "Prophet is making new ones".into(),
             Leader::Acts { blocked: Some((shard, why)), .. } => format!("Prophet cannot repair {shard}: {why}"),
-            Leader::Acts { .. } => {
+            Leader::Acts { .. } if !missing.is_empty() && missing.iter().all(answers) => {
+                "they catch up with their leaders, if they hear them".into()
+            }
+            Leader::Acts { .. } if usable < wanted => "too few stores are in use for new ones".into(),
+            Leader::Acts { .. } if missing.iter().any(is_awaited) => {
                 format!("Prophet makes new ones once a store has been silent for {:.0?}", self.down_time)
             }
+            Leader::Acts { .. } => "Prophet is making new ones".into(),
             Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
         };
         let remedy = if usable < wanted {
@@ -237,9 +289,18 @@ impl Observed {
         })
     }
 
-    fn silent(&self, store: &ObservedStore) -> Option<Problem> {
+    fn silent(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
         let Contact::Silent(silence) = store.contact else { return None };
-        let (id, replicas) = (store.info.id.0, store.replicas);
+        let (id, replicas, name) = (store.info.id.0, store.replicas, store.info.full_name());
+        if let Some(new) = self.usable().find(|new| new.info.seat() == store.info.seat()) {
+            return (replicas > 0).then(|| Problem {
+                severity: Severity::Risk,
+                what: format!("{name} is gone: its node runs with another data folder, as {}", new.info.id),
+                since_ms: None,
+                under_way: format!("its replicas are being replaced; {replicas} are left"),
+                remedy: String::new(),
+            });
+        }
         let (severity, under_way) = match (&self.leader, store.info.state) {
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
             (Leader::Waits | Leader::Silent(_), _) => (Severity::Risk, UNREPAIRED.into()),
@@ -248,7 +309,7 @@ impl Observed {
         };
         Some(Problem {
             severity,
-            what: format!("{} does not answer", store.info.full_name()),
+            what: format!("{name} does not answer{}", cause.map_or_else(String::new, |why| format!(" at {why}"))),
             since_ms: silence.map(millis),
             under_way,
             remedy: format!(

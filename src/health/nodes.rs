@@ -1,0 +1,129 @@
+//! The troubles that only the nodes themselves know: connections, Prophet's members, certificates.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{Answer, Findings, Leader, MemberAnswer, REDUNDANT, RollCall, list, shards::Seen};
+use crate::{
+    types::{ShardId, StoreId},
+    wire::{Checkup, Problem, Severity},
+};
+
+/// A certificate is named so long before it expires.
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
+
+const CHECK_NETWORK: &str = "check its advertised addresses, its certificate and the network between these nodes";
+
+fn problem(severity: Severity, what: String, remedy: &str) -> Problem {
+    Problem { severity, what, since_ms: None, under_way: String::new(), remedy: remedy.into() }
+}
+
+impl RollCall {
+    pub(super) fn findings(&self, shards: &BTreeMap<ShardId, Seen>) -> Findings {
+        let nodes = self.nodes();
+        let mut problems = self.unreached(&nodes);
+        problems.extend(self.unheard(shards));
+        problems.extend(self.members_apart(&nodes));
+        problems.extend(nodes.iter().filter_map(|node| certificate(node)));
+        problems.extend(self.single_points());
+        let causes = self.stores.iter().filter_map(|(id, (info, _))| {
+            let (address, why) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
+            Some((*id, format!("{address}: {why}")))
+        });
+        Findings { causes: causes.collect(), prophet_cause: self.prophet_cause.clone(), problems }
+    }
+
+    /// Each node that has answered, once: an old store has the address of its successor.
+    fn nodes(&self) -> Vec<&Checkup> {
+        let checkups = self.stores.values().filter_map(|(_, answer)| match answer {
+            Answer::Checkup(checkup) => Some((checkup.node, &**checkup)),
+            Answer::Present | Answer::Missing => None,
+        });
+        checkups.collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// Addresses of nodes that run, and that others cannot reach.
+    fn unreached(&self, nodes: &[&Checkup]) -> Vec<Problem> {
+        let mut callers: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
+        for (node, (address, why)) in
+            nodes.iter().flat_map(|node| node.unreachable.iter().map(move |link| (node, link)))
+        {
+            callers.entry(address).or_insert((BTreeSet::new(), why)).0.insert(&node.name);
+        }
+        let stores = self.stores.values().map(|(info, _)| info).filter(|info| self.answers(info.id));
+        let stores = stores.flat_map(|info| [(&info.name, &info.raft_address), (&info.name, &info.client_address)]);
+        let members = self.members.iter().filter(|(_, answer, _)| *answer != MemberAnswer::Missing);
+        let members =
+            members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
+        let unreached = stores.chain(members).filter_map(|(name, address)| {
+            let (callers, why) = callers.get(address.as_str())?;
+            let what = format!("{} cannot reach {name} at {address}: {why}", list(&Vec::from_iter(callers)));
+            Some(problem(Severity::Risk, what, CHECK_NETWORK))
+        });
+        unreached.collect()
+    }
+
+    /// Stores that run and share a shard, and do not hear each other. They cannot elect a leader without a third one.
+    fn unheard(&self, shards: &BTreeMap<ShardId, Seen>) -> impl Iterator<Item = Problem> {
+        let unheard = self.checkups().filter_map(move |checkup| {
+            let shares = |other| {
+                let has_voter = |seen: &Seen, store| seen.shard.voters().any(|peer| peer.store == store);
+                shards.values().any(|seen| has_voter(seen, checkup.id) && has_voter(seen, other))
+            };
+            let others = checkup.neighbours.iter().filter(|(other, is_heard)| !is_heard && self.answers(*other));
+            let others: Vec<_> =
+                others.filter(|(other, _)| shares(*other)).map(|(other, _)| self.name(*other)).collect();
+            (!others.is_empty()).then(|| format!("{} does not hear {}", self.name(checkup.id), list(&others)))
+        });
+        unheard.map(|what| problem(Severity::Risk, what, CHECK_NETWORK))
+    }
+
+    fn name(&self, store: StoreId) -> String {
+        self.stores[&store].0.full_name()
+    }
+
+    /// Nodes that run, and that Prophet's majority cannot count on.
+    fn members_apart(&self, nodes: &[&Checkup]) -> Vec<Problem> {
+        if matches!(self.leader, Leader::Silent(_)) {
+            return Vec::new();
+        }
+        let apart = self.members.iter().filter(|(_, answer, _)| *answer == MemberAnswer::Apart).map(|(member, ..)| {
+            let what = format!("{}, a member of Prophet, runs and is not in touch with Prophet's leader", member.name);
+            problem(Severity::Risk, what, "if it lasts, check its peer URL and the network, and look into its log")
+        });
+        let is_voter = |node: &Checkup| self.members.iter().any(|(member, ..)| member.node == node.node);
+        let severity = if self.members.len() < REDUNDANT { Severity::Risk } else { Severity::Notice };
+        let joining = nodes.iter().filter(|node| node.runs_prophet && !is_voter(node)).map(|node| {
+            problem(
+                severity,
+                format!("{} is joining Prophet, and has no vote yet", node.name),
+                "if it lasts, look into its log",
+            )
+        });
+        apart.chain(joining).collect()
+    }
+
+    /// A healthy cluster can lose any one node, unless its administrator has chosen otherwise.
+    fn single_points(&self) -> Option<Problem> {
+        let (replicas, members) = (self.settings.as_ref()?.max_replicas, self.members.len());
+        let what = if replicas < REDUNDANT {
+            format!("max-replicas is {replicas}, so the loss of one node stops its shards")
+        } else if members < REDUNDANT && self.stores.len() >= REDUNDANT {
+            format!("Prophet has fewer than {REDUNDANT} members, so the loss of one of them stops all repairs")
+        } else {
+            return None;
+        };
+        Some(problem(Severity::Notice, what, ""))
+    }
+}
+
+fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Problem> {
+    let (severity, end) = match certificate_left.filter(|left| *left < CERTIFICATE_WARNING)?.as_secs() {
+        0 => (Severity::Risk, "has expired".to_owned()),
+        left @ ..172_800 => (Severity::Notice, format!("expires in {} minutes", left / 60)),
+        left => (Severity::Notice, format!("expires in {} days", left / 86_400)),
+    };
+    Some(problem(severity, format!("the certificate of {name} {end}"), "renew it, see docs/security.md"))
+}

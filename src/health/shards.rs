@@ -1,0 +1,91 @@
+//! The shards by the answers of their stores. A replica is in service if its leader says that it has caught up, and its
+//! own store says that it hears a leader. Either alone is not enough: a replica at a wrong address still reaches its
+//! leader, and a leader notices only after an election time-out that a replica is gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::RollCall;
+use crate::{
+    types::{Peer, Shard, ShardId, StoreId},
+    wire::ShardHeartbeat,
+};
+
+/// A shard at one look.
+pub(super) struct Seen {
+    pub shard: Shard,
+    pub has_leader: bool,
+    /// The stores of the voters that are not known to be in service.
+    pub missing: Vec<StoreId>,
+    /// Those of them whose replica is quarantined, or that no node hears.
+    pub lost: Vec<StoreId>,
+}
+
+impl Seen {
+    /// Whether the shard has no voter on `stores`, or most of its voters are in service without these.
+    pub fn can_spare(&self, stores: &[StoreId]) -> bool {
+        let others = || self.shard.voters().filter(|peer| !stores.contains(&peer.store));
+        let (voters, left) = (self.shard.voters().count(), others().filter(|peer| !self.missing.contains(&peer.store)));
+        others().count() == voters || self.has_leader && 2 * left.count() > voters
+    }
+}
+
+impl RollCall {
+    pub(super) fn shards(&self) -> BTreeMap<ShardId, Seen> {
+        let mut leaders: BTreeMap<ShardId, &ShardHeartbeat> = BTreeMap::new();
+        for heartbeat in self.checkups().flat_map(|checkup| &checkup.led) {
+            let rank = |heartbeat: &ShardHeartbeat| (heartbeat.route.shard.epoch.losses(), heartbeat.route.term);
+            let known = leaders.entry(heartbeat.route.shard.id).or_insert(heartbeat);
+            *known = if rank(known) < rank(heartbeat) { heartbeat } else { known };
+        }
+        let neighbours = self.checkups().flat_map(|checkup| &checkup.neighbours);
+        let heard: BTreeSet<StoreId> = neighbours.filter(|(_, is_heard)| *is_heard).map(|(store, _)| *store).collect();
+        let newest = self.newest(leaders.values().map(|heartbeat| &heartbeat.route.shard));
+        let seen = newest.into_values().map(|shard| {
+            let leader = leaders.get(&shard.id).copied().filter(|heartbeat| heartbeat.route.shard.epoch == shard.epoch);
+            (shard.id, self.see(shard, leader, &heard))
+        });
+        seen.collect()
+    }
+
+    /// The newest descriptor of each shard.
+    fn newest<'a>(&'a self, led: impl Iterator<Item = &'a Shard>) -> BTreeMap<ShardId, &'a Shard> {
+        let mut newest: BTreeMap<ShardId, &Shard> = BTreeMap::new();
+        for shard in self.routes.iter().map(|route| &route.shard).chain(led) {
+            let known = newest.entry(shard.id).or_insert(shard);
+            *known = if known.epoch.is_older_than(shard.epoch) { shard } else { known };
+        }
+        // A shard that has had no leader since its split is known to its replicas alone.
+        for shard in self.checkups().flat_map(|checkup| &checkup.leaderless) {
+            let has_its_keys =
+                |known: &&Shard| known.range.overlaps(&shard.range) && known.epoch.version >= shard.epoch.version;
+            if !newest.contains_key(&shard.id) && !newest.values().any(has_its_keys) {
+                newest.insert(shard.id, shard);
+            }
+        }
+        newest
+    }
+
+    fn see(&self, shard: &Shard, leader: Option<&ShardHeartbeat>, heard: &BTreeSet<StoreId>) -> Seen {
+        let is_leaderless = |peer: &Peer| {
+            let own = self.checkup(peer.store);
+            own.is_some_and(|own| own.leaderless.binary_search_by_key(&shard.id, |shard| shard.id).is_ok())
+        };
+        let is_lost = |peer: &Peer| match self.checkup(peer.store) {
+            Some(own) => own.quarantined.binary_search(&shard.id).is_ok(),
+            None => !self.answers(peer.store) && !heard.contains(&peer.store),
+        };
+        // The leader may be on a store that runs and has given no checkup.
+        let is_unasked = |peer: &Peer| self.checkup(peer.store).is_none() && !is_lost(peer);
+        let has_leader = leader.is_some() || shard.voters().any(is_unasked) && !shard.voters().any(is_leaderless);
+        let follows = |peer: &Peer| {
+            !is_leaderless(peer) && leader.is_none_or(|heartbeat| heartbeat.caught_up.contains(&peer.replica))
+        };
+        let missing = shard.voters().filter(|peer| !self.answers(peer.store) || is_lost(peer) || !follows(peer));
+        Seen {
+            shard: shard.clone(),
+            has_leader,
+            missing: missing.map(|peer| peer.store).collect(),
+            lost: shard.voters().filter(|peer| is_lost(peer)).map(|peer| peer.store).collect(),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! A node's answer to the question for its state, and the health of the cluster for the metrics.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+use super::{parts::Parts, tickets::ReplyTo};
+use crate::{
+    client::Discovery,
+    env::{Env, Network},
+    store,
+    wire::{Checkup, Response, StoreCheckup},
+};
+
+/// The interval at which the node of Prophet's leader measures the cluster. It asks all stores for all shards.
+const SURVEY_EVERY: Duration = Duration::from_secs(10);
+
+impl<E: Env> Parts<E> {
+    /// Passes the question to the store. A store that hangs gives no answer, and neither does its node.
+    pub fn check_up(&self, reply_to: ReplyTo) {
+        let ticket = self.store_tickets.issue(reply_to);
+        if !self.inboxes.to_store(store::Input::Checkup(store::Ticket(ticket))) {
+            self.answer_checkup(ticket, None);
+        }
+    }
+
+    /// Adds the node's own part to that of its store.
+    pub fn answer_checkup(&self, ticket: u64, store: Option<StoreCheckup>) {
+        let checkup = Checkup {
+            name: self.config.prophet.name.clone(),
+            node: self.identity.get().node,
+            runs_prophet: self.inboxes.has_prophet(),
+            store,
+            unreachable: self.network.failures().into_iter().map(|link| (link.address, link.why)).collect(),
+            certificate_left: self.env.certificate_end().map(|end| end.saturating_sub(self.env.unix_time())),
+        };
+        self.store_tickets.answer(&self.network, ticket, Response::Checkup(Box::new(checkup)));
+    }
+}
+
+/// While this node leads Prophet, its metrics have the health of the cluster as `ctl status` shows it.
+pub(super) async fn survey<E: Env>(parts: Arc<Parts<E>>, discovered: watch::Receiver<Discovery>) {
+    loop {
+        let leads = {
+            let (Discovery { leader, members, .. }, own) = (&*discovered.borrow(), parts.identity.get().node);
+            members.iter().any(|member| member.id == *leader && member.node == own)
+        };
+        let health = if leads { Some(parts.router.health().await) } else { None };
+        parts.metrics.cluster(health.as_ref());
+        parts.env.sleep(SURVEY_EVERY).await;
+    }
+}

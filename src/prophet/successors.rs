@@ -1,0 +1,55 @@
+//! A node that has lost its data folder returns as a new store, under the name and at the address of its old one. The
+//! old store is Down at once, so that its replicas are rebuilt, and is removed when it is empty.
+//!
+//! It is not given up: its folder may only have been missing, and a shard that has no majority without it waits for it.
+
+use std::collections::BTreeMap;
+
+use super::{Command, HeardStore, Prophet, Waiting};
+use crate::{
+    health::Contact,
+    probe::probe,
+    types::StoreId,
+    wire::{StoreInfo, StoreState},
+};
+
+impl Prophet {
+    /// The stores in whose place another one runs, each with that one.
+    pub(super) fn successors(&self) -> BTreeMap<StoreId, StoreId> {
+        let in_use = || self.meta().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_gone());
+        let mut latest: BTreeMap<_, &HeardStore> = BTreeMap::new();
+        for heard in in_use().filter_map(|store| self.view.stores.get(&store.id)) {
+            let known = latest.entry(heard.info.seat()).or_insert(heard);
+            *known = if known.at < heard.at { heard } else { known };
+        }
+        let successor = |old: &StoreInfo| {
+            let new = latest.get(&old.seat()).filter(|new| new.info.id != old.id)?;
+            // Two nodes that run with the same configuration both go on sending heartbeats.
+            let has_ended = self.view.stores.get(&old.id).is_none_or(|old| old.at < new.first_at);
+            (has_ended || !self.view.is_alive(old.id, self.now)).then_some((old.id, new.info.id))
+        };
+        in_use().filter_map(successor).collect()
+    }
+
+    /// Declares `old` Down, and removes it once it is empty.
+    pub(super) fn retire(&mut self, old: StoreId, new: StoreId) {
+        let Some(meta) = self.meta() else { return };
+        // A leader that lacks the heartbeat of a shard may not know of a replica there.
+        let is_empty = self.view.load(old).replicas == 0
+            && self.contact(old) != Contact::Answers
+            && self.search.is_none()
+            && meta
+                .shards()
+                .values()
+                .all(|shard| shard.peer_on(old).is_none() && self.view.shards.contains_key(&shard.id));
+        let state = match meta.stores()[&old].state {
+            StoreState::Up => StoreState::Down,
+            _ if is_empty => StoreState::Removed,
+            _ => return,
+        };
+        if self.propose(Waiting::NoRequest, &Command::SetStoreState { store: old, state }) {
+            probe!(state == StoreState::Removed, "a store is removed whose node came back with an empty folder");
+            self.decide(format!("{} is {}: {new} runs in its place", self.name_of(old), state.name()));
+        }
+    }
+}
