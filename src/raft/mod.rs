@@ -75,6 +75,11 @@ pub trait Machine: Sized + Send + 'static {
         std::iter::empty()
     }
 
+    /// Whether a command since the last call had the time of its proposal.
+    fn take_is_timed(&mut self) -> bool {
+        false
+    }
+
     /// The content of a snapshot as of `view`, in which the machine's row is `row`. Where the rows travel on their own
     /// it is `row` alone.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError>;

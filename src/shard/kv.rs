@@ -37,6 +37,9 @@ pub struct KvMachine {
     /// then there is no field, as older builds have it.
     #[serde(skip_serializing_if = "is_zero", deserialize_with = "zero_if_missing")]
     pub(super) time: u64,
+    /// Whether a command had a time since the last call of `take_is_timed`.
+    #[serde(skip)]
+    pub(super) is_timed: bool,
     /// Events since the last call of `take_events`.
     #[serde(skip)]
     pub(super) events: Vec<Event>,
@@ -96,7 +99,8 @@ impl KvMachine {
     pub fn new(shard: Shard, sums: Sums) -> KvMachine {
         // Writes may be lost, but none of their versions comes again.
         let revision = shard.epoch.losses() << LOSS_BIT;
-        KvMachine { shard, sums, preparation: None, revision, time: 0, events: Vec::new(), changes: Vec::new() }
+        let (events, changes) = (Vec::new(), Vec::new());
+        KvMachine { shard, sums, preparation: None, revision, time: 0, is_timed: false, events, changes }
     }
 
     /// A shard without keys.
@@ -132,6 +136,12 @@ impl KvMachine {
     /// This machine, going on at `time`.
     pub fn at(self, time: u64) -> KvMachine {
         KvMachine { time, ..self }
+    }
+
+    /// A command has this time; zero if it has none.
+    pub(super) fn learn_time(&mut self, time: u64) {
+        self.time = self.time.max(time);
+        self.is_timed |= time > 0;
     }
 
     /// For a planted bug: this machine, going on with the versions of `other`.

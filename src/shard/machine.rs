@@ -66,6 +66,10 @@ impl Machine for KvMachine {
         self.changes.drain(..)
     }
 
+    fn take_is_timed(&mut self) -> bool {
+        std::mem::take(&mut self.is_timed)
+    }
+
     /// The row alone. Keys and values travel in chunks.
     fn snapshot(row: &[u8], _view: &View) -> Result<Vec<u8>, EngineError> {
         Ok(row.to_vec())

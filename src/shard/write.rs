@@ -75,7 +75,7 @@ impl Write {
             probe!("a write is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(machine.shard.clone()));
         }
-        machine.time = machine.time.max(time);
+        machine.learn_time(time);
         let bytes = batch.get(Table::Data, &key)?;
         let Row { content: old, mut writes } = bytes.as_ref().map(Row::decode).transpose()?.unwrap_or_default();
         writes.forget(machine.time);
@@ -155,7 +155,7 @@ impl KvMachine {
         if epoch_version != self.shard.epoch.version {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        self.time = self.time.max(time);
+        self.learn_time(time);
         let mut left = Vec::new();
         for key in keys {
             let Some(bytes) = batch.get(Table::Data, &key)?.filter(|_| self.shard.range.contains(&key)) else {

@@ -50,7 +50,7 @@ impl Store {
             self.check_leaderships();
         }
         self.look_for_splits(now);
-        self.remove_expired();
+        self.tick_lifetimes();
         self.ask_membership(now);
         self.count_rows();
         self.send_store_heartbeats(now);

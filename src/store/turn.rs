@@ -44,10 +44,13 @@ impl Store {
             // Voters whose leader was there ask for votes at once, instead of after an election time-out.
             Input::Gone(store) => self.with_each_active_group(|group| group.leader_is_gone(store)),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
-            Input::HandOver => self.with_each_active_group(|group| {
-                group.hand_over();
-                true
-            }),
+            Input::HandOver => {
+                self.write_times();
+                self.with_each_active_group(|group| {
+                    group.hand_over();
+                    true
+                });
+            }
             Input::KeepHandingOver if planted(Bug::KeepLeaderships) => {}
             Input::KeepHandingOver => self.with_each_active_group(|group| group.keep_handing_over()),
         }
@@ -67,7 +70,11 @@ impl Store {
             probe!("a follower on a full disk drops entries");
             return;
         }
-        self.with_group(shard, |group| group.step_decoded(&message, inner));
+        let now = self.now;
+        self.with_group(shard, |group| {
+            group.note_arrival(&inner, now);
+            group.step_decoded(&message, inner);
+        });
         self.touch(shard);
     }
 
@@ -147,6 +154,7 @@ impl Store {
             ready.send_before_commit.into_iter().partition(|outgoing| outgoing.is_snapshot);
         self.out.send_before_commit.extend(messages.into_iter().map(send));
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
+        ready.timed.into_iter().for_each(|entry| self.set_clock(shard, entry));
         let mut damage = None;
         let rows = ShardView::new(batch.view(), shard);
         for token in ready.reads {

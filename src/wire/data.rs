@@ -247,7 +247,7 @@ impl Op {
         matches!(self, Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } | Op::Scan { .. } | Op::Export { .. })
     }
 
-    /// Whether a follower can answer it. It does not know the time of its shard, and holds no views.
+    /// Whether a follower can answer it. Its time of the shard may differ from the leader's, and it holds no views.
     pub fn may_follower_answer(&self) -> bool {
         matches!(self, Op::Get { .. } | Op::Read { .. })
     }

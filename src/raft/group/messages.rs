@@ -74,10 +74,11 @@ impl<M: Machine> Group<M> {
 
     /// Remembers the store of a sender that the descriptor does not have: a new leader may have joined since.
     fn remember_sender(&mut self, from: Peer) {
-        self.quorum.unreachable.remove(&from.replica.0);
+        self.has_newcomer |= self.quorum.unreachable.remove(&from.replica.0);
         if self.raft.raft.prs().get(from.replica.0).is_some() {
             if self.leads() && self.is_silent(from.replica.0) {
                 self.quorum.returned_at.insert(from.replica.0, self.ticks);
+                self.has_newcomer = true;
             }
             self.quorum.heard_at.insert(from.replica.0, self.ticks);
         }
@@ -134,6 +135,8 @@ impl<M: Machine> Group<M> {
                 MessageType::MsgReadIndexResp if planted(Bug::ReuseReadContext) => {}
                 MessageType::MsgReadIndexResp => {
                     message.entries[0].data = Reads::follower_context(&message.entries[0].data);
+                    let Some(answer) = self.pass_fence(message) else { continue };
+                    message = answer;
                 }
                 MessageType::MsgSnapshot => {
                     self.snapshots.unfilled.push(message);

@@ -1,7 +1,9 @@
 //! One replica of one raft group, as a value: `step` and `tick` take input, `ready` gives output, `advance` confirms
 //! it.
 
+mod arrivals;
 mod compact;
+mod fence;
 mod invariants;
 mod leadership;
 mod loss;
@@ -13,7 +15,7 @@ mod turn;
 
 pub use snapshot::SnapshotUse;
 
-use self::{quiet::Quiescence, rounds::QuorumCheck, snapshot::Snapshots};
+use self::{arrivals::Arrival, fence::Fence, quiet::Quiescence, rounds::QuorumCheck, snapshot::Snapshots};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,6 +88,8 @@ pub struct GroupReady<R, E> {
     pub refused_reads: Vec<Token>,
     /// Events for the store, to be handled in the same batch.
     pub events: Vec<E>,
+    /// Index and term of the last applied entry that had a time. A snapshot counts as one.
+    pub timed: Option<(u64, u64)>,
     /// Facts for the simulator.
     pub facts: Vec<Fact>,
 }
@@ -99,6 +103,7 @@ impl<R, E> Default for GroupReady<R, E> {
             reads: Vec::new(),
             refused_reads: Vec::new(),
             events: Vec::new(),
+            timed: None,
             facts: Vec::new(),
         }
     }
@@ -166,6 +171,11 @@ pub struct Group<M: Machine> {
     heard_replicated: u64,
     /// The commit index of the last [`Fact::Committed`].
     reported_commit: u64,
+    /// Whether a replica has joined, returned or got a snapshot since [`Self::take_has_newcomer`] was called.
+    has_newcomer: bool,
+    /// On a follower: the last appends, the older one first.
+    arrivals: [Arrival; 2],
+    fence: Fence,
     snapshots: Snapshots,
     quorum: QuorumCheck,
     quiescence: Quiescence,
@@ -286,6 +296,9 @@ impl<M: Machine> Group<M> {
             hand_overs: 0,
             heard_replicated: 0,
             reported_commit: 0,
+            has_newcomer: false,
+            arrivals: Default::default(),
+            fence: Fence::default(),
             snapshots: Snapshots::default(),
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),
@@ -307,6 +320,11 @@ impl<M: Machine> Group<M> {
         let mut voters: Vec<_> = self.row.voters.iter().copied().map(ReplicaId).collect();
         voters.sort();
         voters
+    }
+
+    /// On a leader: whether a replica has joined, returned or got a snapshot since the last call.
+    pub fn take_has_newcomer(&mut self) -> bool {
+        std::mem::take(&mut self.has_newcomer)
     }
 
     /// The state of this replica now.

@@ -82,6 +82,7 @@ impl<M: Machine> Group<M> {
             self.raft.report_snapshot(replica.0, status);
         }
         self.snapshots.silent_ticks.remove(&replica.0);
+        self.has_newcomer |= has_arrived;
     }
 
     /// A snapshot may be lost; raft-rs would wait for it for ever.

@@ -91,6 +91,7 @@ impl<M: Machine> Group<M> {
         // The view is as of the last advance, so it shows what was applied then.
         let applied_in_view = self.row.applied;
         self.flush_proposals();
+        self.move_fence();
         self.flush_reads();
         let mut out = std::mem::take(&mut self.next_ready);
         out.facts.extend(self.new_commit());
@@ -102,7 +103,7 @@ impl<M: Machine> Group<M> {
                 state.index > applied_in_view && !self.leads(),
                 "a follower's read index is ahead of what it has applied"
             );
-            self.reads.confirm(&state.request_ctx, state.index);
+            self.reads.confirm(&state.request_ctx, state.index.max(self.fence.index));
         }
         probe!(
             !ready.snapshot().is_empty() && self.reads.is_due(applied_in_view),
@@ -124,12 +125,14 @@ impl<M: Machine> Group<M> {
             &mut out.send_after_commit
         };
         self.collect_messages(ready.take_messages(), leader_messages);
+        self.release_read_indexes(leader_messages);
         self.quiescence.is_announcing = false;
         self.collect_messages(ready.take_persisted_messages(), &mut out.send_after_commit);
         if !ready.snapshot().is_empty() {
             // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
             self.committed.clear();
             self.install(ready.snapshot().clone(), batch, &mut out)?;
+            out.timed = Some((self.row.applied, self.row.applied_term));
         }
         if !ready.entries().is_empty() || !ready.snapshot().is_empty() {
             let (term, index) = self.log_end();
@@ -272,6 +275,9 @@ impl<M: Machine> Group<M> {
             }
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
+        if machine.take_is_timed() {
+            out.timed = Some((entry.index, entry.term));
+        }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.raft.state == StateRole::Leader {
             // Followers split at once, rather than with the next write.
@@ -290,6 +296,7 @@ impl<M: Machine> Group<M> {
             data: machine.data_hash(),
         });
         if is_change {
+            self.has_newcomer = true;
             self.count_silence_anew();
         }
         Ok(())

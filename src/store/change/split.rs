@@ -326,7 +326,7 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
-        let (replica, leads) = (parent.replica(), parent.leads());
+        let (left_id, replica, leads) = (left.id, parent.replica(), parent.leads());
         let shard = right.shard().clone();
         probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
@@ -351,6 +351,7 @@ impl Store {
             true => Some(FirstLeader::Campaign),
             false => None,
         };
+        self.split_clock(left_id, shard.id);
         self.create_with_data(shard, first_leader);
         Ok(())
     }

@@ -121,6 +121,7 @@ impl Store {
                 return Ok(());
             }
         }
+        self.open_clock(shard);
         self.touch(shard);
         Ok(())
     }

@@ -67,6 +67,19 @@ impl Known {
         }
     }
 
+    /// The earliest expiry.
+    pub fn first_due(&self) -> Option<u64> {
+        self.by_time.first().map(|(expiry, _)| *expiry)
+    }
+
+    /// Takes `key` out if it has expired at `time`, and gives its expiry.
+    pub fn take_if_expired(&mut self, key: &Bytes, time: u64) -> Option<u64> {
+        let expiry = self.by_key.get(key).copied().filter(|expiry| *expiry < time)?;
+        self.by_key.remove(key);
+        self.by_time.remove(&(expiry, key.clone()));
+        Some(expiry)
+    }
+
     /// Takes out keys that have expired at `time`: up to `bytes_max` bytes of them, and one more.
     pub fn take_expired(&mut self, time: u64, bytes_max: usize) -> Vec<(Bytes, u64)> {
         let (mut expired, mut bytes) = (Vec::new(), 0);

@@ -1,23 +1,19 @@
 //! Keys with a limited lifetime. The leader of a shard proposes to remove each key when its lifetime is over. A removal
-//! is an entry of the log like any write, so all replicas and readers agree on it.
-//!
-//! The time of a shard stands in its log. A new leader goes on counting from the last time that was applied, with its
-//! own steady clock. While a shard has no leader, its time stands still. So a key may stay longer than asked for, but
-//! is never removed too early.
+//! is an entry of the log like any write, so all replicas and readers agree on it. [`clock`] counts the time of a
+//! shard, and [`requests`] keeps requests from finding a key that is not removed yet.
 //!
 //! Invariant: the leader knows the next keys that expire. After its election it walks over all rows, in slices, and
 //! again when it has removed the keys that it knew.
 
+mod clock;
 mod known;
+mod requests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use self::known::Known;
+use self::{clock::Clock, known::Known};
 use super::{Store, budget::Budget};
 use crate::{
     engine::{EngineError, Table, View},
@@ -36,56 +32,83 @@ const ENTRY_BYTES: usize = 16 << 10;
 const KNOWN_BYTES: usize = 256;
 /// Keys that are known of each shard at least, however many shards there are.
 const KNOWN_MIN: usize = 1024;
-/// The leader writes the time down after so many milliseconds without another entry that has one. Otherwise each
-/// election would begin the lifetimes anew.
+/// The leader writes the time down after so many milliseconds without another entry that has one. A shard loses that
+/// much at most if all its replicas restart.
 const TIME_MAX: u64 = 60_000;
+/// Reads wait for the removal of a key that expired more than so many milliseconds ago. Without this margin each read
+/// of a shard in which keys expire all the time would wait for a commit.
+const OVERDUE_MILLIS: u64 = 10;
+/// A shard proposes no further batch while so many keys are being removed, so that many expiries do not fill its turns.
+const REMOVING_MAX: usize = 128;
 
-/// The time of a shard, and the keys that expire next, as its leader knows them.
-struct Clock {
+/// The keys of a shard that expire next, as its leader knows them.
+struct Expiries {
     /// The term of the leader.
     term: u64,
-    /// The time of the shard was `time` at `since`.
-    since: Instant,
+    /// The time of the shard at the last call of [`Store::expiries`].
     time: u64,
-    /// The last time that [`Self::at`] gave.
-    last: u64,
     known: Known,
     /// How many keys may be known.
     known_max: usize,
     /// Whether the walk over the rows has to begin. It waits until all entries of earlier leaders are applied.
     must_walk: bool,
-    /// The keys of the proposal under way.
-    removing: Option<Vec<(Bytes, u64)>>,
+    /// Whether a replica may have missed some time, and needs an entry that has it.
+    must_write_time: bool,
+    /// By token of a proposal under way: its keys with their expiries, the earliest first.
+    removing: BTreeMap<u64, Vec<(Bytes, u64)>>,
 }
 
-fn millis(duration: Duration) -> u64 {
-    duration.as_millis() as u64
-}
-
-impl Clock {
-    fn new(group: &Group<KvMachine>, time: u64, now: Instant) -> Clock {
-        let (_, term) = group.leadership();
+impl Expiries {
+    fn new(group: &Group<KvMachine>, machine: &KvMachine) -> Expiries {
         // At time zero no key had a lifetime, if the entries of all earlier leaders are applied.
-        let must_walk = time > 0 || !group.has_applied_own_term();
-        let time = if planted(Bug::OwnTime) { millis(now.since(Instant::default())) } else { time };
-        probe!(time > 0, "a new leader goes on with the time of its shard");
-        let (known, known_max) = (Known::default(), KNOWN_MIN);
-        Clock { term, since: now, time, last: time, known, known_max, must_walk, removing: None }
-    }
-
-    /// The time of the shard at `now`. An entry of an earlier leader may have been applied with a later one.
-    fn at(&mut self, now: Instant, applied: u64) -> u64 {
-        let counted = self.time + millis(now.since(self.since));
-        if applied > counted {
-            (self.since, self.time) = (now, applied);
+        let must_walk = machine.time() > 0 || !group.has_applied_own_term();
+        probe!(machine.time() > 0, "a new leader goes on with the time of its shard");
+        Expiries {
+            term: group.leadership().1,
+            time: 0,
+            known: Known::default(),
+            known_max: KNOWN_MIN,
+            must_walk,
+            must_write_time: must_walk,
+            removing: BTreeMap::new(),
         }
-        self.last = applied.max(counted);
-        self.last
     }
 
     /// Whether the walk has to wait until expired keys are removed.
     fn is_jammed(&self) -> bool {
-        self.known.is_jammed(self.last, self.known_max)
+        self.known.is_jammed(self.time, self.known_max)
+    }
+
+    fn is_overdue(&self, due: u64) -> bool {
+        due < self.time.saturating_sub(OVERDUE_MILLIS)
+    }
+
+    /// Whether reads have to wait for a removal.
+    fn has_overdue(&self) -> bool {
+        let removing = self.removing.values().filter_map(|keys| Some(keys.first()?.1));
+        removing.chain(self.known.first_due()).any(|due| self.is_overdue(due))
+    }
+
+    /// The keys of the next proposal, if one is due; none where it only writes the time. Keys wait for the proposal
+    /// under way, so that an entry has many, but not until reads would wait for them.
+    fn next_removal(&mut self, written: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
+        let is_urgent = self.known.first_due().is_some_and(|due| self.is_overdue(due));
+        let may_add = is_urgent && self.removing.values().map(Vec::len).sum::<usize>() < REMOVING_MAX;
+        if !self.removing.is_empty() && !may_add {
+            return None;
+        }
+        let expired = self.known.take_expired(self.time, bytes_max);
+        let must_write_time = self.must_write_time || self.time > written + TIME_MAX;
+        (!expired.is_empty() || must_write_time && self.known.has_some()).then_some(expired)
+    }
+
+    /// These keys were not removed. They are tried again in the next turn or tick.
+    fn take_back(&mut self, keys: Vec<(Bytes, u64)>) {
+        self.must_write_time = true;
+        for (key, due) in keys {
+            probe!("a removal of expired keys fails and is tried again");
+            self.known.return_key(key, due, self.known_max);
+        }
     }
 
     /// Looks at the rows between two keys, as many as the budget allows. Gives the key of the next one.
@@ -111,10 +134,12 @@ impl Clock {
     }
 }
 
-/// The clocks of all shards with such keys that this store leads.
+/// The shards of this store in which a key ever had a lifetime.
 #[derive(Default)]
 pub(super) struct Lifetimes {
     clocks: BTreeMap<ShardId, Clock>,
+    /// Of the shards that this store leads.
+    expiries: BTreeMap<ShardId, Expiries>,
     /// The next key of each walk under way.
     walks: BTreeMap<ShardId, Vec<u8>>,
     /// By token of a proposal: its shard.
@@ -131,55 +156,51 @@ impl Lifetimes {
 
     /// Whether there are rows to look at, or keys to remove.
     pub fn has_work(&self) -> bool {
-        let may_walk = |shard: &ShardId| self.clocks.get(shard).is_some_and(|clock| !clock.is_jammed());
+        let may_walk = |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_jammed());
         !self.next.is_empty() || self.walks.keys().any(may_walk)
     }
 
     /// The replica of `shard` is gone.
     pub fn forget(&mut self, shard: ShardId) {
         self.clocks.remove(&shard);
+        self.expiries.remove(&shard);
         self.walks.remove(&shard);
         self.tokens.retain(|_, of| *of != shard);
     }
 }
 
 impl Store {
-    /// Whether a key of `shard` ever had a lifetime.
-    pub(super) fn has_lifetimes(&self, shard: ShardId) -> bool {
-        self.replicas.group(shard).and_then(Group::machine).is_some_and(|machine| machine.time() > 0)
-    }
-
-    /// The time of a shard that this store leads. It is not zero, which stands for a shard without lifetimes.
-    pub(super) fn shard_time(&mut self, shard: ShardId) -> u64 {
-        let now = self.now;
-        self.clock(shard).map_or(0, |(clock, machine)| clock.at(now, machine.time())).max(1)
-    }
-
-    /// The clock of a shard that this store leads. It begins anew in each term.
-    fn clock(&mut self, shard: ShardId) -> Option<(&mut Clock, &KvMachine)> {
+    /// The expiries of a shard that this store leads, as of now. They are found anew in each term.
+    fn expiries(&mut self, shard: ShardId) -> Option<(&mut Expiries, &KvMachine)> {
         let group = self.replicas.group(shard).filter(|group| group.leads());
         let Some((group, machine)) = group.and_then(|group| Some((group, group.machine()?))) else {
-            self.lifetimes.clocks.remove(&shard);
+            self.lifetimes.expiries.remove(&shard);
             return None;
         };
-        let keys = self.config.requests_bytes_max / KNOWN_BYTES / (self.lifetimes.clocks.len() + 1);
-        let new = || Clock::new(group, machine.time(), self.now);
-        let clock = self.lifetimes.clocks.entry(shard).or_insert_with(new);
-        if clock.term != group.leadership().1 {
-            *clock = new();
+        let keys = self.config.requests_bytes_max / KNOWN_BYTES / (self.lifetimes.expiries.len() + 1);
+        let expiries = self.lifetimes.expiries.entry(shard).or_insert_with(|| Expiries::new(group, machine));
+        if expiries.term != group.leadership().1 {
+            *expiries = Expiries::new(group, machine);
         }
-        clock.known_max = keys.max(KNOWN_MIN);
-        Some((clock, machine))
+        let clock = self.lifetimes.clocks.entry(shard).or_insert(Clock { since: self.now, time: 1 });
+        if planted(Bug::OwnTime) {
+            *clock = Clock { since: Instant(1), time: 1 };
+        }
+        expiries.time = clock.at(self.now).max(machine.time());
+        expiries.known_max = keys.max(KNOWN_MIN);
+        Some((expiries, machine))
     }
 
     /// After a turn of `shard`: a new leader begins its walk.
     pub(super) fn look_for_lifetimes(&mut self, shard: ShardId) {
+        if !self.lifetimes.clocks.contains_key(&shard) {
+            return;
+        }
         let has_all = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
         let has_all = has_all || planted(Bug::WalkTooSoon);
         if has_all
-            && self.has_lifetimes(shard)
-            && let Some((clock, machine)) = self.clock(shard)
-            && std::mem::take(&mut clock.must_walk)
+            && let Some((expiries, machine)) = self.expiries(shard)
+            && std::mem::take(&mut expiries.must_walk)
         {
             let start = machine.shard().range.start.clone();
             self.lifetimes.walks.insert(shard, start);
@@ -188,89 +209,107 @@ impl Store {
 
     /// The row of `key` has something to remove at this time of the shard.
     pub(super) fn learn_due(&mut self, shard: ShardId, key: Bytes, due: u64) {
-        if let Some((clock, _)) = self.clock(shard) {
-            clock.known.insert(key, due, clock.known_max);
+        if let Some((expiries, _)) = self.expiries(shard) {
+            expiries.known.insert(key, due, expiries.known_max);
         }
     }
 
-    /// Removes more expired keys, and goes on with the walks.
+    /// Goes on with the walks, and removes expired keys. Each shard with a turn does so, since it may confirm reads.
     pub(super) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
-        std::mem::take(&mut self.lifetimes.next).into_iter().for_each(|shard| self.remove_expired_of(shard));
         let mut budget = Budget::of_bytes(SLICE_BYTES);
         for (shard, from) in std::mem::take(&mut self.lifetimes.walks) {
-            let Some((clock, machine)) = self.clock(shard) else { continue };
+            let Some((expiries, machine)) = self.expiries(shard) else { continue };
             let end = &machine.shard().range.end;
             let is_over = !end.is_empty() && from >= *end;
             if is_over {
                 // The rest was split off.
                 continue;
             }
-            let next = if budget.is_over() { Ok(Some(from)) } else { clock.look(view, &from, end, &mut budget) };
+            let next = if budget.is_over() { Ok(Some(from)) } else { expiries.look(view, &from, end, &mut budget) };
             match next {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 next => drop(next?.map(|next| self.lifetimes.walks.insert(shard, next))),
             }
+            self.lifetimes.next.insert(shard);
+        }
+        let Lifetimes { expiries, next, .. } = &mut self.lifetimes;
+        if !expiries.is_empty() {
+            next.extend(self.dirty.iter().filter(|shard| expiries.contains_key(shard)));
+        }
+        while let Some(shard) = self.lifetimes.next.pop_first() {
+            self.remove_expired_of(shard);
         }
         Ok(())
     }
 
-    /// Removes the keys whose lifetime is over.
-    pub(super) fn remove_expired(&mut self) {
-        for shard in self.lifetimes.clocks.keys().copied().collect::<Vec<_>>() {
+    /// Starts the clocks that were opened before the first input, and removes the keys whose lifetime is over.
+    pub(super) fn tick_lifetimes(&mut self) {
+        self.lifetimes.clocks.values_mut().for_each(|clock| clock.start(self.now));
+        for shard in self.lifetimes.expiries.keys().copied().collect::<Vec<_>>() {
             self.remove_expired_of(shard);
         }
     }
 
+    /// The node stops. Its leaders write their time down, since all other replicas may stop as well.
+    pub(super) fn write_times(&mut self) {
+        self.lifetimes.expiries.values_mut().for_each(|expiries| expiries.must_write_time = true);
+        self.tick_lifetimes();
+    }
+
     fn remove_expired_of(&mut self, shard: ShardId) {
-        let (now, is_walking) = (self.now, self.lifetimes.walks.contains_key(&shard));
+        let is_walking = self.lifetimes.walks.contains_key(&shard);
         let entry_bytes = ENTRY_BYTES.min(self.config.group.max_entry_bytes as usize / 2);
-        if self.has_no_space_for_entries() {
-            return;
+        let may_propose = !self.has_no_space_for_entries();
+        let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
+        let has_newcomer = group.map(Group::take_has_newcomer);
+        // This call forgets the expiries of a replica that leads no more.
+        let Some(((expiries, machine), has_newcomer)) = self.expiries(shard).zip(has_newcomer) else { return };
+        expiries.must_write_time |= has_newcomer;
+        let has_overdue = expiries.has_overdue();
+        let removal = expiries.next_removal(machine.time(), entry_bytes);
+        // The walk would find the known keys again, so it waits until those that have expired are on their way.
+        let has_expired = expiries.known.first_due().is_some_and(|due| due < expiries.time);
+        if !is_walking && !has_expired && expiries.known.lacks_some_at(expiries.time) {
+            expiries.known.begin_anew();
+            let start = machine.shard().range.start.clone();
+            self.lifetimes.walks.insert(shard, start);
         }
-        let Some((clock, machine)) = self.clock(shard).filter(|(clock, _)| clock.removing.is_none()) else { return };
-        let (time, written) = (clock.at(now, machine.time()), machine.time());
-        let expired = clock.known.take_expired(time, entry_bytes);
-        let must_walk = !is_walking && clock.known.lacks_some_at(time);
-        if must_walk {
-            clock.known.begin_anew();
+        if let Some(keys) = removal {
+            self.propose_removal(shard, keys);
         }
-        let (epoch_version, start) =
-            (machine.shard().epoch.version, must_walk.then(|| machine.shard().range.start.clone()));
-        let must_write_time = time > written + TIME_MAX && clock.known.has_some();
-        let keys: Vec<_> = expired.iter().map(|(key, _)| key.clone()).collect();
-        let has_command = !keys.is_empty() || must_write_time;
-        clock.removing = has_command.then_some(expired);
-        self.lifetimes.walks.extend(start.map(|start| (shard, start)));
-        if has_command {
-            self.propose_expiry(shard, &Command::Expire { epoch_version, time, keys });
+        if has_overdue {
+            self.with_group(shard, Group::fence_reads);
         }
     }
 
-    fn propose_expiry(&mut self, shard: ShardId, command: &Command) {
-        match self.propose(shard, command) {
-            Some(token) => drop(self.lifetimes.tokens.insert(token, shard)),
-            None => self.end_removal(shard, false),
-        }
+    /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
+    fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
+        let Some((expiries, machine)) = self.expiries(shard) else { return false };
+        let (epoch_version, time) = (machine.shard().epoch.version, expiries.time);
+        let command = Command::Expire { epoch_version, time, keys: keys.iter().map(|(key, _)| key.clone()).collect() };
+        let token = self.propose(shard, &command);
+        let Some(expiries) = self.lifetimes.expiries.get_mut(&shard) else { return false };
+        let Some(token) = token else {
+            expiries.take_back(keys);
+            return false;
+        };
+        expiries.must_write_time = false;
+        expiries.removing.insert(token, keys);
+        self.lifetimes.tokens.insert(token, shard);
+        true
     }
 
     /// The result of a proposal. False if it was not one of these.
     pub(super) fn expiry_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
         let Some(shard) = self.lifetimes.tokens.remove(&token) else { return false };
-        let left = if let Outcome::Applied(Reply::Expired(left)) = outcome { Some(left) } else { None };
-        self.end_removal(shard, left.is_some());
-        if let Some(left) = left {
-            left.iter().for_each(|(key, due)| self.learn_due(shard, key.clone(), *due));
-            self.lifetimes.next.insert(shard);
-        }
+        let Some((expiries, _)) = self.expiries(shard) else { return true };
+        let keys = expiries.removing.remove(&token).unwrap_or_default();
+        let Outcome::Applied(Reply::Expired(left)) = outcome else {
+            expiries.take_back(keys);
+            return true;
+        };
+        left.iter().for_each(|(key, due)| expiries.known.insert(key.clone(), *due, expiries.known_max));
+        self.lifetimes.next.insert(shard);
         true
-    }
-
-    /// The proposal under way has ended. Keys that were not removed are tried again at the next tick.
-    fn end_removal(&mut self, shard: ShardId, is_done: bool) {
-        let Some(clock) = self.lifetimes.clocks.get_mut(&shard) else { return };
-        for (key, expiry) in clock.removing.take().unwrap_or_default().into_iter().filter(|_| !is_done) {
-            probe!("a removal of expired keys fails and is tried again");
-            clock.known.return_key(key, expiry, clock.known_max);
-        }
     }
 }

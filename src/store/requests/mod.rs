@@ -7,7 +7,7 @@ pub mod waiting;
 use bytes::Bytes;
 
 use self::{
-    read::{bytes_of, read},
+    read::{Unread, bytes_of, read},
     waiting::Waiting,
 };
 use super::{Send, Store, Ticket, contained::contained, lifecycle::replica::Replica, route};
@@ -16,7 +16,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Outcome, Refused},
-    shard::{Command, NotOwned, Reply, ShardView},
+    shard::{Command, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
     wire::{DataReply, DataRequest, Lifetime, Op, Refusal},
 };
@@ -125,6 +125,7 @@ impl Store {
     }
 
     fn propose_or_read(&mut self, ticket: Ticket, shard: ShardId, epoch_version: u64, op: Op) -> Result<(), Refused> {
+        self.remove_before_write(shard, &op)?;
         let token = self.new_token();
         let command = self.command_of(shard, epoch_version, &op);
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
@@ -151,7 +152,7 @@ impl Store {
         if op.is_read() {
             self.out.facts.push(Fact::ReadTaken { shard, token });
         }
-        self.waiting.insert(token, Waiting { ticket, shard, op });
+        self.waiting.insert(token, Waiting { ticket, shard, op, since: self.now });
         Ok(())
     }
 
@@ -196,7 +197,7 @@ impl Store {
         if self.split_outcome(token, &outcome) || self.expiry_outcome(token, &outcome) {
             return None;
         }
-        let Waiting { ticket, shard, op } = self.waiting.remove(token)?;
+        let Waiting { ticket, shard, op, .. } = self.waiting.remove(token)?;
         let reply = match outcome {
             Outcome::Applied(Reply::Written | Reply::Expired(_)) => DataReply::Written,
             Outcome::Applied(Reply::Judged(judged)) => DataReply::Judged(judged),
@@ -217,12 +218,8 @@ impl Store {
 
     /// Answers a read from `rows`.
     pub(super) fn answer_read(&mut self, token: u64, rows: &ShardView) -> Result<Option<Send>, EngineError> {
-        let time = match self.waiting.get(token) {
-            Some(Waiting { shard, op: Op::Fetch { .. }, .. }) if self.has_lifetimes(*shard) => self.shard_time(*shard),
-            _ => 0,
-        };
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
-        let Some(Waiting { ticket, shard, op }) = self.waiting.get(token) else { return Ok(None) };
+        let Some(Waiting { ticket, shard, op, since }) = self.waiting.get(token) else { return Ok(None) };
         let (ticket, shard) = (*ticket, *shard);
         if self.answered_bytes >= self.config.answers_bytes_max {
             self.waiting.remove(token);
@@ -231,15 +228,19 @@ impl Store {
         }
         // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
         // would panic over it as well.
-        let read = contained(|| read(rows, op, self.next_held_view(), time))
+        let read = contained(|| read(rows, op, self.next_held_view(), self.read_times(shard, *since)))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
+        if let Err(Unread::Expired(due)) = read {
+            let is_waiting = self.remove_and_read_again(shard, token, Bytes::copy_from_slice(op.key()), due);
+            return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
+        }
         if let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied()) {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
         let read = read.map(|reply| self.hold_view(reply, shard, rows.view));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
-        let reply = read.unwrap_or_else(|NotOwned| {
+        let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);
             DataReply::Refused(Refusal::StaleEpoch(self.routes_between(named, op.key())))
         });

@@ -12,32 +12,57 @@ use crate::{
 /// Bytes of rows in one page of a scan or an export.
 const SCAN_BYTES_MAX: usize = 4 << 20;
 
-/// Reads the rows of `op`, if the shard owns them in this view. An export that goes on names `held`. `time` is that of
-/// the shard.
-pub fn read(shard: &ShardView, op: &Op, held: HeldView, time: u64) -> Result<Result<DataReply, NotOwned>, EngineError> {
-    match op {
+/// The times of a shard for a read; zero in a shard without lifetimes.
+#[derive(Clone, Copy, Default)]
+pub struct Times {
+    /// The present one.
+    pub now: u64,
+    /// The read must not answer with a value that expires before this one.
+    pub overdue: u64,
+}
+
+/// The reason why a view cannot answer a read.
+pub enum Unread {
+    /// The shard does not own the key.
+    NotOwned,
+    /// The value has expired at this time of the shard, and is not removed yet.
+    Expired(u64),
+}
+
+/// Reads the rows of `op`, if the shard owns them in this view. An export that goes on names `held`.
+pub fn read(
+    shard: &ShardView,
+    op: &Op,
+    held: HeldView,
+    times: Times,
+) -> Result<Result<DataReply, Unread>, EngineError> {
+    let page = match op {
         Op::Scan { range, rows_max, bytes_max } => {
             let bytes_max = (*bytes_max as usize).min(SCAN_BYTES_MAX);
             let page = shard::scan(shard, range, *rows_max as usize, bytes_max)?;
-            Ok(page.map(|page| DataReply::Rows { rows: page.rows, next: page.next }))
+            page.map(|page| DataReply::Rows { rows: page.rows, next: page.next })
         }
-        Op::Export { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held),
-        Op::Read { key } => {
-            let versioned = |Content { version, value, .. }| Versioned { version, value };
-            Ok(shard::read(shard, key)?.map(|found| DataReply::Versioned(found.map(versioned))))
-        }
-        Op::Fetch { key } => {
-            let fetched = |Content { version, expiry, value }| {
-                let millis_left = expiry.map(|expiry| expiry.saturating_sub(time).max(1));
-                Fetched { version, millis_left, value }
-            };
-            Ok(shard::read(shard, key)?.map(|found| DataReply::Fetched(found.map(fetched))))
-        }
-        _ => {
-            let read = shard::read(shard, op.key())?;
-            Ok(read.map(|found| DataReply::Value(found.map(|found| found.value))))
-        }
+        Op::Export { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held)?,
+        _ => return read_key(shard, op, times),
+    };
+    Ok(page.map_err(|NotOwned| Unread::NotOwned))
+}
+
+fn read_key(shard: &ShardView, op: &Op, times: Times) -> Result<Result<DataReply, Unread>, EngineError> {
+    let Ok(found) = shard::read(shard, op.key())? else { return Ok(Err(Unread::NotOwned)) };
+    if let Some(expiry) = found.as_ref().and_then(|found| found.expiry).filter(|expiry| *expiry < times.overdue) {
+        return Ok(Err(Unread::Expired(expiry)));
     }
+    let versioned = |Content { version, value, .. }| Versioned { version, value };
+    let fetched = |Content { version, expiry, value }| {
+        let millis_left = expiry.map(|expiry| expiry.saturating_sub(times.now).max(1));
+        Fetched { version, millis_left, value }
+    };
+    Ok(Ok(match op {
+        Op::Read { .. } => DataReply::Versioned(found.map(versioned)),
+        Op::Fetch { .. } => DataReply::Fetched(found.map(fetched)),
+        _ => DataReply::Value(found.map(|found| found.value)),
+    }))
 }
 
 /// A page of the shard's rows in `view`. If there are more, it names `held`.

@@ -2,13 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::{store::Ticket, types::ShardId, wire::Op};
+use crate::{
+    store::Ticket,
+    types::{Instant, ShardId},
+    wire::Op,
+};
 
 /// A request that waits for its result.
 pub struct Waiting {
     pub ticket: Ticket,
     pub shard: ShardId,
     pub op: Op,
+    /// When the store took it.
+    pub since: Instant,
 }
 
 fn bytes_of(op: &Op) -> usize {

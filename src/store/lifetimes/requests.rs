@@ -1,0 +1,58 @@
+//! No request finds a key whose lifetime is over. A replica that hid such a key could be contradicted by the next
+//! leader, whose clock lags. So the leader proposes the removal first, and the request follows it in the log.
+
+use bytes::Bytes;
+
+use super::OVERDUE_MILLIS;
+use crate::{
+    probe::probe,
+    raft::Refused,
+    store::{Store, requests::read::Times},
+    types::{Instant, ShardId},
+    wire::{Lifetime, Op, When},
+};
+
+impl Store {
+    /// Before the proposal of `op`: a write that depends on the old value must not find one that has expired.
+    pub(in crate::store) fn remove_before_write(&mut self, shard: ShardId, op: &Op) -> Result<(), Refused> {
+        let (key, needs_time) = match op {
+            Op::WriteOnce { key, .. } => (key, true),
+            Op::Update { key, update, .. } => (key, matches!(update.lifetime, Lifetime::Millis(_))),
+            Op::Write { key, when, .. } if *when != When::Always => (key, false),
+            _ => return Ok(()),
+        };
+        if !needs_time && !self.lifetimes.clocks.contains_key(&shard) {
+            return Ok(());
+        }
+        if self.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
+            probe!("a write needs the time of a leader that has not applied its term yet");
+            return Err(Refused::Transferring);
+        }
+        let is_walking = self.lifetimes.walks.contains_key(&shard);
+        let Some((expiries, _)) = self.expiries(shard) else { return Ok(()) };
+        let time = expiries.time;
+        let may_be_unknown = is_walking || expiries.must_walk || expiries.known.lacks_some_at(time);
+        if let Some(due) = expiries.known.take_if_expired(key, time).or(may_be_unknown.then_some(time)) {
+            self.propose_removal(shard, vec![(key.clone(), due)]);
+        }
+        Ok(())
+    }
+
+    /// The times of `shard` for a read that came at `arrived`.
+    pub(in crate::store) fn read_times(&self, shard: ShardId, arrived: Instant) -> Times {
+        let Some(mut clock) = self.lifetimes.clocks.get(&shard).copied() else { return Times::default() };
+        let (now, overdue) = (clock.at(self.now), clock.at(arrived).saturating_sub(OVERDUE_MILLIS));
+        // A full disk takes no removal, and still serves reads.
+        Times { now, overdue: if self.has_no_space_for_entries() { 0 } else { overdue } }
+    }
+
+    /// The read of `token` has found a value that expired at `due`: the leader does not know that key yet, or has many
+    /// others to remove. A leader proposes the removal and reads again. False if the read is to be refused.
+    pub(in crate::store) fn remove_and_read_again(&mut self, shard: ShardId, token: u64, key: Bytes, due: u64) -> bool {
+        self.propose_removal(shard, vec![(key, due)])
+            && self.with_group(shard, |group| {
+                group.fence_reads();
+                group.read(token, false)
+            }) == Some(Ok(()))
+    }
+}
