@@ -160,8 +160,8 @@ struct Inner {
     unfinished: Unfinished,
     /// Since when the cluster is fully replicated and calm, if it is.
     calm_since: Option<Duration>,
-    /// When a replica won an election the last time.
-    elected_at: Duration,
+    /// When a replica won an election or proposed a split.
+    leader_changes: Vec<Duration>,
     /// Faults that wait for a moment.
     waiting: Vec<(Moment, oneshot::Sender<usize>)>,
     tally: Tally,
@@ -187,8 +187,8 @@ impl Observer {
         }
         inner.last_seen = at;
         inner.count(fact);
-        if matches!(fact, Fact::BecameLeader { .. }) {
-            inner.elected_at = at;
+        if matches!(fact, Fact::BecameLeader { .. } | Fact::SplitProposed { .. }) {
+            inner.leader_changes.push(at);
         }
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
@@ -328,10 +328,11 @@ impl Observer {
         self.lock().calm_since.is_some_and(|since| since <= at)
     }
 
-    /// Since when the cluster is calm and each leader has been at work, if it is calm.
-    pub fn steady_since(&self) -> Option<Duration> {
+    /// The bounds of lifetimes as of now, if these clocks run ahead.
+    pub fn timing(&self, clocks: model::FastClocks) -> model::Timing {
         let inner = self.lock();
-        inner.calm_since.map(|since| since.max(inner.elected_at + FIRST_COMMIT))
+        let leader_changes = inner.calm_since.map(|_| inner.leader_changes.clone()).unwrap_or_default();
+        model::Timing { clocks, calm_since: inner.calm_since, leader_changes }
     }
 
     /// Whether no fault since `since` can have delayed `node` itself, or its connections to clients.

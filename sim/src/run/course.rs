@@ -100,6 +100,19 @@ pub(crate) async fn list_all_keys(cluster: &impl Cluster) {
     }
 }
 
+/// V: lifetimes end on time, in the calm cluster of a run with leases.
+pub(crate) async fn watch_locks(cluster: &impl Cluster) {
+    if !cluster.knobs().workloads.contains(&Workload::Leases) || !cluster.record().observer.is_calm_since(cluster.now())
+    {
+        return;
+    }
+    let number = cluster.knobs().clients;
+    match cluster.spawn(number, workload::watch_locks(cluster.clone(), number)).await.unwrap_or_else(Err) {
+        Ok(()) => cluster.record().count("runs whose locks ended on time", 1),
+        Err(why) => cluster.record().violation(Invariant::Converged, cluster.now(), why),
+    }
+}
+
 /// The promises that take minutes, in the calm cluster of a run that asks for them.
 pub(crate) async fn age(cluster: &impl Cluster, plan: &Plan) {
     if !cluster.knobs().ages || plan.end_at < super::LENGTH {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use madsim::{task::spawn, time::sleep};
 
 use super::{
-    course::{age, demand_full_replication, list_all_keys, read_all, under_faults},
+    course::{age, demand_full_replication, list_all_keys, read_all, under_faults, watch_locks},
     last_faults::lose_leaders,
 };
 use crate::{
@@ -61,6 +61,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
         demand_everything_everywhere(world).await;
         demand_nothing_under_way(world).await;
+        watch_locks(world).await;
         age(world, plan).await;
     }
     let reads_from = if converged { read_all(world, 0, "all nodes are up").await } else { None };

@@ -1,6 +1,6 @@
 //! The promises that take minutes. After all faults one client goes on alone for twelve minutes, which cost little in
 //! a cluster that is quiet:
-//! - a new leader delays the end of a lifetime by a minute at most;
+//! - a lifetime of minutes ends on time, although its quiet shard is split;
 //! - a key remembers a write with an id for ten minutes, takes 256 of them in that time, and more afterwards.
 
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     client.demand(200, "POST", "/split", None, &format!(r#"{{"key":"{LEASE}"}}"#)).await?;
     client.wait_until(238).await;
     client.demand(200, "GET", &lease, None, "").await?;
-    client.wait_until(240 + 70).await;
+    client.wait_until(240 + 2).await;
     client.demand(404, "GET", &lease, None, "").await?;
 
     client.wait_until(595).await;

@@ -176,9 +176,7 @@ impl<G: Cluster> Client<G> {
 
     /// The bounds of lifetimes, as of now.
     pub fn timing(&self) -> Timing {
-        // The leader looks at each tick, and the removal is committed like any write.
-        let grace = self.cluster.knobs().tick * 2 + Duration::from_millis(400);
-        Timing { clocks: self.clocks.clone(), steady_since: self.cluster.record().observer.steady_since(), grace }
+        self.cluster.record().observer.timing(self.clocks.clone())
     }
 
     /// The connection to `node` for the Redis protocol, if there is one that can be used.

@@ -17,7 +17,8 @@ use crate::{
 /// Milliseconds of the longest lifetime.
 pub(super) const MILLIS_MAX: u64 = 1500;
 
-/// In a calm cluster a key may stay for so much longer than its lifetime, and a quarter of it.
+/// In a calm cluster a key may stay for so much longer than its lifetime, and a quarter of it, however many leaders
+/// change.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// How much later than planned a fault may act.
@@ -66,13 +67,13 @@ pub(super) fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observe
     }
 }
 
-/// V, fourth part: in a calm cluster a value is gone soon after its lifetime, and at once if no shard got a new leader.
+/// V, fourth part: in a calm cluster a value is gone 20 ms after its lifetime, and little later if leaders change.
 pub(super) fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
     let (record, timing) = (client.cluster.record(), client.timing());
     let Some((written, lifetime)) = record.lifetime(found) else { return };
     let grace = lifetime + lifetime / 4 + GRACE;
     let is_late = asked_at > written + grace && record.observer.is_calm_since(asked_at - grace);
-    if is_late || timing.steady_since.is_some_and(|steady| asked_at > written.max(steady) + lifetime + timing.grace) {
+    if is_late || timing.is_over(written, lifetime, asked_at) {
         let (key, age) = (record.observer.key(key), show::time(asked_at - written));
         let message =
             format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));

@@ -23,6 +23,7 @@ mod foreign;
 mod foreign_reply;
 mod lease;
 mod lifetime;
+mod lock;
 mod monotonic;
 mod once;
 mod operate;
@@ -43,6 +44,7 @@ pub use all_keys::judge_all_keys;
 pub use beside::clients_beside;
 pub use burst::bursts;
 pub use foreign::answers;
+pub use lock::watch_locks;
 pub use prober::{Prober, Served};
 pub use registers::{clients, read_all, serve_all};
 

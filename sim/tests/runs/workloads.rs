@@ -154,6 +154,14 @@ fn lifetimes_end_through_all_faults() {
     }
 }
 
+/// Locks end on time for reads, scans and conditions, over a hand-over and a split too. Aims at liveness.
+#[test]
+fn locks_end_on_time() {
+    let knobs = Knobs { clients: 1, think_max: secs(1), shard_capacity: 64 << 20, ..splitting(211) };
+    let report = must_hold(Knobs { workloads: [Workload::Leases].into(), ..knobs }, Plan::empty(secs(8)));
+    at_least(&report, "runs whose locks ended on time", 1);
+}
+
 /// Each checker finds its planted bug, with the seed that passes without the bug or with one of the next seeds. The
 /// seed that finds it changes with the code.
 #[test]

@@ -81,8 +81,11 @@ fn a_lifetime_ends_neither_early_nor_late() {
     let jump = Duration::from_millis(500);
     let fast = Timing { clocks: FastClocks(vec![(jump..jump, jump)]), ..Timing::default() };
     assert!(passes_with(&fast, &[&write, &[read(900, None)]]));
-    let steady = Timing { steady_since: Some(Duration::ZERO), ..Timing::default() };
-    assert!(!passes_with(&steady, &[&write, &[read(1100, Some("a"))]]));
+    let steady = Timing { calm_since: Some(Duration::ZERO), ..Timing::default() };
+    let is_found = |timing, at| passes_with(timing, &[&write, &[read(at, Some("a"))]]);
+    assert!(is_found(&steady, 1029) && !is_found(&steady, 1030));
+    let handed_over = Timing { leader_changes: vec![Duration::from_millis(900)], ..steady.clone() };
+    assert!(is_found(&handed_over, 1529) && !is_found(&handed_over, 1530));
     let left = |millis| [call(500, 510, Action::Read, &[Claim::Left(Some(millis..=millis))])];
     assert!(passes_with(&steady, &[&write, &left(500)]));
     assert!(!passes_with(&steady, &[&write, &left(900)]) && !passes(&[&write, &left(300)]));

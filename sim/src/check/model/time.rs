@@ -5,6 +5,12 @@ use std::{ops::Range, time::Duration};
 /// Shards count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
+/// In a calm cluster no request that is sent so long after the end of a lifetime finds the key.
+const GRACE: Duration = Duration::from_millis(20);
+
+/// In a calm cluster a change of a leader is over after this time, and delays the end of a lifetime by no more.
+const CHANGE_MAX: Duration = Duration::from_millis(500);
+
 /// The faults that make a clock run ahead: when each acts, and how far ahead it gets.
 #[derive(Clone, Debug, Default)]
 pub struct FastClocks(pub Vec<(Range<Duration>, Duration)>);
@@ -21,10 +27,10 @@ impl FastClocks {
 pub struct Timing {
     /// The clocks that run ahead.
     pub clocks: FastClocks,
-    /// Since when the cluster is calm and no shard got a new leader, if it is.
-    pub steady_since: Option<Duration>,
-    /// How long a key may stay after its lifetime in a steady cluster.
-    pub grace: Duration,
+    /// Since when the cluster is calm, if it is.
+    pub calm_since: Option<Duration>,
+    /// The moments at which any shard got a new leader or began to split, ascending.
+    pub leader_changes: Vec<Duration>,
 }
 
 /// A lifetime, which began during the call that set it.
@@ -42,18 +48,30 @@ impl Timing {
         expiry.lifetime.saturating_sub(counted + ROUNDING)
     }
 
-    /// The most that is left from `from` on. A new leader may begin the count again.
+    /// The most that is left from `from` on.
     pub(super) fn most_left(&self, expiry: Expiry, from: Duration) -> Duration {
         expiry.lifetime.saturating_sub(self.surely_counted(expiry, from)) + ROUNDING
     }
 
     /// Whether the key must be gone from `from` on.
     pub(super) fn is_overdue(&self, expiry: Expiry, from: Duration) -> bool {
-        self.surely_counted(expiry, from) > expiry.lifetime + self.grace
+        expiry.answered.is_some_and(|answered| self.is_over(answered, expiry.lifetime, from))
+    }
+
+    /// Whether a key must be gone from `from` on, whose write was answered at `answered`.
+    pub fn is_over(&self, answered: Duration, lifetime: Duration, from: Duration) -> bool {
+        self.counted_between(answered, from) >= lifetime + GRACE
     }
 
     fn surely_counted(&self, expiry: Expiry, from: Duration) -> Duration {
-        let began = expiry.answered.zip(self.steady_since).map(|(answered, steady)| answered.max(steady));
-        began.map_or(Duration::ZERO, |began| from.saturating_sub(began))
+        expiry.answered.map_or(Duration::ZERO, |answered| self.counted_between(answered, from))
+    }
+
+    /// The least time that any shard counts: all of it while the cluster is calm, but for the changes of leaders.
+    fn counted_between(&self, began: Duration, until: Duration) -> Duration {
+        let Some(began) = self.calm_since.map(|calm| calm.max(began)) else { return Duration::ZERO };
+        let changes = &self.leader_changes[self.leader_changes.partition_point(|at| *at + CHANGE_MAX <= began)..];
+        let after_last = changes.last().map_or(began, |last| *last + CHANGE_MAX);
+        until.saturating_sub(after_last.min(began + CHANGE_MAX * changes.len() as u32))
     }
 }
