@@ -55,6 +55,7 @@ pub struct Metrics {
     disk_available: Gauge,
     memory_limit: Gauge,
     memory: Gauge,
+    certificate_end: Gauge,
     prophet_silence: Gauge<f64, std::sync::atomic::AtomicU64>,
     cluster_shards: States,
     cluster_stores: States,
@@ -84,6 +85,7 @@ impl Default for Metrics {
             disk_available: Gauge::default(),
             memory_limit: Gauge::default(),
             memory: Gauge::default(),
+            certificate_end: Gauge::default(),
             prophet_silence: Gauge::default(),
             cluster_shards: States::default(),
             cluster_stores: States::default(),
@@ -124,6 +126,12 @@ impl Metrics {
             self.disk_available.clone(),
         );
         all.register_with_unit("memory_limit", "limits.memory-max", bytes(), self.memory_limit.clone());
+        all.register_with_unit(
+            "certificate_expiry_timestamp",
+            "When the first certificate of this node's chain expires; zero without TLS",
+            seconds(),
+            self.certificate_end.clone(),
+        );
         all.register_with_unit(
             "prophet_silence",
             "Time since Prophet answered this node",
@@ -195,6 +203,7 @@ impl Metrics {
     pub fn text(&self, now: &Scrape) -> String {
         self.in_flight.set(now.in_flight as i64);
         self.memory.set(now.memory as i64);
+        self.certificate_end.set(now.certificate_end.unwrap_or_default().as_secs() as i64);
         self.memory_limit.set(now.memory_limit as i64);
         self.prophet_silence.set(now.prophet_silence.as_secs_f64());
         let mut text = String::new();
@@ -209,6 +218,8 @@ pub struct Scrape {
     pub in_flight: usize,
     /// Bytes of the process in RAM.
     pub memory: u64,
+    /// The earliest end of a certificate in this node's chain, as time since 1970.
+    pub certificate_end: Option<Duration>,
     /// `limits.memory-max`.
     pub memory_limit: u64,
     /// The time since Prophet answered this node.

@@ -36,6 +36,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
           remedy: "Give the disk more space, delete keys, or add a node."
+      - alert: MatrixKVCertificateExpires
+        expr: (matrixkv_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires within two weeks, or has expired"
+          remedy: "Replace its files; the node reads them without a restart."
       - alert: MatrixKVMemoryOverLimit
         expr: process_resident_memory_bytes > 1.25 * matrixkv_memory_limit_bytes and matrixkv_memory_limit_bytes > 0
         for: 5m

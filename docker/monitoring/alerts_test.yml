@@ -16,7 +16,19 @@ tests:
         values: "5x60"
       - series: 'matrixkv_disk_capacity_bytes{instance="node1:8080"}'
         values: "100x60"
+      - series: 'matrixkv_certificate_expiry_timestamp_seconds{instance="node0:8080"}'
+        values: "1209660x20"
+      - series: 'matrixkv_certificate_expiry_timestamp_seconds{instance="node1:8080"}'
+        values: "0x20"
     alert_rule_test:
+      - { eval_time: 15s, alertname: MatrixKVCertificateExpires, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: MatrixKVCertificateExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: "node0:8080" }
+            exp_annotations:
+              summary: "A certificate of node0:8080 expires within two weeks, or has expired"
+              remedy: "Replace its files; the node reads them without a restart."
       # All is well but the disk, and that for too short a time.
       - { eval_time: 15s, alertname: MatrixKVShardsUnavailable, exp_alerts: [] }
       - { eval_time: 15s, alertname: MatrixKVDiskAlmostFull, exp_alerts: [] }

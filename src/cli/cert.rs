@@ -12,7 +12,10 @@ use clap::{Args, Subcommand};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
+use rustls::pki_types::CertificateDer;
 use time::{Duration, OffsetDateTime};
+
+use crate::env::real::{Authorities, names_host};
 
 /// The name of every authority. Their keys tell them apart.
 const AUTHORITY: &str = "MatrixKV CA";
@@ -98,21 +101,49 @@ fn make(
     hosts: Vec<String>,
     uses: &[ExtendedKeyUsagePurpose],
 ) -> Result<PathBuf, String> {
-    if name == "ca" || name.starts_with('.') || name.contains(['/', '\0']) {
+    if name == "ca" || name == AUTHORITY || name.starts_with('.') || name.contains(['/', '\0']) {
         return Err(format!("{name:?} cannot name the files"));
     }
     let path = dir.join("ca.key");
     let read = std::fs::read_to_string(&path);
     let pem = read.map_err(|error| format!("{}: {error}; `matrixkv cert ca` makes it", path.display()))?;
     let authority_key = KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", path.display()))?;
-    let issuer = Issuer::new(authority()?, authority_key);
+    let authorities = Authorities::read(&dir.join("ca.crt"))?;
     let key = KeyPair::generate().map_err(refused)?;
-    let mut params = params(name, days, hosts)?;
+    let mut params = params(name, days, hosts.clone())?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = uses.to_vec();
-    params.use_authority_key_identifier_extension = true;
-    let certificate = params.signed_by(&key, &issuer).map_err(refused)?;
+    // openssl refuses a certificate that names its authority's key by another identifier than the authority does.
+    let identifier = authority()?.key_identifier(&authority_key);
+    let has_identifier = |ca: &CertificateDer| ca.windows(identifier.len()).any(|bytes| bytes == identifier);
+    params.use_authority_key_identifier_extension = authorities.certificates().iter().any(has_identifier);
+    let certificate = params.signed_by(&key, &Issuer::new(authority()?, authority_key)).map_err(refused)?;
+    verify(dir, &authorities, certificate.der(), &hosts).map_err(|why| format!("no certificate is made: {why}"))?;
     write(dir, name, &certificate.pem(), &key)
+}
+
+/// Checks a new certificate as its peers will. That of a node has `hosts`.
+fn verify(dir: &Path, authorities: &Authorities, certificate: &CertificateDer, hosts: &[String]) -> Result<(), String> {
+    let is_named = |host: &&String| names_host(certificate, &host.replacen("*.", "any.", 1));
+    if let Some(host) = hosts.iter().find(|host| !is_named(host)) {
+        return Err(format!("{host:?} is no host name or IP address; write it without a port and without brackets"));
+    }
+    let (ca, chain) = (dir.join("ca.crt"), std::slice::from_ref(certificate));
+    let checked = if hosts.is_empty() { authorities.check_client(chain) } else { authorities.check_node(chain) };
+    let end = checked.map_err(|why| {
+        format!(
+            "{} would not verify it. Either ca.key does not fit that file, or `matrixkv cert ca` has not made this \
+             authority: then sign with the tool that has. The check found: {why}",
+            ca.display()
+        )
+    })?;
+    if i128::from(end.as_secs()) < OffsetDateTime::now_utc().unix_timestamp().into() {
+        return Err(format!(
+            "the authority in {} has expired; docs/security.md has the steps to another",
+            ca.display()
+        ));
+    }
+    Ok(())
 }
 
 fn params(name: &str, days: u32, hosts: Vec<String>) -> Result<CertificateParams, String> {

@@ -132,7 +132,7 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
         std::process::exit(1);
     });
     let links = fault_hook.map(|_| Links::default());
-    let tls = tls(&options.config.security)?;
+    let tls = tls(&options.config)?;
     if let Some(tls) = tls.clone() {
         tokio::spawn(tls.keep_fresh());
     }
@@ -156,14 +156,18 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
 }
 
 /// The certificates of this node, if it has some.
-fn tls(security: &SecurityConfig) -> Result<Option<Tls>, String> {
+fn tls(config: &Config) -> Result<Option<Tls>, String> {
     let SecurityConfig { ca_path: Some(ca), cert_path: Some(cert), key_path: Some(key), client_cert_auth, .. } =
-        security
+        &config.security
     else {
         return Ok(None);
     };
     let files = TlsFiles { ca: ca.clone(), own: Some((cert.clone(), key.clone())) };
-    Tls::read(files, *client_cert_auth).map(Some)
+    let (peer, client_url) = (config.peer_address(), config.client_url_address());
+    let of_member = [&config.prophet.rpc_advertise_addr, &peer, &client_url].into_iter();
+    let addresses = [&config.addr_advertise_raft, &config.addr_advertise_client].into_iter();
+    let addresses = addresses.chain(of_member.filter(|_| config.prophet.prophet_node)).map(String::as_str);
+    Tls::read_for_node(files, *client_cert_auth, &addresses.collect::<Vec<_>>()).map(Some)
 }
 
 /// Resolves at the next SIGTERM or SIGINT.

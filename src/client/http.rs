@@ -1,7 +1,7 @@
 //! A small HTTP/1.1 client over the Env's streams, for `ctl`, discovery and simulated clients. An error says whether
 //! the request can have arrived.
 
-use std::time::Duration;
+use std::{error::Error, io, iter::successors, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -118,14 +118,21 @@ impl Connection {
         let request = request
             .body(Full::new(Bytes::copy_from_slice(body)))
             .map_err(|error| RequestError::NotSent(error.to_string()))?;
-        let lost = |error: String| RequestError::Lost(error);
-        let answer = self.sender.send_request(request).await.map_err(|error| {
-            if error.is_canceled() { RequestError::NotSent(error.to_string()) } else { lost(error.to_string()) }
-        })?;
+        let answer = self.sender.send_request(request).await.map_err(|error| without_answer(&error))?;
         let (head, body) = answer.into_parts();
         let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        Ok(Response::from_parts(head, body.map_err(|error| lost(error.to_string()))?.to_bytes()))
+        Ok(Response::from_parts(head, body.map_err(|error| RequestError::Lost(error.to_string()))?.to_bytes()))
     }
+}
+
+/// A request got no answer. hyper's own words leave the cause out. A stream fails with `PermissionDenied` if the other
+/// side has refused its handshake, and so has read no request.
+fn without_answer(error: &hyper::Error) -> RequestError {
+    let causes = || successors(Some(error as &(dyn Error + 'static)), |error| (*error).source());
+    let why = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    let mut kinds = causes().filter_map(|cause| cause.downcast_ref().map(io::Error::kind));
+    let is_unsent = error.is_canceled() || kinds.any(|kind| kind == io::ErrorKind::PermissionDenied);
+    if is_unsent { RequestError::NotSent(why) } else { RequestError::Lost(why) }
 }
 
 /// The `host:port` of a node's address, without a token.

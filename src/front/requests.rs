@@ -214,6 +214,7 @@ impl<E: Env> Front<E> {
         self.metrics.text(&Scrape {
             in_flight: self.in_flight.load(Ordering::Relaxed),
             memory: self.env.memory(),
+            certificate_end: self.env.certificate_end(),
             memory_limit: self.limits.memory_max.unwrap_or_default(),
             prophet_silence: self.router.prophet_silence(),
         })

@@ -21,25 +21,25 @@ use crate::{
     support::{Folder, Line, Node, PATIENCE, Plan, next_host, within},
 };
 
-fn matrixkv(arguments: &[&str]) -> Output {
+pub fn matrixkv(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_matrixkv")).args(arguments).output().unwrap()
 }
 
 /// Makes a certificate as a user would.
-fn cert(dir: &Path, arguments: &[&str]) {
+pub fn cert(dir: &Path, arguments: &[&str]) {
     let made = matrixkv(&[&["cert", "--dir", dir.to_str().unwrap()], arguments].concat());
     assert!(made.status.success(), "{made:?}");
 }
 
 /// `[security]` with the certificate `name`.
-fn section(dir: &Path, name: &str, more: &str) -> String {
+pub fn section(dir: &Path, name: &str, more: &str) -> String {
     let path = |file: &str| dir.join(file).display().to_string();
     let [ca, cert, key] = [path("ca.crt"), path(&format!("{name}.crt")), path(&format!("{name}.key"))];
     format!("[security]\nca-path = {ca:?}\ncert-path = {cert:?}\nkey-path = {key:?}\n{more}\n")
 }
 
 /// `matrixkv ctl` as the client `name`: whether it was done, and its output.
-fn ctl(node: &Node, dir: &Path, name: &str, arguments: &[&str]) -> (bool, String) {
+pub fn ctl(node: &Node, dir: &Path, name: &str, arguments: &[&str]) -> (bool, String) {
     let path = |ending: &str| dir.join(format!("{name}.{ending}")).display().to_string();
     let (ca, cert, key) = (dir.join("ca.crt").display().to_string(), path("crt"), path("key"));
     let security = ["ctl", "--node", &node.plan.address(), "--ca", &ca, "--cert", &cert, "--key", &key];

@@ -30,7 +30,7 @@ use links::Links;
 pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
 pub use stream::RealStream;
 pub use tcp::RealListener;
-pub use tls::{Tls, TlsFiles};
+pub use tls::{Authorities, Tls, TlsFiles, names_host};
 
 use tls::Callers;
 
@@ -148,6 +148,10 @@ impl Env for RealEnv {
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
         kilobytes.unwrap_or_default() << 10
+    }
+
+    fn certificate_end(&self) -> Option<Duration> {
+        self.inner.tls.as_ref()?.end()
     }
 
     async fn listen(&self, address: &str) -> io::Result<RealListener> {

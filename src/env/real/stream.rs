@@ -18,7 +18,10 @@ use tokio::{
 };
 use tokio_rustls::{Accept, TlsStream};
 
-use super::links::{Attached, Way};
+use super::{
+    links::{Attached, Way},
+    tls::cause,
+};
 
 /// The time for a caller's handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -27,7 +30,13 @@ const ALERT_READ_MAX: Duration = Duration::from_secs(1);
 
 /// A byte stream.
 #[derive(Debug)]
-pub struct RealStream(Transport);
+pub struct RealStream {
+    transport: Transport,
+    /// Whether no byte was read yet. The first ones show whether the other side agrees on TLS.
+    is_unread: bool,
+    /// On a stream that was dialled with TLS, until its first write: the task that waits to read.
+    early_reader: Option<Option<Waker>>,
+}
 
 #[derive(Debug)]
 enum Transport {
@@ -55,12 +64,36 @@ impl fmt::Debug for Handshake {
 /// Waits for the end of the handshake. After an alert the caller closes the connection: a browser that finds it closed
 /// does not name the reason.
 async fn finish(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
+    let from = accept.get_ref().map(Tcp::peer).unwrap_or_default();
     match accept.into_fallible().await {
         Ok(stream) => Ok(stream.into()),
         Err((error, mut tcp)) => {
+            // A caller that only opens and closes the connection is a health check.
+            if let Some(cause) = cause::cause(&error) {
+                tracing::warn!(from, "the TLS handshake of a caller fails: {cause}");
+            }
             let _ = timeout(ALERT_READ_MAX, copy(&mut tcp, &mut sink())).await;
             Err(error)
         }
+    }
+}
+
+/// Judges the first bytes on a stream without TLS. A caller with TLS begins with a handshake record, and gets the
+/// port's own refusal. A port with TLS answers with an alert record.
+fn check_plain(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
+    const ALERT: u8 = 21;
+    const HANDSHAKE: u8 = 22;
+    match first {
+        [ALERT, 3, 1..=4, ..] => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the other side speaks TLS, and this side does not: `ctl` needs --ca, and a node needs certificates in \
+             [security]",
+        )),
+        [HANDSHAKE, 3, 1..=4, ..] => {
+            tracing::warn!(from = tcp.peer(), "a caller speaks TLS, and this node has no certificates in [security]");
+            Ok(())
+        }
+        _ => Ok(()),
     }
 }
 
@@ -69,31 +102,57 @@ trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl RealStream {
+    fn new(transport: Transport) -> Self {
+        Self { transport, is_unread: true, early_reader: None }
+    }
+
     pub(super) fn plain(tcp: Tcp) -> Self {
-        Self(Transport::Plain(tcp))
+        Self::new(Transport::Plain(tcp))
     }
 
     pub(super) fn accepted(accept: Accept<Tcp>) -> Self {
         let outcome = async move { timeout(HANDSHAKE_MAX, finish(accept)).await? };
-        Self(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+        Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
     }
 
     pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
-        Self(Transport::Encrypted(Box::new(stream)))
+        Self { early_reader: Some(None), ..Self::new(Transport::Encrypted(Box::new(stream))) }
+    }
+
+    /// The first read. A dialled stream with TLS reads nothing before its first write: hyper would drop a refusal that
+    /// comes before its request, and report only that the connection is closed.
+    fn poll_first_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(reader) = &mut self.early_reader {
+            *reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
+        self.is_unread = false;
+        Poll::Ready(match (read, &self.transport) {
+            (Ok(()), Transport::Plain(tcp)) => check_plain(tcp, &buffer.filled()[before..]),
+            (read, _) => read.map_err(|error| cause::refusal(&error).unwrap_or(error)),
+        })
+    }
+
+    /// As [`Self::poll_open`], for a write.
+    fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+        self.early_reader.take().flatten().into_iter().for_each(Waker::wake);
+        self.poll_open(context)
     }
 
     /// The stream, once its handshake is over.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
-        if let Transport::Accepted(Handshake { outcome, waiting }) = &mut self.0 {
+        if let Transport::Accepted(Handshake { outcome, waiting }) = &mut self.transport {
             if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
                 waiting.push(context.waker().clone());
             }
             let outcome = ready!(outcome.as_mut().poll(context));
             mem::take(waiting).into_iter().for_each(Waker::wake);
-            self.0 = Transport::Failed;
-            self.0 = Transport::Encrypted(Box::new(outcome?));
+            self.transport = Transport::Failed;
+            self.transport = Transport::Encrypted(Box::new(outcome?));
         }
-        Poll::Ready(match &mut self.0 {
+        Poll::Ready(match &mut self.transport {
             Transport::Plain(tcp) => Ok(Pin::new(tcp)),
             Transport::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
             Transport::Accepted(_) | Transport::Failed => Err(io::ErrorKind::NotConnected.into()),
@@ -101,7 +160,7 @@ impl RealStream {
     }
 
     fn is_open(&self) -> bool {
-        matches!(self.0, Transport::Plain(_) | Transport::Encrypted(_))
+        matches!(self.transport, Transport::Plain(_) | Transport::Encrypted(_))
     }
 }
 
@@ -111,13 +170,16 @@ impl AsyncRead for RealStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.is_unread {
+            return self.poll_first_read(context, buffer);
+        }
         ready!(self.poll_open(context))?.poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for RealStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_open(context))?.poll_write(context, bytes)
+        ready!(self.poll_writable(context))?.poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -125,7 +187,7 @@ impl AsyncWrite for RealStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_open(context))?.poll_write_vectored(context, slices)
+        ready!(self.poll_writable(context))?.poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -157,6 +219,11 @@ pub(super) struct Tcp {
 impl Tcp {
     pub fn new(tcp: TcpStream, link: Option<Attached>) -> Self {
         Self { tcp, link }
+    }
+
+    /// The host of the other side, for logs.
+    fn peer(&self) -> String {
+        self.tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
     }
 
     fn pass(&self, context: &Context<'_>, way: Way) -> Poll<io::Result<()>> {

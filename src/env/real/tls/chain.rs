@@ -1,0 +1,165 @@
+//! Judges a certificate with its intermediate ones: that of a caller at a port between nodes, a node's own, and one
+//! that `matrixkv cert` has made.
+
+use std::{sync::Arc, time::Duration};
+
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    client::danger::HandshakeSignatureValid,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::{
+        WebPkiClientVerifier,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::cause::of_certificate;
+
+/// The usage `serverAuth`, 1.3.6.1.5.5.7.3.1.
+const SERVER_AUTH: &[u8] = &[43, 6, 1, 5, 5, 7, 3, 1];
+
+/// The authorities that a process trusts. As a verifier it accepts the certificates that may also serve: those of
+/// nodes.
+#[derive(Debug)]
+pub struct Authorities {
+    certificates: Vec<CertificateDer<'static>>,
+    pub(super) roots: Arc<RootCertStore>,
+    /// Accepts the certificates of clients too.
+    pub(super) clients: Arc<dyn ClientCertVerifier>,
+    pub(super) provider: Arc<CryptoProvider>,
+}
+
+impl Authorities {
+    /// The authorities with these certificates.
+    pub(super) fn new(certificates: Vec<CertificateDer<'static>>) -> Result<Authorities, String> {
+        let mut roots = RootCertStore::empty();
+        for certificate in &certificates {
+            roots.add(certificate.clone()).map_err(describe)?;
+        }
+        let (roots, provider) = (Arc::new(roots), provider());
+        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+        Ok(Authorities { certificates, roots, clients: clients.map_err(|error| error.to_string())?, provider })
+    }
+
+    /// Their certificates.
+    pub fn certificates(&self) -> &[CertificateDer<'static>] {
+        &self.certificates
+    }
+
+    /// Checks `chain` as the ports for clients do. Gives the earliest end of its certificates and of their authority's,
+    /// as time since 1970.
+    pub fn check_client(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
+        self.check(&*self.clients, chain)
+    }
+
+    /// As [`Self::check_client`], for the ports between nodes.
+    pub fn check_node(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
+        self.check(self, chain)
+    }
+
+    fn check(&self, verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<Duration, String> {
+        let (first, intermediates) = chain.split_first().ok_or("there is no certificate")?;
+        let now = UnixTime::now();
+        verifier.verify_client_cert(first, intermediates, now).map_err(describe)?;
+        self.end_of_path(first, intermediates, now).map_err(|error| format!("the certificate is not valid: {error}"))
+    }
+
+    /// Only the certificates that lead to an authority count: a file may have others, old or of another authority.
+    fn end_of_path(
+        &self,
+        first: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Duration, webpki::Error> {
+        let (algorithms, usage) = (self.provider.signature_verification_algorithms.all, KeyUsage::client_auth());
+        let parsed = EndEntityCert::try_from(first)?;
+        let path = parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None)?;
+        let roots = self.certificates.iter().zip(&self.roots.roots).filter(|(_, root)| *root == path.anchor());
+        let root = roots.filter_map(|(certificate, _)| end_of(certificate)).max();
+        let ends = path.intermediate_certificates().filter_map(|certificate| end_of(&certificate.der()));
+        ends.chain(end_of(first)).chain(root).min().ok_or(webpki::Error::BadDerTime)
+    }
+}
+
+/// The other provider of rustls takes minutes to compile.
+#[expect(deprecated, reason = "ring has no algorithms against quantum computers")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn describe(error: Error) -> String {
+    match error {
+        Error::InvalidCertificate(error) => format!("the certificate {}", of_certificate(&error)),
+        other => other.to_string(),
+    }
+}
+
+/// The first fault that webpki finds in one certificate. It looks at dates and usage before it seeks an authority.
+fn first_fault(certificate: &CertificateDer<'_>, at: UnixTime, usage: KeyUsage) -> Option<webpki::Error> {
+    let parsed = EndEntityCert::try_from(certificate);
+    parsed.and_then(|parsed| parsed.verify_for_usage(&[], &[], &[], at, usage, None, None).map(drop)).err()
+}
+
+/// The end of a certificate. webpki shows it only in the error for a later time.
+fn end_of(certificate: &CertificateDer<'_>) -> Option<Duration> {
+    match first_fault(certificate, UnixTime::since_unix_epoch(Duration::MAX), KeyUsage::client_auth())? {
+        webpki::Error::CertExpired { not_after, .. } => Some(Duration::from_secs(not_after.as_secs())),
+        _ => None,
+    }
+}
+
+/// Whether a caller that dials `host` accepts the names in `certificate`.
+pub fn names_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let parsed = EndEntityCert::try_from(certificate).ok().zip(ServerName::try_from(host).ok());
+    parsed.is_some_and(|(parsed, name)| parsed.verify_is_valid_for_subject_name(&name).is_ok())
+}
+
+impl ClientCertVerifier for Authorities {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.clients.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.clients.verify_client_cert(certificate, intermediates, now)?;
+        // A certificate that names no usage is valid for all. That is usual for an intermediate one, but it would make
+        // a node of any client.
+        let names_usage = matches!(
+            first_fault(certificate, now, KeyUsage::required(SERVER_AUTH)),
+            Some(webpki::Error::UnknownIssuer)
+        );
+        let (algorithms, usage) = (self.provider.signature_verification_algorithms.all, KeyUsage::server_auth());
+        let may_serve = EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
+            parsed.verify_for_usage(algorithms, &self.roots.roots, intermediates, now, usage, None, None).is_ok()
+        });
+        if names_usage && may_serve { Ok(verified) } else { Err(CertificateError::InvalidPurpose.into()) }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.clients.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.clients.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.clients.supported_verify_schemes()
+    }
+}
