@@ -1,8 +1,9 @@
-//! The memory of a node without a configured limit: half of its container's or its machine's.
+//! The memory of a node without a configured limit: half of what its control group or its machine has. A container and
+//! `MemoryMax=` of systemd both limit a control group.
 
 #![allow(clippy::disallowed_methods, reason = "only the operating system knows")]
 
-use std::fs::read_to_string;
+use std::{fs::read_to_string, path::Path};
 
 /// `limits.memory-max` can allow more. Other processes need memory too.
 const MOST: u64 = 4 << 30;
@@ -26,10 +27,25 @@ pub fn spare(memory_max: u64) {
 
 /// Bytes for `limits.memory-max`; `None` if the system does not say how much memory there is.
 pub fn found() -> Option<u64> {
-    let cgroups = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-    let limits = cgroups.into_iter().filter_map(|path| read_to_string(path).ok()?.trim().parse().ok());
+    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups);
     let machine = read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
-    limits.chain(machine).min().map(|bytes: u64| (bytes / 2).min(MOST))
+    limit.into_iter().chain(machine).min().map(|bytes| (bytes / 2).min(MOST))
+}
+
+/// The lowest limit of this process's control group and of all groups above it. `groups` has lines such as
+/// `0::/system.slice/matrixkv.service`, or `4:memory:/docker/1f0c` in version 1. A container may see its own group at
+/// the `root`, under whatever name the lines have.
+fn group_limit(root: &Path, groups: &str) -> Option<u64> {
+    let files = [("", "memory.max"), ("", "memory.high"), ("memory", "memory.limit_in_bytes")];
+    let limits = files.into_iter().filter_map(|(controller, file)| {
+        let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+        let own = lines.find(|(controllers, _)| controllers.split(',').any(|name| name == controller));
+        let own = Path::new(own.map_or("", |(_, path)| path.trim_start_matches('/')));
+        let limit = |group| read_to_string(root.join(controller).join(group).join(file)).ok()?.trim().parse().ok();
+        own.ancestors().filter_map(limit).min()
+    });
+    limits.min()
 }
 
 /// From a line such as `MemTotal:       24576000 kB`.
@@ -40,6 +56,35 @@ fn total(meminfo: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    #[test]
+    fn the_limit_of_a_service_or_of_its_slice_is_found() {
+        let root = std::env::temp_dir().join(format!("matrixkv-cgroup-{}", std::process::id()));
+        for (file, limit) in [
+            ("a.slice/memory.max", "900\n"),
+            ("a.slice/small.service/memory.max", "500\n"),
+            ("a.slice/high.service/memory.high", "400\n"),
+            ("a.slice/free.service/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "7000\n"),
+            ("memory/old.service/memory.limit_in_bytes", "300\n"),
+        ] {
+            fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
+            fs::write(root.join(file), limit).unwrap();
+        }
+        for (groups, limit) in [
+            ("0::/a.slice/small.service\n", 500),
+            ("0::/a.slice/high.service\n", 400),
+            ("0::/a.slice/free.service\n", 900),
+            ("5:cpu:/\n4:memory:/old.service\n0::/\n", 300),
+            ("4:memory:/docker/1f0c\n", 7000),
+            ("", 7000),
+        ] {
+            assert_eq!(super::group_limit(&root, groups), Some(limit), "{groups}");
+        }
+        fs::remove_dir_all(&root).unwrap();
+    }
+
     #[test]
     fn the_kernel_says_how_much_there_is() {
         assert_eq!(super::total("MemTotal:       24576000 kB\nMemFree: 1 kB\n"), Some(24_576_000 << 10));

@@ -122,6 +122,7 @@ fn end(runtime: tokio::runtime::Runtime) {
 }
 
 async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(), String> {
+    survive_hangups();
     let stop = Raise::new();
     let stopped = stop.signal();
     tokio::spawn(async move {
@@ -153,6 +154,20 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
     };
     // Without this task some requests would wait for ever, so the node ends.
     Err(format!("the task {panicked:?} has panicked; this is a bug, please report it"))
+}
+
+/// SIGHUP would end the process without a line in the log, and systemd counts that as a clean exit. Administrators
+/// and logrotate send it to have files read again.
+fn survive_hangups() {
+    let mut hangups = signal(SignalKind::hangup()).expect("signals can be listened to");
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::warn!(
+                "SIGHUP is ignored: certificates are read again whenever they change, and the configuration at the \
+                 next start. SIGTERM stops this node"
+            );
+        }
+    });
 }
 
 /// The certificates of this node, if it has some.

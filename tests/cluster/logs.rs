@@ -1,11 +1,12 @@
-//! A node keeps serving when its log output is blocked or a read panics, and exits when one of its tasks panics.
+//! A node keeps serving when its log output is blocked, a read panics or SIGHUP arrives, and exits when one of its
+//! tasks panics.
 
 use std::{fs, io::Write};
 
 use matrixkv::planted::CAN_PLANT;
 
 use crate::skipped::skipped;
-use crate::support::{Folder, Node, Plan, next_host, within};
+use crate::support::{Folder, Node, Plan, next_host, signal, single, within};
 
 fn plan(folder: &Folder) -> Plan {
     Plan::member(&folder.0, &next_host(), "", "")
@@ -91,5 +92,15 @@ fn slow_requests_are_logged_in_json() {
     assert!(lines.iter().all(|line| line["node"] == node.plan.host.as_str() || !line["lost"].is_null()), "{log}");
     let slow = lines.iter().find(|line| line["message"] == "a slow request").unwrap();
     assert!(["kind", "took", "last_try", "shard"].iter().all(|field| !slow[field].is_null()), "{slow}");
+    node.stop();
+}
+
+#[test]
+fn a_hangup_is_logged_and_stops_no_node() {
+    let folder = Folder::new();
+    let mut node = single(&folder, "");
+    signal("-HUP", node.pid());
+    node.wait_for_log("SIGHUP is ignored");
+    serves(&node);
     node.stop();
 }
