@@ -36,8 +36,28 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Creates the folder and those above it.
     fn create_dir(&self, folder: &Path) -> io::Result<()>;
 
+    /// As [`Self::create_dir`], and takes all rights to the folder from other users. A folder with a name in it that is
+    /// not `is_own` keeps its rights, since others may need it.
+    fn create_private_dir(&self, folder: &Path, is_own: impl Fn(&str) -> bool) -> io::Result<()> {
+        self.create_dir(folder)?;
+        if self.list(folder)?.iter().all(|name| is_own(name) || name == "lost+found") {
+            self.make_private(folder);
+        }
+        Ok(())
+    }
+
+    /// Takes all rights to a file or folder from other users, where the disk has such rights.
+    fn make_private(&self, _path: &Path) {}
+
     /// Opens a file that exists, to read and write.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
+
+    /// All bytes of a file, which may be one that cannot be written.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.open(path)?;
+        let mut bytes = vec![0; file.len()? as usize];
+        file.read_at(0, &mut bytes).map(|()| bytes)
+    }
 
     /// Creates an empty file, in place of an older one with that name.
     fn create(&self, path: &Path) -> io::Result<Self::File>;

@@ -187,7 +187,9 @@ fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
         NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
     };
-    disk.create_dir(folder).map_err(|error| start("cannot be made", error))?;
+    let is_own =
+        |name: &str| ["LOCK", "ballast", ".gitkeep", "store.", "prophet."].iter().any(|own| name.starts_with(own));
+    disk.create_private_dir(folder, is_own).map_err(|error| start("cannot be made", error))?;
     disk.lock(&folder.join("LOCK")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
             "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",

@@ -4,7 +4,7 @@ use std::{
     fs::{self, OpenOptions, TryLockError},
     future::Future,
     io,
-    os::unix::fs::{FileExt, MetadataExt},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
@@ -16,7 +16,10 @@ use crate::env::{Disk, File, Lock, Space};
 /// walks through all blocks of every unit that changed.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 
-/// The disks of this machine.
+/// The bits of a mode that give rights to other users than the owner.
+const RIGHTS_OF_OTHERS: u32 = 0o077;
+
+/// The disks of this machine. Files that are opened for writing become private to their owner.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
     runtime: Handle,
@@ -25,6 +28,13 @@ pub struct RealDisk {
 impl RealDisk {
     pub(super) fn new(runtime: Handle) -> Self {
         Self { runtime }
+    }
+
+    /// A file of an older build, or of a copy, may still be open to others.
+    fn open_private(&self, options: &mut OpenOptions, path: &Path) -> io::Result<RealFile> {
+        let file = open(options.read(true).write(true).mode(0o600), path)?;
+        self.make_private(path);
+        Ok(file)
     }
 }
 
@@ -60,12 +70,27 @@ impl Disk for RealDisk {
         })
     }
 
+    fn make_private(&self, path: &Path) {
+        let made = fs::metadata(path).and_then(|found| match found.mode() & RIGHTS_OF_OTHERS {
+            0 => Ok(()),
+            _ => fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !RIGHTS_OF_OTHERS)),
+        });
+        // A volume may belong to another user, or have no modes. It is usable all the same.
+        if let Err(error) = made {
+            tracing::warn!("other users may be able to read {}: cannot change its mode: {error}", path.display());
+        }
+    }
+
     fn open(&self, path: &Path) -> io::Result<RealFile> {
-        open(OpenOptions::new().read(true).write(true), path)
+        self.open_private(&mut OpenOptions::new(), path)
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path).map_err(|error| named("read", path, error))
     }
 
     fn create(&self, path: &Path) -> io::Result<RealFile> {
-        open(OpenOptions::new().read(true).write(true).create(true).truncate(true), path)
+        self.open_private(OpenOptions::new().create(true).truncate(true), path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -94,7 +119,7 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
-        let RealFile { file, .. } = open(OpenOptions::new().read(true).write(true).create(true).truncate(false), path)?;
+        let RealFile { file, .. } = self.open_private(OpenOptions::new().create(true).truncate(false), path)?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(RealLock { _file: file })),
             Err(TryLockError::WouldBlock) => {
@@ -216,6 +241,21 @@ mod tests {
         assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);
         let Space { capacity, available } = disk.space(&deep).unwrap();
         assert!(capacity >= available && available > 0);
+    }
+
+    #[tokio::test]
+    async fn only_a_folder_without_files_of_others_becomes_private() {
+        let (env, folder) = (RealEnv::new(), Folder::new("private"));
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        let old = folder.0.join("old");
+        fs::write(&old, "").unwrap();
+        fs::set_permissions(&old, fs::Permissions::from_mode(0o644)).unwrap();
+        fs::set_permissions(&folder.0, fs::Permissions::from_mode(0o755)).unwrap();
+        env.disk().create_private_dir(&folder.0, |_| false).unwrap();
+        assert_eq!(mode(&folder.0), 0o755);
+        env.disk().create_private_dir(&folder.0, |name| name == "old").unwrap();
+        env.disk().open(&old).unwrap();
+        assert_eq!((mode(&folder.0), mode(&old)), (0o700, 0o600));
     }
 
     #[tokio::test]
