@@ -2,8 +2,10 @@
 //!
 //! Modules depend on each other in one direction:
 //! `types <- wire <- raft, engine <- shard <- store <- node`, `raft <- prophet <- node`, `env <- node, client`,
-//! `wire <- client <- front <- http, redis`. Store and Prophet exchange messages, and never import each other.
+//! `wire <- client <- front <- http, redis`, `http <- backup`.
+//! Store and Prophet exchange messages, and never import each other.
 
+pub mod backup;
 pub mod cli;
 pub mod client;
 pub mod config;

@@ -34,7 +34,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
         "src",
         &[
             "planted", "probe", "types", "config", "wire", "health", "metrics", "env", "engine", "raft", "shard",
-            "store", "prophet", "client", "front", "http", "redis", "node", "cli",
+            "store", "prophet", "client", "front", "http", "redis", "backup", "node", "cli",
         ],
     ),
     (

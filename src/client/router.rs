@@ -91,6 +91,8 @@ pub enum Answer {
     Fetched(Option<Fetched>),
     /// A write that may depend on the old value.
     Updated(Updated),
+    /// A page of an export, and the milliseconds that its rows have left: see [`DataReply::ExportedTimed`].
+    ExportedTimed(Exported, Vec<(usize, u64)>),
 }
 
 #[derive(Default)]
@@ -312,6 +314,7 @@ impl<E: Env> Router<E> {
             DataReply::Value(value) => Next::Done(Answer::Value(value)),
             DataReply::Rows { rows, next } => Next::Done(Answer::Rows { rows, next }),
             DataReply::Exported(page) => Next::Done(Answer::Exported(page)),
+            DataReply::ExportedTimed(page, lifetimes) => Next::Done(Answer::ExportedTimed(page, lifetimes)),
             DataReply::Written => Next::Done(Answer::Written),
             DataReply::Versioned(found) => Next::Done(Answer::Versioned(found)),
             DataReply::Judged(judged) => Next::Done(Answer::Judged(judged)),

@@ -151,7 +151,7 @@ impl Caller {
     pub(super) fn demand_op(&self, op: &Op) -> Result<(), Failure> {
         match op {
             // They concern the keys of others too.
-            Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } => self.demand(Role::Admin),
+            Op::Split { .. } | Op::Export { .. } | Op::ExportTimed { .. } | Op::Scan { .. } => self.demand(Role::Admin),
             op if op.is_read() => self.check(|user| user.may_read(op.key()), || "this key may not be read".into()),
             op => self.check(|user| user.may_write(op.key()), || "this key may not be written".into()),
         }

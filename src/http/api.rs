@@ -104,10 +104,12 @@ impl OnKey {
 }
 
 fn other_paths<E: Env>(front: Front<E>) -> App {
-    let with_one_method = routes! {
+    let plain = routes! {
         "HTTP serves", Front<E>,
         "/scan": GET operate::scan::<E>;
-        "/export": GET export::export::<E>;
+        "/export": GET export::export::<E>, POST export::export_from_body::<E>;
+        "/export/metadata": GET export::metadata::<E>;
+        "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;
         "/explain": GET operate::explain::<E>;
         "/shards": GET shards::<E>;
@@ -127,7 +129,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
     };
     // These paths refuse a caller without the role before they look at the method.
     let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(front.clone()));
-    with_one_method.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
+    plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
 }
 
 async fn write<E: Env>(

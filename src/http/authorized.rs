@@ -62,9 +62,9 @@ fn role(method: &Method, path: &str) -> Option<Role> {
     match path {
         // Load balancers have no token.
         "/health" | "/ready" => None,
-        "/set" | "/get" | "/delete" | "/scan" => Some(Role::Client),
+        "/set" | "/get" | "/delete" | "/scan" | "/import" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
-        "/split" | "/export" | "/users" => Some(Role::Admin),
+        "/split" | "/export" | "/export/metadata" | "/users" => Some(Role::Admin),
         _ if method == Method::GET => Some(Role::Viewer),
         _ => Some(Role::Admin),
     }

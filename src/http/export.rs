@@ -1,6 +1,9 @@
-//! Exports: the rows of a shard as text, page by page, for backups.
+//! Exports, for backups: the rows of a shard as text, page by page, and the users and settings of the cluster.
+
+use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
+    body::Body,
     http::{StatusCode, Uri},
     response::Response,
 };
@@ -11,23 +14,28 @@ use serde::{Deserialize, Serialize};
 use super::{
     answers::{json, plain_error, refused},
     authorized::Authorized,
-    bodies::hold,
+    bodies::{hold, read_body},
     parse::{self, ApiError},
     rows::{escape, unescape},
+    users::View,
 };
 use crate::{
     client::{Answer, Failure},
-    env::Env,
+    env::{Env, within},
     front::Front,
-    types::{Incarnation, StoreId},
-    wire::{Exported, HeldView, Op},
+    types::{ClusterVersion, Incarnation, Role, StoreId, User},
+    wire::{Exported, HeldView, Op, ProphetReply, ProphetRequest},
 };
 
 /// Bytes of keys and values in a page, about.
 pub const BYTES_MAX: u32 = 1 << 20;
 
+/// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
+const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
+
 /// A page of an export. Its keys are escaped.
 #[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub struct Page {
     /// Lines as [`super::rows`] has them.
     pub rows: String,
@@ -35,7 +43,50 @@ pub struct Page {
     pub end: String,
     /// The parameters of the next page; `None` at the end of the shard.
     pub next: Option<Next>,
+    /// For each row with a lifetime: its place among the lines, and the milliseconds that it has left. `None` while
+    /// the cluster has a version that exports none.
+    pub ttls: Option<Vec<(usize, u64)>>,
+    /// The cluster that has these rows. Older builds leave it out.
+    pub cluster_id: Option<u64>,
     error: String,
+}
+
+/// The users and settings of a cluster.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Metadata {
+    /// The cluster.
+    pub cluster_id: u64,
+    /// True if Prophet's leader has just sent them; otherwise the node heard them last.
+    pub fresh: bool,
+    /// All users.
+    pub users: Vec<ExportedUser>,
+    /// All settings, with values as `POST /config` takes them.
+    pub settings: BTreeMap<String, String>,
+}
+
+/// A user, with the fields of the command `put` of `POST /users`.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ExportedUser {
+    /// The name.
+    pub name: String,
+    /// The hash of its token, in hexadecimal digits.
+    #[serde(rename = "token-sha256")]
+    pub token_hash: String,
+    /// The role.
+    pub role: Role,
+    /// Prefixes of the keys that it may read.
+    pub read: Vec<String>,
+    /// Prefixes of the keys that it may read and write.
+    pub write: Vec<String>,
+}
+
+impl From<&User> for ExportedUser {
+    fn from(user: &User) -> ExportedUser {
+        let View { name, role, read, write } = View::from(user);
+        let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        ExportedUser { name, token_hash, role, read, write }
+    }
 }
 
 /// The parameters of a later page.
@@ -49,8 +100,13 @@ pub struct Next {
 
 /// The path of the page that begins at the escaped key `from`. Only the first page names no `view`.
 pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
+    format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
+}
+
+/// The path of a `POST` whose body is the first key of the page.
+pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
     let view = view.map_or_else(String::new, |view| format!("&view={view}"));
-    format!("/export?bytes={bytes_max}{view}&from={}", utf8_percent_encode(from, NON_ALPHANUMERIC))
+    format!("/export?bytes={bytes_max}{view}")
 }
 
 impl From<Exported> for Page {
@@ -60,28 +116,58 @@ impl From<Exported> for Page {
             from: escape(&from),
             view: format!("{}.{}.{number}", store.0, incarnation.0),
         });
-        Page { rows: lines.collect(), end: escape(&end), next, error: String::new() }
+        Page { rows: lines.collect(), end: escape(&end), next, ttls: None, cluster_id: None, error: String::new() }
     }
 }
 
 /// `GET /export?from=&view=&bytes=`.
 pub(super) async fn export<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
-    let op = match asked(&uri, &front) {
+    page(&front, asked(&uri, Bytes::new(), &front)).await
+}
+
+/// `POST /export?view=&bytes=`, for a first key that is too long for a URL: the body is that key.
+pub(super) async fn export_from_body<E: Env>(Authorized(front): Authorized<E>, uri: Uri, body: Body) -> Response {
+    let from = read_body(&front, body).await.map(|key| Bytes::copy_from_slice(&key));
+    page(&front, from.and_then(|from| asked(&uri, from, &front))).await
+}
+
+async fn page<E: Env>(front: &Front<E>, op: Result<Op, ApiError>) -> Response {
+    let op = match op {
         Ok(op) => op,
         Err(error) => return plain_error(&error),
     };
-    match front.execute(op).await {
-        Ok(Answer::Exported(page)) => {
-            let answer = json(StatusCode::OK, &Page::from(page));
-            hold(&front.memory, answer).await.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
-        }
-        Ok(_) => refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
-        Err(failure) => refused(&failure),
-    }
+    let (page, ttls) = match front.execute(op).await {
+        Ok(Answer::Exported(page)) => (page, None),
+        Ok(Answer::ExportedTimed(page, ttls)) => (page, Some(ttls)),
+        Ok(_) => return refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
+        Err(failure) => return refused(&failure),
+    };
+    let answer = json(StatusCode::OK, &Page { ttls, cluster_id: Some(front.router.cluster().0), ..page.into() });
+    hold(&front.memory, answer).await.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
 }
 
-fn asked<E: Env>(uri: &Uri, front: &Front<E>) -> Result<Op, ApiError> {
-    let (mut from, mut view, mut bytes_max) = (Bytes::new(), None, BYTES_MAX);
+/// `GET /export/metadata`. It needs no Prophet, since a backup matters most when a part of the cluster is lost.
+pub(super) async fn metadata<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    let asking = async {
+        let users = front.router.ask_prophet_for(ProphetRequest::Users { known: None }).await;
+        (users, front.router.ask_prophet_for(ProphetRequest::Settings).await)
+    };
+    let (users, settings, fresh) = match within(&front.env, PROPHET_PATIENCE, asking).await {
+        Some((Ok(ProphetReply::Users(users)), Ok(ProphetReply::Settings(settings)))) => (users, Some(*settings), true),
+        _ => (front.access.users(), front.router.known_settings(), false),
+    };
+    let Some((users, settings)) = users.zip(settings) else {
+        return refused(&Failure::NotNow("Prophet does not answer, and this node has not heard the settings".into()));
+    };
+    let users = users.iter().map(ExportedUser::from).collect();
+    let settings = settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
+    let mut answer = serde_json::json!(Metadata { cluster_id: front.router.cluster().0, fresh, users, settings });
+    answer["error"] = "".into();
+    json(StatusCode::OK, &answer)
+}
+
+fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, ApiError> {
+    let (mut view, mut bytes_max) = (None, BYTES_MAX);
     for (name, value) in parse::query(uri)? {
         let wrong = |valid: &str| ApiError::bad("", format!("{name}={value}: {valid} is valid"));
         match name.as_str() {
@@ -100,7 +186,8 @@ fn asked<E: Env>(uri: &Uri, front: &Front<E>) -> Result<Op, ApiError> {
             }
         }
     }
-    Ok(Op::Export { from, view, bytes_max })
+    let is_timed = front.router.knows(ClusterVersion::REPORTS);
+    Ok(if is_timed { Op::ExportTimed { from, view, bytes_max } } else { Op::Export { from, view, bytes_max } })
 }
 
 fn held_view(text: &str) -> Option<HeldView> {

@@ -10,6 +10,7 @@ use percent_encoding::percent_decode_str;
 
 use super::{
     answers::{answer_data, get_error, plain_error, tag_of},
+    authorized::Authorized,
     bodies::{hold, read_body},
     parse::{self, ApiError, IDEMPOTENCY_KEY, check_key_bytes, value_too_long},
     routing::{is_served, list},
@@ -80,12 +81,47 @@ fn lifetime_of(uri: &Uri, method: &Method) -> Result<Lifetime, ApiError> {
             let why = format!("?{name}: {PATH}KEY takes ttl=DURATION for a PUT alone; a ? in a key is %3F");
             return Err(ApiError::bad("", why));
         }
-        let millis = parse_duration(&value).and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
-        let millis = millis.filter(|millis| (1..=Lifetime::MILLIS_MAX).contains(millis));
-        let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-        lifetime = Lifetime::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?);
+        lifetime = ttl(&value)?;
     }
     Ok(lifetime)
+}
+
+fn ttl(value: &str) -> Result<Lifetime, ApiError> {
+    let millis = parse_duration(value).and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
+    let millis = millis.filter(|millis| (1..=Lifetime::MILLIS_MAX).contains(millis));
+    let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
+    Ok(Lifetime::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
+}
+
+/// `POST /import?key-bytes=&ttl=`: a `PUT` of a key that is too long for a URL. The body is the key, then the value.
+pub(super) async fn import<E: Env>(
+    Authorized(front): Authorized<E>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let written = async {
+        let (mut key_bytes, mut lifetime) = (None, Lifetime::Forever);
+        for (name, value) in parse::query(&uri)? {
+            match name.as_str() {
+                "key-bytes" => key_bytes = value.parse().ok(),
+                "ttl" => lifetime = ttl(&value)?,
+                _ => {
+                    return Err(ApiError::bad(
+                        "",
+                        format!("unknown parameter {name:?}; /import takes key-bytes and ttl"),
+                    ));
+                }
+            }
+        }
+        let body = read_body(&front, body).await?;
+        let parts = key_bytes.and_then(|bytes| body.split_at_checked(bytes));
+        let why = "key-bytes: the length of the key at the start of the body is valid";
+        let (key, value) = parts.ok_or_else(|| ApiError::bad("", why))?;
+        let change = Change::Put(Bytes::copy_from_slice(value));
+        write(&front, "", op(Bytes::copy_from_slice(key), &headers, change, lifetime)?).await
+    };
+    written.await.unwrap_or_else(|error| plain_error(&error))
 }
 
 async fn get<E: Env>(front: &Front<E>, headers: &HeaderMap, name: &str, key: Bytes) -> Result<Response, ApiError> {

@@ -31,11 +31,11 @@ struct Users {
 
 /// A user without the hash of its token.
 #[derive(Serialize)]
-struct View {
-    name: String,
-    role: Role,
-    read: Vec<String>,
-    write: Vec<String>,
+pub(super) struct View {
+    pub name: String,
+    pub role: Role,
+    pub read: Vec<String>,
+    pub write: Vec<String>,
 }
 
 impl From<&User> for View {

@@ -21,6 +21,6 @@ mod writes;
 
 pub use command::{Command, Reply};
 pub use kv::{Event, KvMachine, Preparation};
-pub use read::{NotOwned, Page, ShardView, read, scan};
+pub use read::{NotOwned, Page, ShardView, read, scan, scan_with_expiries};
 pub use row::{Content, Row};
 pub use sums::Sums;

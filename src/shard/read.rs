@@ -83,6 +83,17 @@ pub fn scan(
     rows_max: usize,
     bytes_max: usize,
 ) -> Result<Result<Page, NotOwned>, EngineError> {
+    scan_with_expiries(shard, range, rows_max, bytes_max, |_, _| {})
+}
+
+/// As [`scan`]. `on_expiry` gets the place in the page and the expiry of each row that has one.
+pub fn scan_with_expiries(
+    shard: &ShardView,
+    range: &KeyRange,
+    rows_max: usize,
+    bytes_max: usize,
+    mut on_expiry: impl FnMut(usize, u64),
+) -> Result<Result<Page, NotOwned>, EngineError> {
     assert!(!planted(Bug::PanicOverScan), "a scan panics on purpose");
     let Some(own) = shard.range()? else { return Ok(Err(NotOwned)) };
     if !own.contains(&range.start) {
@@ -104,6 +115,9 @@ pub fn scan(
         }
         bytes += length;
         probe!(content.is_none(), "a scan passes a deleted key that remembers write ids");
+        if let Some(Content { expiry: Some(expiry), .. }) = content {
+            on_expiry(rows.len(), expiry);
+        }
         rows.extend(content.map(|content| (key.into(), content.value)));
     }
     let is_over = ends_here || own.end.is_empty();

@@ -197,6 +197,15 @@ pub enum Op {
         /// The id of the write and its copies.
         id: WriteId,
     },
+    /// As [`Op::Export`], with the lifetimes of the keys.
+    ExportTimed {
+        /// The first key of the page.
+        from: Bytes,
+        /// The view that the page before has named; `None` for the first page.
+        view: Option<HeldView>,
+        /// Bytes of keys and values at the most, about.
+        bytes_max: u32,
+    },
 }
 
 impl Op {
@@ -207,13 +216,13 @@ impl Op {
             Op::Set { key, .. } | Op::Delete { key } | Op::Write { key, .. } => key,
             Op::Update { key, .. } | Op::WriteOnce { key, .. } => key,
             Op::Scan { range, .. } => &range.start,
-            Op::Export { from, .. } => from,
+            Op::Export { from, .. } | Op::ExportTimed { from, .. } => from,
         }
     }
 
     /// The store that holds the view of an export.
     pub fn holder(&self) -> Option<StoreId> {
-        let Op::Export { view, .. } = self else { return None };
+        let (Op::Export { view, .. } | Op::ExportTimed { view, .. }) = self else { return None };
         view.map(|view| view.store)
     }
 
@@ -224,7 +233,7 @@ impl Op {
             _ if self.only_removes() => "delete",
             Op::Set { .. } | Op::Delete { .. } | Op::Write { .. } | Op::Update { .. } | Op::WriteOnce { .. } => "set",
             Op::Scan { .. } => "scan",
-            Op::Export { .. } => "export",
+            Op::Export { .. } | Op::ExportTimed { .. } => "export",
             Op::Split { .. } => "split",
         }
     }
@@ -244,7 +253,15 @@ impl Op {
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } | Op::Scan { .. } | Op::Export { .. })
+        matches!(
+            self,
+            Op::Get { .. }
+                | Op::Read { .. }
+                | Op::Fetch { .. }
+                | Op::Scan { .. }
+                | Op::Export { .. }
+                | Op::ExportTimed { .. }
+        )
     }
 
     /// Whether a follower can answer it. It does not know the time of its shard, and holds no views.
@@ -280,6 +297,7 @@ impl Op {
             Op::Read { .. } | Op::Write { .. } => ClusterVersion::CONDITIONS,
             Op::Fetch { .. } | Op::Update { .. } => ClusterVersion::LIFETIMES,
             Op::WriteOnce { .. } => ClusterVersion::WRITE_IDS,
+            Op::ExportTimed { .. } => ClusterVersion::REPORTS,
             _ => ClusterVersion::FIRST,
         }
     }
@@ -349,6 +367,9 @@ pub enum DataReply {
     Fetched(Option<Fetched>),
     /// To [`Op::Update`].
     Updated(Updated),
+    /// To [`Op::ExportTimed`]. Each row with a lifetime is listed by its place in the page, with the milliseconds that
+    /// it had left at the moment of the first page.
+    ExportedTimed(Exported, Vec<(usize, u64)>),
 }
 
 /// A value with all that is known of its key.

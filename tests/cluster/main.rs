@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
+mod backups;
 mod bad_input;
 mod conditions;
 mod configured;

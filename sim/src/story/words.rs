@@ -83,7 +83,7 @@ fn answer(reply: &DataReply) -> String {
             format!("wrote version {version} in place of {old}, with the number {number}")
         }
         DataReply::Rows { rows, .. } => format!("read {} rows", rows.len()),
-        DataReply::Exported(Exported { rows, next, .. }) => {
+        DataReply::Exported(Exported { rows, next, .. }) | DataReply::ExportedTimed(Exported { rows, next, .. }, _) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
             format!(
                 "exported {}{}",

@@ -252,8 +252,8 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 60)]
         give_up: u64,
     },
-    /// Copy all keys into the folder DIR, a file for each shard, each as of one moment. If DIR has the beginning of a
-    /// backup, go on with it
+    /// Copy all keys with their lifetimes, the users and the settings into the folder DIR: a file for each shard, each
+    /// as of one moment. If DIR has the beginning of a backup of this cluster, go on with it
     Backup {
         /// The folder.
         dir: PathBuf,
@@ -261,7 +261,7 @@ pub enum CtlCommand {
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
         rate: Option<u64>,
     },
-    /// Write the keys of a backup in DIR into an empty cluster, through all given nodes
+    /// Write the users, settings and keys of a backup in DIR into an empty cluster, through all given nodes
     Restore {
         /// The folder.
         dir: PathBuf,

@@ -1,35 +1,19 @@
-//! Files of keys and values: one pair in a line, with a TAB between them. A file of `inspect --rows` has escapes too.
+//! Files of keys and values, and the progress of commands that work through them.
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
-use crate::http::rows;
+use crate::backup::{Pairs, parse_pairs};
 
-/// Bytes of a key at the most, as nodes have it by default.
-const KEY_BYTES_MAX: usize = 4096;
-
-/// The pairs in `file`. If a key comes twice, its last value counts. An error names the line.
-pub(super) fn read(file: &Path) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, String> {
+/// The pairs in `file`. An error names the line.
+pub(super) fn read(file: &Path) -> Result<Pairs, String> {
     let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    let mut pairs = BTreeMap::new();
-    let is_escaped = text.starts_with(rows::FIRST_LINE);
-    for (number, line) in text.lines().enumerate() {
-        if is_escaped && line.starts_with('#') {
-            continue;
-        }
-        let bad = |what: &str| format!("{}:{}: {what}", file.display(), number + 1);
-        let (key, value) = line.split_once('\t').ok_or_else(|| bad("no TAB between key and value"))?;
-        let plain = |text: &str| match is_escaped {
-            true => rows::unescape(text),
-            false => Some(text.into()),
-        };
-        let (key, value) = plain(key).zip(plain(value)).ok_or_else(|| bad("an unknown escape"))?;
-        // The rows of a cluster may have longer keys than nodes take by default.
-        if key.is_empty() || key.len() > KEY_BYTES_MAX && !is_escaped {
-            return Err(bad(&format!("a key of {} bytes; 1 to {KEY_BYTES_MAX} are valid", key.len())));
-        }
-        pairs.insert(key, value);
-    }
-    Ok(pairs)
+    parse_pairs(&text, file)
+}
+
+/// Each call of the result moves `bar` on by one.
+pub(super) fn counter(bar: &indicatif::ProgressBar) -> impl Fn() + Clone + Send + use<> {
+    let bar = bar.clone();
+    move || bar.inc(1)
 }
 
 /// A progress bar, if the output is a terminal.

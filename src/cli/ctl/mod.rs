@@ -11,7 +11,6 @@ mod file;
 mod goal;
 mod load;
 mod operate;
-mod parts;
 mod recover;
 mod restore;
 mod settled;
@@ -26,11 +25,11 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, Wait};
 use self::{
     goal::{Asker, Goal},
-    load::Tries,
     show::{Names, Shown},
 };
 use super::out;
 use crate::{
+    backup::Tries,
     client::{
         Client,
         http::{Answer, Connection, RequestError, reason},
@@ -189,17 +188,19 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
             print_answer(get(path).await, |_| format!("the node is {output}").into())
         }
-        CtlCommand::Load { file, in_flight, give_up } => {
-            load::load(env, nodes, &file, Tries::new(in_flight, give_up)).await
-        }
+        CtlCommand::Load { file, in_flight, give_up } => load::load(env, nodes, &file, tries(in_flight, give_up)).await,
         CtlCommand::Backup { dir, rate } => backup::backup(env, nodes, &dir, rate).await,
         CtlCommand::Restore { dir, overwrite, in_flight, give_up } => {
-            restore::restore(env, nodes, &dir, overwrite, Tries::new(in_flight, give_up)).await
+            restore::restore(env, nodes, &dir, overwrite, tries(in_flight, give_up)).await
         }
         CtlCommand::Verify { file, in_flight, give_up } => {
             verify::verify(env, nodes, &file, in_flight as usize, Duration::from_secs(give_up)).await
         }
     }
+}
+
+fn tries(in_flight: u64, give_up_seconds: u64) -> Tries {
+    Tries { in_flight: in_flight as usize, give_up: Duration::from_secs(give_up_seconds) }
 }
 
 impl Wait {

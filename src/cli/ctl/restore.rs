@@ -1,62 +1,30 @@
-//! `ctl restore`: writes the keys of a backup into a cluster.
+//! `ctl restore`: writes a backup into a cluster.
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
-use super::{
-    End, ask, file,
-    load::{self, Tries},
-    parts::{self, Part},
-    reason,
+use super::{End, file, load, user::new_token};
+use crate::{
+    backup::{self, Backup, RestoreOptions, Restored, Tries},
+    env::Env,
 };
-use crate::{client::http::Answer, env::Env};
 
 /// Writes the backup in `folder` through all nodes.
 pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], folder: &Path, overwrite: bool, tries: Tries) -> End {
     let restored = async {
-        let parts = complete_parts(folder)?;
-        if !overwrite {
-            demand_empty(env, nodes).await?;
-        }
-        let total = parts.iter().map(|part| part.rows).sum();
-        let (bar, began, sums) = (file::bar(total, "restoring"), env.now(), Arc::default());
-        for part in parts {
-            load::write_all(env, nodes, file::read(&part.path)?, tries, &sums, &bar).await;
-            if load::has_refused(&sums) {
-                break;
-            }
-        }
+        let backup = Backup::open(env.disk(), folder)?;
+        backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
+        let token = new_token().ok_or("the system gives no random numbers")?;
+        let (bar, began) = (file::bar(backup.rows, "restoring"), env.now());
+        let options = RestoreOptions { overwrite, tries, token };
+        let restored = backup::restore(env, nodes, &backup, options, file::counter(&bar)).await;
         bar.finish_and_clear();
-        Ok(load::report(&sums, total, env.now().since(began)))
+        let Restored { sums, notes, refused } = restored?;
+        notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
+        let end = load::report(&sums, backup.rows, env.now().since(began));
+        Ok(if refused.is_empty() { end } else { End::NotDone })
     };
     restored.await.unwrap_or_else(|why: String| {
         eprintln!("matrixkv: {why}");
         End::NotDone
     })
-}
-
-/// The files of a complete backup.
-fn complete_parts(folder: &Path) -> Result<Vec<Part>, String> {
-    let parts = parts::read_all(folder)?;
-    match parts.last() {
-        Some(last) if last.end.is_empty() => Ok(parts),
-        Some(_) => {
-            Err(format!("the backup in {0} is not complete: `ctl backup {0}` goes on with it", folder.display()))
-        }
-        None => Err(format!("{} has no backup", folder.display())),
-    }
-}
-
-async fn demand_empty<E: Env>(env: &E, nodes: &[String]) -> Result<(), String> {
-    let Answer { status, body, .. } =
-        ask(env, nodes, "GET", "/scan?limit=1", &[]).await.map_err(|error| error.to_string())?;
-    if status != 200 {
-        return Err(reason(status, &body));
-    }
-    let answer: serde_json::Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-    if answer["rows"].as_array().is_some_and(Vec::is_empty) {
-        return Ok(());
-    }
-    let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values replace \
-               those of the same keys";
-    Err(why.into())
 }

@@ -85,7 +85,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
     }
 }
 
-fn new_token() -> Option<String> {
+pub(super) fn new_token() -> Option<String> {
     let mut bytes = [0; TOKEN_BYTES];
     SystemRandom::new().fill(&mut bytes).ok()?;
     Some(BASE64_URL_SAFE_NO_PAD.encode(bytes))

@@ -38,7 +38,8 @@ pub(super) async fn verify<E: Env>(env: &E, nodes: &[String], path: &Path, in_fl
     let mut all_equal = true;
     for node in nodes {
         let began = env.now();
-        let differences = through(env, node, pairs.clone().into_iter().collect(), in_flight, give_up).await;
+        let values = pairs.iter().map(|(key, entry)| (key.clone(), entry.value.clone())).collect();
+        let differences = through(env, node, values, in_flight, give_up).await;
         let took = env.now().since(began);
         let node = host_of(node);
         print_line!(

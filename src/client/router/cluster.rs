@@ -198,6 +198,16 @@ impl<E: Env> Router<E> {
         lock(&self.state).store
     }
 
+    /// This node's cluster; none before its store runs.
+    pub fn cluster(&self) -> ClusterId {
+        lock(&self.state).cluster
+    }
+
+    /// The settings of the cluster, as Prophet sent them last.
+    pub fn known_settings(&self) -> Option<crate::config::ClusterSettings> {
+        lock(&self.address_book).settings.clone()
+    }
+
     /// The shards with a replica on this node, as its store knows them, and the replicas out of service.
     pub async fn local(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         let state = lock(&self.state);

@@ -17,7 +17,7 @@ use crate::{
     shard::{NotOwned, ShardView},
     store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
     types::ShardId,
-    wire::{DataReply, Exported, HeldView, Op, Refusal},
+    wire::{DataReply, HeldView, Op, Refusal},
 };
 
 /// Ticks after which a view is given up if no page is asked for, ten seconds by default.
@@ -34,6 +34,8 @@ struct Asked {
 struct Export {
     shard: ShardId,
     view: View,
+    /// The time of the shard in that view, if the pages have lifetimes.
+    time: Option<u64>,
     asked: Option<Asked>,
     ticks: u64,
     silent_ticks: u64,
@@ -59,7 +61,7 @@ impl Exports {
 }
 
 fn has_more(reply: &DataReply) -> bool {
-    matches!(reply, DataReply::Exported(Exported { next: Some(_), .. }))
+    matches!(reply, DataReply::Exported(page) | DataReply::ExportedTimed(page, _) if page.next.is_some())
 }
 
 impl Store {
@@ -72,8 +74,15 @@ impl Store {
         self.held_view(self.exports.begun + 1)
     }
 
-    /// If `reply` is the first page of an export and there are more, `view` is held for them.
-    pub(in crate::store) fn hold_view(&mut self, reply: DataReply, shard: ShardId, view: &View) -> DataReply {
+    /// If `reply` is the first page of an export and there are more, `view` is held for them. `time` is that of
+    /// the shard.
+    pub(in crate::store) fn hold_view(
+        &mut self,
+        reply: DataReply,
+        shard: ShardId,
+        view: &View,
+        time: u64,
+    ) -> DataReply {
         if !has_more(&reply) {
             return reply;
         }
@@ -81,7 +90,8 @@ impl Store {
             return DataReply::Refused(Refusal::Overloaded("too many exports are under way in this store".into()));
         }
         self.exports.begun += 1;
-        let export = Export { shard, view: view.clone(), asked: None, ticks: 0, silent_ticks: 0 };
+        let time = matches!(reply, DataReply::ExportedTimed(..)).then_some(time);
+        let export = Export { shard, view: view.clone(), time, asked: None, ticks: 0, silent_ticks: 0 };
         self.exports.under_way.insert(self.exports.begun, export);
         reply
     }
@@ -109,11 +119,12 @@ impl Store {
     }
 
     /// For a planted bug: a later page whose view is not held here becomes the first page of another export.
-    pub(in crate::store) fn without_lost_view(&self, op: Op) -> Op {
-        let Op::Export { from, view, bytes_max } = op else { return op };
+    pub(in crate::store) fn without_lost_view(&self, mut op: Op) -> Op {
+        let (Op::Export { view, .. } | Op::ExportTimed { view, .. }) = &mut op else { return op };
         let is_held =
             |held: &HeldView| *held == self.held_view(held.number) && self.exports.under_way.contains_key(&held.number);
-        Op::Export { from, view: view.filter(is_held), bytes_max }
+        *view = view.filter(is_held);
+        op
     }
 
     /// Reads the pages that were asked for, as far as this turn's memory goes.
@@ -139,7 +150,7 @@ impl Store {
             let view = &export.view;
             let view = if planted(Bug::ExportFromNewest) { newest } else { view };
             let reply = match contained(|| {
-                read_page(&ShardView::new(view, export.shard), &from, bytes_max, self.held_view(number))
+                read_page(&ShardView::new(view, export.shard), &from, bytes_max, self.held_view(number), export.time)
             }) {
                 Err(why) => DataReply::Refused(Refusal::Panicked(why)),
                 Ok(Err(EngineError::Damaged(why))) => {

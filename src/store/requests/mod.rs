@@ -45,7 +45,9 @@ impl Store {
         }
         self.check_limits(&op)?;
         let op = if planted(Bug::ResumeLostExport) { self.without_lost_view(op) } else { op };
-        if let Op::Export { from, view: Some(view), bytes_max } = op {
+        if let Op::Export { from, view: Some(view), bytes_max }
+        | Op::ExportTimed { from, view: Some(view), bytes_max } = op
+        {
             return self.go_on_exporting(ticket, view, from, bytes_max);
         }
         self.check_disk_space(&op)?;
@@ -107,7 +109,7 @@ impl Store {
 
     fn check_limits(&self, op: &Op) -> Result<(), Refusal> {
         let key_bytes = op.key().len();
-        let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
+        let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. } | Op::ExportTimed { .. }));
         if key_bytes < least || key_bytes > self.config.key_bytes_max {
             let max = self.config.key_bytes_max;
             return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; {least} to {max} are valid")));
@@ -158,7 +160,8 @@ impl Store {
     /// The command of a write; `None` for a read.
     fn command_of(&mut self, shard: ShardId, epoch_version: u64, op: &Op) -> Option<Command> {
         match op.clone() {
-            Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } | Op::Scan { .. } | Op::Export { .. } => None,
+            Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } | Op::Scan { .. } => None,
+            Op::Export { .. } | Op::ExportTimed { .. } => None,
             Op::Split { .. } => unreachable!("a split has a job of its own"),
             Op::Set { key, value } => Some(Command::Set { epoch_version, key, value }),
             Op::Delete { key } => Some(Command::Delete { epoch_version, key }),
@@ -218,7 +221,11 @@ impl Store {
     /// Answers a read from `rows`.
     pub(super) fn answer_read(&mut self, token: u64, rows: &ShardView) -> Result<Option<Send>, EngineError> {
         let time = match self.waiting.get(token) {
-            Some(Waiting { shard, op: Op::Fetch { .. }, .. }) if self.has_lifetimes(*shard) => self.shard_time(*shard),
+            Some(Waiting { shard, op: Op::Fetch { .. } | Op::ExportTimed { .. }, .. })
+                if self.has_lifetimes(*shard) =>
+            {
+                self.shard_time(*shard)
+            }
             _ => 0,
         };
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
@@ -237,7 +244,7 @@ impl Store {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
-        let read = read.map(|reply| self.hold_view(reply, shard, rows.view));
+        let read = read.map(|reply| self.hold_view(reply, shard, rows.view, time));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|NotOwned| {
             let named = self.replicas.descriptor(shard);

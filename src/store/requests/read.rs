@@ -21,7 +21,8 @@ pub fn read(shard: &ShardView, op: &Op, held: HeldView, time: u64) -> Result<Res
             let page = shard::scan(shard, range, *rows_max as usize, bytes_max)?;
             Ok(page.map(|page| DataReply::Rows { rows: page.rows, next: page.next }))
         }
-        Op::Export { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held),
+        Op::Export { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held, None),
+        Op::ExportTimed { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held, Some(time)),
         Op::Read { key } => {
             let versioned = |Content { version, value, .. }| Versioned { version, value };
             Ok(shard::read(shard, key)?.map(|found| DataReply::Versioned(found.map(versioned))))
@@ -40,18 +41,23 @@ pub fn read(shard: &ShardView, op: &Op, held: HeldView, time: u64) -> Result<Res
     }
 }
 
-/// A page of the shard's rows in `view`. If there are more, it names `held`.
+/// A page of the shard's rows in `view`. If there are more, it names `held`. With the `time` that the shard had in that
+/// view, the page has the lifetimes too.
 pub fn read_page(
     shard: &ShardView,
     from: &Bytes,
     bytes_max: u32,
     held: HeldView,
+    time: Option<u64>,
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
     let (range, bytes_max) = (KeyRange { start: from.to_vec(), end: Vec::new() }, bytes_max as usize);
-    let page = shard::scan(shard, &range, usize::MAX, bytes_max.min(SCAN_BYTES_MAX))?;
+    let mut lifetimes = Vec::new();
+    let on_expiry = |row, expiry: u64| lifetimes.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
+    let page = shard::scan_with_expiries(shard, &range, usize::MAX, bytes_max.min(SCAN_BYTES_MAX), on_expiry)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
-        DataReply::Exported(Exported { rows, end, next })
+        let page = Exported { rows, end, next };
+        if time.is_some() { DataReply::ExportedTimed(page, lifetimes) } else { DataReply::Exported(page) }
     }))
 }
 
@@ -62,7 +68,9 @@ pub fn bytes_of(reply: &DataReply) -> u64 {
         | DataReply::Versioned(Some(Versioned { value, .. }))
         | DataReply::Fetched(Some(Fetched { value, .. }))
         | DataReply::Updated(Updated { old: Some(value), .. }) => value.len() as u64,
-        DataReply::Rows { rows, .. } | DataReply::Exported(Exported { rows, .. }) => {
+        DataReply::Rows { rows, .. }
+        | DataReply::Exported(Exported { rows, .. })
+        | DataReply::ExportedTimed(Exported { rows, .. }, _) => {
             rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
         }
         _ => 0,

@@ -1,0 +1,210 @@
+//! Copies a cluster into a folder, one shard after the other, and its users and settings last.
+//!
+//! Each shard's rows are those of one moment. The next file begins at the key where the last one ends, whatever shards
+//! there are by then. So there is no gap and no overlap, though shards split and move meanwhile.
+
+use std::{io, path::Path, time::Duration};
+
+use super::{
+    nodes::{Identity, Nodes, parse},
+    parts::{self, Backup, Exported, Writer},
+};
+use crate::{
+    client::http::RequestError,
+    env::{Disk, Env},
+    http::{
+        export::{self, Metadata, Next, Page},
+        rows::unescape,
+    },
+    probe::probe,
+    types::{ClusterId, Instant},
+};
+
+const MB: u64 = 1 << 20;
+/// Pauses between two tries, and the number of tries for one shard.
+const PAUSE: Duration = Duration::from_secs(1);
+const TRIES: u32 = 60;
+/// After so many tries the users and settings that a node heard last are good enough.
+const TRIES_FOR_FRESH: u32 = 5;
+/// A store waits ten seconds for the next question.
+const REST_MAX: Duration = Duration::from_secs(5);
+
+/// How fast a backup reads.
+#[derive(Clone, Copy)]
+pub struct Pace {
+    /// Megabytes a second at the most.
+    pub rate: Option<u64>,
+    /// Bytes of a page, up to [`export::BYTES_MAX`].
+    pub page_bytes: u32,
+}
+
+/// A backup that was completed.
+pub struct Copied {
+    /// Its files.
+    pub backup: Backup,
+    /// The bytes that this call has read.
+    pub bytes: u64,
+}
+
+/// Copies the cluster of `nodes` into `folder` on the Env's disk, or goes on with the backup that has begun there.
+/// `on_shard` is called after each file.
+pub async fn back_up<E: Env>(
+    env: &E,
+    nodes: &[String],
+    folder: &Path,
+    pace: Pace,
+    mut on_shard: impl FnMut(&Backup),
+) -> Result<Copied, String> {
+    let _lock = parts::lock(env.disk(), folder)?;
+    let backup = Backup::begun(env.disk(), folder)?;
+    if backup.is_complete() {
+        return Err(format!("{} has a complete backup already; name another folder", folder.display()));
+    }
+    if backup.shards() > 0 && backup.cluster.is_none() {
+        let why = "an older build has begun this backup, and has not noted of which cluster; name another folder";
+        return Err(format!("{}: {why}", folder.display()));
+    }
+    probe!(backup.shards() > 0, "a backup goes on where it has stopped");
+    let mut copier = Copier { nodes: Nodes::new(env, nodes, 0), folder, pace, due: env.now(), bytes: 0, backup };
+    while !copier.backup.is_complete() {
+        copier.copy_shard().await?;
+        on_shard(&copier.backup);
+    }
+    Ok(Copied { backup: copier.backup, bytes: copier.bytes })
+}
+
+struct Copier<'a, E: Env> {
+    nodes: Nodes<E>,
+    folder: &'a Path,
+    pace: Pace,
+    /// The next page may be read then.
+    due: Instant,
+    bytes: u64,
+    backup: Backup,
+}
+
+/// Why a step was not done.
+enum Trouble {
+    /// Another try may do.
+    Nodes(String),
+    /// The folder takes no more: another try would fail as well.
+    Disk(io::Error),
+    /// The node is of this cluster, and the files are of another one.
+    Cluster(u64),
+}
+
+impl From<RequestError> for Trouble {
+    fn from(error: RequestError) -> Trouble {
+        Trouble::Nodes(error.to_string())
+    }
+}
+
+impl<E: Env> Copier<'_, E> {
+    /// Copies the shard that has the first key behind the files.
+    async fn copy_shard(&mut self) -> Result<(), String> {
+        let mut tries = 0;
+        let writer = loop {
+            match self.try_shard().await {
+                Ok(writer) => break writer,
+                Err(trouble) => self.back_off(trouble, &mut tries).await?,
+            }
+        };
+        let last = if writer.end.is_empty() { Some(self.metadata().await?) } else { None };
+        let finished = writer.finish(self.nodes.env.disk(), self.folder, &mut self.backup, last);
+        finished.map_err(|error| self.words(Trouble::Disk(error)))
+    }
+
+    async fn metadata(&mut self) -> Result<Exported, String> {
+        let mut tries = 0;
+        loop {
+            match self.try_metadata(tries < TRIES_FOR_FRESH).await {
+                Ok(exported) => return Ok(exported),
+                Err(trouble) => self.back_off(trouble, &mut tries).await?,
+            }
+        }
+    }
+
+    /// Prepares the next try, at another node. Fails if there is to be none.
+    async fn back_off(&mut self, trouble: Trouble, tries: &mut u32) -> Result<(), String> {
+        *tries += 1;
+        if !matches!(trouble, Trouble::Nodes(_)) || *tries == TRIES {
+            return Err(self.words(trouble));
+        }
+        self.nodes.rotate();
+        self.nodes.env.sleep(PAUSE).await;
+        Ok(())
+    }
+
+    fn words(&self, trouble: Trouble) -> String {
+        let folder = self.folder.display();
+        let keeps = format!("The complete files stay in {folder}; the same command continues the backup");
+        match trouble {
+            Trouble::Nodes(why) => format!("{why}. {keeps}"),
+            Trouble::Disk(error) => format!("{error}. {keeps}"),
+            Trouble::Cluster(other) => format!(
+                "{folder} has the beginning of a backup of {}, and {} belongs to another cluster, {}; name another folder",
+                ClusterId(self.backup.cluster.unwrap_or_default()),
+                self.nodes.host(),
+                ClusterId(other)
+            ),
+        }
+    }
+
+    async fn try_shard(&mut self) -> Result<Writer<<E::Disk as Disk>::File>, Trouble> {
+        let mut page = self.page(&self.backup.end.clone(), None).await?;
+        let cluster = self.check_cluster(page.cluster_id).await?;
+        let disk = self.nodes.env.disk();
+        let mut writer = Writer::new(disk, self.folder, &self.backup, cluster, &page.end).map_err(Trouble::Disk)?;
+        loop {
+            writer.add(&page).map_err(Trouble::Disk)?;
+            let Some(Next { from, view }) = page.next else { return Ok(writer) };
+            page = self.page(&from, Some(&view)).await?;
+        }
+    }
+
+    async fn try_metadata(&mut self, must_be_fresh: bool) -> Result<Exported, Trouble> {
+        let answer = self.nodes.ask("GET", "/export/metadata", &[]).await?;
+        if answer.status == 404 {
+            let stranger = self.nodes.with_token(None).ask("GET", "/version", &[]).await?;
+            return Ok(Exported::Nothing { has_users: stranger.status == 401 });
+        }
+        let metadata: Metadata = parse(&answer).map_err(Trouble::Nodes)?;
+        self.check_cluster(Some(metadata.cluster_id)).await?;
+        if must_be_fresh && !metadata.fresh {
+            return Err(Trouble::Nodes("Prophet does not answer".into()));
+        }
+        Ok(Exported::Metadata(metadata))
+    }
+
+    /// The cluster of the node that has answered, if it is that of the backup. An older build has not `named` it.
+    async fn check_cluster(&mut self, named: Option<u64>) -> Result<u64, Trouble> {
+        let cluster = match named {
+            Some(cluster) => cluster,
+            None => self.nodes.get::<Identity>("/prophet", Duration::ZERO).await.map_err(Trouble::Nodes)?.cluster_id,
+        };
+        if ClusterId(cluster).is_none() {
+            return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.nodes.host())));
+        }
+        if *self.backup.cluster.get_or_insert(cluster) == cluster {
+            Ok(cluster)
+        } else {
+            Err(Trouble::Cluster(cluster))
+        }
+    }
+
+    /// Reads a page, and waits as long as the rate demands.
+    async fn page(&mut self, from: &str, view: Option<&str>) -> Result<Page, Trouble> {
+        let bytes_max = self.pace.page_bytes;
+        let path = export::path(from, view, bytes_max);
+        let in_body = || (export::path_without_key(view, bytes_max), unescape(from).unwrap_or_default());
+        let page: Page =
+            parse(&self.nodes.ask_with_key(("GET", &path, &[]), in_body).await?).map_err(Trouble::Nodes)?;
+        self.bytes += page.rows.len() as u64;
+        if let Some(rate) = self.pace.rate {
+            let now = self.nodes.env.now();
+            self.due = self.due.max(now) + Duration::from_secs_f64(page.rows.len() as f64 / (rate * MB) as f64);
+            self.nodes.env.sleep(self.due.since(now).min(REST_MAX)).await;
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,110 @@
+//! Writes a backup into a cluster: first its users, then its settings, then its keys. So no key is ever open to
+//! strangers, and a cluster with keys of an earlier try has all the rest.
+//!
+//! A cluster that is in use keeps its users and settings. Otherwise a restore of deleted keys would let in a user that
+//! was removed since the backup.
+
+use super::{
+    load::{Sums, Tries, load},
+    metadata::Administrator,
+    nodes::{Identity, Nodes},
+    pairs::parse_pairs,
+    parts::{self, Backup},
+};
+use crate::env::Env;
+
+/// The options of a restore.
+pub struct RestoreOptions {
+    /// Whether the cluster may have keys.
+    pub overwrite: bool,
+    /// How hard the keys are tried.
+    pub tries: Tries,
+    /// A secret. The restore uses it as its own token if it gives the cluster the first users.
+    pub token: String,
+}
+
+/// How a restore went.
+pub struct Restored {
+    /// The outcomes of the keys.
+    pub sums: Sums,
+    /// Sentences about users and settings, for the administrator.
+    pub notes: Vec<String>,
+    /// Sentences about users and settings that the cluster has refused.
+    pub refused: Vec<String>,
+}
+
+/// Writes `backup`, whose files are on the Env's disk, through all `nodes`. `on_key` is called for each key.
+pub async fn restore<E: Env>(
+    env: &E,
+    nodes: &[String],
+    backup: &Backup,
+    RestoreOptions { overwrite, tries, token }: RestoreOptions,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Result<Restored, String> {
+    let nodes = Nodes::new(env, nodes, 0);
+    let mut admin = Administrator { nodes, patience: tries.give_up, notes: Vec::new(), refused: Vec::new() };
+    let has_keys = !admin.list("/scan?limit=1", "rows").await?.is_empty();
+    if has_keys && !overwrite {
+        let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
+                   replace those of the same keys";
+        return Err(why.into());
+    }
+    let Identity { cluster_id } = admin.nodes.get("/prophet", tries.give_up).await?;
+    let is_new = backup.cluster != Some(cluster_id);
+    let metadata = backup.metadata.as_ref().filter(|_| is_new);
+    let has_users = backup.lacks_users || metadata.is_some_and(|metadata| !metadata.users.is_empty());
+    let present = if is_new && has_users { admin.list("/users", "users").await? } else { Vec::new() };
+    let must_protect = is_new && has_users && present.is_empty();
+    if must_protect && backup.lacks_users {
+        let why = "the backup is of a cluster with users, which an older build did not export. Its keys would be open \
+                   to every client: add an administrator first (`ctl user add NAME --role admin`)";
+        return Err(why.into());
+    }
+    let (gets_users, gets_settings) = (is_new && !has_keys || must_protect, is_new && !has_keys);
+    if backup.metadata.is_some() && !gets_settings {
+        let kept = if gets_users { "settings" } else { "users and settings" };
+        admin.notes.push(format!("the cluster keeps its {kept}, since it is in use"));
+    }
+
+    let written = async {
+        if must_protect {
+            admin.protect(&token).await?;
+        }
+        if let Some(metadata) = metadata.filter(|_| gets_users) {
+            admin.add_users(&metadata.users, &present).await?;
+        }
+        if let Some(why) = admin.refused.first().filter(|_| must_protect) {
+            return Err(why.clone());
+        }
+        if let Some(metadata) = metadata.filter(|_| gets_settings) {
+            admin.set_settings(&metadata.settings).await?;
+        }
+        write_keys(env, &admin.nodes.addresses, backup, tries, on_key).await
+    };
+    let mut sums = written.await;
+    if must_protect {
+        let removed = admin.remove_restorer().await;
+        admin.refused.extend(removed.err().map(|why| format!("the restore's own user is not removed: {why}")));
+        sums =
+            sums.map_err(|why| format!("{why}. Another try may need the token of one of the backup's administrators"));
+    }
+    Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
+}
+
+/// A key that is refused for good costs no other key. If the cluster does not serve, the later files are not tried.
+async fn write_keys<E: Env>(
+    env: &E,
+    nodes: &[String],
+    backup: &Backup,
+    tries: Tries,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Result<Sums, String> {
+    let mut sums = Sums::default();
+    for path in &backup.files {
+        if !sums.has_given_up {
+            let pairs = parse_pairs(&parts::read(env.disk(), path)?, path)?;
+            sums = load(env, nodes, pairs, tries, sums, on_key.clone()).await;
+        }
+    }
+    Ok(sums)
+}
