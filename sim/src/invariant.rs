@@ -45,6 +45,8 @@ pub enum Invariant {
     Keys,
     /// Each answer is one that the documentation allows for its request.
     Answer,
+    /// A backup has what was acknowledged before it, and a cluster that is restored from it equals it.
+    Backup,
 }
 
 impl Invariant {
@@ -74,6 +76,7 @@ impl Invariant {
             Invariant::Administration => "wrong answer to an administrator",
             Invariant::Keys => "wrong version, expiry or retry of a key",
             Invariant::Answer => "wrong answer",
+            Invariant::Backup => "wrong backup or restore",
         }
     }
 
@@ -100,6 +103,7 @@ impl Invariant {
             Invariant::Administration => "administration",
             Invariant::Keys => "K",
             Invariant::Answer => "answer",
+            Invariant::Backup => "backup",
         }
     }
 }

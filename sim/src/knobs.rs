@@ -33,6 +33,9 @@ pub const PROPHET_NODES: usize = 3;
 /// Keys of the client that asks with the tokens of users who change.
 pub const TENANT_KEYS: usize = 8;
 
+/// Keys that the administrator writes before a backup.
+pub const BACKUP_KEYS: usize = 4;
+
 /// Machines after the clients' that read everything at the end of a run; the watcher's comes after them.
 pub const READERS: usize = 2;
 
@@ -228,7 +231,10 @@ pub struct Knobs {
     /// Whether those clients export shards too.
     #[serde(default)]
     pub exports: bool,
-    /// Whether they stop pausing for a moment at splits, snapshots and elections.
+    /// Whether an administrator backs the cluster up during the faults, and restores it into a new one in the end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backs_up: bool,
+    /// Whether those clients stop pausing for a moment at splits, snapshots and elections.
     #[serde(default)]
     pub bursts: bool,
     /// Whether one client goes on alone for twelve minutes after a run of the usual length.
@@ -413,6 +419,7 @@ impl Knobs {
             workloads: draw_workloads(seed, !old_builds),
             mix: Mix::Both,
             exports: false,
+            backs_up: false,
             bursts: false,
             ages: false,
             old_builds,
@@ -506,7 +513,8 @@ impl Knobs {
     /// Keys that are used beside the registers, at most.
     pub fn keys_beside(&self) -> usize {
         let tenant = if self.changes_users { TENANT_KEYS } else { 0 };
-        tenant + self.workloads.iter().map(|workload| workload.keys_max(self)).sum::<usize>()
+        let backup = if self.backs_up { BACKUP_KEYS } else { 0 };
+        tenant + backup + self.workloads.iter().map(|workload| workload.keys_max(self)).sum::<usize>()
     }
 
     /// In how many lanes processes are counted: each client takes its own number, and after an unknown outcome the next

@@ -134,6 +134,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
 /// Whether `bug` may violate this invariant. A wrong register also means wrong keys in the other workloads.
 pub fn may_break(bug: Bug, invariant: Invariant) -> bool {
     let is_of_a_workload = Workload::ALL.iter().any(|workload| workload.invariant() == invariant);
+    let is_of_a_workload = is_of_a_workload || invariant == Invariant::Backup;
     expected(bug).contains(&invariant) || is_of_a_workload && expected(bug).contains(&Invariant::Linearizable)
 }
 

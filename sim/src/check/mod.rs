@@ -6,6 +6,7 @@
 //! - a violation names its invariant in words, and by the letter in docs/simulation.md;
 //! - the same facts give the same violations, in the same order.
 
+pub mod backup;
 mod by_key;
 pub mod comeback;
 pub mod converge;

@@ -82,6 +82,8 @@ fn malformed() -> Vec<Call> {
         ("/prophet", r#"{"lost":"node1"}"#),
         ("/config", r#"{"key":"max-replicas"}"#),
         ("/users", r#"{"command":"put","name":"a"}"#),
+        ("/import?key-bytes=2", "a"),
+        ("/import?key=a", "a"),
         ("/split", ""),
         ("/split", "[]"),
         ("/split", r#"{"key":""}"#),

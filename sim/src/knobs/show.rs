@@ -62,6 +62,7 @@ impl Knobs {
                 write!(f, "; {client}")?;
             }
         }
+        f.write_str(if self.backs_up { "; a backup" } else { "" })?;
         writeln!(f)
     }
 

@@ -89,6 +89,9 @@ impl Knobs {
         // About one request in fifty writes a large value.
         let large_values = self.clients as f64 / (self.think_max / 2 + USUAL_ANSWER).as_secs_f64() / 50.0;
         self.large_value_bytes = self.large_value_bytes.min((LARGE_BYTES_MAX / large_values) as usize);
+        // A restore is cheap where values are short, and few keys get a shard of their own.
+        let is_cheap = self.large_value_bytes == 0 && self.shard_capacity >= TINY;
+        self.backs_up = is_cheap && seeded_rng(self.seed, "backs up").chance(0.4);
         self
     }
 }

@@ -7,6 +7,7 @@ use madsim::{task::spawn, time::sleep};
 use super::{
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults},
     last_faults::lose_leaders,
+    restore::demand_equal_restore,
 };
 use crate::{
     check::{Invariant, converge, sums},
@@ -52,7 +53,13 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     if knobs.bursts {
         spawn(workload::bursts(world.clone(), plan.end_at));
     }
+    let backup =
+        knobs.backs_up.then(|| world.watcher().spawn(workload::back_up_under_faults(world.clone(), plan.heal_at)));
     let converged = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
+    let backup = match backup.filter(|_| converged) {
+        Some(backup) => backup.await.expect("clients do not die"),
+        None => None,
+    };
     if converged {
         if let Some(tenancy) = tenancy {
             let tenancy = tenancy.await.expect("clients do not die");
@@ -80,6 +87,9 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     if converged {
         stop_nodes(world).await;
         recount(world);
+    }
+    if let Some(backup) = backup {
+        demand_equal_restore(world, backup).await;
     }
     if let Some(message) = world.record().observer.needless_election() {
         world.record().violation(Invariant::Converged, world.now(), message);

@@ -12,6 +12,7 @@ mod last_faults;
 mod liveness;
 pub(crate) mod panic;
 mod report;
+mod restore;
 mod results;
 
 use std::{

@@ -11,6 +11,7 @@
 
 mod ageing;
 mod all_keys;
+mod backup;
 mod beside;
 mod burst;
 mod churn;
@@ -40,6 +41,7 @@ use matrixkv::types::Rng;
 
 pub use ageing::age;
 pub use all_keys::judge_all_keys;
+pub use backup::{BACKUP_FOLDER, BACKUP_PACE, BackedUp, back_up_under_faults};
 pub use beside::clients_beside;
 pub use burst::bursts;
 pub use foreign::answers;

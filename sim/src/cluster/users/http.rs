@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 19] = [
+const ROUTES: [(&str, &str, Role); 22] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -39,6 +39,9 @@ const ROUTES: [(&str, &str, Role); 19] = [
     ("GET", "/users", Role::Admin),
     ("GET", "/export?bytes=1&from=tenant/a", Role::Admin),
     ("GET", "/export?bytes=1&from=tenant/b", Role::Admin),
+    ("GET", "/export/metadata", Role::Admin),
+    ("POST", "/export?bytes=0", Role::Admin),
+    ("POST", "/import", Role::Client),
     ("POST", "/users", Role::Admin),
     ("POST", "/config", Role::Admin),
     ("POST", "/operators", Role::Admin),

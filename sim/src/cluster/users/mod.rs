@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(300);
 const THINK_MAX: Duration = Duration::from_millis(150);
 
 /// `address` with the token.
-pub(super) fn with_token(address: &str) -> String {
+pub(crate) fn with_token(address: &str) -> String {
     format!("{TOKEN}@{address}")
 }
 

@@ -1,0 +1,25 @@
+//! A cluster is backed up under faults, and restored into a new one.
+
+use matrixkv_sim::{
+    fault::{Configure, Kill},
+    knobs::Knobs,
+    plan::Plan,
+    target::Target,
+};
+
+use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
+
+/// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
+#[test]
+fn a_restored_cluster_equals_its_backup() {
+    let knobs = Knobs { backs_up: true, has_users: true, shard_capacity: 1024, ..patient(splitting(3)) };
+    let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
+    let setting = Configure { key: "max-snapshot-count".into(), value: "7".into(), is_invalid: false };
+    let mut plan = Plan::empty(secs(24)).with(secs(4), setting);
+    for n in 0..3 {
+        plan = plan.with(secs(7 + 4 * n), Kill { node: Target::Leader(n), down: secs(1) });
+    }
+    let report = must_hold(knobs, plan);
+    at_least(&report, "backups restored", 1);
+    assert!(report.counters.reaches("HTTP serves POST /import").runs > 0, "{report}");
+}
