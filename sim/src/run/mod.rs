@@ -13,6 +13,7 @@ mod last_faults;
 mod liveness;
 pub(crate) mod panic;
 mod report;
+mod restore;
 mod results;
 
 use std::{
