@@ -181,6 +181,12 @@ bugs! {
     KeepLogin = "keep-rights-of-login",
     /// Prophet expects a store's heartbeats at the interval of the present settings, not at the one it promised.
     IgnorePromise = "ignore-promised-heartbeat",
+    /// A connection that a name has led to the wrong node is kept.
+    KeepWrongPeer = "keep-wrong-peer",
+    /// Each connect waits for a look-up of its own, which ends when the connect is given up.
+    WaitForSlowName = "wait-for-slow-name",
+    /// No request goes through a third node.
+    NeverForward = "never-forward",
 }
 
 /// Whether this build can plant bugs.

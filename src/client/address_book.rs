@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::ClusterSettings,
+    env::Channel,
     types::{ClusterVersion, FolderVersion, NodeToken, ShardRoute, StoreId},
     wire::{MemberInfo, StoreInfo, StoreOrders},
 };
@@ -54,6 +55,21 @@ impl AddressBook {
         if !members.is_empty() {
             self.members = members;
         }
+    }
+
+    /// The nodes that have `address` for `channel`. There are several if a node lost its data folder.
+    pub fn nodes_at(&self, channel: Channel, address: &str) -> impl Iterator<Item = NodeToken> {
+        let stores = self.stores.values().filter(move |store| match channel {
+            Channel::Raft | Channel::Bulk => store.raft_address == address,
+            Channel::Client => store.client_address == address,
+            Channel::Prophet | Channel::Member => false,
+        });
+        let members = self.members.iter().filter(move |member| match channel {
+            Channel::Prophet => member.rpc_address == address,
+            Channel::Member => member.peer_address == address,
+            Channel::Raft | Channel::Bulk | Channel::Client => false,
+        });
+        stores.map(|store| store.node).chain(members.map(|member| member.node))
     }
 
     /// A store for logs: with its node's name, if that is known.

@@ -3,9 +3,11 @@
 //! Invariants:
 //! - a write is sent again only if an answer or the network says that it did not happen, or if it has an id;
 //! - a read may be sent again at any time;
-//! - refusals carry routes, so that a node learns them without Prophet.
+//! - refusals carry routes, so that a node learns them without Prophet;
+//! - a request that goes through a third node has the same three outcomes as a direct one.
 
 mod address_book;
+mod detours;
 mod discovery;
 pub mod http;
 mod program;

@@ -7,12 +7,13 @@ use std::{
 
 use super::{
     AddressBook, CallError, Rpc,
+    detours::Detours,
     discovery::{Discovery, fetch_members},
 };
 use crate::{
     env::{Channel, Env, SharedIdentity},
     probe::probe,
-    wire::{ProphetReply, ProphetRequest, Request, Response},
+    wire::{Forwarded, ProphetReply, ProphetRequest, Response},
 };
 
 /// The time for one member to answer.
@@ -25,6 +26,7 @@ const HOPS: usize = 6;
 pub struct ProphetClient<E: Env> {
     env: E,
     rpc: Rpc<E>,
+    detours: Detours<E>,
     address_book: Arc<Mutex<AddressBook>>,
     identity: SharedIdentity,
     /// The configured client URLs of Prophet's members.
@@ -41,7 +43,16 @@ impl<E: Env> ProphetClient<E> {
         identity: SharedIdentity,
         discovery: Vec<String>,
     ) -> ProphetClient<E> {
-        ProphetClient { env, rpc, address_book, identity, discovery: Arc::new(discovery), leader: Arc::default() }
+        let detours = Detours::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
+        ProphetClient {
+            env,
+            rpc,
+            detours,
+            address_book,
+            identity,
+            discovery: Arc::new(discovery),
+            leader: Arc::default(),
+        }
     }
 
     /// Asks the leader, and follows redirections. `Err` has the reason why there is no answer. A request is repeated
@@ -61,7 +72,7 @@ impl<E: Env> ProphetClient<E> {
             if hops > HOPS {
                 break;
             }
-            match self.rpc.call(Channel::Prophet, &address, Request::Prophet(request.clone()), PATIENCE).await {
+            match self.detours.call(&address, Forwarded::Prophet(request.clone()), PATIENCE).await {
                 Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
                     why = format!("{address} does not lead Prophet");
                     candidates.retain(|candidate| Some(candidate) != leader.as_ref());
@@ -83,6 +94,7 @@ impl<E: Env> ProphetClient<E> {
                         CallError::NotSent => format!("Prophet at {address} cannot be reached"),
                         CallError::Lost => format!("Prophet at {address} does not answer"),
                     };
+                    why.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
                     if request.changes_cluster() && matches!(error, CallError::Lost) {
                         probe!("an administrator's command gets no answer from Prophet");
                         return Ok(ProphetReply::Unknown(why));

@@ -5,6 +5,7 @@ mod health;
 mod ready;
 mod recover;
 mod rotation;
+mod silence;
 mod slow;
 
 use std::{
@@ -18,9 +19,10 @@ use bytes::Bytes;
 pub use cluster::ClusterStatus;
 pub use ready::Check;
 use rotation::Rotation;
+use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 
-use super::{AddressBook, CallError, ProphetClient, RouteCache, Rpc};
+use super::{AddressBook, CallError, ProphetClient, RouteCache, Rpc, detours::Detours};
 use crate::{
     env::{Channel, Env},
     planted::{self, Bug, planted},
@@ -29,7 +31,7 @@ use crate::{
         ClusterId, ClusterVersion, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
     wire::{
-        DataReply, DataRequest, Exported, Fetched, Judged, Op, ProphetReply, ProphetRequest, Refusal, Request,
+        DataReply, DataRequest, Exported, Fetched, Forwarded, Judged, Op, ProphetReply, ProphetRequest, Refusal,
         Response, Updated, Value, Versioned,
     },
 };
@@ -114,6 +116,7 @@ struct State {
     /// Shards whose follower on this node could not answer a read: until then their leaders are asked.
     followers_behind: BTreeMap<ShardId, Instant>,
     rotation: Rotation,
+    answers: Answers,
     /// The time of the last request for routes.
     refreshed: Option<Instant>,
     /// Whether routes are being asked for.
@@ -126,6 +129,7 @@ struct State {
 pub struct Router<E: Env> {
     env: E,
     rpc: Rpc<E>,
+    detours: Detours<E>,
     prophet: ProphetClient<E>,
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<State>>,
@@ -165,7 +169,8 @@ impl<E: Env> Router<E> {
         let store_heartbeat = config.replication.store_heartbeat_duration;
         let (deadline, slow_request) = (config.limits.request_deadline, config.limits.slow_request);
         let state = Arc::new(Mutex::new(state));
-        Router { env, rpc, prophet, address_book, state, rng, deadline, slow_request, store_heartbeat }
+        let detours = Detours::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
+        Router { env, rpc, detours, prophet, address_book, state, rng, deadline, slow_request, store_heartbeat }
     }
 
     /// Whether all nodes know what this version has added.
@@ -199,10 +204,10 @@ impl<E: Env> Router<E> {
         loop {
             let now = self.env.now();
             if now >= deadline {
-                return Err(Failure::NotNow(format!("not done in time: {}", tries.why)));
+                return Err(Failure::NotNow(self.too_late(op, &tries.why)));
             }
             tries.last_try = now;
-            let next = self.attempt(op, tries.count, deadline - now).await;
+            let next = self.attempt(op, tries.count, now, deadline - now).await;
             probe!(matches!(next, Next::Unsure(_)), "a router repeats a write with an id whose outcome is unknown");
             probe!(
                 tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
@@ -262,12 +267,20 @@ impl<E: Env> Router<E> {
 
     /// Tries one replica. If none of a shard's replicas leads or answers, the route may be older than all of them, so
     /// it is asked for again.
-    async fn attempt(&self, op: &Op, tries: u32, left: Duration) -> Next {
-        let Some((route, peer, address)) = self.guess(op, tries) else {
+    async fn attempt(&self, op: &Op, tries: u32, now: Instant, left: Duration) -> Next {
+        let Some((route, peer, address, heard)) = self.guess(op, tries, now) else {
             self.refresh();
             return Next::Later("no route to the key's shard is known".into());
         };
-        let next = self.try_peer(op, &route, peer, &address, left).await;
+        let must_ping = heard == Heard::LongAgo && !op.is_read();
+        let left = if must_ping { Box::pin(self.ping(&address, left)).await } else { Some(left) };
+        let next = match left {
+            Some(left) => self.try_peer(op, &route, peer, &address, left).await,
+            None => Next::Later(self.no_answer(route.shard.id, peer.store)),
+        };
+        if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
+            lock(&self.state).answers.note(peer.store, now);
+        }
         let is_refused = matches!(next, Next::Again(_) | Next::Later(_));
         probe!(
             is_refused && op.may_follower_answer() && route.leader.is_some_and(|leader| leader != peer),
@@ -279,17 +292,23 @@ impl<E: Env> Router<E> {
         probe!(!route.shard.range.contains(op.key()), "a router knows no shard for a key and asks the one before it");
         let all_tried = (tries as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
-        if matches!(next, Next::Later(_) | Next::Unsure(_)) && (all_tried || is_outside_range) {
+        let has_failed = matches!(next, Next::Later(_) | Next::Unsure(_) | Next::Failed(Failure::Unknown(_)));
+        if has_failed && (all_tried || is_outside_range) {
             self.refresh();
         }
         next
     }
 
+    /// The time for one try of a read.
+    fn read_timeout(&self, left: Duration) -> Duration {
+        left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN)
+    }
+
     async fn try_peer(&self, op: &Op, route: &ShardRoute, peer: Peer, address: &str, left: Duration) -> Next {
         // A retried write would queue behind the original, so the first try gets all the time.
-        let timeout = if op.is_read() { left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN) } else { left };
+        let timeout = if op.is_read() { self.read_timeout(left) } else { left };
         let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
-        let answer = self.rpc.call(Channel::Client, address, Request::Data(request), timeout).await;
+        let answer = self.detours.call(address, Forwarded::Data(request), timeout).await;
         match answer {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
             Ok(_) => Next::Later(format!("{} sent a reply of an unexpected type", peer.store)),
@@ -298,10 +317,7 @@ impl<E: Env> Router<E> {
                 Next::Later(format!("{} cannot be reached", peer.store))
             }
             Err(CallError::Lost) => {
-                let mut state = lock(&self.state);
-                state.cache.forget_leader(route.shard.id);
-                state.rotation.avoid(peer.store, self.env.now());
-                let no_answer = format!("no answer from {}", peer.store);
+                let no_answer = self.no_answer(route.shard.id, peer.store);
                 if op.is_read() { Next::Later(no_answer) } else { unsure(op, no_answer) }
             }
         }
@@ -367,17 +383,18 @@ impl<E: Env> Router<E> {
     /// is known, otherwise the replicas in turn. If no shard is known for the key, the shard before it may have had
     /// the key before a split, and names the new one when it refuses. The later pages of an export are on the store
     /// that holds its view.
-    fn guess(&self, op: &Op, tries: u32) -> Option<(ShardRoute, Peer, String)> {
+    fn guess(&self, op: &Op, tries: u32, now: Instant) -> Option<(ShardRoute, Peer, String, Heard)> {
         let mut state = lock(&self.state);
         let route = state.cache.find_before(op.key())?.clone();
         let holder = op.holder().and_then(|store| route.shard.peer_on(store).copied());
         let peer = match holder.or_else(|| self.own_voter(&state, &route, op)).or(route.leader) {
             Some(peer) => peer,
-            None => state.rotation.next(&route.shard.peers, tries, self.env.now())?,
+            None => state.rotation.next(&route.shard.peers, tries, now)?,
         };
+        let heard = state.answers.heard(peer.store, now);
         drop(state);
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
-        Some((route, peer, address))
+        Some((route, peer, address, heard))
     }
 }
 

@@ -55,6 +55,11 @@ impl RouteCache {
         true
     }
 
+    /// Whether the cache has this descriptor in this term, with or without its leader.
+    pub(super) fn has_term_of(&self, route: &ShardRoute) -> bool {
+        self.find(&route.shard.range.start).is_some_and(|known| known.shard == route.shard && known.term == route.term)
+    }
+
     /// The leader of `shard` did not answer, or leads no more.
     pub fn forget_leader(&mut self, shard: ShardId) {
         let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(start));

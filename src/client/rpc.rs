@@ -143,12 +143,26 @@ impl<E: Env> Rpc<E> {
 
     /// A connection broke, so the answers to its calls will not come.
     pub fn lost(&self, channel: Channel, address: &str) {
-        let mut pending = self.lock();
-        let calls = pending.calls.iter().filter(|(_, (c, a, _))| *c == channel && a == address);
-        for call in calls.map(|(call, _)| *call).collect::<Vec<_>>() {
-            let (_, _, answer) = pending.calls.remove(&call).expect("listed just now");
-            let _ = answer.send(Err(CallError::Lost));
+        for call in self.calls_to(channel, address) {
+            self.finish(call, Err(CallError::Lost));
         }
+    }
+
+    /// Ends the calls that still wait for a connection to `address`, so that their callers can take another way.
+    pub(super) fn recall(&self, channel: Channel, address: &str) {
+        let calls = self.calls_to(channel, address).into_iter();
+        calls.filter(|call| self.network.withdraw(channel, address, *call)).for_each(|call| self.dropped(call));
+    }
+
+    /// The reason why no connection to `address` can be opened, if the network knows one.
+    pub(super) fn why_unreachable(&self, channel: Channel, address: &str) -> Option<String> {
+        let mut failures = self.network.failures().into_iter();
+        failures.find(|failure| failure.channel == channel && failure.address == address).map(|failure| failure.why)
+    }
+
+    fn calls_to(&self, channel: Channel, address: &str) -> Vec<CallId> {
+        let pending = self.lock();
+        pending.calls.iter().filter(|(_, (c, a, _))| *c == channel && a == address).map(|(call, _)| *call).collect()
     }
 
     fn finish(&self, call: CallId, result: Result<Response, CallError>) {

@@ -7,7 +7,9 @@
 //! - written data are durable after `sync`, names of files after `sync_dir`.
 
 mod disk;
+pub mod failures;
 pub mod link;
+mod names;
 mod network;
 pub mod real;
 mod signal;
@@ -22,9 +24,10 @@ use tokio::{
 };
 
 pub use disk::{Disk, File, Lock, SharedLock, Space};
+pub use names::Names;
 pub use network::{
-    Channel, Identity, LinkFailure, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, Sender, SharedIdentity,
-    Via,
+    Channel, Identity, LinkFailure, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Sender,
+    SharedIdentity, Via,
 };
 
 pub use signal::{Raise, Signal};
@@ -75,6 +78,11 @@ pub trait Env: Clone + Send + Sync + 'static {
 
     /// Opens a byte stream to `address` (`host:port`). The name is resolved each time, since containers move.
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+
+    /// Whether a connect to `address` still waits for a name server.
+    fn awaits_name(&self, _address: &str) -> bool {
+        false
+    }
 
     /// Starts the network of a node. Fails if an address of `setup` cannot be bound, and names it.
     fn network(

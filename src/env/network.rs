@@ -166,6 +166,21 @@ pub trait Network: Clone + Send + Sync + 'static {
     fn failures(&self) -> Vec<LinkFailure> {
         Vec::new()
     }
+
+    /// Takes the verdict on `node`, which answers over the dialled connection to `address`. Unless it is the expected
+    /// one the connection is closed, so that the name is resolved again for the next envelope.
+    fn judge_peer(&self, _channel: Channel, _address: &str, _node: NodeToken, _verdict: PeerVerdict) {}
+}
+
+/// Whether a dialled connection leads to the node that is meant. The network cannot know that.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerVerdict {
+    /// It does.
+    Expected,
+    /// No node is known to have that address.
+    Unknown,
+    /// Another node has that address. This is a [`LinkFailure`], with these words.
+    Wrong(String),
 }
 
 /// An address that a node has messages for, and no working connection to.

@@ -127,6 +127,9 @@ async fn ask_one<E: Env>(
             }
             Ok(Response::LastVersion(_)) => {
                 is_done = rpc.call(Channel::Client, &address, Request::NewVersion, patience).await.is_ok();
+                // The node that is meant may be the only one that knows a later version.
+                let address_book = parts.address_book.lock().expect("no holder panics");
+                is_done &= !parts.peers.is_wrong(&address_book, Channel::Client, &address);
                 None
             }
             Ok(Response::GivenUp) => Some(given_up(config, &address)),

@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, watch};
 use super::{
     dedup::{Dedup, Origin},
     elections::Elections,
+    forward::Forwarder,
     heartbeat::Ask,
     parts::Parts,
     tickets::ReplyTo,
@@ -36,8 +37,9 @@ fn may_newcomer_send(body: &Body) -> bool {
 pub(super) struct Dispatcher<E: Env> {
     pub parts: Arc<Parts<E>>,
     pub contact: watch::Sender<Option<Identity>>,
-    /// The data requests that came from other nodes.
+    /// The data requests that came from other nodes, and the requests to forward.
     pub dedup: Dedup,
+    pub forwarder: Forwarder<E>,
 }
 
 impl<E: Env> Dispatcher<E> {
@@ -60,8 +62,11 @@ impl<E: Env> Dispatcher<E> {
     fn event(&mut self, event: NetworkEvent) {
         match event {
             NetworkEvent::Message { channel, sender, via, body } => self.message(channel, sender, via, body),
-            NetworkEvent::PeerUp { .. } => {}
+            NetworkEvent::PeerUp { channel, address, peer } => {
+                self.parts.peers.up(self.parts.env.now(), channel, address, peer.node);
+            }
             NetworkEvent::PeerLost { channel, address } => {
+                self.parts.peers.lost(channel, &address);
                 self.parts.rpc.lost(channel, &address);
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
@@ -116,7 +121,8 @@ impl<E: Env> Dispatcher<E> {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
         // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
-        if sender.identity.store.is_none() && matches!(body, Body::Request { request: Request::Data(_), .. }) {
+        let is_remembered = || matches!(body, Body::Request { request: Request::Data(_) | Request::Forward(_), .. });
+        if sender.identity.store.is_none() && is_remembered() {
             return self.refuse(&via, body, "the asking node has no store yet");
         }
         if !body.is_sound() {
@@ -166,10 +172,11 @@ impl<E: Env> Dispatcher<E> {
         let response = match request {
             Request::Data(_) => Response::Data(DataReply::Refused(Refusal::Unavailable(why.into()))),
             Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
-            Request::Prophet(_) => Response::Prophet(ProphetReply::Later(why.into())),
+            Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
+            Request::Forward(_) => Response::NotForwarded,
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
-            Request::LastVersion | Request::NewVersion => return,
+            Request::LastVersion | Request::NewVersion | Request::Ping => return,
         };
         self.parts.network.reply(via, Body::Response { call, response });
     }
@@ -178,15 +185,21 @@ impl<E: Env> Dispatcher<E> {
         let reply_to = ReplyTo::Remote(via.clone(), call);
         match (channel, request) {
             (Channel::Client, Request::Data(request)) => {
-                let Identity { node, incarnation, .. } = sender.identity;
-                let is_new = self.dedup.is_new(Origin { node, incarnation, seq: sender.seq });
-                let is_new = is_new || planted(Bug::ProposeDuplicate);
-                if is_new {
+                if self.is_new(&sender) {
                     return self.queue_in_store(reply_to, request);
                 }
                 probe!(!request.op.is_read(), "the network delivers a write twice");
                 // The first copy gets the answer. "Refused" would be wrong, since that copy may have been proposed.
                 self.parts.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
+            }
+            (Channel::Client, Request::Forward(forward)) => {
+                // A copy would leave in an envelope of its own, which the receiver could not tell from a new request.
+                if self.is_new(&sender) {
+                    self.forwarder.forward(sender.identity.node, via, call, *forward);
+                }
+            }
+            (Channel::Client | Channel::Prophet, Request::Ping) => {
+                self.parts.network.reply(&via, Body::Response { call, response: Response::Pong });
             }
             (Channel::Client, Request::Routes) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
@@ -203,13 +216,9 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
             }
             (Channel::Prophet, Request::Prophet(request)) => {
-                let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
-                let input = prophet::Input::Request { ticket, node: sender.identity.node, request };
-                if !self.parts.inboxes.to_prophet(input) {
-                    let reply = Response::Prophet(ProphetReply::NotLeader(None));
-                    self.parts.prophet_tickets.answer(&self.parts.network, ticket.0, reply);
-                }
+                self.queue_in_prophet(reply_to, sender.identity.node, request);
             }
+            (Channel::Prophet, Request::ProphetFor { node, request }) => self.queue_in_prophet(reply_to, node, request),
             (Channel::Member, Request::Join(request)) => {
                 let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
                 if !self.parts.inboxes.to_prophet(prophet::Input::Join { ticket, request }) {
@@ -220,6 +229,20 @@ impl<E: Env> Dispatcher<E> {
             (channel, request) => {
                 tracing::warn!(?channel, ?request, "a request of an unexpected type for this channel")
             }
+        }
+    }
+
+    /// Whether the envelope of `sender` came for the first time.
+    fn is_new(&mut self, sender: &Sender) -> bool {
+        let Identity { node, incarnation, .. } = sender.identity;
+        self.dedup.is_new(Origin { node, incarnation, seq: sender.seq }) || planted(Bug::ProposeDuplicate)
+    }
+
+    fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
+        let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
+        if !self.parts.inboxes.to_prophet(prophet::Input::Request { ticket, node, request }) {
+            let reply = Response::Prophet(ProphetReply::NotLeader(None));
+            self.parts.prophet_tickets.answer(&self.parts.network, ticket.0, reply);
         }
     }
 
@@ -245,7 +268,12 @@ impl<E: Env> Dispatcher<E> {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Routes => drop(reply.send(self.routes())),
-            Request::Prophet(_) | Request::Join(_) => unreachable!("requests for Prophet go to Prophet's addresses"),
+            Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {
+                unreachable!("requests for Prophet go to Prophet's addresses")
+            }
+            // Another node may ask this one to forward to itself, where a name leads to the wrong node.
+            Request::Ping => drop(reply.send(Response::Pong)),
+            Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }
     }

@@ -9,8 +9,9 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder, inboxes::Inboxes,
-    parts::Parts, prophet::ProphetTask, store::run_store, tickets::Tickets, versions::LastVersions,
+    NodeError, NodeOptions, Stop, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder, forward::Forwarder,
+    inboxes::Inboxes, parts::Parts, peers::Peers, prophet::ProphetTask, store::run_store, tickets::Tickets,
+    versions::LastVersions,
 };
 use crate::{
     client::{Discovery, ProphetClient, Router, Rpc},
@@ -93,6 +94,7 @@ impl<E: Env> Node<E> {
             engine: folder.engine.clone(),
             folder: AsyncMutex::new(folder),
             inboxes: Inboxes::default(),
+            peers: Peers::default(),
             metrics: Arc::default(),
             store_tickets: Tickets::default(),
             prophet_tickets: Tickets::default(),
@@ -111,8 +113,11 @@ impl<E: Env> Node<E> {
             parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
         }
         let (contact, contacted) = watch::channel(None);
-        let dispatcher = Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default() };
+        let forwarder = Forwarder::new(parts.clone());
+        let dispatcher = Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default(), forwarder };
         parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
+        let watch = parts.peers.clone().watch(parts.env.clone(), parts.network.clone(), parts.address_book.clone());
+        parts.env.spawn("judge peers", watch);
         let ask = copies::ask(parts.clone(), own_versions, asked);
         parts.spawn("ask whether this is an old copy", ask);
         let (discovery, discovered) = watch::channel(Discovery::default());

@@ -9,6 +9,7 @@
 mod codec;
 mod data;
 mod edit;
+mod forward;
 mod health;
 mod prophet;
 mod snapshot;
@@ -23,6 +24,7 @@ pub use data::{
     Value, Versioned, When, WriteId,
 };
 pub use edit::number;
+pub use forward::{Forward, Forwarded};
 pub use health::{Health, Problem, Severity};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MemberInfo, MembershipAsk, OperatorInfo, ProphetReply,
@@ -166,6 +168,27 @@ pub enum Request {
     LastVersion,
     /// From a node whose folder continues that version: the receiver remembers the sender's version instead.
     NewVersion,
+    /// To a store or a member of Prophet: whether it answers. Since `ClusterVersion::REPORTS`, as are the next two.
+    Ping,
+    /// To a store: send this on, and the answer back.
+    Forward(Box<Forward>),
+    /// To Prophet's leader, from a store that forwards the request of another node.
+    ProphetFor {
+        /// That node.
+        node: NodeToken,
+        /// Its request.
+        request: ProphetRequest,
+    },
+}
+
+impl From<Forwarded> for Request {
+    fn from(request: Forwarded) -> Request {
+        match request {
+            Forwarded::Ping => Request::Ping,
+            Forwarded::Data(request) => Request::Data(request),
+            Forwarded::Prophet(request) => Request::Prophet(request),
+        }
+    }
 }
 
 /// A response.
@@ -188,4 +211,10 @@ pub enum Response {
     LastVersion(Option<FolderVersion>),
     /// To [`Request::LastVersion`]: an administrator gave up the sender's store, and its shards went on without it.
     GivenUp,
+    /// To [`Request::Ping`].
+    Pong,
+    /// To [`Request::Forward`]: the request was not sent on, so it did not happen.
+    NotForwarded,
+    /// To [`Request::Forward`]: the request was sent on and got no answer, so it may have happened.
+    Unanswered,
 }

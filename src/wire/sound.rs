@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Body, DataReply, DataRequest, JoinReply, Leaderless, MemberInfo, Op, ProphetReply, ProphetRequest, RaftMessage,
-    Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo,
+    Body, DataReply, DataRequest, Forward, Forwarded, JoinReply, Leaderless, MemberInfo, Op, ProphetReply,
+    ProphetRequest, RaftMessage, Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -27,10 +27,11 @@ impl Body {
             Body::Removed(known) => removal(known),
             Body::ChunkAck(_) | Body::Alive { .. } | Body::MemberRemoved(_) => true,
             Body::Request { request, .. } => match request {
-                Request::Data(DataRequest { epoch: known, op, .. }) => epoch(*known) && operation(op),
-                Request::Prophet(request) => prophet_request(request),
+                Request::Data(request) => data_request(request),
+                Request::Prophet(request) | Request::ProphetFor { request, .. } => prophet_request(request),
+                Request::Forward(request) => forward(request),
                 Request::Join(request) => member(&request.member),
-                Request::Routes | Request::LastVersion | Request::NewVersion => true,
+                Request::Routes | Request::LastVersion | Request::NewVersion | Request::Ping => true,
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -38,6 +39,7 @@ impl Body {
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp => true,
+                Response::Pong | Response::NotForwarded | Response::Unanswered => true,
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },
         }
@@ -59,6 +61,18 @@ fn epoch(epoch: Epoch) -> bool {
 
 fn range(range: &KeyRange) -> bool {
     range.end.is_empty() || range.start < range.end
+}
+
+fn forward(Forward { request, .. }: &Forward) -> bool {
+    match request {
+        Forwarded::Ping => true,
+        Forwarded::Data(request) => data_request(request),
+        Forwarded::Prophet(request) => prophet_request(request),
+    }
+}
+
+fn data_request(DataRequest { epoch: known, op, .. }: &DataRequest) -> bool {
+    epoch(*known) && operation(op)
 }
 
 fn operation(op: &Op) -> bool {

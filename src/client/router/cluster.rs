@@ -87,7 +87,11 @@ impl<E: Env> Router<E> {
             if let Ok(Response::Routes { routes, stores }) = answer {
                 lock(&self.state).has_company = true;
                 lock(&self.address_book).learn(stores, Vec::new());
-                if self.learn(&routes) {
+                // A peer whose routes are as old as this node's names the leader that has just been forgotten.
+                let is_known = |route: &ShardRoute| lock(&self.state).cache.has_term_of(route);
+                let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
+                self.learn(&known);
+                if self.learn(&others) {
                     probe!("a router learns routes from a peer while Prophet is silent");
                     return;
                 }

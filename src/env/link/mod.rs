@@ -40,11 +40,13 @@ pub enum Event {
 }
 
 /// The reason why a connection ends.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Verdict {
     /// This side refuses the other, and must say so.
+    #[error("{0}")]
     Refuse(Refusal),
     /// The other side refused this one, for this reason.
+    #[error("the other side refused: {0}")]
     Refused(String),
 }
 

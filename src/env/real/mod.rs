@@ -6,6 +6,7 @@
 mod disk;
 pub mod links;
 mod read_only;
+mod resolve;
 mod stream;
 mod tcp;
 mod tls;
@@ -14,6 +15,7 @@ use std::{
     future::Future,
     hash::{BuildHasher, RandomState},
     io,
+    net::SocketAddr,
     panic::AssertUnwindSafe,
     sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
@@ -34,7 +36,7 @@ pub use tls::{Tls, TlsFiles};
 
 use tls::Callers;
 
-use super::{Env, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
+use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
 use crate::types::{Instant, Rng};
 
 /// The world of a process.
@@ -48,6 +50,7 @@ struct Inner {
     start: std::time::Instant,
     runtime: Handle,
     disk: RealDisk,
+    names: Names<Vec<SocketAddr>>,
     links: Option<Links>,
     tls: Option<Tls>,
     /// The name of the first task that panicked.
@@ -74,7 +77,18 @@ impl RealEnv {
         let runtime = Handle::current();
         let (disk, start) = (RealDisk::new(runtime.clone()), std::time::Instant::now());
         let (panicked, has_panicked) = (OnceLock::new(), Raise::new());
-        Self { inner: Arc::new(Inner { start, runtime, disk, links, tls, panicked, has_panicked }) }
+        Self {
+            inner: Arc::new(Inner {
+                start,
+                runtime,
+                disk,
+                names: Names::default(),
+                links,
+                tls,
+                panicked,
+                has_panicked,
+            }),
+        }
     }
 
     /// `task`, whose panic is noticed.
@@ -159,7 +173,12 @@ impl Env for RealEnv {
     }
 
     async fn connect(&self, address: &str) -> io::Result<Self::Stream> {
-        tcp::connect(address, self.inner.links.as_ref(), self.inner.tls.as_ref()).await
+        let sockets = resolve::resolve(self, &self.inner.names, address);
+        tcp::connect(address, sockets, self.inner.links.as_ref(), self.inner.tls.as_ref()).await
+    }
+
+    fn awaits_name(&self, address: &str) -> bool {
+        self.inner.names.is_awaited(address)
     }
 
     async fn network(&self, setup: NetworkSetup) -> io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)> {

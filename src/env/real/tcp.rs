@@ -2,7 +2,7 @@
 //! machine, a dropped container). Otherwise a connection could outlive a long partition, and carry its next heartbeat
 //! minutes after the network healed.
 
-use std::{io, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
@@ -58,14 +58,19 @@ impl Listener for RealListener {
     }
 }
 
-/// Resolves the name and connects, over `links` and with `tls` if there are any.
-pub(super) async fn connect(address: &str, links: Option<&Links>, tls: Option<&Tls>) -> io::Result<RealStream> {
+/// Connects to `address`, which resolves to `sockets`, over `links` and with `tls` if there are any.
+pub(super) async fn connect(
+    address: &str,
+    sockets: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    links: Option<&Links>,
+    tls: Option<&Tls>,
+) -> io::Result<RealStream> {
     let opened = async {
         let link = match links {
             Some(links) => Some(links.open(address).await?),
             None => None,
         };
-        let stream = TcpStream::connect(address).await?;
+        let stream = TcpStream::connect(&sockets.await?[..]).await?;
         prepare(&stream)?;
         let tcp = Tcp::new(stream, link);
         Ok(match tls {

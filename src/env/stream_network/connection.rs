@@ -8,6 +8,7 @@ use super::{HELLO_MAX, Shared, lock, outbox::Outbox};
 use crate::{
     env::{
         Channel, Env, Identity, NetworkEvent, Via,
+        failures::TIMED_OUT,
         link::{self, Event, Hello, Link, Verdict},
         within,
     },
@@ -40,8 +41,8 @@ impl From<io::Error> for End {
 }
 
 /// The end of a connection that took too long to open.
-pub(super) fn too_slow() -> End {
-    End::Broken("no answer in time".into())
+fn too_slow() -> End {
+    End::Broken(TIMED_OUT.into())
 }
 
 /// A connection on which both sides have sent a hello.
@@ -207,6 +208,11 @@ impl<E: Env> Writer<E> {
         loop {
             outbox.filled().await;
             let bodies = outbox.take(WRITE_BYTES as u64);
+            if bodies.is_empty() && outbox.is_hung_up() {
+                // The other side closes too when it reads the end, and so the reader ends.
+                let _ = self.stream.shutdown().await;
+                return End::Broken("this side closed".into());
+            }
             self.put(shared, peer, bodies);
             if let Err(error) = self.write().await {
                 return error.into();

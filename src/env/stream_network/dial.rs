@@ -3,13 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    CONNECT_MAX, Shared, connection,
+    CONNECT_MAX, Shared,
     connection::{Connection, End},
     dropped, lock,
     outbox::Outbox,
 };
 use crate::{
-    env::{Channel, Env, NetworkEvent, Via, within},
+    env::{
+        Channel, Env, NetworkEvent, Via,
+        failures::{SLOW_NAME, TIMED_OUT, cause},
+        within,
+    },
     types::Rng,
 };
 
@@ -37,14 +41,16 @@ impl<E: Env> Peer<E> {
         while was_up || self.wanted().await {
             failures = match self.connect().await {
                 Ok(connection) => {
-                    self.serve(connection).await;
-                    was_up = true;
+                    was_up = self.serve(connection).await;
                     0
                 }
                 Err(end) => {
                     // No envelope asked for the first try after a connection, so it makes no pause longer.
                     let was_a_look = std::mem::take(&mut was_up);
                     let is_gone = was_a_look && matches!(end, End::Broken(_));
+                    if !was_a_look {
+                        self.note_failure(&end);
+                    }
                     self.fail(end).await;
                     if is_gone {
                         let (channel, address) = (self.channel, self.address.clone());
@@ -82,19 +88,33 @@ impl<E: Env> Peer<E> {
 
     async fn connect(&self) -> Result<Connection<E>, End> {
         let connect = within(&self.shared.env, CONNECT_MAX, self.shared.env.connect(&self.address));
-        let stream = connect.await.ok_or_else(connection::too_slow)??;
+        let too_slow = || if self.shared.env.awaits_name(&self.address) { SLOW_NAME } else { TIMED_OUT };
+        let stream = connect.await.ok_or_else(|| End::Broken(too_slow().into()))?;
+        let stream = stream.map_err(|error| End::Broken(cause(&self.address, &error)))?;
         Connection::dialled(&self.shared, stream, self.channel).await
     }
 
-    async fn serve(&self, connection: Connection<E>) {
+    fn note_failure(&self, end: &End) {
+        let why = match end {
+            End::Verdict(_, verdict) => verdict.to_string(),
+            End::Broken(why) => why.clone(),
+        };
+        lock(&self.shared.failures).failed(self.shared.env.now(), self.channel, &self.address, why);
+    }
+
+    /// Uses the connection until it ends. True if it broke, false if this node has closed it.
+    async fn serve(&self, connection: Connection<E>) -> bool {
         let (channel, address) = (self.channel, self.address.clone());
         let peer = connection.peer();
+        lock(&self.shared.failures).connected(channel, &address, peer.node);
         self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
         self.shared.report_contact(peer).await;
         let via = Via::Dialled { channel, address: address.clone() };
         let end = connection.run(&self.shared, &via, &self.outbox).await;
+        let has_broken = !self.outbox.is_hung_up();
         self.fail(end).await;
         self.shared.report(NetworkEvent::PeerLost { channel, address }).await;
+        has_broken
     }
 
     /// Reports the unsent envelopes, and a refusal if there was one.

@@ -2,7 +2,8 @@
 //! streams.
 //!
 //! A node dials one connection for each channel and address that it sends to. It answers over the connection on which a
-//! request came. A connection is dialled when an envelope waits, and stays open until it fails or is no longer needed.
+//! request came. A connection is dialled when an envelope waits, and stays open until it fails, or until the node
+//! finds that it leads to the wrong peer.
 //!
 //! An envelope is queued while its peer is being dialled. If that fails, or the connection breaks before the envelope
 //! was written, or the queue is full, a request is reported as [`NetworkEvent::Dropped`]. Raft messages and responses
@@ -39,10 +40,15 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Channel, Env, Identity, Network, NetworkEvent, NetworkLimits, NetworkSetup, Raise, SharedIdentity, Signal, Via,
+    Channel, Env, Identity, LinkFailure, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Raise,
+    SharedIdentity, Signal, Via,
+    failures::Failures,
     link::{LastIncarnations, Stamp, Verdict},
 };
-use crate::{types::CallId, wire::Body};
+use crate::{
+    types::{CallId, NodeToken},
+    wire::Body,
+};
 use outbox::Outbox;
 
 /// The time for a connection to open, and again for the other side's hello.
@@ -67,6 +73,7 @@ struct Shared<E: Env> {
     dialled: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     accepted: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     accepted_last: AtomicU64,
+    failures: Mutex<Failures>,
     events: mpsc::Sender<NetworkEvent>,
     /// Envelopes that `send` could not queue, on their way to `events`: `send` cannot wait for space there.
     dropped: mpsc::Sender<NetworkEvent>,
@@ -94,6 +101,7 @@ impl<E: Env> StreamNetwork<E> {
             dialled: Mutex::default(),
             accepted: Mutex::default(),
             accepted_last: AtomicU64::new(0),
+            failures: Mutex::default(),
             events,
             dropped,
             over: keep_alive.signal(),
@@ -114,8 +122,7 @@ impl<E: Env> Network for StreamNetwork<E> {
     }
 
     fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool {
-        let outbox = lock(&self.shared.dialled).get(&channel).and_then(|peers| peers.get(address)).cloned();
-        outbox.is_some_and(|outbox| outbox.withdraw(call))
+        self.shared.known_outbox(channel, address).is_some_and(|outbox| outbox.withdraw(call))
     }
 
     fn reply(&self, via: &Via, body: Body) {
@@ -127,6 +134,17 @@ impl<E: Env> Network for StreamNetwork<E> {
                     tracing::debug!(number, "an answer is dropped: the connection is gone or full");
                 }
             }
+        }
+    }
+
+    fn failures(&self) -> Vec<LinkFailure> {
+        lock(&self.shared.failures).list(self.shared.env.now())
+    }
+
+    fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+        let must_close = lock(&self.shared.failures).judge(self.shared.env.now(), channel, address, node, verdict);
+        if let Some(outbox) = self.shared.known_outbox(channel, address).filter(|_| must_close) {
+            outbox.hang_up();
         }
     }
 }
@@ -144,6 +162,11 @@ impl<E: Env> Shared<E> {
                 () = task => {}
             }
         });
+    }
+
+    /// The queue for a peer, if it has one.
+    fn known_outbox(&self, channel: Channel, address: &str) -> Option<Arc<Outbox>> {
+        lock(&self.dialled).get(&channel).and_then(|peers| peers.get(address)).cloned()
     }
 
     /// The queue for a peer, and the task that empties it.
@@ -184,11 +207,7 @@ impl<E: Env> Shared<E> {
 
     /// Reports a refusal by either side.
     async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &Verdict) {
-        let why = match verdict {
-            Verdict::Refuse(refusal) => refusal.to_string(),
-            Verdict::Refused(why) => format!("the other side refused: {why}"),
-        };
-        let (address, channels) = (address.to_owned(), channels.to_vec());
+        let (address, channels, why) = (address.to_owned(), channels.to_vec(), verdict.to_string());
         self.report(NetworkEvent::Refused { peer, address, channels, why }).await;
     }
 }

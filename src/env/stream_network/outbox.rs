@@ -30,6 +30,8 @@ struct Waiting {
     bodies: VecDeque<(u64, Body)>,
     bytes: u64,
     closed: bool,
+    /// Whether the connection is to be closed.
+    is_hung_up: bool,
 }
 
 impl Outbox {
@@ -56,16 +58,27 @@ impl Outbox {
         None
     }
 
-    /// Resolves when something waits. For one caller at a time.
+    /// Resolves when something waits, or after [`Self::hang_up`]. For one caller at a time.
     pub(super) async fn filled(&self) {
-        while self.is_empty() {
+        while self.is_idle() {
             self.filled.notified().await;
         }
     }
 
-    /// Whether the queue is empty.
-    pub(super) fn is_empty(&self) -> bool {
-        self.lock().bodies.is_empty()
+    fn is_idle(&self) -> bool {
+        let waiting = self.lock();
+        waiting.bodies.is_empty() && !waiting.is_hung_up
+    }
+
+    /// Asks the writer to close its connection once the queue is empty.
+    pub(super) fn hang_up(&self) {
+        self.lock().is_hung_up = true;
+        self.filled.notify_one();
+    }
+
+    /// Whether [`Self::hang_up`] was called since the queue was last closed.
+    pub(super) fn is_hung_up(&self) -> bool {
+        self.lock().is_hung_up
     }
 
     /// Takes envelopes from the front, up to `bytes_max`.
