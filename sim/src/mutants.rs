@@ -60,6 +60,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::ForgetVote => &[Election, LogMatching, Applied, Linearizable],
         Bug::ApplyTwice => &[Applied, Linearizable],
         Bug::RetryUnknown => &[Linearizable],
+        Bug::KeepWrongPeer | Bug::WaitForSlowName | Bug::NeverForward => &[Converged],
         // A copy of a write overwrites a newer value, or brings a deleted key back.
         Bug::ForgetWriteIds | Bug::ForgetIdsOfDeleted => &[Keys, Linearizable, Durable],
         // A conditional write replaces a value that does not match its condition.

@@ -69,6 +69,10 @@ impl Nemesis for Tasks {
         for node in world.nodes_in(State::Stopping).into_iter().chain(world.erred()) {
             world.end(node, KillKind::Process);
         }
+        for node in (0..world.knobs().nodes).filter(|node| world.wrong_address(*node).is_some()) {
+            world.advertise_wrongly(node, None);
+            world.end(node, KillKind::Process);
+        }
         // A node that was killed just now, or by a fault that was cut short, still has destructors to run.
         sleep(Duration::from_millis(2)).await;
         heal_links(world);

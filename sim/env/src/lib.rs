@@ -34,14 +34,14 @@ use std::{io, sync::Arc, time::Duration};
 
 use madsim::runtime::{Handle, NodeHandle, Runtime};
 use matrixkv::{
-    env::{Env, NetworkEvent, NetworkSetup, stream_network::StreamNetwork},
+    env::{Env, Names, NetworkEvent, NetworkSetup, stream_network::StreamNetwork},
     types::{Fact, Instant, Rng},
 };
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
 pub use disk::{Among, DiskCounters, Image, SimDisk, SimFile};
-pub use net::{KillKind, Net, NetCounters, Policy, SimListener, SimNetwork, SimStream};
+pub use net::{KillKind, NameTrouble, Net, NetCounters, Policy, SimListener, SimNetwork, SimStream};
 pub use network::EitherNetwork;
 #[cfg(not(test))]
 pub use node::run_node;
@@ -91,6 +91,7 @@ struct Inner {
     node: usize,
     disk: SimDisk,
     net: Net,
+    names: Names<Option<usize>>,
     clock: Clock,
     trace: Trace,
     facts: FactSink,
@@ -107,7 +108,7 @@ impl SimEnv {
         let losing = net.clone();
         disk.when_power_is_lost(move || losing.kill_node(node, KillKind::Power));
         let machine = Handle::current().get_node(madsim::plugin::node()).expect("the node that runs this exists");
-        SimEnv(Arc::new(Inner { node, disk, net, clock, trace, facts, kind, machine }))
+        SimEnv(Arc::new(Inner { node, disk, net, names: Names::default(), clock, trace, facts, kind, machine }))
     }
 }
 
@@ -152,7 +153,16 @@ impl Env for SimEnv {
     }
 
     async fn connect(&self, address: &str) -> io::Result<SimStream> {
-        self.0.net.connect(self.0.node, address).await
+        let Inner { node, net, names, .. } = &*self.0;
+        let found = match address.rsplit_once(':').filter(|_| *node < net::FIRST_CLIENT) {
+            Some((host, _)) => Some(names.resolve(self, host, net.clone().look_up(*node, host.to_owned())).await),
+            None => None,
+        };
+        net.connect(*node, address, found).await
+    }
+
+    fn awaits_name(&self, address: &str) -> bool {
+        self.0.names.is_awaited(address)
     }
 
     async fn network(&self, setup: NetworkSetup) -> io::Result<(EitherNetwork, mpsc::Receiver<NetworkEvent>)> {

@@ -1,8 +1,8 @@
 //! The two networks that a node may have in the simulator.
 
 use matrixkv::{
-    env::{Channel, Network, Via, stream_network::StreamNetwork},
-    types::CallId,
+    env::{Channel, LinkFailure, Network, PeerVerdict, Via, stream_network::StreamNetwork},
+    types::{CallId, NodeToken},
     wire::Body,
 };
 
@@ -36,6 +36,20 @@ impl Network for EitherNetwork {
         match self {
             EitherNetwork::Datagrams(network) => network.reply(via, body),
             EitherNetwork::Streams(network) => network.reply(via, body),
+        }
+    }
+
+    fn failures(&self) -> Vec<LinkFailure> {
+        match self {
+            EitherNetwork::Datagrams(network) => network.failures(),
+            EitherNetwork::Streams(network) => network.failures(),
+        }
+    }
+
+    fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+        match self {
+            EitherNetwork::Datagrams(network) => network.judge_peer(channel, address, node, verdict),
+            EitherNetwork::Streams(network) => network.judge_peer(channel, address, node, verdict),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::{
 const STEPS_TO_FULL: u32 = 4;
 
 /// The slowest reconnect after a peer was away, the start of a node, and the recovery of its files.
-const RECONNECT: Duration = Duration::from_secs(5);
+pub const RECONNECT: Duration = Duration::from_secs(5);
 
 /// Within what time after healing a run must converge: the time that its longest fault lasts, the moves
 /// that may be needed at one each two heartbeats, ten election time-outs, and a reconnect.

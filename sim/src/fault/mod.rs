@@ -14,6 +14,7 @@ mod disk;
 mod folder;
 mod links;
 mod moment;
+mod names;
 mod network;
 mod old_messages;
 mod ports;
@@ -41,7 +42,8 @@ pub use self::{
     folder::{CONTACT_MARGIN, EMPTY_PATIENCE, EmptyFolder, OldFolder},
     links::{BadLink, BadLinks, Worse},
     moment::{AtMoment, Harm, Rush},
-    network::{CutOneWay, CutPair, Flapping, Isolate, Network, Reset, Split, Swizzle},
+    names::{BadNames, NamesDo, WrongAddress},
+    network::{CutLink, CutOneWay, CutPair, Flapping, Isolate, Network, Reset, Split, Swizzle},
     old_messages::{Meanwhile, OldMessages},
     ports::NewPorts,
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
@@ -181,6 +183,11 @@ fn draw_span(rng: &mut Rng, low_ms: u64, high_ms: u64) -> Duration {
     Duration::from_millis(rng.between(low, (low * 2).min(high_ms)))
 }
 
+/// Long enough for all connections that a fault has silenced to break, and for nodes to work around it.
+fn draw_lasting(rng: &mut Rng) -> Duration {
+    Duration::from_millis(rng.between(8000, 16_000))
+}
+
 /// Two different nodes.
 fn draw_pair(knobs: &Knobs, rng: &mut Rng) -> (usize, usize) {
     let nodes = knobs.nodes as u64;
@@ -310,6 +317,7 @@ faults! {
     SplitAt, Move, Drain, Configure, RemoveMember, RemoveStore, LoseMajority,
     AtMoment, Rush,
     Stranger, BadFrames, RudeClients,
+    CutLink, BadNames, WrongAddress,
 }
 
 impl fmt::Display for Fault {

@@ -11,7 +11,7 @@ use std::{
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_pair};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_lasting, draw_node, draw_pair};
 use crate::{knobs::Knobs, knobs::Links, show, span, target::Target, world::World};
 
 /// From one node to another.
@@ -136,6 +136,46 @@ impl FaultType for CutPair {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         site.cut_sides(&[self.a], &[self.b], self.lasts).await
+    }
+}
+
+/// Two nodes do not hear each other for a long time, and must work through the others.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CutLink {
+    /// One.
+    pub node: Target,
+    /// The other; the next node if both are the same.
+    pub other: usize,
+    /// How long.
+    #[serde(with = "span")]
+    pub lasts: Duration,
+}
+
+impl FaultType for CutLink {
+    const NAMES: &'static [&'static str] = &["cut-link"];
+
+    fn draw(_: &str, Drawn { leader, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let node = if rng.chance(0.3) { Target::ProphetLeader } else { leader };
+        CutLink { node, other: draw_node(knobs, rng), lasts: draw_lasting(rng) }
+    }
+
+    fn lasts(&self) -> Duration {
+        self.lasts
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        [self.node.named(), vec![self.other]].concat()
+    }
+
+    fn words(&self) -> String {
+        format!("between {} and node{}", self.node.words(), self.other)
+    }
+
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped };
+        let other = (self.other + usize::from(self.other == node)) % site.cluster.knobs().nodes;
+        site.cut_sides(&[node], &[other], self.lasts).await
     }
 }
 

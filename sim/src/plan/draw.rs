@@ -7,7 +7,10 @@ use matrixkv::types::Rng;
 
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
-    fault::{CONTACT_MARGIN, EMPTY_PATIENCE, Fault, Isolate, Kill, Kind, Pause, needs_no_link},
+    fault::{
+        BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, WrongAddress,
+        needs_no_link,
+    },
     knobs::{Knobs, seeded_rng},
     target::Target,
 };
@@ -38,6 +41,7 @@ impl Plan {
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
         }
         plan.drop_beside("old-folder", &["empty-folder"]);
+        plan.keep_names_right();
         plan.make_quiet(knobs);
         if knobs.replicas < 3 {
             // These two take a voter only after its data are safe.
@@ -86,6 +90,15 @@ impl Plan {
         for removal in ["remove-member", "remove-store"] {
             self.drop_beside(removal, &[&others[..], &["lose-majority"]].concat());
         }
+    }
+
+    /// A node without its folder must be called by its cluster, and an old copy must find the nodes that it knows.
+    /// An administrator who gives nodes up must not hear others answer under their names.
+    fn keep_names_right(&mut self) {
+        for kind in [BadNames::NAMES, WrongAddress::NAMES].concat() {
+            self.drop_beside(kind, &["empty-folder", "old-folder"]);
+        }
+        self.drop_beside("names-swap", &["lose-majority"]);
     }
 
     /// Leaves out the changes of `max-replicas` that other faults could not bear: a lost voter needs a majority without

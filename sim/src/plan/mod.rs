@@ -18,6 +18,8 @@
 //!   lost folders and damaged replicas, because the node may be lost for good;
 //! - at most one node of a drawn plan moves to other ports (`NewPorts`), since the configuration of those that run
 //!   names the old ones;
+//! - names and advertised addresses are right in a plan with a lost folder, and no names are swapped in one that loses
+//!   a majority;
 //! - an administrator's procedures (`RemoveMember`, `RemoveStore`, `LoseMajority`) go on beside other faults and beyond
 //!   the healing, one at a time. They are not in a plan in which a node is lost or moves in another way;
 //! - `max-replicas` is not set below three in a plan that takes a voter away, or in which a minority fails;

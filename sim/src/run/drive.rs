@@ -73,7 +73,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     if reads_from.is_some() && audit(world, plan).await {
         // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
         if !world.lost_a_folder() && world.fewest_replicas() >= 3 {
-            lose_leaders(world).await;
+            lose_leaders(world, plan).await;
         }
         list_all_keys(world).await;
     }

@@ -7,12 +7,13 @@ use futures_util::future::{join, select};
 use madsim::time::sleep;
 use matrixkv::types::ShardId;
 
-use super::course::read_all;
+use super::{course::read_all, healing::demand_healing};
 use crate::{
     check::{Invariant, Leadership, converge, failover},
     cluster::{Cluster, probe},
     env::KillKind,
     knobs::{LastFault, Links, seeded_rng},
+    plan::Plan,
     show,
     target::Target,
     workload::{Prober, Served},
@@ -43,13 +44,16 @@ struct Trial {
 
 /// V, third part. With one node gone for good, every other node still answers for every key, also if it last asked for
 /// the shard when only the lost node had it. Each group must be able to spare a voter.
-pub(super) async fn lose_leaders(world: &World) {
+pub(super) async fn lose_leaders(world: &World, plan: &Plan) {
     let knobs = world.knobs();
     // The bounds count on links that lose and delay nothing.
     world.net().set_default_policy(Links { loss: 0.0, late: 0.0, ..knobs.links }.policy());
     let usual = [if knobs.seed.is_multiple_of(2) { LastFault::Kill } else { LastFault::PowerLoss }];
     let faults = if knobs.last_faults.is_empty() { &usual[..] } else { &knobs.last_faults };
     let (prober, mut rng) = (Prober::new(world.clone()), seeded_rng(knobs.seed, "nodes of last faults"));
+    if !demand_healing(world, plan, &prober).await {
+        return;
+    }
     for fault in faults.iter().copied() {
         wait_for_settled_leaders(world).await;
         let target = if rng.chance(0.2) { Target::ProphetLeader } else { Target::Leader(rng.below(64)) };

@@ -8,6 +8,7 @@
 mod course;
 mod drive;
 mod early;
+mod healing;
 mod last_faults;
 mod liveness;
 pub(crate) mod panic;

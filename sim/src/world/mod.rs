@@ -33,7 +33,7 @@ use matrixkv::{
 };
 use tokio::sync::Notify;
 
-pub use self::truth::Truth;
+pub use self::{places::Advertised, truth::Truth};
 use crate::{
     check::Invariant,
     env::{Clock, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace},
@@ -70,6 +70,8 @@ struct Node {
     disk: SimDisk,
     /// Where it serves HTTP; its other ports follow.
     port: u16,
+    /// The address that its configuration has wrong, if there is one.
+    wrong_address: Option<Advertised>,
     /// Whether it may found a cluster, by its configuration.
     may_found: bool,
     /// Whether its configuration names members to join although it is the first node.
@@ -336,6 +338,7 @@ impl Node {
             machine: None,
             disk: new_disk(knobs, node, trace),
             port: HTTP_PORT,
+            wrong_address: None,
             may_found: true,
             joins: false,
             is_dismissed: false,

@@ -1,6 +1,7 @@
 //! Where the nodes are, and what an administrator writes into their configuration files.
 
 use matrixkv::config::Config;
+use serde::{Deserialize, Serialize};
 
 use super::World;
 use crate::knobs::Place;
@@ -11,6 +12,29 @@ const NEXT_PORTS: u16 = 10;
 /// How far the ports of a member of Prophet are from the HTTP port: that of its client URL, and that of its peer URL.
 const CLIENT_PORT: u16 = 4;
 const PEER_PORT: u16 = 5;
+
+/// How far a port at which nothing listens is from the HTTP port.
+const UNUSED_PORT: u16 = 9;
+
+/// An address that a node advertises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Advertised {
+    /// That of raft messages.
+    Raft,
+    /// That of requests.
+    Client,
+}
+
+impl Advertised {
+    /// Its key in the configuration.
+    pub fn key(self) -> &'static str {
+        match self {
+            Advertised::Raft => "addr-advertise-raft",
+            Advertised::Client => "addr-advertise-client",
+        }
+    }
+}
 
 impl World {
     fn place(&self, node: usize) -> Place {
@@ -42,7 +66,22 @@ impl World {
             let url = |member| format!("http://{}", self.address(member, PEER_PORT));
             config.prophet.embed_etcd.join = (1..self.0.knobs.prophet_nodes).map(url).collect();
         }
+        match self.wrong_address(node) {
+            Some(Advertised::Raft) => config.addr_advertise_raft = self.address(node, UNUSED_PORT),
+            Some(Advertised::Client) => config.addr_advertise_client = self.address(node, UNUSED_PORT),
+            None => {}
+        }
         config
+    }
+
+    /// The address at which nothing listens although the configuration of `node` advertises it.
+    pub fn wrong_address(&self, node: usize) -> Option<Advertised> {
+        self.nodes()[node].wrong_address
+    }
+
+    /// `node` has this address wrong from its next start on, or none.
+    pub fn advertise_wrongly(&self, node: usize, address: Option<Advertised>) {
+        self.nodes()[node].wrong_address = address;
     }
 
     /// `node` is at other ports from its next start on. The configuration of each node that starts later names them.

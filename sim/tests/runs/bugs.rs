@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use matrixkv::planted::Bug;
 
 use crate::{
-    crashes, links, liveness, machines, moves, prophet, snapshots, splits,
+    connections, crashes, links, liveness, machines, moves, prophet, snapshots, splits,
     support::{breaks, share},
     upgrades, workloads,
 };
@@ -27,6 +27,9 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::IgnoreGone => liveness::a_killed_leader_is_replaced_before_a_time_out,
         Bug::KeepLeaderships => liveness::a_node_that_stops_hands_over,
         Bug::RetryUnknown => links::writes_that_time_out_commit_late,
+        Bug::KeepWrongPeer => connections::names_lead_to_the_wrong_nodes,
+        Bug::WaitForSlowName => connections::the_first_name_server_is_dead,
+        Bug::NeverForward => connections::one_link_is_cut,
         Bug::AskTooSoon => links::reads_on_a_leader_that_has_committed_nothing,
         Bug::LoseVoteOnSplit => splits::leaders_die_while_their_shards_split,
         Bug::DropRangeCheck | Bug::EndAtEmptyPage | Bug::PanicOverScan => splits::stale_routes_everywhere,

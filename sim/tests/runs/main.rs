@@ -6,6 +6,7 @@
 
 mod bugs;
 mod causes;
+mod connections;
 mod crashes;
 mod explorer;
 mod links;

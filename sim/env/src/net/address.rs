@@ -3,7 +3,7 @@
 use std::io;
 
 /// Client `n` is node `FIRST_CLIENT + n`.
-pub(super) const FIRST_CLIENT: usize = 100;
+pub(crate) const FIRST_CLIENT: usize = 100;
 
 /// The node and port that `address` means on node `here`.
 pub(super) fn resolve(here: usize, address: &str) -> io::Result<(usize, u16)> {

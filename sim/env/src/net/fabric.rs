@@ -16,6 +16,7 @@ use super::{
         old::OldEnvelopes,
         session::{Endpoint, Packet},
     },
+    names::NameServers,
     policy::{Direction, Fate, Links},
     stream::SimStream,
 };
@@ -92,6 +93,7 @@ pub(super) struct Fabric {
     pub(super) seed: u64,
     pub(super) trace: Trace,
     pub(super) links: Links,
+    pub(super) names: NameServers,
     pub(super) counters: NetCounters,
     pub(super) hosts: BTreeMap<usize, Host>,
     pub(super) sockets: BTreeMap<(usize, u16), Socket>,
@@ -131,6 +133,7 @@ impl Fabric {
             seed,
             trace,
             links: Links::new(seed),
+            names: NameServers::default(),
             counters: NetCounters::default(),
             hosts: BTreeMap::new(),
             sockets: BTreeMap::new(),

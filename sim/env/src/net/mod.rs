@@ -14,6 +14,7 @@ mod address;
 mod connection;
 mod datagram;
 mod fabric;
+mod names;
 mod pipe;
 mod policy;
 mod stream;
@@ -30,14 +31,17 @@ use madsim::time::{Instant, TimeHandle, sleep};
 use matrixkv::types::Rng;
 use tokio::sync::oneshot;
 
+pub(crate) use address::FIRST_CLIENT;
 pub use datagram::SimNetwork;
 pub use fabric::NetCounters;
+pub use names::NameTrouble;
 pub use policy::Policy;
 pub use stream::{SimListener, SimStream};
 
 use self::{
     datagram::old::OldEnvelopes,
     fabric::{Event, Fabric},
+    names::NameServers,
 };
 use super::{Clock, Trace, recording::NodeState};
 
@@ -97,11 +101,13 @@ impl Net {
         self.with(|fabric, now| fabric.deliver_old(now, node, chance));
     }
 
-    /// Ends all cuts, loses the datagrams that are held back, and gives every link the default policy.
+    /// Ends all cuts and troubles of names, loses the datagrams that are held back, and gives every link the default
+    /// policy.
     pub fn mend_all(&self) {
         self.with(|fabric, now| {
             fabric.links.all_cuts().into_iter().for_each(|direction| fabric.mend(now, direction));
             fabric.old.values_mut().for_each(OldEnvelopes::stop_holding);
+            fabric.names = NameServers::default();
             fabric.links.reset_policies();
         });
     }

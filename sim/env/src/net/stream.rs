@@ -115,12 +115,21 @@ impl Net {
         Ok(SimListener { net: self.clone(), socket, number, accepted })
     }
 
-    /// Opens a byte stream from `node` to `address`.
-    pub(crate) async fn connect(&self, node: usize, address: &str) -> io::Result<SimStream> {
+    /// Opens a byte stream from `node` to `address`. `found` is the answer of a name server for its host, if one was
+    /// asked.
+    pub(crate) async fn connect(
+        &self,
+        node: usize,
+        address: &str,
+        found: Option<io::Result<Option<usize>>>,
+    ) -> io::Result<SimStream> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("cannot connect to {address}: {error}"));
         let (to, port) = resolve(node, address).map_err(named)?;
+        let to = found.unwrap_or(Ok(Some(to))).map_err(named)?;
         for knocks in 0..KNOCKS_MAX {
-            let Knock::Heard(there, back) = self.with(|fabric, _| fabric.knock(node, to)) else {
+            let Some((to, Knock::Heard(there, back))) =
+                to.map(|to| (to, self.with(|fabric, _| fabric.knock(node, to))))
+            else {
                 self.delay(KNOCK_AGAIN * (1 << knocks)).await;
                 continue;
             };

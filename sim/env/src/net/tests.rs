@@ -7,7 +7,8 @@ use madsim::{
 };
 use matrixkv::{
     env::{
-        Channel, Env, Identity, Listen, Listener, Network, NetworkEvent, NetworkLimits, NetworkSetup, SharedIdentity,
+        Channel, Env, Identity, Listen, Listener, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict,
+        SharedIdentity, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
     wire::{Body, Request, Response},
@@ -161,6 +162,55 @@ fn a_request_is_answered_by_another_node_and_by_itself() {
         a.expect(&["up incarnation-1", "answer 5"]).await;
         a.ask(0, 6);
         a.expect(&["up incarnation-1", "asked 6", "answer 6"]).await;
+    });
+}
+
+#[test]
+fn a_failure_is_listed_with_its_cause_until_the_link_works() {
+    story(2, |world| async move {
+        let mut a = world.start(0, 1).await;
+        let mut fails_with = async |cause: &str| {
+            a.ask(1, 1);
+            a.expect(&["dropped 1"]).await;
+            let failures = a.network.failures();
+            assert!(matches!(&failures[..], [only] if only.address == "node1:81" && only.why == cause), "{failures:?}");
+            world.net.mend_all();
+            sleep(Duration::from_secs(70)).await;
+            assert_eq!(a.network.failures(), [], "nothing was sent since");
+        };
+        fails_with("connection refused").await;
+        world.net.harm_names(0, NameTrouble::Fail, vec![0]);
+        fails_with("the name does not resolve: no name server answers").await;
+        world.net.harm_names(0, NameTrouble::Slow, vec![0]);
+        fails_with(failures::SLOW_NAME).await;
+        world.net.harm_names(0, NameTrouble::Lag, vec![1]);
+        fails_with("timed out").await;
+
+        a.ask(1, 2);
+        a.expect(&["dropped 2"]).await;
+        let _b = world.start(1, 1).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(a.network.failures().len(), 1);
+        a.ask(1, 3);
+        a.expect(&["up incarnation-1"]).await;
+        assert_eq!(a.network.failures(), []);
+    });
+}
+
+#[test]
+fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
+    story(3, |world| async move {
+        let (mut a, mut b, mut c) = (world.start(0, 1).await, world.start(1, 1).await, world.start(2, 1).await);
+        world.net.harm_names(0, NameTrouble::Swap, vec![1, 2]);
+        a.ask(1, 1);
+        c.expect(&["asked 1"]).await;
+        a.expect(&["up incarnation-1", "answer 1"]).await;
+        world.net.mend_names(0);
+        a.network.judge_peer(Channel::Client, "node1:81", identity(2).node, PeerVerdict::Wrong("node2".into()));
+        assert_eq!(a.network.failures()[0].why, "node2");
+        a.expect(&["lost", "nothing"]).await;
+        a.ask(1, 2);
+        b.expect(&["asked 2"]).await;
     });
 }
 

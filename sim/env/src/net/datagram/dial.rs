@@ -5,17 +5,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use matrixkv::{
     env::{
-        Channel, Identity, NetworkEvent, Via,
+        Channel, Identity, NetworkEvent, PeerVerdict, Via,
+        failures::{SLOW_NAME, TIMED_OUT},
         link::{self, Hello, Refusal, body_bytes, judge},
     },
-    types::CallId,
+    types::{CallId, Instant, NodeToken},
     wire::{self, Body, Envelope},
 };
 
 use super::{
     super::{
-        address::resolve,
         fabric::{Event, Fabric},
+        names::Door,
         policy::Direction,
     },
     old::Arrival,
@@ -36,6 +37,13 @@ enum End {
     Refused,
     /// The peer's machine reset it, or did not answer in time.
     Broken,
+    /// The node has closed it.
+    Closed,
+}
+
+/// The simulator's time, as a table of failures takes it.
+pub(super) fn instant(now: u64) -> Instant {
+    Instant::default() + Duration::from_nanos(now)
 }
 
 impl Fabric {
@@ -47,8 +55,7 @@ impl Fabric {
             return self.give_back(endpoint, channel, address, body);
         }
         let key = (channel, address.to_owned());
-        let session =
-            own.sessions.entry(key).or_insert(Session { number: 0, state: State::Idle, failures: 0, was_up: false });
+        let session = own.sessions.entry(key).or_default();
         let limits = own.limits;
         match &mut session.state {
             State::BackingOff => self.give_back(endpoint, channel, address, body),
@@ -81,12 +88,30 @@ impl Fabric {
         let session = &own.sessions[&(channel, address.to_owned())];
         let State::Up { peer, .. } = &session.state else { return };
         let (payload, number, node) = (own.envelope(channel, peer.incarnation, body), session.number, own.node);
-        self.speak(now, endpoint, node, number, address, payload);
+        self.speak(now, endpoint, node, number, session.door, payload);
+    }
+
+    /// Closes the session with `address` unless its peer is the expected one.
+    pub(super) fn judge_peer(
+        &mut self,
+        now: u64,
+        endpoint: u64,
+        (channel, address): (Channel, &str),
+        peer: NodeToken,
+        verdict: PeerVerdict,
+    ) {
+        let Some(own) = self.endpoints.get_mut(&endpoint) else { return };
+        let must_close = own.failures.judge(instant(now), channel, address, peer, verdict);
+        let session = own.sessions.get(&(channel, address.to_owned())).filter(|_| must_close);
+        let Some(&Session { number, door, state: State::Up { .. }, .. }) = session else { return };
+        let node = own.node;
+        self.speak(now, endpoint, node, number, door, Payload::Farewell);
+        self.fail(now, endpoint, number, End::Closed, "this side closed");
     }
 
     /// Sends to where a session leads.
-    fn speak(&mut self, now: u64, endpoint: u64, node: usize, session: u64, address: &str, payload: Payload) {
-        let Ok((to, port)) = resolve(node, address) else { return };
+    fn speak(&mut self, now: u64, endpoint: u64, node: usize, session: u64, door: Door, payload: Payload) {
+        let Some((to, port)) = door else { return };
         let to_door = Destination::Address(to, port);
         self.dispatch(now, (node, to), Packet { from: node, to: to_door, session: (endpoint, session), payload });
     }
@@ -99,29 +124,43 @@ impl Fabric {
         let until = now + PATIENCE.as_nanos() as u64;
         let bytes = waiting.iter().map(|(bytes, _)| bytes).sum();
         (session.number, session.state) = (number, State::Calling { until, hellos: 0, waiting, bytes });
+        session.door = None;
         own.called.insert(number, key);
         self.call_again(now, endpoint, number);
     }
 
     /// Sends a hello, or resends it if the last one was not answered.
     pub(in super::super) fn call_again(&mut self, now: u64, endpoint: u64, number: u64) {
-        let Some((own, key)) = self.called(endpoint, number) else { return };
-        let identity = own.identity.get();
-        let node = own.node;
-        let State::Calling { until, hellos, .. } =
-            &mut own.sessions.get_mut(&key).expect("a dialled session exists").state
-        else {
-            return;
-        };
+        let Some(own) = self.endpoints.get_mut(&endpoint) else { return };
+        let Some(key) = own.called.get(&number) else { return };
+        let (hello, node) = (Hello::new(own.identity.get(), key.0), own.node);
+        let session = own.sessions.get_mut(key).expect("a dialled session exists");
+        let State::Calling { until, hellos, .. } = &mut session.state else { return };
         let (until, pause) = (*until, PAUSE_MIN * (1 << (*hellos).min(10)));
         *hellos += 1;
-        if now >= until || resolve(node, &key.1).is_err() {
-            self.speak(now, endpoint, node, number, &key.1, Payload::Farewell);
-            return self.fail(now, endpoint, number, End::Broken);
+        let is_awaited = self.names.is_awaited(now, node);
+        if session.door.is_none() && !is_awaited {
+            match self.names.resolve(node, &key.1) {
+                Ok(door) => session.door = door,
+                Err(error) => {
+                    return self.fail(
+                        now,
+                        endpoint,
+                        number,
+                        End::Broken,
+                        &format!("the name does not resolve: {error}"),
+                    );
+                }
+            }
+        }
+        let door = session.door;
+        if now >= until {
+            self.speak(now, endpoint, node, number, door, Payload::Farewell);
+            return self.fail(now, endpoint, number, End::Broken, if is_awaited { SLOW_NAME } else { TIMED_OUT });
         }
         let again = now + own.rng.jitter(pause.min(PAUSE_MAX)).as_nanos() as u64;
         self.at(again.min(until), Event::Call { endpoint, session: number });
-        self.speak(now, endpoint, node, number, &key.1, Payload::Hello(Hello::new(identity, key.0)));
+        self.speak(now, endpoint, node, number, door, Payload::Hello(hello));
     }
 
     /// The session of this number, if it is not over.
@@ -145,10 +184,11 @@ impl Fabric {
             Payload::Envelope(hello, bytes) => self.answered(now, endpoint, number, hello, bytes),
             Payload::Refusal(why) => {
                 let peer = self.peer(endpoint, number);
-                self.report_refused(endpoint, peer, address, &[], format!("the other side refused: {why}"));
-                self.fail(now, endpoint, number, End::Refused);
+                let why = format!("the other side refused: {why}");
+                self.report_refused(endpoint, peer, address, &[], why.clone());
+                self.fail(now, endpoint, number, End::Refused, &why);
             }
-            Payload::Reset => self.fail(now, endpoint, number, End::Broken),
+            Payload::Reset => self.fail(now, endpoint, number, End::Broken, "connection refused"),
             Payload::Hello(_) | Payload::Farewell => unreachable!("sent only by the dialling side, over {channel:?}"),
         }
     }
@@ -172,6 +212,7 @@ impl Fabric {
             return self.refuse_answer(now, endpoint, number, hello, refusal);
         }
         let peer = hello.identity;
+        own.failures.connected(channel, &address, peer.node);
         let session = own.sessions.get_mut(&key).expect("a dialled session exists");
         session.failures = 0;
         let before = std::mem::replace(&mut session.state, State::Up { peer, host, node });
@@ -211,25 +252,28 @@ impl Fabric {
     }
 
     fn refuse_answer(&mut self, now: u64, endpoint: u64, number: u64, hello: Hello, refusal: Refusal) {
-        let Some((own, (_, address))) = self.called(endpoint, number) else { return };
-        let node = own.node;
-        self.report_refused(endpoint, Some(hello.identity), address.clone(), &[], refusal.to_string());
-        self.speak(now, endpoint, node, number, &address, Payload::Farewell);
-        self.fail(now, endpoint, number, End::Refused);
+        let Some((own, key)) = self.called(endpoint, number) else { return };
+        let (node, door) = (own.node, own.sessions[&key].door);
+        self.report_refused(endpoint, Some(hello.identity), key.1, &[], refusal.to_string());
+        self.speak(now, endpoint, node, number, door, Payload::Farewell);
+        self.fail(now, endpoint, number, End::Refused, &refusal.to_string());
     }
 
     /// A session is over. It gives back what waited, and rests before the next attempt.
-    fn fail(&mut self, now: u64, endpoint: u64, number: u64, end: End) {
+    fn fail(&mut self, now: u64, endpoint: u64, number: u64, end: End, why: &str) {
         let Some((own, key)) = self.called(endpoint, number) else { return };
         let session = own.sessions.get_mut(&key).expect("a dialled session exists");
         let before = std::mem::replace(&mut session.state, State::BackingOff);
         let up = matches!(before, State::Up { .. });
         // No envelope asked for the first call after a session, so it makes no pause longer.
-        let was_a_look = std::mem::replace(&mut session.was_up, up);
+        let was_a_look = std::mem::replace(&mut session.was_up, up && end != End::Closed);
         session.failures = if up || was_a_look { 0 } else { session.failures + 1 };
         let pause = PAUSE_MIN * (1 << session.failures.saturating_sub(1).min(10));
         let calm = now + own.rng.jitter(pause.min(PAUSE_MAX)).as_nanos() as u64;
         let (channel, address) = key;
+        if !up && !was_a_look {
+            own.failures.failed(instant(now), channel, &address, why.to_owned());
+        }
         if let State::Calling { waiting, .. } = before {
             waiting.into_iter().for_each(|(_, body)| self.give_back(endpoint, channel, &address, body));
         }
@@ -265,9 +309,9 @@ impl Fabric {
     }
 
     /// Notifies the other side that a caller is gone.
-    pub(super) fn end_session(&mut self, now: u64, endpoint: u64, node: usize, session: &Session, address: &str) {
+    pub(super) fn end_session(&mut self, now: u64, endpoint: u64, node: usize, session: &Session) {
         if !matches!(session.state, State::Idle | State::BackingOff) {
-            self.speak(now, endpoint, node, session.number, address, Payload::Farewell);
+            self.speak(now, endpoint, node, session.number, session.door, Payload::Farewell);
         }
     }
 
@@ -295,6 +339,6 @@ impl Fabric {
                 }
             }
         }
-        lost.into_iter().for_each(|(endpoint, number)| self.fail(now, endpoint, number, End::Broken));
+        lost.into_iter().for_each(|(endpoint, number)| self.fail(now, endpoint, number, End::Broken, TIMED_OUT));
     }
 }

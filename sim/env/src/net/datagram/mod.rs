@@ -25,13 +25,16 @@ pub(super) mod session;
 use std::{io, sync::Arc};
 
 use matrixkv::{
-    env::{Channel, Identity, Network, NetworkEvent, NetworkSetup, Via},
-    types::CallId,
+    env::{Channel, Identity, LinkFailure, Network, NetworkEvent, NetworkSetup, PeerVerdict, Via},
+    types::{CallId, NodeToken},
     wire::Body,
 };
 use tokio::sync::mpsc;
 
-use self::session::{Destination, Endpoint, Packet, Payload};
+use self::{
+    dial::instant,
+    session::{Destination, Endpoint, Packet, Payload},
+};
 use super::{
     Net,
     fabric::{Fabric, Socket},
@@ -83,6 +86,16 @@ impl Network for SimNetwork {
             Via::Accepted(guest) => self.0.net.with(|fabric, now| fabric.answer(now, self.0.endpoint, *guest, body)),
         }
     }
+
+    fn failures(&self) -> Vec<LinkFailure> {
+        self.0.net.with(|fabric, now| {
+            fabric.endpoints.get_mut(&self.0.endpoint).map(|own| own.failures.list(instant(now))).unwrap_or_default()
+        })
+    }
+
+    fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+        self.0.net.with(|fabric, now| fabric.judge_peer(now, self.0.endpoint, (channel, address), node, verdict));
+    }
 }
 
 impl Fabric {
@@ -112,8 +125,8 @@ impl Fabric {
     fn close_endpoint(&mut self, now: u64, number: u64) {
         let Some(endpoint) = self.endpoints.remove(&number) else { return };
         self.unbind_datagrams(number);
-        for (key, session) in &endpoint.sessions {
-            self.end_session(now, number, endpoint.node, session, &key.1);
+        for session in endpoint.sessions.values() {
+            self.end_session(now, number, endpoint.node, session);
         }
         for guest in endpoint.guests.values() {
             self.speak_back(now, endpoint.node, guest, Payload::Reset);

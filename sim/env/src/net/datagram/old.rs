@@ -123,7 +123,7 @@ fn topic(arrival: &Arrival, body: &Body) -> Option<Topic> {
     let (shard, kind) = match body {
         _ if arrival.bytes.len() > ENVELOPE_BYTES_MAX => return None,
         Body::Request { request: Request::Join(_), .. } => return None,
-        Body::Request { request: Request::Prophet(request), .. } if request.changes_cluster() => return None,
+        Body::Request { request, .. } if changes_cluster(request) => return None,
         Body::Raft(message) | Body::Member { message, .. } => (message.shard, raft_kind(message)),
         Body::Chunk(_) => (ShardId::METADATA, Kind::Chunk),
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
@@ -137,6 +137,14 @@ fn topic(arrival: &Arrival, body: &Body) -> Option<Topic> {
         Body::Response { .. } => call(true),
     };
     Some((arrival.from, shard, kind))
+}
+
+fn changes_cluster(request: &Request) -> bool {
+    match request {
+        Request::Prophet(request) | Request::ProphetFor { request, .. } => request.changes_cluster(),
+        Request::Forward(forward) => changes_cluster(&forward.request.clone().into()),
+        _ => false,
+    }
 }
 
 /// The type is the first field of raft-rs's encoding, behind a byte for the field's number.

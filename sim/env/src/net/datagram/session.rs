@@ -6,6 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     env::{
         Channel, Identity, NetworkEvent, NetworkLimits, NetworkSetup, SharedIdentity,
+        failures::Failures,
         link::{Hello, LastIncarnations, Stamp},
     },
     types::{Incarnation, Rng},
@@ -14,6 +15,7 @@ use matrixkv::{
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::super::names::Door;
 use crate::recording;
 
 /// The network of one incarnation of a node.
@@ -24,6 +26,7 @@ pub(in crate::net) struct Endpoint {
     pub events: mpsc::Sender<NetworkEvent>,
     pub incarnations: LastIncarnations,
     pub stamp: Stamp,
+    pub failures: Failures,
     pub rng: Rng,
     pub sessions: BTreeMap<(Channel, String), Session>,
     /// Which session has this number.
@@ -110,17 +113,22 @@ pub(in crate::net) struct Guest {
 }
 
 /// A node's session with one peer over one channel.
+#[derive(Default)]
 pub(in crate::net) struct Session {
     /// Each attempt has a number of its own.
     pub number: u64,
+    /// The place to which the name led when this attempt resolved it.
+    pub door: Door,
     pub state: State,
     pub failures: u32,
     /// Whether the last attempt that ended had been welcomed. If the next one finds no process, the peer is gone.
     pub was_up: bool,
 }
 
+#[derive(Default)]
 pub(in crate::net) enum State {
     /// Nothing was sent yet, or not for a while.
+    #[default]
     Idle,
     Calling {
         until: u64,
@@ -146,6 +154,7 @@ impl Endpoint {
             events,
             incarnations: LastIncarnations::default(),
             stamp: Stamp::default(),
+            failures: Failures::default(),
             rng,
             sessions: BTreeMap::new(),
             called: BTreeMap::new(),
