@@ -77,7 +77,8 @@ fn a_frozen_node_is_the_only_one_in_a_route() {
     let report = must_hold_recorded(knobs, plan.with(secs(14), Pause { node: Target::Leader(1), lasts: secs(12) }));
     let history = &report.recorded.as_ref().expect("it was recorded").history;
     let writes = operations(history).expect("clients write a sound history").into_iter().filter(|write| {
-        let is_late = (secs(20)..secs(26)).contains(&Duration::from_nanos(write.invoke_time));
+        // The frozen node answers its waiting requests when it wakes up.
+        let is_late = write.return_time.is_some_and(|at| (secs(20)..secs(25)).contains(&Duration::from_nanos(at)));
         is_late && write.f == Function::Set && write.outcome == Outcome::Done
     });
     let nodes: BTreeSet<_> = writes.map(|write| write.node).collect();
