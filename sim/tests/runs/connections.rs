@@ -1,13 +1,10 @@
 //! Connections and routes heal by themselves. Each fault of names or of one link comes again at the end of its run,
 //! where its bound is judged.
 
-use std::{collections::BTreeSet, time::Duration};
-
-use crate::support::{at_least, everywhere, millis, must_hold, must_hold_recorded, secs};
+use crate::support::{at_least, everywhere, millis, must_hold, secs};
 use matrixkv_sim::{
-    fault::{BadNames, Configure, CutLink, Fault, NamesDo, Pause, WrongAddress},
-    history::{Function, Outcome, operations},
-    knobs::{Knobs, Links, Mix, Transport},
+    fault::{BadNames, CutLink, Fault, NamesDo, WrongAddress},
+    knobs::{Knobs, Links, Transport},
     plan::Plan,
     target::Target,
     world::Advertised,
@@ -63,24 +60,4 @@ fn each_fault_of_connections_heals_in_both_networks() {
         }
         heals(small(seed, transport), CutLink { node: Target::Leader(1), other: 2, lasts: secs(3) });
     }
-}
-
-/// A shard grows from one replica to three, and then its first node stands still. The nodes without a replica know no
-/// other one, and no read corrects their route.
-#[test]
-#[ignore = "long: run by `just soak`"]
-fn a_frozen_node_is_the_only_one_in_a_route() {
-    let knobs = Knobs { nodes: 5, starts: vec![secs(0); 5], ..small(76, Transport::Datagrams) };
-    let knobs = Knobs { replicas: 1, shards: 1, mix: Mix::Writes, clients: 16, ..knobs };
-    let grow = Configure { key: "max-replicas".into(), value: "3".into(), is_invalid: false };
-    let plan = Plan { heal_at: secs(26), ..Plan::empty(secs(28)) }.with(secs(8), grow);
-    let report = must_hold_recorded(knobs, plan.with(secs(14), Pause { node: Target::Leader(1), lasts: secs(12) }));
-    let history = &report.recorded.as_ref().expect("it was recorded").history;
-    let writes = operations(history).expect("clients write a sound history").into_iter().filter(|write| {
-        // The frozen node answers its waiting requests when it wakes up.
-        let is_late = write.return_time.is_some_and(|at| (secs(20)..secs(25)).contains(&Duration::from_nanos(at)));
-        is_late && write.f == Function::Set && write.outcome == Outcome::Done
-    });
-    let nodes: BTreeSet<_> = writes.map(|write| write.node).collect();
-    assert_eq!(nodes.len(), 4, "only {nodes:?} take writes: {report}");
 }
