@@ -9,6 +9,7 @@
 mod codec;
 mod data;
 mod edit;
+mod forward;
 mod health;
 mod prophet;
 mod snapshot;
@@ -24,6 +25,7 @@ pub use data::{
 };
 pub use edit::number;
 pub use health::{Checkup, Health, Oversight, Problem, Severity, StoreCheckup};
+pub use forward::{Forward, Forwarded};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MemberInfo, MembershipAsk, OperatorInfo, ProphetReply,
     ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders,
@@ -168,6 +170,27 @@ pub enum Request {
     NewVersion,
     /// To any node: its state at this moment. Since [`crate::types::ClusterVersion::REPORTS`].
     Checkup,
+    /// To a store or a member of Prophet: whether it answers. Since `ClusterVersion::REPORTS`, as are the next two.
+    Ping,
+    /// To a store: send this on, and the answer back.
+    Forward(Box<Forward>),
+    /// To Prophet's leader, from a store that forwards the request of another node.
+    ProphetFor {
+        /// That node.
+        node: NodeToken,
+        /// Its request.
+        request: ProphetRequest,
+    },
+}
+
+impl From<Forwarded> for Request {
+    fn from(request: Forwarded) -> Request {
+        match request {
+            Forwarded::Ping => Request::Ping,
+            Forwarded::Data(request) => Request::Data(request),
+            Forwarded::Prophet(request) => Request::Prophet(request),
+        }
+    }
 }
 
 /// A response.
@@ -192,4 +215,10 @@ pub enum Response {
     GivenUp,
     /// To [`Request::Checkup`].
     Checkup(Box<Checkup>),
+    /// To [`Request::Ping`].
+    Pong,
+    /// To [`Request::Forward`]: the request was not sent on, so it did not happen.
+    NotForwarded,
+    /// To [`Request::Forward`]: the request was sent on and got no answer, so it may have happened.
+    Unanswered,
 }

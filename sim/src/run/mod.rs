@@ -9,6 +9,7 @@ mod course;
 mod diagnosis;
 mod drive;
 mod early;
+mod healing;
 mod last_faults;
 mod liveness;
 pub(crate) mod panic;

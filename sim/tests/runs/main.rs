@@ -7,6 +7,7 @@
 mod backups;
 mod bugs;
 mod causes;
+mod connections;
 mod crashes;
 mod explorer;
 mod links;

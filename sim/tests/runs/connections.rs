@@ -1,0 +1,63 @@
+//! Connections and routes heal by themselves. Each fault of names or of one link comes again at the end of its run,
+//! where its bound is judged.
+
+use crate::support::{at_least, everywhere, millis, must_hold, secs};
+use matrixkv_sim::{
+    fault::{BadNames, CutLink, Fault, NamesDo, WrongAddress},
+    knobs::{Knobs, Links, Transport},
+    plan::Plan,
+    target::Target,
+    world::Advertised,
+};
+
+/// Three nodes, each with a replica of each shard, and few requests.
+fn small(seed: u64, transport: Transport) -> Knobs {
+    let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], replicas: 3, zones: 0, shards: 3, ..everywhere(seed) };
+    Knobs { clients: 2, think_max: millis(500), tick: millis(100), heartbeat_ticks: 3, transport, ..knobs }
+}
+
+fn heals(knobs: Knobs, fault: impl Into<Fault>) {
+    let report = must_hold(knobs, Plan::empty(secs(12)).with(secs(6), fault));
+    at_least(&report, "faults of connections that healed in time", 1);
+}
+
+fn names(kind: NamesDo) -> BadNames {
+    BadNames { kind, nodes: vec![0, 1, 2], lasts: secs(2) }
+}
+
+/// All nodes restart with each other's addresses, and the names follow two seconds later. Seen to fail with the planted
+/// bug `keep-wrong-peer`.
+#[test]
+pub fn names_lead_to_the_wrong_nodes() {
+    heals(small(70, Transport::Streams), names(NamesDo::Swap));
+    heals(small(71, Transport::Datagrams), names(NamesDo::Swap));
+}
+
+/// Each look-up takes longer than a connect may. Seen to fail with the planted bug `wait-for-slow-name`.
+#[test]
+pub fn the_first_name_server_is_dead() {
+    heals(small(72, Transport::Streams), names(NamesDo::Slow));
+}
+
+/// A node is cut off from Prophet's leader, and each envelope may arrive twice. Seen to fail with the planted bug
+/// `never-forward`.
+#[test]
+pub fn one_link_is_cut() {
+    let knobs = small(73, Transport::Datagrams);
+    let knobs = Knobs { links: Links { duplicate: 0.3, ..knobs.links }, ..knobs };
+    heals(knobs, CutLink { node: Target::ProphetLeader, other: 1, lasts: secs(3) });
+}
+
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn each_fault_of_connections_heals_in_both_networks() {
+    for (seed, transport) in [(74, Transport::Streams), (75, Transport::Datagrams)] {
+        for kind in [NamesDo::Lag, NamesDo::Fail, NamesDo::Slow] {
+            heals(small(seed, transport), names(kind));
+        }
+        for address in [Advertised::Raft, Advertised::Client] {
+            heals(small(seed, transport), WrongAddress { node: Target::Node(1), address, lasts: secs(3) });
+        }
+        heals(small(seed, transport), CutLink { node: Target::Leader(1), other: 2, lasts: secs(3) });
+    }
+}
