@@ -19,7 +19,7 @@ pub use discovery::Discovery;
 pub use program::{Client, KEY_PATH, Page, key_path};
 pub(crate) use program::{Row, Scanned};
 pub use prophet::ProphetClient;
-pub use router::{Answer, Check, ClusterStatus, Failure, Router};
+pub use router::{Answer, Check, ClusterStatus, Failure, Fate, Preview, Router};
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
 

@@ -1,7 +1,9 @@
 //! Sends each request to its shard's leader, or a read to a voter on this node. Learns routes from the answers.
 
+mod census;
 mod cluster;
 mod health;
+mod preview;
 mod ready;
 mod recover;
 mod rotation;
@@ -16,6 +18,7 @@ use std::{
 use bytes::Bytes;
 
 pub use cluster::ClusterStatus;
+pub use preview::{Fate, Preview};
 pub use ready::Check;
 use rotation::Rotation;
 use slow::{Tries, Unlogged};

@@ -86,6 +86,11 @@ impl<E: Env> Rpc<E> {
         Rpc { env, network, own_address, local, pending: Arc::default(), next: Arc::new(AtomicU64::new(1)) }
     }
 
+    /// The node's own client address.
+    pub fn own_address(&self) -> &str {
+        &self.own_address
+    }
+
     /// Whether this is the node's own client address.
     pub fn is_own(&self, address: &str) -> bool {
         address == self.own_address

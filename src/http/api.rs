@@ -15,6 +15,7 @@ use super::{
     bodies::{hold, read_body},
     console, export, kv, operate,
     parse::{self, ApiError},
+    recovery,
     routing::{is_served, routes, unknown_path, wrong_method},
     serve::Handler,
     settings, users,
@@ -110,6 +111,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/export": GET export::export::<E>;
         "/split": POST operate::split::<E>;
         "/explain": GET operate::explain::<E>;
+        "/recovery": GET recovery::preview::<E>;
         "/shards": GET shards::<E>;
         "/status": GET status::<E>;
         "/stores": GET stores::<E>;

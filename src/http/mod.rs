@@ -15,6 +15,7 @@ pub mod export;
 pub mod kv;
 mod operate;
 mod parse;
+mod recovery;
 mod routing;
 pub mod rows;
 mod serve;

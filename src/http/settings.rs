@@ -54,6 +54,8 @@ pub(super) async fn set<E: Env>(Authorized(front): Authorized<E>, body: Body) ->
     front.audit(&format!("set {key} to {value}"));
     match front.router.ask_prophet_for(ProphetRequest::SetSetting { key: key.clone(), value }).await {
         Ok(ProphetReply::Accepted) => {
+            // This node keeps the change for a recovery of Prophet.
+            front.access.stale.notify_one();
             let name = key.rsplit('.').next().unwrap_or_default();
             probe_each!(true, "POST /config sets", name, names());
             json(StatusCode::OK, &Done::default())

@@ -169,7 +169,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Prophet(_) => Response::Prophet(ProphetReply::Later(why.into())),
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
-            Request::LastVersion | Request::NewVersion => return,
+            Request::LastVersion | Request::NewVersion | Request::Inventory => return,
         };
         self.parts.network.reply(via, Body::Response { call, response });
     }
@@ -190,6 +190,9 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Routes) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
+            }
+            (Channel::Client, Request::Inventory) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
             }
             (Channel::Client, Request::LastVersion) => {
                 let response = match self.is_gone(sender.identity.node) {
@@ -241,10 +244,15 @@ impl<E: Env> Dispatcher<E> {
         Response::Routes { routes, stores }
     }
 
+    fn inventory(&self) -> Response {
+        Response::Inventory(Box::new(self.parts.router.inventory(self.parts.policy())))
+    }
+
     fn local(&self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Routes => drop(reply.send(self.routes())),
+            Request::Inventory => drop(reply.send(self.inventory())),
             Request::Prophet(_) | Request::Join(_) => unreachable!("requests for Prophet go to Prophet's addresses"),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }

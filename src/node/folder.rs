@@ -13,12 +13,13 @@ use crate::{
     planted::{Bug, planted},
     store,
     types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
-    wire::{decode, encode},
+    wire::{Policy, decode, encode},
 };
 
 const RECORD: &[u8] = b"node";
 const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
+const POLICY: &[u8] = b"policy";
 
 pub(super) const STORE_FILE: &str = "store.redb";
 pub(super) const PROPHET_FILE: &str = "prophet.redb";
@@ -67,6 +68,7 @@ pub(super) struct Folder {
     pub prophet: Option<Engine>,
     pub record: Record,
     pub address_book: AddressBook,
+    pub policy: Option<Policy>,
     users: Option<Vec<User>>,
 }
 
@@ -84,14 +86,14 @@ impl Folder {
             true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
             false => None,
         };
-        let (record, address_book, users) = read(&engine)?;
+        let (record, address_book, users, policy) = read(&engine)?;
         let mut record = admit(env, config, build, record)?;
         let found = prophet.as_ref().map_or(0, Engine::found);
         let is_member = matches!(record.membership, Membership::Member(_));
         let of_prophet = if is_member { found } else { found.max(record.prophet_batches) };
         record.versions.push(FolderVersion { incarnation: record.incarnation, batch: engine.found() + of_prophet });
         record.versions.drain(..record.versions.len().saturating_sub(VERSIONS_MAX));
-        let mut folder = Folder { engine, prophet, record, address_book, users };
+        let mut folder = Folder { engine, prophet, record, address_book, policy, users };
         folder.save(env).await?;
         Ok(folder)
     }
@@ -176,9 +178,18 @@ pub(super) async fn save_users<E: Env>(env: &E, engine: &Engine, users: &[User])
     put(env, engine, USERS, encode(&users)).await
 }
 
+/// Makes the policy durable, and its users in the same batch.
+pub(super) async fn save_policy<E: Env>(env: &E, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
+    put_all(env, engine, vec![(POLICY, encode(policy)), (USERS, encode(&policy.users))]).await
+}
+
 async fn put<E: Env>(env: &E, engine: &Engine, key: &[u8], value: Vec<u8>) -> Result<(), EngineError> {
+    put_all(env, engine, vec![(key, value)]).await
+}
+
+async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
-    batch.put(Table::Meta, key.to_vec(), value.into());
+    rows.into_iter().for_each(|(key, value)| batch.put(Table::Meta, key.to_vec(), value.into()));
     let engine = engine.clone();
     env.disk().offload(move || engine.commit(batch)).await
 }
@@ -197,7 +208,7 @@ fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
     })
 }
 
-type Known = (Option<Record>, AddressBook, Option<Vec<User>>);
+type Known = (Option<Record>, AddressBook, Option<Vec<User>>, Option<Policy>);
 
 fn read(engine: &Engine) -> Result<Known, EngineError> {
     let view = engine.view();
@@ -205,7 +216,8 @@ fn read(engine: &Engine) -> Result<Known, EngineError> {
     // Losing the address book costs time only.
     let address_book = view.get(Table::Meta, ADDRESS_BOOK)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
     let users = view.get(Table::Meta, USERS)?.map(|row| decode(&row)).transpose()?;
-    Ok((record, address_book, users))
+    let policy = view.get(Table::Meta, POLICY)?.map(|row| decode(&row)).transpose()?;
+    Ok((record, address_book, users, policy))
 }
 
 /// The record for this start, if the folder fits the configuration.

@@ -4,19 +4,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{
-    NodeError, ballast,
-    folder::{save_address_book, save_users},
-    parts::Parts,
-    prophet::check_cluster,
-};
+use super::{NodeError, ballast, folder::save_address_book, parts::Parts, prophet::check_cluster, users};
 use crate::{
     config::ClusterSettings,
-    env::{Channel, Disk, Env, Space, within},
+    env::{Channel, Disk, Env, Space},
     planted::{Bug, planted},
-    probe::probe,
     store::{self, StoreStats},
-    types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId, User},
+    types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
     wire::{MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState},
 };
 
@@ -27,8 +21,6 @@ const UNREGISTERED_MAX: Duration = Duration::from_secs(10);
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 /// The interval at which free disk space is measured.
 const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which Prophet is asked whether the users have changed.
-const USERS_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which the address book is written if it has changed.
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
 
@@ -62,11 +54,11 @@ impl<E: Env> HeartbeatClient<E> {
                     check_cluster(self.parts.folder.lock().await.record.cluster, cluster)?;
                     // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
                     self.parts.identity.set_cluster(cluster);
-                    while !self.learn_users(version).await? {
-                        self.parts.env.sleep(REGISTER_PAUSE).await;
+                    // Without them it registers again, since a member that goes on alone may lack the registration.
+                    if users::learn(&self.parts, version).await? {
+                        self.registered(cluster, store, version).await?;
+                        return Ok((cluster, store));
                     }
-                    self.registered(cluster, store, version).await?;
-                    return Ok((cluster, store));
                 }
                 Ok(ProphetReply::Refused(why)) => return Err(NodeError::Identity(format!("Prophet refuses: {why}"))),
                 Ok(other) => tracing::warn!(?other, "Prophet sent a reply of an unexpected type"),
@@ -146,6 +138,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.warn_of_settings(&orders.settings, &mut warned);
                     self.parts.address_book.lock().expect("no holder panics").follow(&orders);
                     self.learn_version(orders.version).await?;
+                    self.parts.check_policy(&orders);
                     self.raise_folder(orders.folder).await?;
                     self.parts.inboxes.to_store(store::Input::StoreOrders(orders));
                 }
@@ -169,42 +162,6 @@ impl<E: Env> HeartbeatClient<E> {
             save_address_book(&self.parts.env, &self.parts.engine, &known).await?;
         }
         Ok(())
-    }
-
-    /// Gets the users of a cluster of this version, if there may be some. False if Prophet does not answer. No request
-    /// is served by a list that a restart would forget.
-    async fn learn_users(&self, version: ClusterVersion) -> Result<bool, NodeError> {
-        let known = self.parts.access.users().map(|users| User::hash_all(&users));
-        if version < ClusterVersion::USERS {
-            if known.is_none() {
-                self.parts.access.learn(Vec::new());
-            }
-            return Ok(true);
-        }
-        match self.parts.prophet.ask(ProphetRequest::Users { known }).await {
-            Ok(ProphetReply::Users(Some(users))) => {
-                probe!(known.is_some(), "a node learns that the users have changed");
-                save_users(&self.parts.env, &self.parts.engine, &users).await?;
-                self.parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
-                self.parts.access.learn(users);
-                Ok(true)
-            }
-            Ok(ProphetReply::Users(None)) => Ok(true),
-            _ => Ok(false),
-        }
-    }
-
-    /// Asks for the users again and again.
-    pub async fn keep_users(self) -> Result<(), NodeError> {
-        // A node of an older cluster knows without asking that there are none.
-        if let Some(users) = self.parts.access.users() {
-            save_users(&self.parts.env, &self.parts.engine, &users).await?;
-        }
-        loop {
-            let version = self.parts.address_book.lock().expect("no holder panics").version;
-            self.learn_users(version).await?;
-            within(&self.parts.env, USERS_INTERVAL, self.parts.access.stale.notified()).await;
-        }
     }
 
     /// Writes a new version into the data folder. Its next heartbeat reports it to Prophet.

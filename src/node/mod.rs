@@ -22,6 +22,7 @@ mod prophet;
 mod start;
 mod store;
 mod tickets;
+mod users;
 mod versions;
 mod watchdog;
 

@@ -23,6 +23,7 @@ use crate::{
     front::Access,
     metrics::Metrics,
     types::ClusterVersion,
+    wire::{Policy, StoreOrders},
 };
 
 /// The parts that the tasks of a node share.
@@ -40,6 +41,8 @@ pub(super) struct Parts<E: Env> {
     pub router: Router<E>,
     pub address_book: Arc<Mutex<AddressBook>>,
     pub access: Arc<Access>,
+    /// The decisions of administrators, as Prophet sent them last.
+    pub policy: Mutex<Option<Policy>>,
     pub versions: LastVersions,
     /// Raised when the data folder is known to be no old copy.
     pub may_start: Signal,
@@ -80,6 +83,20 @@ impl<E: Env> Parts<E> {
         let task = watch.clone().watch(self.env.clone(), self.config.limits.disk_stall_max);
         self.env.spawn_apart(name, self.or_end(task));
         watch
+    }
+
+    /// The decisions of administrators, if this node has them.
+    pub fn policy(&self) -> Option<Policy> {
+        self.policy.lock().expect("no holder panics").clone()
+    }
+
+    /// Asks for the policy at once if the answer to a heartbeat shows that it has changed.
+    pub fn check_policy(&self, orders: &StoreOrders) {
+        let policy = self.policy.lock().expect("no holder panics");
+        let is_current = policy.as_ref().is_some_and(|policy| policy.settings == *orders.settings);
+        if orders.version >= ClusterVersion::REPORTS && !is_current {
+            self.access.stale.notify_one();
+        }
     }
 
     /// The settings of the cluster as this node heard them last. Without any it splits no shard.

@@ -88,6 +88,7 @@ impl<E: Env> Node<E> {
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
         let parts = Arc::new(Parts {
             access: Arc::new(Access::new(&config.security, folder.known_users())),
+            policy: Mutex::new(folder.policy.clone()),
             versions: LastVersions::new(folder.address_book.versions.clone()),
             may_start: asked.signal(),
             engine: folder.engine.clone(),

@@ -13,6 +13,7 @@ use super::{
     folder::STORE_FILE,
     heartbeat::HeartbeatClient,
     parts::Parts,
+    users,
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -47,7 +48,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     parts.env.spawn("shard heartbeats", client.clone().send_shard_heartbeats(heartbeat_inbox));
     parts.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
     parts.spawn("watch disk space", client.clone().watch_disk_space());
-    parts.spawn("users", client.clone().keep_users());
+    parts.spawn("users", users::keep(parts.clone()));
     parts.spawn("keep house", client.keep_house());
     let setup = DriverSetup {
         tick_interval: parts.config.raft.tick_interval,

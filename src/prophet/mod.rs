@@ -25,6 +25,7 @@ mod members;
 mod meta;
 pub mod operator;
 mod places;
+mod policy;
 mod recovery;
 mod removal;
 mod requests;
@@ -50,7 +51,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome, Outgoing},
-    types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
+    types::{ClusterId, ClusterVersion, Fact, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
     wire::{JoinReply, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
 };
 
@@ -65,6 +66,7 @@ const SCHEDULE_EVERY: Duration = Duration::from_millis(100);
 enum Waiting {
     Register(Ticket),
     Unknown(Ticket, NodeToken, StoreHeartbeat),
+    Question(Ticket, policy::Question),
     Join(Ticket, MemberInfo),
     Ids,
     Admin(Ticket),
@@ -102,6 +104,7 @@ pub struct Prophet {
     led: bool,
     /// Whether this member is to go on without the others.
     survivor: Option<survivor::Survivor>,
+    callers: survivor::Callers,
     ended: Option<Ended>,
     next_ready: ProphetReady,
     turned: bool,
@@ -158,6 +161,7 @@ impl Prophet {
             searches: BTreeMap::new(),
             led: false,
             survivor: None,
+            callers: survivor::Callers::new(now),
             ended: None,
             next_ready: ProphetReady::default(),
             turned: false,
@@ -311,6 +315,7 @@ impl Prophet {
         out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
         out.facts.extend(ready.facts);
+        out.facts.append(&mut self.next_ready.facts);
         out.facts.extend(self.view.operators.take_ended());
         self.notice_leadership();
         Ok(out)
@@ -337,10 +342,14 @@ impl Prophet {
     fn answer(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
         let waiting = self.waiting.remove(&token)?;
         match waiting {
-            Waiting::NoRequest | Waiting::Unknown(..) => None,
+            Waiting::NoRequest | Waiting::Unknown(..) | Waiting::Question(..) => None,
             Waiting::Admin(ticket) => {
                 let reply = match outcome {
-                    Outcome::Applied(Reply::Done) => ProphetReply::Accepted,
+                    Outcome::Applied(Reply::Done) => {
+                        let stamp = self.meta()?.next_id();
+                        self.next_ready.facts.push(Fact::PolicyDecided { stamp });
+                        ProphetReply::Accepted
+                    }
                     Outcome::Applied(Reply::Refused(why)) => ProphetReply::Refused(why),
                     Outcome::Applied(_) => ProphetReply::Refused("the store's state has changed meanwhile".into()),
                     Outcome::Refused(why) => ProphetReply::Later(why.to_string()),
@@ -372,12 +381,18 @@ impl Prophet {
 
     /// A majority confirmed this leader, so the request that waited for it is answered.
     fn confirmed(&mut self, token: u64) -> Option<Send> {
-        let Waiting::Unknown(ticket, node, heartbeat) = self.waiting.remove(&token)? else { return None };
-        Some(Send::Reply { ticket, reply: self.judge_unknown(node, heartbeat) })
+        let (ticket, reply) = match self.waiting.remove(&token)? {
+            Waiting::Unknown(ticket, node, heartbeat) => (ticket, self.judge_unknown(node, heartbeat)),
+            Waiting::Question(ticket, question) => (ticket, self.answer_question(question)),
+            _ => return None,
+        };
+        Some(Send::Reply { ticket, reply })
     }
 
     fn not_confirmed(&mut self, token: u64) -> Option<Send> {
-        let Waiting::Unknown(ticket, ..) = self.waiting.remove(&token)? else { return None };
+        let (Waiting::Unknown(ticket, ..) | Waiting::Question(ticket, _)) = self.waiting.remove(&token)? else {
+            return None;
+        };
         Some(Send::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc()) })
     }
 

@@ -5,8 +5,7 @@ use crate::{
     config::ClusterSettings,
     planted::{Bug, planted},
     probe::probe,
-    raft::Status,
-    types::{ClusterVersion, Epoch, Fact, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User},
+    types::{ClusterVersion, Epoch, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
         Decision, MembershipAsk, ProphetReply, ProphetRequest, Removal, ShardHeartbeat, ShardOrder, StoreHeartbeat,
         StoreInfo, StoreOrders, StoreState,
@@ -16,15 +15,20 @@ use crate::{
 /// Ids for at most this many replicas in one request: far more than `max-replicas` allows.
 const SPLIT_REPLICAS_MAX: u32 = 64;
 /// Stores in use. Any node may register, and Prophet sends all stores to each of them.
-const STORES_MAX: usize = 1024;
+pub(super) const STORES_MAX: usize = 1024;
 
 impl Prophet {
     pub(super) fn request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
         let reply = match request {
             ProphetRequest::LogEnd => Some(self.log_end()),
-            ProphetRequest::GoOnAlone(lost) => self.go_on_alone(ticket, &lost),
+            ProphetRequest::GoOnAlone(lost) => self.go_on_alone(ticket, &lost, None),
+            ProphetRequest::CatchUpAndGoOn { lost, knowledge } => self.go_on_alone(ticket, &lost, Some(knowledge)),
+            ProphetRequest::Knowledge => Some(self.knowledge()),
             request if self.group.leads() && self.meta().is_some() => self.serve(ticket, node, request),
-            _ => Some(ProphetReply::NotLeader(self.leader_rpc())),
+            request => {
+                self.note_caller(node, request);
+                Some(ProphetReply::NotLeader(self.leader_rpc()))
+            }
         };
         self.next_ready.send_before_commit.extend(reply.map(|reply| Send::Reply { ticket, reply }));
     }
@@ -46,7 +50,9 @@ impl Prophet {
             ProphetRequest::Cluster => self.cluster(),
             ProphetRequest::SplitIds { shard, replicas } => self.split_ids(shard, replicas),
             ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed(node, &asks)),
-            ProphetRequest::Settings => ProphetReply::Settings(self.settings()),
+            ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
+                return self.ask_for_policy(ticket, node, &request);
+            }
             ProphetRequest::Operators => {
                 let (running, recent) = self.view.operators.describe(self.now);
                 let decisions = self.view.decisions.iter();
@@ -59,29 +65,14 @@ impl Prophet {
                 Ok(lines) => ProphetReply::Explained(lines),
                 Err(why) => ProphetReply::Refused(why),
             },
-            // A removed user must not come back with a list that is not complete.
-            ProphetRequest::Users { .. } if !self.group.has_applied_own_term() => {
-                probe!("a new leader of Prophet is asked for the users before it has applied its log");
-                ProphetReply::Later("Prophet's leader is new".into())
-            }
-            ProphetRequest::Users { known } => ProphetReply::Users(self.users_unless(known)),
             ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
             ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
             ProphetRequest::Health => ProphetReply::Health(self.health()),
-            ProphetRequest::LogEnd | ProphetRequest::GoOnAlone(_) => unreachable!("any member answers these"),
+            ProphetRequest::LogEnd
+            | ProphetRequest::GoOnAlone(_)
+            | ProphetRequest::CatchUpAndGoOn { .. }
+            | ProphetRequest::Knowledge => unreachable!("any member answers these"),
         })
-    }
-
-    /// The users, unless their hash is `known`.
-    fn users_unless(&mut self, known: Option<u64>) -> Option<Vec<User>> {
-        let users = self.group.machine().expect("checked by request").users();
-        let hash = User::hash_all(users);
-        if known == Some(hash) {
-            return None;
-        }
-        let Status { term, applied, .. } = self.group.status();
-        self.next_ready.facts.push(Fact::UsersSent { term, applied, hash });
-        Some(users.to_vec())
     }
 
     /// `None` if the answer follows when the change is decided.
@@ -147,7 +138,11 @@ impl Prophet {
     pub(super) fn judge_unknown(&mut self, node: NodeToken, heartbeat: StoreHeartbeat) -> ProphetReply {
         match self.knows(node, &heartbeat.info) {
             Some(known) => self.hear(known, heartbeat),
-            None => ProphetReply::Refused(format!("{} is not a store of this data folder", heartbeat.info.id)),
+            None => ProphetReply::Refused(format!(
+                "{} is not a store of this data folder, or no node knew it when Prophet was recovered. `matrixkv inspect` \
+                 reads out its rows, and with an empty data folder the node returns as a new store",
+                heartbeat.info.id
+            )),
         }
     }
 
@@ -274,7 +269,8 @@ impl Prophet {
                 let epoch = Epoch { conf_ver: 1 << 40, version: 1 << 40 };
                 return planted(Bug::ObeyUnknown).then_some(Removal { shard, replica, epoch });
             };
-            let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
+            let is_removed =
+                known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver && !self.may_be_lost(known);
             probe!(is_removed, "a replica learns of its removal from Prophet");
             is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
         };

@@ -45,7 +45,9 @@ use crate::{
     engine::{EngineError, Table, View},
     raft::{Group, GroupRow},
     shard::{Command, KvMachine},
-    types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
+    types::{
+        ClusterVersion, Fact, Incarnation, Instant, KeyRange, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId,
+    },
     wire::Recovery,
 };
 
@@ -68,6 +70,8 @@ pub struct Store {
     recoveries: BTreeMap<ShardId, Recovery>,
     /// Shards that have lost their majority, and that Prophet seeks data of.
     sought: Vec<ShardId>,
+    /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
+    living: BTreeMap<ShardId, (KeyRange, Instant)>,
     /// Orders for replicas, which the next turn writes.
     creations: Vec<lifecycle::PendingCreation>,
     early_messages: early::EarlyMessages,
@@ -119,6 +123,7 @@ impl Store {
             lifetimes: lifetimes::Lifetimes::default(),
             recoveries: BTreeMap::new(),
             sought: Vec::new(),
+            living: BTreeMap::new(),
             creations: Vec::new(),
             early_messages: early::EarlyMessages::default(),
             dirty: BTreeSet::new(),

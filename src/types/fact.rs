@@ -277,6 +277,16 @@ pub enum Fact {
         /// The hash of the list.
         hash: u64,
     },
+    /// Prophet acknowledges a command of an administrator.
+    PolicyDecided {
+        /// Each policy with this stamp or a higher one has it.
+        stamp: u64,
+    },
+    /// A node has a policy on its disk.
+    PolicyKnown {
+        /// Its stamp.
+        stamp: u64,
+    },
 }
 
 /// The change of a key's row.

@@ -3,6 +3,7 @@
 mod epoch;
 mod fact;
 mod id;
+mod layout;
 mod range;
 mod rng;
 mod shard;
@@ -13,6 +14,7 @@ mod version;
 pub use epoch::Epoch;
 pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
 pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
+pub use layout::{Layout, newest};
 pub use range::{KeyRange, brief};
 pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};

@@ -52,6 +52,11 @@ impl KeyRange {
         self.overlaps(other).then(|| KeyRange { start: start.to_vec(), end: end.to_vec() })
     }
 
+    /// Whether all keys of `inner` are in this range.
+    pub fn covers(&self, inner: &KeyRange) -> bool {
+        self.start <= inner.start && (self.end.is_empty() || !inner.end.is_empty() && inner.end <= self.end)
+    }
+
     /// The parts of this range that are in none of `held`, ascending. Ranges in `held` may overlap.
     pub fn without(&self, mut held: Vec<KeyRange>) -> Vec<KeyRange> {
         held.retain(|range| range.overlaps(self));

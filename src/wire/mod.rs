@@ -10,6 +10,8 @@ mod codec;
 mod data;
 mod edit;
 mod health;
+mod knowledge;
+mod nodes;
 mod prophet;
 mod snapshot;
 mod sound;
@@ -24,10 +26,11 @@ pub use data::{
 };
 pub use edit::number;
 pub use health::{Health, Problem, Severity};
+pub use knowledge::{Inventory, Knowledge, Policy};
+pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MemberInfo, MembershipAsk, OperatorInfo, ProphetReply,
-    ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders,
-    StoreState,
+    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorInfo, ProphetReply,
+    ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 
@@ -166,6 +169,8 @@ pub enum Request {
     LastVersion,
     /// From a node whose folder continues that version: the receiver remembers the sender's version instead.
     NewVersion,
+    /// To a store, before a recovery: all that its node holds and knows.
+    Inventory,
 }
 
 /// A response.
@@ -188,4 +193,6 @@ pub enum Response {
     LastVersion(Option<FolderVersion>),
     /// To [`Request::LastVersion`]: an administrator gave up the sender's store, and its shards went on without it.
     GivenUp,
+    /// To [`Request::Inventory`].
+    Inventory(Box<Inventory>),
 }

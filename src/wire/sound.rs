@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Body, DataReply, DataRequest, JoinReply, Leaderless, MemberInfo, Op, ProphetReply, ProphetRequest, RaftMessage,
-    Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo,
+    Body, DataReply, DataRequest, JoinReply, Knowledge, Leaderless, MemberInfo, Op, ProphetReply, ProphetRequest,
+    RaftMessage, Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -30,7 +30,7 @@ impl Body {
                 Request::Data(DataRequest { epoch: known, op, .. }) => epoch(*known) && operation(op),
                 Request::Prophet(request) => prophet_request(request),
                 Request::Join(request) => member(&request.member),
-                Request::Routes | Request::LastVersion | Request::NewVersion => true,
+                Request::Routes | Request::LastVersion | Request::NewVersion | Request::Inventory => true,
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -38,6 +38,7 @@ impl Body {
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp => true,
+                Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },
         }
@@ -120,6 +121,15 @@ fn heartbeat(heartbeat: &ShardHeartbeat) -> bool {
     route(&heartbeat.route) && number(heartbeat.size)
 }
 
+fn knowledge(Knowledge { stores, shards, members, policy, .. }: &Knowledge) -> bool {
+    let are_stores_sound = stores.iter().all(|known| id(known.id.0) && store(known));
+    let are_members_sound = members.iter().all(known_member);
+    are_stores_sound
+        && are_members_sound
+        && shards.iter().all(shard)
+        && policy.as_ref().is_none_or(|policy| number(policy.stamp))
+}
+
 fn prophet_request(request: &ProphetRequest) -> bool {
     match request {
         ProphetRequest::Register(info) => store(info),
@@ -128,6 +138,7 @@ fn prophet_request(request: &ProphetRequest) -> bool {
             store(&heartbeat.info) && are_sound && heartbeat.leaderless.len() <= Leaderless::MAX
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
+        ProphetRequest::CatchUpAndGoOn { knowledge: known, .. } => knowledge(known),
         _ => true,
     }
 }
@@ -143,6 +154,7 @@ fn prophet_reply(reply: &ProphetReply) -> bool {
             routes.iter().all(route) && stores.iter().all(store) && members.iter().all(member)
         }
         ProphetReply::Shards { orders, .. } => orders.iter().all(order),
+        ProphetReply::Knowledge(known) => knowledge(known),
         ProphetReply::Removed(removals) => removals.iter().all(removal),
         ProphetReply::SplitIds { shard, replicas } => id(shard.0) && replicas.iter().all(|replica| id(replica.0)),
         _ => true,

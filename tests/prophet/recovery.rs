@@ -1,7 +1,7 @@
 //! Stores are given up, and shards go on without the majority of their replicas.
 
 use matrixkv::{
-    types::{Epoch, KeyRange},
+    types::{Epoch, KeyRange, ShardId},
     wire::{Leaderless, Recovery},
 };
 
@@ -112,4 +112,38 @@ fn both_halves_go_on_with_the_rows_of_a_replica_that_has_not_split() {
     let [Recovery { shard, into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     let ranges: Vec<_> = into.iter().map(|shard| &shard.range).collect();
     assert_eq!((*shard, ranges), (left.id, vec![&left.range, &right.range]));
+}
+
+/// Four stores, a shard of all keys on the first three, and the id of another shard.
+fn four_stores(prophet: &mut Member) -> (Vec<StoreId>, Shard, ShardId) {
+    let stores: Vec<_> = (1..5).map(|node| prophet.register(node * 10)).collect();
+    let created = prophet.heartbeat(stores[0], 10, 1).unwrap().create;
+    let peer = |n: usize| Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
+    let (peers, epoch) = ((0..3).map(peer).collect(), Epoch { conf_ver: 5, version: 2 });
+    (stores, Shard { id: created[0].id, range: KeyRange::all(), epoch, peers }, created[1].id)
+}
+
+/// Prophet's descriptor lacks two splits. The middle shard has a leader, and no node knows the last one.
+#[test]
+fn a_shard_goes_on_without_the_keys_that_were_split_off() {
+    let mut prophet = Member::found();
+    let (stores, unsplit, middle) = four_stores(&mut prophet);
+    let ranges = KeyRange::all().cut(&[b"m".to_vec(), b"p".to_vec()]);
+    let peers = vec![Peer { replica: ReplicaId(910), store: stores[3], role: PeerRole::Voter }];
+    let middle = Shard { id: middle, range: ranges[1].clone(), epoch: Epoch { conf_ver: 9, version: 4 }, peers };
+    prophet.shard_heartbeat(&unsplit, &[]);
+    let last = Leaderless { replica: unsplit.peers[2].replica, shard: unsplit.clone(), log_end: (7, 100) };
+    let mut ordered = Vec::new();
+    for round in 0..20 {
+        prophet.wait(10);
+        if round == 5 {
+            stores[..2].iter().for_each(|lost| assert_eq!(prophet.give_up(*lost), ProphetReply::Accepted));
+        }
+        prophet.shard_heartbeat(&middle, &[]);
+        assert_eq!(prophet.report(stores[3], 40, &[]), []);
+        ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
+    }
+    let [Recovery { into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!(into.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
+    assert!(into[0].id == unsplit.id && into[1].id > middle.id, "{into:?}");
 }

@@ -10,6 +10,10 @@ use matrixkv::types::{Fact, ShardId};
 pub struct Progress {
     groups: BTreeMap<ShardId, Newest>,
     applied: BTreeMap<(usize, ShardId), u64>,
+    /// The stamp of a policy that has every acknowledged command of an administrator.
+    decided: u64,
+    /// By node, the stamp of the policy on its disk.
+    policies: BTreeMap<usize, u64>,
 }
 
 /// The last entry that any replica of a group has applied.
@@ -37,6 +41,8 @@ impl Progress {
             Fact::Installing { shard, .. } | Fact::Destroyed { shard, .. } | Fact::Quarantined { shard, .. } => {
                 self.applied.remove(&(node, shard));
             }
+            Fact::PolicyDecided { stamp } => self.decided = self.decided.max(stamp),
+            Fact::PolicyKnown { stamp } => drop(self.policies.insert(node, stamp)),
             _ => {}
         }
     }
@@ -44,6 +50,12 @@ impl Progress {
     /// Nothing that `node` had on disk is there.
     pub fn lost_folder(&mut self, node: usize) {
         self.applied.retain(|(home, _), _| *home != node);
+        self.policies.remove(&node);
+    }
+
+    /// Whether `node` has all users, settings and drains that were acknowledged.
+    pub fn has_policy(&self, node: usize) -> bool {
+        self.policies.get(&node).is_some_and(|stamp| *stamp >= self.decided)
     }
 
     /// Whether the replica of `shard` on `node` has every change that a client may have seen.

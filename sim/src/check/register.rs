@@ -50,6 +50,14 @@ impl<T> Register<T> {
         self.0.iter().rposition(is_done).expect("the first value is done")
     }
 
+    /// The number of the last write up to `number` that was acknowledged.
+    pub fn last_done_up_to(&self, number: usize) -> usize {
+        self.0[..=number]
+            .iter()
+            .rposition(|write| matches!(write.fate, Fate::Done(_)))
+            .expect("the first value is done")
+    }
+
     /// The values, with their numbers, that a reader may see who has seen the write `least`.
     pub fn since_write(&self, least: usize) -> impl Iterator<Item = (usize, &T)> {
         let began = self.0[least].began;

@@ -1,5 +1,5 @@
-//! The times at which an answer of Prophet may be stale. Its leader answers from its own state without asking a
-//! majority, so a deposed leader lacks the decisions of the next one, and a new leader lacks those that it has not
+//! The times at which an answer of Prophet may be stale. Its leader asks a majority only before it sends users or
+//! settings, so a deposed leader lacks the decisions of the next one, and a new leader lacks those that it has not
 //! applied yet. At all other times an answer has every decision that was acknowledged.
 
 use std::{collections::BTreeMap, time::Duration};

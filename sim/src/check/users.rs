@@ -1,13 +1,10 @@
 //! Access, at its cause: the list of users by which a node judges requests never goes back, also over restarts.
 //!
 //! A list has no version, so it counts as old as the applied index of the member of Prophet that sent it.
-//!
-//! Limit: Prophet's leader does not ask a majority before it sends the list. A deposed leader that has not heard of
-//! its successor may send an old list, and that case is not judged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Fact, ShardId, User};
+use matrixkv::types::{Fact, User};
 
 use super::{Found, Invariant};
 
@@ -16,10 +13,6 @@ use super::{Found, Invariant};
 pub(super) struct Users {
     /// By the hash of a list: the applied indexes at which it was sent.
     sent: BTreeMap<u64, BTreeSet<u64>>,
-    /// The lists that a leader has sent after its successor had committed an entry.
-    sent_by_deposed: BTreeSet<u64>,
-    /// The last term in which Prophet has committed an entry.
-    term: u64,
     /// By node: the lowest index that its list can be of.
     known: BTreeMap<usize, u64>,
 }
@@ -33,11 +26,7 @@ impl Users {
     /// `node` reports `fact`.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
         match *fact {
-            Fact::Committed { shard: ShardId::METADATA, term, .. } => self.term = self.term.max(term),
-            Fact::UsersSent { term, applied, hash } => {
-                self.sent.entry(hash).or_default().insert(applied);
-                self.sent_by_deposed.extend((term < self.term).then_some(hash));
-            }
+            Fact::UsersSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
             Fact::UsersKnown { hash } => return self.learn(node, hash),
             _ => {}
         }
@@ -56,14 +45,12 @@ impl Users {
         let list =
             indexes.last().map_or("a list that was never sent".into(), |index| format!("those of index {index}"));
         let message = format!("node{node} knew the users of Prophet's index {before}, and goes back to {list}");
-        (!self.sent_by_deposed.contains(&hash)).then_some((Invariant::Access, message))
+        Some((Invariant::Access, message))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::ReplicaId;
-
     use super::*;
 
     fn learns(users: &mut Users, term: u64, applied: u64, hash: u64) -> Found {
@@ -80,14 +67,5 @@ mod tests {
         assert!(learns(&mut users, 7, 25, 2).is_some(), "a new leader has not applied its log");
         assert_eq!(learns(&mut users, 7, 40, 3), None);
         assert!(users.fact(1, &Fact::UsersKnown { hash: User::hash_all(&[]) }).is_some(), "a restart forgets them");
-    }
-
-    #[test]
-    fn the_list_of_a_deposed_leader_is_not_judged() {
-        let mut users = Users::default();
-        let (shard, replica) = (ShardId::METADATA, ReplicaId(1));
-        users.fact(0, &Fact::Committed { shard, replica, index: 20, term: 7, voters: Vec::new() });
-        assert_eq!(learns(&mut users, 7, 20, 2), None);
-        assert_eq!(learns(&mut users, 6, 10, 1), None);
     }
 }

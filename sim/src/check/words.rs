@@ -17,7 +17,10 @@ impl Known {
         match what {
             What::World(text) => Some(text.clone()),
             What::Fact(_, Fact::Decision(text)) if text.ends_with("operator done") => None,
-            What::Fact(_, Fact::Uses { .. } | Fact::UsersSent { .. }) => None,
+            What::Fact(
+                _,
+                Fact::Uses { .. } | Fact::UsersSent { .. } | Fact::PolicyDecided { .. } | Fact::PolicyKnown { .. },
+            ) => None,
             What::Fact(node, Fact::Decision(text)) => Some(format!("Prophet on node{node}: {text}")),
             What::Fact(node, fact) => self.describe_fact(fact).map(|text| format!("node{node}: {text}")),
         }

@@ -61,6 +61,7 @@ fn malformed() -> Vec<Call> {
         "/explain?store=1",
         "/explain?shard=999999999",
         "/explain?shard=%zz",
+        "/recovery?store=1",
         "/scan?limit=0",
         "/scan?start=b&end=a",
         "/scan?start-base64=*",

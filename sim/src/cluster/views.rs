@@ -115,10 +115,7 @@ impl Look<'_> {
             ("/prophet", _) => self.prophet(&view),
             ("/operators", _) => self.operators(&view),
             ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
-            ("/config", _) => {
-                let truth = self.world.truth();
-                truth.settings.judge_shown(&text, truth.known_by(self.began))
-            }
+            ("/config", _) => self.world.truth().settings.judge_shown(&text, self.began),
             ("/users", _) => self.users(&view),
             ("/metrics", _) => metrics(&text),
             ("/version", _) => demand(view["wire"] == matrixkv::wire::VERSION, "it is another version"),

@@ -66,7 +66,7 @@ impl Configure {
     }
 
     /// Sends it once, and notes what may have become of it.
-    async fn send(&self, world: &World, number: u64) -> Fate {
+    pub(super) async fn send(&self, world: &World, number: u64) -> Fate {
         let value = self.value.trim_matches('"').to_owned();
         let write = match world.truth().settings.register(&self.key) {
             Some(register) if !self.is_invalid => Some(register.begin(value, world.now())),

@@ -183,7 +183,9 @@ fn kind(fact: &Fact) -> (&'static str, u64) {
         Fact::Logged { shard, .. } | Fact::Committed { shard, .. } | Fact::Wrote { shard, .. } => ("applied", shard.0),
         Fact::ReadTaken { shard, .. } | Fact::ReadAnswered { shard, .. } => ("read", shard.0),
         Fact::Recovers { .. } => ("recovers", 0),
-        Fact::UsersSent { .. } | Fact::UsersKnown { .. } => ("users", 0),
+        Fact::UsersSent { .. } | Fact::UsersKnown { .. } | Fact::PolicyDecided { .. } | Fact::PolicyKnown { .. } => {
+            ("users", 0)
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
 
-use matrixkv::types::Fact;
+use matrixkv::types::{Fact, KeyRange};
 
 use super::World;
 use crate::{
@@ -31,6 +31,8 @@ pub struct Truth {
     pub procedure: Option<String>,
     /// Whether the loss of a majority has been prepared.
     pub has_disaster: bool,
+    /// The keys of the replicas with whose data shards have gone on.
+    pub recovered: Vec<KeyRange>,
     /// Since when the cluster is fully replicated and without faults, if it is.
     pub calm_since: Option<Duration>,
     /// Until when clients begin no request.
@@ -47,6 +49,7 @@ impl Truth {
             removed_stores: Vec::new(),
             procedure: None,
             has_disaster: false,
+            recovered: Vec::new(),
             calm_since: None,
             clients_wait_until: Duration::ZERO,
         }
@@ -84,6 +87,9 @@ impl World {
         let (now, mut truth) = (self.now(), self.truth());
         truth.rivals.fact(node, now, fact);
         truth.progress.fact(node, fact);
+        if let Fact::Recovers { range, .. } = fact {
+            truth.recovered.push(range.clone());
+        }
         if !matches!(fact, Fact::Decision(_) | Fact::HeldDown { .. }) {
             return;
         }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::{
@@ -42,6 +43,13 @@ impl Toll {
         toll
     }
 
+    /// By the body of `/recovery`.
+    fn of_preview(preview: &Value) -> Toll {
+        let with = |fate: &'static str| shards(preview).filter(move |shard| shard["fate"] == fate);
+        let gone = with("empty").map(|shard| format!("from {} to {}", shard["start"], shard["end"]));
+        Toll { replicated: with("kept").count(), outvoted: with("one-replica").count(), gone: gone.collect() }
+    }
+
     fn print_line(&self) {
         print_line!("{} shards keep a majority and lose nothing", self.replicated);
         print_line!("{} shards go on with the data of one replica, which may lack their last writes", self.outvoted);
@@ -56,6 +64,11 @@ impl Toll {
 impl<E: Env> Asker<'_, E> {
     /// Gives up the stores that `wanted` names, then waits until every shard is served.
     pub async fn recover(&self, wanted: &[String], is_sure: bool) -> End {
+        // The node asks all others for it, and so knows every store afterwards.
+        let preview = match self.preview(wanted).await {
+            Ok(preview) => preview,
+            Err(why) => return refused(&why),
+        };
         let stores = match self.get("/stores").await {
             Ok(known) => known["stores"].as_array().cloned().unwrap_or_default(),
             Err(why) => return refused(&why),
@@ -80,20 +93,15 @@ impl<E: Env> Asker<'_, E> {
         lost.iter().for_each(|store| print_line!("to be given up: {store}"));
         let gone = stores.iter().filter(|store| is_gone(store)).filter_map(|store| store["store-id"].as_u64());
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
-        let silent = |store: &&Value| {
-            store["silent"] == true && !store["store-id"].as_u64().is_some_and(|id| gone.contains(&id))
+        let printed = match preview {
+            Some(preview) => {
+                print_preview(&preview);
+                Ok(())
+            }
+            None => self.print_last_known(&stores, &gone, &names).await,
         };
-        for store in stores.iter().filter(silent) {
-            print_line!("{} does not answer either: start it first, or give it up as well", store["name"]);
-        }
-        match self.get("/shards").await {
-            Ok(known) => Toll::new(&known, &gone).print_line(),
-            Err(why) => return refused(&why),
-        }
-        match self.get("/prophet").await {
-            Ok(known) if keeps_majority(&known, &names) => {}
-            Ok(_) => print_line!("Prophet goes on with one member, which may lack its last decisions"),
-            Err(why) => return refused(&why),
+        if let Err(why) = printed {
+            return refused(&why);
         }
         if !is_sure {
             let why = "nothing is changed yet; with --yes the stores are given up for good, so make sure that their nodes \
@@ -104,6 +112,35 @@ impl<E: Env> Asker<'_, E> {
             return refused(&why);
         }
         self.wait_for(Goal::Served).await
+    }
+
+    /// The result of giving up `wanted`, by all nodes that are left. `None` in a cluster with older builds.
+    async fn preview(&self, wanted: &[String]) -> Result<Option<Value>, String> {
+        let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
+        let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
+        let (deadline, mut reported) = (self.env.now() + self.patience, String::new());
+        loop {
+            let Answer { status, body, .. } =
+                ask(self.env, self.nodes, "GET", &path, &[]).await.map_err(|error| error.to_string())?;
+            match status {
+                200 => return serde_json::from_slice(&body).map_err(|error| error.to_string()),
+                404 => return Ok(None),
+                503 if self.env.now() < deadline => report_once(reason(status, &body), &mut reported),
+                _ => return Err(reason(status, &body)),
+            }
+            self.env.sleep(PAUSE).await;
+        }
+    }
+
+    /// Prints the toll by the routes of one node, which may be old.
+    async fn print_last_known(&self, stores: &[Value], gone: &BTreeSet<u64>, names: &[String]) -> Result<(), String> {
+        let is_gone = |store: &Value| store["store-id"].as_u64().is_some_and(|id| gone.contains(&id));
+        stores.iter().filter(|store| store["silent"] == true && !is_gone(store)).for_each(print_silent);
+        Toll::new(&self.get("/shards").await?, gone).print_line();
+        if !keeps_majority(&self.get("/prophet").await?, names) {
+            print_line!("Prophet goes on with one member, which may lack its last decisions");
+        }
+        Ok(())
     }
 
     /// Waits until Prophet has decided it. If its group has lost the majority with the nodes `names`, a member that is
@@ -126,16 +163,41 @@ impl<E: Env> Asker<'_, E> {
             if self.env.now() >= deadline {
                 return Err(why);
             }
-            if why != reported {
-                eprintln!("matrixkv: {why}; trying again");
-                reported = why;
-            }
+            report_once(why, &mut reported);
             self.env.sleep(PAUSE).await;
             // Prophet's leader may have lost its majority since. Repeating a command changes nothing.
             next = 0;
         }
         lost.iter().for_each(|store| print_line!("{store} is given up"));
         Ok(())
+    }
+}
+
+fn report_once(why: String, reported: &mut String) {
+    if why != *reported {
+        eprintln!("matrixkv: {why}; trying again");
+        *reported = why;
+    }
+}
+
+fn print_silent(store: &Value) {
+    print_line!("{} does not answer either: start it first, or give it up as well", store["name"]);
+}
+
+/// Prints the body of `/recovery`.
+fn print_preview(preview: &Value) {
+    let stores = |name: &str| preview[name].as_array().into_iter().flatten();
+    let left: Vec<_> = stores("left").filter_map(|store| store["name"].as_str()).collect();
+    print_line!("the nodes that are left: {}", left.join(", "));
+    stores("silent").for_each(print_silent);
+    Toll::of_preview(preview).print_line();
+    if preview["prophet-keeps-majority"] != true {
+        print_line!(
+            "Prophet goes on with one member, and with the shards, stores, users and settings that these nodes know"
+        );
+        if preview["users"] == 0 {
+            print_line!("they know no users, so no request will need a token");
+        }
     }
 }
 

@@ -10,22 +10,7 @@ use crate::{
     wire::MemberInfo,
 };
 
-/// More ids than Prophet gives while a member is behind.
-const IDS_SKIPPED: u64 = 1 << 32;
-
 impl MetaMachine {
-    /// The other members are lost for good. They may have given ids that this one did not hear of.
-    pub(in crate::prophet) fn lose_all_but(&mut self, own: &MemberInfo, batch: &mut Batch) -> Result<(), EngineError> {
-        self.put(MEMBER, own.id.0, own, batch)?;
-        self.members.insert(own.id, own.clone());
-        let others: Vec<_> = self.members.keys().copied().filter(|id| *id != own.id).collect();
-        for id in others {
-            self.remove_member(id, batch)?;
-        }
-        self.head.next_id += IDS_SKIPPED;
-        Ok(())
-    }
-
     pub(super) fn put_member(&mut self, member: MemberInfo, batch: &mut Batch) -> Result<Reply, EngineError> {
         let is_new = !self.members.contains_key(&member.id) && !self.removed.contains_key(&member.id);
         let clashes = self.members.values().any(|known| {

@@ -8,6 +8,7 @@
 //! - a removed store stays removed, and a lost one never comes back;
 //! - the version of the cluster only grows, and all data folders in use have it;
 //! - while there are users, one of them is an administrator;
+//! - each change of users, settings or drains takes an id, so that `next_id` orders the copies that nodes have;
 //! - a command changes one setting by name, so that two changes at once do not undo each other.
 
 mod command;
@@ -15,6 +16,7 @@ mod members;
 mod rows;
 mod shards;
 mod stores;
+mod survivor;
 mod users;
 
 use std::collections::BTreeMap;
@@ -222,7 +224,10 @@ impl Machine for MetaMachine {
             Command::SetStoreState { store, state } => self.set_store_state(store, state, batch),
             Command::Recover(recovery) => self.recover(recovery, batch),
             Command::SetSetting { key, value } => match self.head.settings.set(&key, &value) {
-                Ok(()) => Ok(Reply::Done),
+                Ok(()) => {
+                    self.policy_changed();
+                    Ok(Reply::Done)
+                }
                 Err(why) => Ok(Reply::Refused(why)),
             },
             Command::RaiseVersion => {

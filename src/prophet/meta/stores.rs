@@ -43,7 +43,7 @@ impl MetaMachine {
         Ok(Reply::Store(id))
     }
 
-    fn put_store(&mut self, info: StoreInfo, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(super) fn put_store(&mut self, info: StoreInfo, batch: &mut Batch) -> Result<(), EngineError> {
         let info = StoreInfo { heard_ms_ago: None, ..info };
         self.put(STORE, info.id.0, &info, batch)?;
         self.stores.insert(info.id, info);
@@ -81,6 +81,9 @@ impl MetaMachine {
         let returns = info.state == StoreState::Lost && state != StoreState::Removed;
         if state == StoreState::Removed && holds() || by_itself || returns {
             return Ok(Reply::Void);
+        }
+        if [info.state, state].contains(&StoreState::Draining) {
+            self.policy_changed();
         }
         self.put_store(StoreInfo { state, ..info }, batch)?;
         Ok(Reply::Done)

@@ -36,7 +36,7 @@ impl MetaMachine {
         self.set_users(users, batch)
     }
 
-    fn set_users(&mut self, users: Vec<User>, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn set_users(&mut self, users: Vec<User>, batch: &mut Batch) -> Result<Reply, EngineError> {
         if users.len() > USERS_MAX {
             return Ok(Reply::Refused(format!("there are {USERS_MAX} users already")));
         }
@@ -45,6 +45,7 @@ impl MetaMachine {
         }
         self.put(USERS, 0, &users, batch)?;
         self.users = users;
+        self.policy_changed();
         Ok(Reply::Done)
     }
 }

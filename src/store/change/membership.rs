@@ -80,11 +80,17 @@ impl Store {
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // A new leader's first append may come before the split is applied here, or while the batch is written.
         let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
-        match early::kind(message) {
+        let kind = early::kind(message);
+        if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
+            self.hear_of_leader(message);
+        }
+        match kind {
             Some(MessageType::MsgAppend) if is_too_early => self.keep_early_message(message.clone()),
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
                 self.creations.push(creation);
             }
+            // Prophet plans the shard's recovery on the report that no replica is here.
+            Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) if self.sought.contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 // For the planted bug: the replica is there before the split, which can then lose its vote.
                 let is_range_free = is_range_free || planted(Bug::LoseVoteOnSplit);

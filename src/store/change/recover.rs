@@ -4,6 +4,10 @@
 //! The replica takes its whole log for committed and applies it. Then one batch destroys it, and creates a replica with
 //! a new id over its rows, the only one of its shard. The log may lack splits that the lost replicas had applied. Then
 //! the rows of one replica become several shards.
+//!
+//! Invariant: no recovery takes the keys of a shard that this store knows to have a leader.
+
+use std::collections::BTreeMap;
 
 use crate::{
     engine::{Batch, EngineError, Table},
@@ -12,9 +16,14 @@ use crate::{
     raft::Group,
     shard::{KvMachine, Sums},
     store::{Store, lifecycle::replica::State},
-    types::{Epoch, Fact, Shard, ShardId},
-    wire::{Leaderless, Recovery},
+    types::{Epoch, Fact, KeyRange, Shard, ShardId},
+    wire::{Leaderless, RaftMessage, Recovery},
 };
+
+/// A shard counts as living for this many election time-outs after a message of its leader.
+const LIVING_ELECTIONS: u32 = 2;
+/// Living shards that are remembered.
+const LIVING_MAX: usize = 1024;
 
 impl Store {
     /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
@@ -42,8 +51,28 @@ impl Store {
         leader.is_none_or(|leader| self.peers.lost.contains(&leader.store))
     }
 
+    /// A leader sends a message for a replica that this store lacks.
+    pub(in crate::store) fn hear_of_leader(&mut self, message: &RaftMessage) {
+        let (now, group) = (self.now, &self.config.group);
+        let lately = group.tick * group.election_ticks as u32 * LIVING_ELECTIONS;
+        self.living.retain(|_, (_, until)| now < *until);
+        if let Some(range) = message.range.clone().filter(|_| self.living.len() < LIVING_MAX) {
+            self.living.insert(message.shard, (range, now + lately));
+        }
+    }
+
+    /// A shard that has a leader, and keys of one that is to go on. Keys of this store's own replicas are never taken.
+    fn living_shard(&self, recovery: &Recovery) -> Option<ShardId> {
+        let is_wanted = |range: &KeyRange| recovery.into.iter().any(|target| target.range.overlaps(range));
+        self.living.iter().find(|(_, (range, until))| self.now < *until && is_wanted(range)).map(|(shard, _)| *shard)
+    }
+
     /// Prophet's order. Repeating it changes nothing.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
+        if let Some(living) = self.living_shard(&recovery) {
+            tracing::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
+            return;
+        }
         if recovery.replica.is_none() {
             return recovery.into.into_iter().for_each(|shard| self.create_first(shard));
         }
@@ -70,7 +99,7 @@ impl Store {
         let Some(machine) = group.machine() else { return false };
         let is_older = |target: &Shard| machine.shard().epoch.losses() < target.epoch.losses();
         let is_chosen = shard != recovery.shard || group.replica() == recovery.replica;
-        let target = recovery.into.iter().find(|target| target.id == shard);
+        let target = recovery.into.iter().find(|target| target.range.overlaps(&machine.shard().range));
         is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
     }
 
@@ -81,24 +110,25 @@ impl Store {
                 // Prophet chooses another replica.
                 continue;
             }
-            let is_unfinished = |shard: &Shard| match self.replicas.active(shard.id) {
+            let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
                 Some(group) => !group.has_applied_all(),
-                None => self.replicas.get(shard.id).is_some(),
+                None => self.replicas.get(shard).is_some(),
             };
-            if recovery.into.iter().any(is_unfinished) {
+            // A split in the log may have made shards that Prophet does not know.
+            let is_splitting = !self.replicas.in_state(State::Creating).is_empty();
+            if is_splitting || recovery.into.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 self.recoveries.insert(id, recovery);
                 continue;
             }
-            let (own, others): (Vec<_>, Vec<_>) = recovery
-                .into
-                .iter()
-                .cloned()
-                .partition(|target| target.id != id && self.is_source(target.id, &recovery));
-            for target in own {
-                self.replace_by_successors(target.id, vec![target], batch)?;
+            let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
+            for target in &recovery.into {
+                let holder = self.keys.shards_in(&target.range).first().copied();
+                if let Some(source) = holder.filter(|holder| self.is_source(*holder, &recovery)) {
+                    by_source.entry(source).or_default().push(target.clone());
+                }
             }
-            if self.is_source(id, &recovery) {
-                self.replace_by_successors(id, others, batch)?;
+            for (source, targets) in by_source {
+                self.replace_by_successors(source, targets, batch)?;
             }
         }
         Ok(())
@@ -117,7 +147,7 @@ impl Store {
         let mut ranges = Vec::new();
         for Shard { id, range, epoch, peers } in shards {
             // A split in the log may have taken keys away that Prophet did not know of.
-            let Some(shared) = range.shared_with(&held) else { continue };
+            let shared = range.shared_with(&held).expect("the source was found by these keys");
             let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
             let sums = match shared == held {
                 true => machine.sums(),

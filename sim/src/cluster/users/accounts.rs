@@ -1,10 +1,7 @@
 //! The users that each node may know, and what they may do by docs/security.md. An answer must fit a state of the user
 //! that the node may have, and shows that the node has left the earlier states behind for good.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::Role;
 
@@ -53,9 +50,6 @@ pub enum Verdict {
 pub struct Accounts {
     /// By user; `None` while it does not exist.
     pub users: [Register<Option<Account>>; NAMES.len()],
-    /// By user and number, the changes that every later answer of Prophet has. A deposed leader may lack the others,
-    /// and hand an older list to a node.
-    pub firm: BTreeSet<(usize, usize)>,
     /// By node and user, the last change that the node has shown.
     shown: BTreeMap<(usize, usize), usize>,
 }
@@ -93,14 +87,13 @@ impl Login {
 
 impl Accounts {
     pub fn new() -> Self {
-        Accounts { users: NAMES.map(|_| Register::new(None)), firm: BTreeSet::new(), shown: BTreeMap::new() }
+        Accounts { users: NAMES.map(|_| Register::new(None)), shown: BTreeMap::new() }
     }
 
     /// The oldest change of `user` that `node` may still go by. It has all that were acknowledged by `spread_by`.
     pub fn least(&self, node: usize, user: usize, spread_by: Duration) -> usize {
         let shown = self.shown.get(&(node, user)).copied().unwrap_or_default();
-        let firm = self.firm.range((user, 0)..=(user, shown)).next_back().map_or(0, |(_, number)| *number);
-        firm.max(self.users[user].last_done(spread_by))
+        self.users[user].last_done_up_to(shown).max(self.users[user].last_done(spread_by))
     }
 
     /// `node` has given an answer that `fits` some states of `user`. If it may have none of them, the error names
@@ -141,7 +134,6 @@ mod tests {
         for (second, account) in [(1, Some(account)), (2, None)] {
             let number = accounts.users[0].begin(account, at(second));
             accounts.users[0].end(number, Fate::Done(at(second)));
-            accounts.firm.insert((0, number));
         }
         let (login, need) = (Login { user: 0, token: "t".into(), name: None }, Need::Read(vec!["a/1"]));
         let mut fits = |node, spread_by, verdict| {

@@ -130,9 +130,6 @@ impl Users {
         let Fate::Done(now) = fate else { return };
         world.record().count("users changed", 1);
         world.record().observer.event(now, format!("node{node} acknowledges {} as {account:?}", NAMES[user]));
-        if world.truth().rivals.is_current_since(began) {
-            accounts.firm.insert((user, number));
-        }
         // The node answers when it knows the change itself, or at its deadline.
         if now - began < world.knobs().request_deadline / 2 && !world.may_have_forgotten(node) {
             let least = accounts.least(node, user, Duration::ZERO);
@@ -145,11 +142,10 @@ impl Users {
         let began = self.world.now();
         let called = Call::get("/users").to(&self.world, node).await;
         let listed = elements(&called.json()["users"]).to_vec();
-        let known_by = self.world.truth().known_by(began);
         for (name, register) in NAMES.iter().zip(&self.accounts().users).filter(|_| called.status() == Some(200)) {
             let view = |one: &Account| json!({ "name": name, "role": one.role, "read": one.read, "write": one.write });
             let shown = listed.iter().find(|user| user["name"] == *name).cloned();
-            if !register.since(known_by).any(|account| account.as_ref().map(view) == shown) {
+            if !register.since(began).any(|account| account.as_ref().map(view) == shown) {
                 self.violation(format!("{name} was changed, and node{node} answers GET /users with {called}"));
             }
         }

@@ -125,7 +125,7 @@ pub async fn try_as_stranger(cluster: impl Cluster) {
         for node in cluster.nodes_up() {
             match ask_without_token(&cluster, node).await {
                 Ok(401) => drop(closed.insert(node)),
-                // With their folders most members of Prophet may have lost the user.
+                // An old copy of a folder may lack the user, and so does a second cluster.
                 Ok(200) if closed.contains(&node) && !cluster.lost_a_folder() => {
                     let message = format!("node{node} serves a request without a token, and had refused one before");
                     cluster.record().violation(Invariant::Access, cluster.now(), message);

@@ -5,12 +5,16 @@
 //! has seen may be lost, and all checks of the history hold throughout. Writes that may be lost go to the *witness*, a
 //! shard of the fault's own keys.
 
+mod absence;
+mod preview;
+
 use std::time::Duration;
 
 use matrixkv::types::{Rng, Shard, ShardId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use self::{absence::AWAY, preview::Preview};
 use super::{
     Drawn, FaultType, Injected, Site,
     admin::store_of,
@@ -63,6 +67,8 @@ pub enum Loss {
     Behind,
     /// All of them.
     All,
+    /// Most members of Prophet, after the others have missed a split, moves, a new store and changes of the policy.
+    Forgotten,
 }
 
 /// The nodes with most replicas of a shard lose their disks.
@@ -83,6 +89,8 @@ struct Disaster {
     world: World,
     /// The store of each node.
     stores: Vec<u64>,
+    /// The stores whose folders are lost.
+    lost_stores: Vec<u64>,
     /// The values of [`KEYS`].
     values: [Register<Option<String>>; 2],
     /// The witness has every write that was acknowledged by this time.
@@ -97,12 +105,13 @@ impl FaultType for LoseMajority {
     const TAKES_A_VOTER: bool = true;
 
     fn draw(_: &str, Drawn { down, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
-        let loss = pick(rng, &[Loss::Majority, Loss::Wider, Loss::Behind, Loss::Behind, Loss::All]);
+        use Loss::{All, Behind, Forgotten, Majority, Wider};
+        let loss = pick(rng, &[Majority, Wider, Behind, Behind, All, Forgotten, Forgotten, Forgotten]);
         LoseMajority { pick: rng.below(60) as usize, loss, down }
     }
 
     fn lasts(&self) -> Duration {
-        LASTS * 2 + self.down
+        LASTS * 2 + self.down + if self.loss == Loss::Forgotten { LASTS + AWAY * 2 } else { Duration::ZERO }
     }
 
     fn words(&self) -> String {
@@ -111,6 +120,7 @@ impl FaultType for LoseMajority {
             Loss::Wider => "most replicas of a shard, and one more node",
             Loss::Behind => "most replicas of a shard, of which another one is behind",
             Loss::All => "all replicas of a shard",
+            Loss::Forgotten => "most members of Prophet, of which the others are behind",
         };
         words.into()
     }
@@ -122,6 +132,20 @@ impl FaultType for LoseMajority {
             return Injected::Skipped;
         }
         let mut disaster = Disaster::prepare(world).await;
+        let down = self.down;
+        if self.loss == Loss::Forgotten
+            && let Some(absence) = disaster.plan_absence(self.pick).await
+        {
+            disaster.begin_absence(&absence);
+            let (away, other) = (show::nodes(&absence.away), absence.other);
+            site.report(AWAY * 2 + down, &format!("{away} stay away from Prophet, while node{other} keeps up"));
+            Procedure::begin(world, async move |mut procedure| {
+                disaster.play_absence(&mut procedure, &absence, down).await;
+                disaster.read_witness(&procedure).await;
+                disaster.write_witness(&mut procedure).await;
+            });
+            return Injected::Yes;
+        }
         let (lost, behind) = match disaster.try_special(self).await {
             Some(special) => special,
             None => (disaster.wait_for_moment(self).await, None),
@@ -129,11 +153,12 @@ impl FaultType for LoseMajority {
         disaster.destroy(&lost);
         world.truth().clients_wait_until = Duration::ZERO;
         site.report(self.down, &format!("{} lose all that was on their disks", show::nodes(&lost)));
-        let down = self.down;
         Procedure::begin(world, async move |mut procedure| {
             procedure.world.sleep(down).await;
             behind.inspect(|node| procedure.world.restart(*node));
-            disaster.recover(&mut procedure, &lost).await;
+            // The administrator may ask any node, and stays with it.
+            let asked = (0..disaster.stores.len()).rev().find(|node| !lost.contains(node)).expect("a node is left");
+            disaster.recover(&mut procedure, &lost, asked).await;
             disaster.read_witness(&procedure).await;
             disaster.write_witness(&mut procedure).await;
         });
@@ -145,8 +170,14 @@ impl Disaster {
     /// Waits until the cluster stands, and makes the witness.
     async fn prepare(world: &World) -> Disaster {
         let values = [Register::new(None), Register::new(None)];
-        let mut disaster =
-            Disaster { world: world.clone(), stores: Vec::new(), values, kept_until: Duration::ZERO, version: None };
+        let mut disaster = Disaster {
+            world: world.clone(),
+            stores: Vec::new(),
+            lost_stores: Vec::new(),
+            values,
+            kept_until: Duration::ZERO,
+            version: None,
+        };
         while disaster.stores.len() < world.knobs().nodes {
             match store_of(world, disaster.stores.len()).await {
                 Some(store) => disaster.stores.push(store),
@@ -213,11 +244,16 @@ impl Disaster {
             return false;
         }
         let shards = self.world.record().observer.descriptors();
-        let truth = self.world.truth();
-        let is_kept = |node: &usize, shard| !lost.contains(node) && truth.progress.has_all(*node, shard);
-        let is_safe = |shard: &Shard| self.voters(shard).iter().any(|node| is_kept(node, shard.id));
-        truth.members.iter().any(|node| is_kept(node, ShardId::METADATA))
-            && shards.iter().filter(|shard| needed(shard)).all(is_safe)
+        let members = self.world.truth().members.clone();
+        members.iter().any(|node| !lost.contains(node) && self.world.truth().progress.has_all(*node, ShardId::METADATA))
+            && shards.iter().filter(|shard| needed(shard)).all(|shard| self.is_kept(shard, lost))
+    }
+
+    /// Whether a voter on another node has all data of the shard.
+    fn is_kept(&self, shard: &Shard, lost: &[usize]) -> bool {
+        self.voters(shard)
+            .iter()
+            .any(|node| !lost.contains(node) && self.world.truth().progress.has_all(*node, shard.id))
     }
 
     /// Waits until `found` gives something, but not beyond `until`.
@@ -242,6 +278,9 @@ impl Disaster {
     /// The nodes that may be lost at this very moment in the fault's special way, and the one that is behind and dead.
     async fn try_special(&mut self, fault: &LoseMajority) -> Option<(Vec<usize>, Option<usize>)> {
         let (world, is_all) = (self.world.clone(), fault.loss == Loss::All);
+        if fault.loss == Loss::Forgotten {
+            return None;
+        }
         let until = world.now() + PATIENCE;
         // The clients' shards get no writes that the replica which is behind would miss.
         if fault.loss == Loss::Behind {
@@ -318,7 +357,8 @@ impl Disaster {
     }
 
     /// The `lost` nodes lose power and their disks, and stay silent until the administrator starts them.
-    fn destroy(&self, lost: &[usize]) {
+    fn destroy(&mut self, lost: &[usize]) {
+        self.lost_stores.extend(lost.iter().map(|node| self.stores[*node]));
         let world = &self.world;
         for node in lost {
             assert!(world.end(*node, KillKind::Power), "node{node} was up");
@@ -330,25 +370,27 @@ impl Disaster {
         shards.iter().for_each(|shard| world.record().observer.lost_shard(shard.id));
     }
 
-    /// The steps of `matrixkv ctl recover`. The lost nodes return with empty folders.
-    async fn recover(&self, procedure: &mut Procedure, lost: &[usize]) {
+    /// The steps of `matrixkv ctl recover` at the node `asked`. The `lost` nodes return with empty folders.
+    async fn recover(&self, procedure: &mut Procedure, lost: &[usize], asked: usize) {
         let world = &self.world;
         let members = world.truth().members.clone();
         let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
         let has_majority = 2 * left.len() > members.len();
+        let in_use: Vec<_> = self.stores.iter().copied().filter(|store| !self.lost_stores.contains(store)).collect();
+        let preview = Preview::take(procedure, asked, &self.lost_stores, &in_use).await;
+        if preview.as_ref().is_some_and(|preview| preview.keeps_prophet() != has_majority) {
+            world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
+        }
         if has_majority {
             lost.iter().for_each(|node| world.bring_back(*node));
         }
         let names: Vec<_> = lost.iter().copied().map(Knobs::host).collect();
-        let give_up =
-            |node: usize| Call::post("/operators", json!({ "command": "give-up", "store": self.stores[node] }));
-        // A leader that has just lost its majority still answers, so only a decision shows that Prophet works.
+        let give_up = |store: u64| Call::post("/operators", json!({ "command": "give-up", "store": store }));
+        // Prophet's leader may lose its majority at any time, so only a decision shows that Prophet works.
         loop {
-            // The administrator may ask any node, and stays with it.
-            let asked = (0..self.stores.len()).rev().find(|node| !lost.contains(node)).expect("a node is left");
             let recover = Call::post("/prophet", json!({ "lost": names }));
             let recovered = recover.at(world, world.client_address(asked), CTL_PATIENCE).await;
-            let given_up = procedure.send(&give_up(lost[0])).await;
+            let given_up = procedure.send(&give_up(*self.lost_stores.last().expect("a store is lost"))).await;
             if given_up.status() == Some(200) {
                 break;
             }
@@ -360,12 +402,13 @@ impl Disaster {
             world.truth().members.retain(|node| !left.contains(node) || Some(*node) == survivor);
             lost.iter().for_each(|node| world.bring_back(*node));
         }
-        for node in lost {
-            procedure.insist(&give_up(*node), |called| called.status() == Some(200)).await;
+        for store in &self.lost_stores {
+            procedure.insist(&give_up(*store), |called| called.status() == Some(200)).await;
             world.record().count("stores given up", 1);
         }
-        let is_removed = |stores: &_, node: &usize| state_of(stores, self.stores[*node]) == Some("removed");
-        procedure.watch("/stores", |stores| lost.iter().all(|node| is_removed(stores, node))).await;
+        let is_removed = |stores: &_, store: &u64| state_of(stores, *store) == Some("removed");
+        procedure.watch("/stores", |stores| self.lost_stores.iter().all(|store| is_removed(stores, store))).await;
+        preview.inspect(|preview| preview.judge(world));
     }
 
     /// The witness has lost at most the writes that no replica which is left had, and all nodes agree on the rest.

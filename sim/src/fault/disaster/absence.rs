@@ -1,0 +1,177 @@
+//! The members of Prophet that will be left are away before the disaster. They miss a split, moves, a new store, a
+//! setting and the removal of a user. A node that is no member has all of it, so nothing may be lost.
+
+use std::time::Duration;
+
+use matrixkv::{front::hash_digits, types::ShardId};
+use serde_json::json;
+
+use super::{AGAIN, BOUNDS, Disaster, GLANCE, PATIENCE};
+use crate::{
+    check::Invariant,
+    cluster::{Cluster, call::Call},
+    env::KillKind,
+    fault::{Configure, admin::store_of, procedure::Procedure},
+    show,
+    world::State,
+};
+
+/// The time for the changes, and again for the moment of the disaster after them.
+pub(super) const AWAY: Duration = Duration::from_secs(5);
+
+/// The name and the token of the user that is removed.
+const LEAVER: &str = "leaver";
+
+/// The time in which every node asks Prophet for the users.
+const USERS_WITHIN: Duration = Duration::from_secs(6);
+
+/// The parts of the nodes.
+pub(super) struct Absence {
+    /// A minority of the members.
+    pub away: Vec<usize>,
+    /// The other members.
+    lost: Vec<usize>,
+    /// A node that is no member.
+    pub other: usize,
+    /// Whether that node gets an empty folder, and so a store that the absent members never hear of.
+    is_renewed: bool,
+}
+
+impl Disaster {
+    /// The parts, if the absence can begin at this very moment.
+    pub(super) async fn plan_absence(&self, pick: usize) -> Option<Absence> {
+        let world = &self.world;
+        let mut away: Vec<_> = world.truth().members.iter().copied().collect();
+        let others: Vec<_> = (0..self.stores.len()).filter(|node| !away.contains(node)).collect();
+        let other = others[pick.checked_rem(others.len())?];
+        // A cluster with older builds takes no census.
+        let count = Some(away.len()).filter(|count| *count >= 3 && !world.knobs().old_builds)?;
+        away.rotate_left(pick % count);
+        let lost = away.split_off((count - 1) / 2);
+        if world.knobs().has_users {
+            let hash = hash_digits(LEAVER.as_bytes());
+            let user = json!({ "command": "put", "name": LEAVER, "role": "viewer", "token-sha256": hash });
+            Call::post("/users", user).to(world, other).await;
+        }
+        let until = world.now() + PATIENCE;
+        world.truth().clients_wait_until = until + AWAY * 2;
+        world.sleep(AGAIN).await;
+        let are_up = || away.iter().all(|node| world.state(*node) == State::Up);
+        let is_moment = || (are_up() && self.is_survivable(&[other], |_| true)).then_some(());
+        if self.look_for(until, is_moment).await.is_none() {
+            world.truth().clients_wait_until = Duration::ZERO;
+            return None;
+        }
+        Some(Absence { away, lost, other, is_renewed: !(pick / count).is_multiple_of(3) })
+    }
+
+    /// The absent members die, and the other node may lose its folder.
+    pub(super) fn begin_absence(&mut self, absence: &Absence) {
+        for node in &absence.away {
+            assert!(self.world.end(*node, KillKind::Process), "node{node} was up");
+            self.world.keep_away(*node);
+        }
+        if absence.is_renewed {
+            self.destroy(&[absence.other]);
+        }
+    }
+
+    /// The changes, the disaster if a moment is found for it, and the recovery.
+    pub(super) async fn play_absence(&mut self, procedure: &mut Procedure, absence: &Absence, down: Duration) {
+        let world = self.world.clone();
+        if absence.is_renewed {
+            world.sleep(GLANCE).await;
+            world.bring_back(absence.other);
+        }
+        let has_refused = self.change_cluster(absence).await;
+        let mut lost = Vec::new();
+        if self.wait_for_other_replicas(absence).await {
+            lost.clone_from(&absence.lost);
+            self.kept_until = world.now();
+            self.destroy(&lost);
+            // The log of an absent member may end with entries that the others have replaced.
+            world.record().observer.lost_shard(ShardId::METADATA);
+            world.record().count("majorities lost: forgotten", 1);
+            let words = format!("lose-majority: {} lose all that was on their disks", show::nodes(&lost));
+            world.record().observer.fault(world.now(), down, words);
+        }
+        world.truth().clients_wait_until = Duration::ZERO;
+        world.sleep(down).await;
+        absence.away.iter().for_each(|node| world.bring_back(*node));
+        while !self.find_store(absence.other).await {
+            procedure.wait(format!("waits for the store of node{}", absence.other)).await;
+        }
+        if !self.lost_stores.is_empty() {
+            // An absent member knows least, and an administrator may well ask its node.
+            self.recover(procedure, &lost, absence.away[0]).await;
+        }
+        let until = world.now() + USERS_WITHIN;
+        while has_refused && world.now() < until {
+            if self.ask_as_leaver(absence.other).await == Some(200) {
+                let message = format!("node{} takes the token of a removed user, and had refused it", absence.other);
+                return world.record().violation(Invariant::Access, world.now(), message);
+            }
+            procedure.wait("tries the token of a removed user".into()).await;
+        }
+    }
+
+    /// Whether `node` has a store that is not lost.
+    async fn find_store(&mut self, node: usize) -> bool {
+        if self.lost_stores.contains(&self.stores[node]) {
+            self.stores[node] = store_of(&self.world, node).await.unwrap_or(self.stores[node]);
+        }
+        !self.lost_stores.contains(&self.stores[node])
+    }
+
+    async fn ask_as_leaver(&self, node: usize) -> Option<u16> {
+        let address = format!("{LEAVER}@{}", self.world.http_address(node));
+        Call::get("/version").at(&self.world, address, PATIENCE).await.status()
+    }
+
+    /// Makes the changes that the cluster can make in time. True if the other node refuses the removed user.
+    async fn change_cluster(&mut self, absence: &Absence) -> bool {
+        let (world, other) = (self.world.clone(), absence.other);
+        let until = world.now() + AWAY;
+        while !self.find_store(other).await && world.now() < until {
+            world.sleep(AGAIN).await;
+        }
+        let setting = Configure { key: "max-pending-peer-count".into(), value: "24".into(), is_invalid: false };
+        setting.send(&world, other as u64).await;
+        let removal = Call::post("/users", json!({ "command": "remove", "name": LEAVER }));
+        let has_refused = world.knobs().has_users
+            && removal.to(&world, other).await.status() == Some(200)
+            && self.ask_as_leaver(other).await == Some(401);
+        while world.now() < until && !(self.split(BOUNDS[1]).await && self.write("new").await) {
+            world.sleep(AGAIN).await;
+        }
+        has_refused
+    }
+
+    /// Asks for a replica on the other node of each shard that would lose writes. True if the disaster may happen at
+    /// this very moment.
+    async fn wait_for_other_replicas(&mut self, absence: &Absence) -> bool {
+        let (world, other) = (self.world.clone(), absence.other);
+        let until = world.now() + AWAY;
+        while world.now() < until {
+            self.find_store(other).await;
+            let mut shards = world.record().observer.descriptors();
+            shards.retain(|shard| !self.is_kept(shard, &absence.lost));
+            for shard in shards.iter().take_while(|_| world.now() < until) {
+                let command = json!({ "command": "add-replica", "shard": shard.id.0, "store": self.stores[other] });
+                Call::post("/operators", command).to(&world, other).await;
+            }
+            let is_moment = || {
+                let are_up = absence.lost.iter().all(|node| world.state(*node) == State::Up);
+                let shards = world.record().observer.descriptors();
+                let has_policy = world.truth().progress.has_policy(other);
+                let has_store = !self.lost_stores.contains(&self.stores[other]);
+                let is_safe = shards.iter().all(|shard| self.is_kept(shard, &absence.lost));
+                (are_up && has_policy && has_store && is_safe).then_some(())
+            };
+            if self.look_for(world.now() + AGAIN, is_moment).await.is_some() {
+                return true;
+            }
+        }
+        false
+    }
+}

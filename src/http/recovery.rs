@@ -1,0 +1,90 @@
+//! `GET /recovery?lost=NAME&lost=NAME`: the result that giving up these stores would have. It changes nothing.
+
+use axum::{
+    http::{StatusCode, Uri},
+    response::Response,
+};
+use serde::Serialize;
+
+use super::{
+    answers::{json, plain_error, refused},
+    authorized::Authorized,
+    parse::{self, ApiError},
+};
+use crate::{
+    client::{Fate, Preview},
+    env::Env,
+    types::KeyRange,
+    wire::StoreInfo,
+};
+
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct View {
+    left: Vec<StoreView>,
+    silent: Vec<StoreView>,
+    shards: Vec<ShardView>,
+    prophet_keeps_majority: bool,
+    users: usize,
+    error: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct StoreView {
+    store_id: u64,
+    name: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct ShardView {
+    shard_id: Option<u64>,
+    start: String,
+    end: String,
+    fate: Fate,
+}
+
+impl From<Preview> for View {
+    fn from(Preview { left, silent, shards, keeps_prophet, users }: Preview) -> View {
+        let stores = |all: Vec<StoreInfo>| {
+            all.into_iter().map(|store| StoreView { store_id: store.id.0, name: store.name }).collect()
+        };
+        let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
+        let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| ShardView {
+            shard_id: id.map(|id| id.0),
+            start: text(start),
+            end: text(end),
+            fate,
+        });
+        View {
+            left: stores(left),
+            silent: stores(silent),
+            shards: shards.collect(),
+            prophet_keeps_majority: keeps_prophet,
+            users,
+            error: String::new(),
+        }
+    }
+}
+
+/// A cluster with older builds answers 404, as their nodes do.
+pub(super) async fn preview<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+    let lost = match lost(&uri) {
+        Ok(lost) => lost,
+        Err(error) => return plain_error(&error),
+    };
+    match front.router.preview(&lost).await {
+        Ok(Some(preview)) => json(StatusCode::OK, &View::from(preview)),
+        Ok(None) => plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without /recovery")),
+        Err(failure) => refused(&failure),
+    }
+}
+
+fn lost(uri: &Uri) -> Result<Vec<String>, ApiError> {
+    let value = |(name, value): (String, String)| match name.as_str() {
+        "lost" => Ok(value),
+        other => Err(ApiError::bad("", format!("unknown parameter {other:?}; /recovery takes lost"))),
+    };
+    parse::query(uri)?.into_iter().map(value).collect()
+}

@@ -1,0 +1,164 @@
+//! Recovery of shards that have lost the majority of their replicas for good.
+//!
+//! An administrator gives up stores whose data are lost ([`StoreState::Lost`]). Shards that keep a majority get new
+//! replicas as usual. Each of the others goes on with the data of one replica: the one with the longest log, which may
+//! lack the last writes. If no replica is left, the shard begins empty.
+//!
+//! Invariants:
+//! - a shard is recovered only after a time in which no leader reported it, and every store that may have its data did
+//!   report;
+//! - a shard goes on with no key of a shard that was split off it, however old Prophet's descriptor is;
+//! - the decision is replicated before a store hears of it, so two replicas never both go on;
+//! - the new epoch is further ahead than a lost replica can have come, so whatever it says is old.
+
+mod plan;
+
+use self::plan::Plan;
+pub(super) use self::plan::Search;
+use super::{Command, Prophet, Waiting};
+use crate::{
+    health::Contact,
+    types::{Instant, Peer, Shard, ShardId, StoreId},
+    wire::{Recovery, StoreInfo, StoreState},
+};
+
+/// The refusal of a store that was given up.
+pub(super) fn given_up(store: &StoreInfo) -> String {
+    format!(
+        "{} was given up: its shards went on without it. With an empty data folder the node returns as a new store",
+        store.full_name()
+    )
+}
+
+impl Prophet {
+    pub(super) fn is_gone(&self, store: StoreId) -> bool {
+        self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_gone())
+    }
+
+    /// Decides how the shards go on whose majority was on lost stores.
+    pub(super) fn recover_shards(&mut self) {
+        let Some(meta) = self.meta() else { return };
+        let lost: Vec<StoreId> =
+            meta.stores().values().filter(|store| store.state == StoreState::Lost).map(|store| store.id).collect();
+        if lost.is_empty() {
+            self.search = None;
+            return;
+        }
+        let search = self.search.get_or_insert(Search { since: self.now, sought: Vec::new(), gaps: Vec::new() });
+        let since = search.since;
+        // By then the stores have reported which shards they lead, and which of their replicas know no leader.
+        let promised = self.view.stores.values().map(|heard| heard.info.silence_max()).max();
+        if self.now.since(since) < self.patience().max(promised.unwrap_or_default()) {
+            return;
+        }
+        let is_confirmed = self.open_recoveries().next().is_none();
+        let last = self.search.take().expect("it was made above");
+        let Plan { recoveries, blocked, gaps, is_done } = self.plan(&last);
+        // A store takes no vote for a sought shard that it lacks, so no leader is elected before the order arrives.
+        let ordered = recoveries.iter().chain(self.open_recoveries()).flat_map(|recovery| &recovery.into);
+        let sought = blocked.iter().map(|(shard, _)| *shard).chain(ordered.map(|shard| shard.id)).collect();
+        self.search = Some(Search { since: self.now, sought, gaps });
+        self.view.blocked.extend(blocked);
+        for recovery in recoveries {
+            let (shard, store) = (recovery.into[0].id, recovery.into[0].peers[0].store);
+            let how = if recovery.replica.is_none() { "empty, since no replica is left," } else { "with the data" };
+            let reason = format!("{shard} goes on {how} on {}: its majority is lost", self.name_of(store));
+            if !self.propose(Waiting::NoRequest, &Command::Recover(recovery)) {
+                return;
+            }
+            self.decide(reason);
+        }
+        // A log that was applied for a recovery may have split off a shard that Prophet did not know of.
+        for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
+            if !self.holds_replicas(store) {
+                self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state: StoreState::Removed });
+            }
+        }
+    }
+
+    fn holds_replicas(&self, store: StoreId) -> bool {
+        self.meta().is_some_and(|meta| meta.shards().values().any(|shard| shard.peer_on(store).is_some()))
+    }
+
+    /// Whether most voters are on stores that were not given up.
+    pub(super) fn keeps_majority(&self, shard: &Shard) -> bool {
+        let is_in_use =
+            |store| self.meta().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_gone(store);
+        let is_left = |peer: &&Peer| {
+            is_in_use(peer.store) && !self.has_failed(shard.id, peer.store) && !self.has_moved(shard.id, peer)
+        };
+        2 * shard.voters().filter(is_left).count() > shard.voters().count()
+    }
+
+    /// Whether the shard's descriptor may lack moves: a member of Prophet has gone on alone, and no leader of the shard
+    /// has reported to this one.
+    fn is_unconfirmed(&self, shard: ShardId) -> bool {
+        let may_have_forgotten = self.meta().is_some_and(|meta| meta.may_have_forgotten());
+        may_have_forgotten && !self.view.shards.contains_key(&shard) && !self.is_being_recovered(shard)
+    }
+
+    /// Whether the store has reported that it lacks a replica of an unconfirmed descriptor.
+    fn has_moved(&self, shard: ShardId, peer: &Peer) -> bool {
+        self.is_unconfirmed(shard)
+            && self.view.stores.get(&peer.store).is_some_and(|heard| {
+                let mut replicas = heard.leaderless.iter();
+                heard.without.contains(&shard)
+                    || replicas.any(|own| own.shard.id == shard && own.replica != peer.replica)
+            })
+    }
+
+    /// Whether a replica that was removed from the shard may be the last one with its rows.
+    pub(super) fn may_be_lost(&self, shard: &Shard) -> bool {
+        let is_away = |peer: &Peer| self.is_gone(peer.store) || self.contact(peer.store) != Contact::Answers;
+        self.is_unconfirmed(shard.id) || shard.voters().all(is_away)
+    }
+
+    /// Whether the replica that the shard was to go on with is quarantined.
+    fn has_failed(&self, shard: ShardId, store: StoreId) -> bool {
+        let Some(heard) = self.view.stores.get(&store).filter(|heard| !heard.quarantined.is_empty()) else {
+            return false;
+        };
+        let mut recoveries = self.meta().into_iter().flat_map(|meta| meta.recoveries());
+        recoveries.any(|recovery| {
+            let is_open = recovery.into.iter().any(|target| target.id == shard && !self.is_recovered(target));
+            is_open && heard.quarantined.contains(&(recovery.shard, recovery.replica))
+        })
+    }
+
+    fn had_leader(&self, shard: ShardId, since: Instant) -> bool {
+        self.view.shards_heard.get(&shard).is_some_and(|heard| *heard >= since)
+    }
+
+    /// The recoveries of which some shard has not been reported yet.
+    fn open_recoveries(&self) -> impl Iterator<Item = &Recovery> {
+        let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
+        all.filter(|recovery| recovery.into.iter().any(|target| !self.is_recovered(target)))
+    }
+
+    /// The shards whose data are sought.
+    pub(super) fn sought(&self) -> Vec<ShardId> {
+        self.search.as_ref().map_or_else(Vec::new, |search| {
+            let is_open = |shard: &ShardId| self.is_being_recovered(*shard) || !self.had_leader(*shard, search.since);
+            search.sought.iter().copied().filter(is_open).collect()
+        })
+    }
+
+    /// Whether a store must still recover the shard, or another one from its rows.
+    pub(super) fn is_being_recovered(&self, shard: ShardId) -> bool {
+        let is_open = |target: &Shard| target.id == shard && !self.is_recovered(target);
+        self.open_recoveries().any(|recovery| recovery.shard == shard || recovery.into.iter().any(is_open))
+    }
+
+    /// Whether the leader of the recovered shard has reported it.
+    fn is_recovered(&self, target: &Shard) -> bool {
+        let heard = self.view.shards.get(&target.id);
+        heard.is_some_and(|heard| heard.route.shard.epoch.losses() >= target.epoch.losses())
+    }
+
+    /// The recoveries for `store`.
+    pub(super) fn to_recover(&self, store: StoreId) -> Vec<Recovery> {
+        let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
+        let is_due = |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard);
+        all.filter(|recovery| recovery.into.iter().any(is_due)).cloned().collect()
+    }
+}

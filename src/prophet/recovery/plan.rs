@@ -1,0 +1,190 @@
+//! Chooses the data with which each shard goes on that has lost its majority.
+//!
+//! Descriptors may be older than splits, so the plan is made for the [`Layout`] of all that Prophet has heard. A replica
+//! whose log lacks a split has the rows of several shards, and loses those that do not go on with it at once.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    probe::probe,
+    prophet::{HeardStore, Prophet},
+    types::{ClusterVersion, Epoch, Instant, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    wire::{Leaderless, Recovery, StoreInfo, StoreState},
+};
+
+/// One round of the search for shards without a majority.
+pub(in crate::prophet) struct Search {
+    /// Only later reports count.
+    pub since: Instant,
+    /// Shards that may have data on a store that has not said so.
+    pub sought: Vec<ShardId>,
+    /// The gaps of the last plan.
+    pub gaps: Vec<KeyRange>,
+}
+
+/// The next recoveries, and all that must wait.
+#[derive(Default)]
+pub(super) struct Plan {
+    pub recoveries: Vec<Recovery>,
+    /// Shards that must wait, with the reasons.
+    pub blocked: Vec<(ShardId, String)>,
+    /// Keys without a known shard, although every store has reported.
+    pub gaps: Vec<KeyRange>,
+    /// Whether all keys are in shards that have a majority.
+    pub is_done: bool,
+}
+
+/// A recovery that is being planned.
+struct Draft {
+    store: StoreId,
+    /// The replica that has the data.
+    source: Leaderless,
+    shards: Vec<Shard>,
+}
+
+impl Prophet {
+    /// Plans for all shards that have lost their majority and had no leader in this round of the `search`.
+    pub(super) fn plan(&mut self, search: &Search) -> Plan {
+        let (Some(meta), Some(cluster)) = (self.meta(), self.look()) else { return Plan::default() };
+        let emptiest = cluster.usable().min_by(|a, b| cluster.score(*a).total_cmp(&cluster.score(*b)));
+        let has_reported = |store: &StoreId| self.view.stores.get(store).is_some_and(|heard| heard.at >= search.since);
+        let in_use = || meta.stores().values().filter(|store| !store.state.is_gone());
+        let silent: Vec<_> = in_use().filter(|store| !has_reported(&store.id)).collect();
+        let heard: Vec<_> = in_use().filter_map(|store| Some((store.id, self.view.stores.get(&store.id)?))).collect();
+        let reports: Vec<_> =
+            heard.iter().flat_map(|(store, heard)| heard.leaderless.iter().map(|replica| (*store, replica))).collect();
+        let led = self.view.shards.values().map(|heartbeat| &heartbeat.route.shard);
+        let Layout { shards, gaps } =
+            Layout::new(meta.shards().values().chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
+        let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), Vec::new());
+        // The keys of shards that may yet need the rows of an unsplit replica, and the shards without a majority.
+        let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
+        for shard in shards.iter().filter(|shard| !self.had_leader(shard.id, search.since)) {
+            if self.keeps_majority(shard) {
+                if self.is_unconfirmed(shard.id) {
+                    plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
+                    open.push(shard.range.clone());
+                }
+                continue;
+            }
+            outvoted.insert(shard.id);
+            let best = longest(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
+            if let Some(why) = self.obstacle(shard, best.is_some(), &silent, &heard) {
+                plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
+                open.extend(best.is_none().then(|| shard.range.clone()));
+                continue;
+            }
+            match best {
+                Some((store, source)) => {
+                    drafts.push(Draft { store, source: source.clone(), shards: vec![shard.clone()] })
+                }
+                None => without_data.push(shard.clone()),
+            }
+        }
+        plan.is_done = outvoted.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
+        // The recovery of one shard frees keys on the stores of others. These stores must have been asked before.
+        if plan.blocked.iter().any(|(shard, _)| !outvoted.contains(shard) && !search.sought.contains(shard)) {
+            let waiting = drafts.iter().flat_map(|draft: &Draft| &draft.shards).chain(&without_data);
+            plan.blocked
+                .extend(waiting.map(|shard| (shard.id, "its majority is lost, and the stores are asked".into())));
+            return plan;
+        }
+        let is_complete = silent.is_empty() && heard.iter().all(|(_, heard)| heard.leaderless.len() < Leaderless::MAX);
+        plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
+        for range in gaps {
+            // A shard that has just been split off is reported within a round.
+            match is_complete && search.gaps.contains(&range) {
+                true => without_data.push(unnamed(range, &shards)),
+                false => open.push(range),
+            }
+        }
+        let mut empty = Vec::new();
+        for shard in without_data {
+            let has_rows = |(_, replica): &(_, &Leaderless)| {
+                outvoted.contains(&replica.shard.id) && replica.shard.range.covers(&shard.range)
+            };
+            let is_chosen = |(_, replica): &(_, &Leaderless)| drafts.iter().any(|draft| draft.source == **replica);
+            // The stores of an older build take rows only from a replica whose own shard goes on with it.
+            let is_usable = |report: &_| meta.version() >= ClusterVersion::REPORTS || is_chosen(report);
+            match longest(reports.iter().copied().filter(has_rows).filter(is_usable)) {
+                Some((store, source)) => add_rows(&mut drafts, store, source, shard),
+                None => empty.push(shard),
+            }
+        }
+        // One replica of a shard at a time is a source, and the last one is that of the shard itself: the others are
+        // destroyed when it has gone on.
+        let is_under_way = |recovery: &&Recovery| recovery.into.iter().all(|target| !outvoted.contains(&target.id));
+        let mut busy: BTreeSet<_> =
+            self.open_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
+        drafts.reverse();
+        drafts.retain(|draft| busy.insert(draft.source.shard.id));
+        drafts.retain(|draft| !open.iter().any(|range| range.overlaps(&draft.source.shard.range)));
+        let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.source), draft.shards));
+        let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
+        plan.recoveries = planned.map_while(|(store, source, into)| self.recovery(store, source, into)).collect();
+        plan
+    }
+
+    /// The reason why a shard without a majority must wait.
+    fn obstacle(
+        &self,
+        shard: &Shard,
+        has_data: bool,
+        silent: &[&StoreInfo],
+        heard: &[(StoreId, &HeardStore)],
+    ) -> Option<String> {
+        // The replicas of a store that is down may all have been replaced. Without data even an old copy would count.
+        let is_needed =
+            |store: &&&StoreInfo| !has_data || store.state != StoreState::Down || self.holds_replicas(store.id);
+        if let Some(store) = silent.iter().find(is_needed) {
+            return Some(format!("{} was not given up, and does not answer", store.full_name()));
+        }
+        let (store, _) = heard.iter().find(|(store, heard)| may_have_data(shard, *store, heard, has_data))?;
+        Some(format!("{} may have data of it, and is asked", self.name_of(*store)))
+    }
+
+    /// The order for `store`. `None` if there are no ids now.
+    fn recovery(&mut self, store: StoreId, source: Option<Leaderless>, shards: Vec<Shard>) -> Option<Recovery> {
+        let into: Vec<_> = shards.into_iter().map(|old| self.renewed(old, store)).collect::<Option<_>>()?;
+        let (shard, replica) = source.map_or((into[0].id, ReplicaId::NONE), |source| (source.shard.id, source.replica));
+        Some(Recovery { shard, replica, into })
+    }
+
+    /// The shard as it goes on, with one new replica on `store`.
+    fn renewed(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
+        let id = if old.peers.is_empty() { ShardId(self.ids.next()?) } else { old.id };
+        let peer = Peer { replica: ReplicaId(self.ids.next()?), store, role: PeerRole::Voter };
+        Some(Shard { id, epoch: old.epoch.after_loss(), peers: vec![peer], ..old })
+    }
+}
+
+/// Stands for the lost shards of `range`, whose descriptors no node has. It has no replicas, and gets a new id.
+fn unnamed(range: KeyRange, others: &[Shard]) -> Shard {
+    let epoch = others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.losses()).unwrap_or(Epoch::FIRST);
+    Shard { id: ShardId::METADATA, range, epoch, peers: Vec::new() }
+}
+
+/// The replica with the latest data.
+fn longest<'a>(reports: impl Iterator<Item = (StoreId, &'a Leaderless)>) -> Option<(StoreId, &'a Leaderless)> {
+    // Of two shards with the same keys, the one with the higher id was split off the other.
+    reports
+        .max_by_key(|(_, replica)| (replica.shard.epoch.losses(), replica.shard.id, replica.log_end, replica.replica))
+}
+
+/// `shard` goes on with its rows in `source`, a replica of the shard that it was split off.
+fn add_rows(drafts: &mut Vec<Draft>, store: StoreId, source: &Leaderless, shard: Shard) {
+    probe!("a shard goes on with the rows of a replica that has missed its split");
+    match drafts.iter_mut().find(|draft| draft.source == *source) {
+        Some(draft) => draft.shards.push(shard),
+        None => drafts.push(Draft { store, source: source.clone(), shards: vec![shard] }),
+    }
+}
+
+/// Whether the store may have data of the shard that it has not reported as without a leader. If other data are known,
+/// only a member counts, and no quarantined one.
+fn may_have_data(shard: &Shard, store: StoreId, heard: &HeardStore, is_known: bool) -> bool {
+    let has_reported =
+        heard.without.contains(&shard.id) || heard.leaderless.iter().any(|other| other.shard.id == shard.id);
+    let is_quarantined = || heard.quarantined.iter().any(|(id, _)| *id == shard.id);
+    !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
+}

@@ -1,0 +1,75 @@
+//! The shard of each key, by descriptors of different ages.
+
+use std::collections::BTreeMap;
+
+use super::{KeyRange, Shard, ShardId};
+
+/// The newest descriptor of each shard, ascending by id.
+pub fn newest<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&'a Shard> {
+    let mut newest: BTreeMap<ShardId, &Shard> = BTreeMap::new();
+    for shard in all {
+        let known = newest.entry(shard.id).or_insert(shard);
+        if known.epoch.is_older_than(shard.epoch) {
+            *known = shard;
+        }
+    }
+    newest.into_values().collect()
+}
+
+/// Shards whose ranges do not overlap.
+#[derive(Debug)]
+pub struct Layout {
+    /// The shards, ascending by range. An old descriptor ends where the first shard begins that was split off it.
+    pub shards: Vec<Shard>,
+    /// The keys of shards that no descriptor names, ascending.
+    pub gaps: Vec<KeyRange>,
+}
+
+impl Layout {
+    /// Where two descriptors overlap, the one with the higher version has the keys: it comes of the other one.
+    pub fn new<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Layout {
+        let mut all = newest(all);
+        all.sort_by_key(|shard| std::cmp::Reverse(shard.epoch.version));
+        let mut placed: BTreeMap<&[u8], Shard> = BTreeMap::new();
+        for shard in all {
+            let start = &shard.range.start[..];
+            if placed.range(..=start).next_back().is_some_and(|(_, before)| before.range.contains(start)) {
+                continue;
+            }
+            let next = placed.range(start..).next().map(|(next, _)| *next).filter(|next| shard.range.contains(next));
+            let range = KeyRange { start: start.to_vec(), end: next.unwrap_or(&shard.range.end).to_vec() };
+            placed.insert(start, Shard { range, ..shard.clone() });
+        }
+        let shards: Vec<_> = placed.into_values().collect();
+        let gaps = KeyRange::all().without(shards.iter().map(|shard| shard.range.clone()).collect());
+        Layout { shards, gaps }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Epoch;
+
+    fn range(start: &str, end: &str) -> KeyRange {
+        KeyRange { start: start.into(), end: end.into() }
+    }
+
+    fn shard(id: u64, start: &str, end: &str, version: u64) -> Shard {
+        Shard { id: ShardId(id), range: range(start, end), epoch: Epoch { conf_ver: 1, version }, peers: Vec::new() }
+    }
+
+    #[test]
+    fn an_old_descriptor_loses_the_keys_of_newer_ones() {
+        let layout = Layout::new(&[shard(1, "", "", 1), shard(2, "m", "", 2), shard(2, "m", "p", 3)]);
+        assert_eq!(layout.shards, [shard(1, "", "m", 1), shard(2, "m", "p", 3)]);
+        assert_eq!(layout.gaps, [range("p", "")]);
+    }
+
+    #[test]
+    fn a_recovered_shard_replaces_those_that_it_covers() {
+        let recovered = shard(1, "", "", 1 << 32);
+        let layout = Layout::new([&shard(2, "m", "", 2), &recovered]);
+        assert_eq!((layout.shards, layout.gaps), (vec![recovered], vec![]));
+    }
+}
