@@ -1,8 +1,8 @@
-//! Keeps the users of the cluster on this node, and with them all other decisions of administrators: a member of Prophet
-//! that goes on alone gets them back from here.
+//! Keeps the users of the cluster on this node, and with them all other decisions of administrators: a member of
+//! Prophet that goes on alone gets them back from here.
 //!
-//! Invariant: the users never go back. Prophet's leader asks a majority before it sends them, this node has one question
-//! under way at a time, and no request is served by a list that a restart would forget.
+//! Invariant: the users never go back. Prophet's leader asks a majority before it sends them, this node has one
+//! question under way at a time, and no request is served by a list that a restart would forget.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,8 +1,9 @@
 //! Prophet's own group after most of its members were lost for good: one of them goes on alone.
 //!
-//! It takes its whole log for committed and applies it. It may have missed splits, moves, stores, users and settings, so
-//! it takes over the [`Knowledge`] of all nodes that are left. Then it writes a group whose only member it is, and opens
-//! that one in the next turn. The lost members may have given ids that no node has heard of, so many ids are skipped.
+//! It takes its whole log for committed and applies it. It may have missed splits, moves, stores, users and settings,
+//! so it takes over the [`Knowledge`] of all nodes that are left. Then it writes a group whose only member it is, and
+//! opens that one in the next turn. The lost members may have given ids that no node has heard of, so many ids are
+//! skipped.
 
 use std::{collections::BTreeMap, time::Duration};
 

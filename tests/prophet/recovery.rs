@@ -12,7 +12,8 @@ impl Member {
     /// Returns the recoveries that Prophet orders.
     fn report(&mut self, id: StoreId, node: u64, leaderless: &[Leaderless]) -> Vec<Recovery> {
         let mut send = |without| {
-            let info = store(id.0, node, 1);
+            let newest = ClusterVersion::BUILD;
+            let info = StoreInfo { build: newest, folder: newest, ..store(id.0, node, 1) };
             let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: leaderless.to_vec(), without };
             match self.ask(node, ProphetRequest::StoreHeartbeat(Box::new(heartbeat))) {
                 ProphetReply::Store(orders) => orders,
@@ -146,4 +147,40 @@ fn a_shard_goes_on_without_the_keys_that_were_split_off() {
     let [Recovery { into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!(into.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
     assert!(into[0].id == unsplit.id && into[1].id > middle.id, "{into:?}");
+}
+
+/// The longest log of the left half has the split. The only rows of the right half are in another replica.
+#[test]
+fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
+    let mut prophet = Member::found();
+    let (stores, unsplit, right) = four_stores(&mut prophet);
+    let (ranges, epoch) = (KeyRange::all().cut(&[b"m".to_vec()]), Epoch { conf_ver: 7, version: 3 });
+    let mut left = Shard { range: ranges[0].clone(), epoch, ..unsplit.clone() };
+    left.peers.push(Peer { replica: ReplicaId(903), store: stores[3], role: PeerRole::Voter });
+    let peers = unsplit.peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 10), ..*peer }).collect();
+    let right = Shard { id: right, range: ranges[1].clone(), epoch, peers };
+    (1..5).for_each(|n| assert_eq!(prophet.report(stores[n - 1], 10 * n as u64, &[]), []));
+    [&left, &right].into_iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
+    let behind = Leaderless { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
+    let longest = Leaderless { replica: ReplicaId(903), shard: left, log_end: (7, 200) };
+    let mut ordered = Vec::new();
+    for round in 0..20 {
+        prophet.wait(10);
+        if round == 5 {
+            stores[..2].iter().for_each(|lost| assert_eq!(prophet.give_up(*lost), ProphetReply::Accepted));
+        }
+        let other = prophet.report(stores[3], 40, std::slice::from_ref(&longest));
+        assert_eq!(other, [], "the left half would remove the replica that is behind");
+        ordered = prophet.report(stores[2], 30, std::slice::from_ref(&behind));
+    }
+    let [Recovery { replica, into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!((*replica, into.len(), into[0].id), (behind.replica, 1, right.id));
+
+    prophet.shard_heartbeat(&into[0], &[]);
+    for _ in 0..8 {
+        prophet.wait(10);
+        prophet.report(stores[2], 30, &[]);
+        ordered = prophet.report(stores[3], 40, std::slice::from_ref(&longest));
+    }
+    assert_eq!(ordered.iter().map(|recovery| recovery.replica).collect::<Vec<_>>(), [longest.replica]);
 }

@@ -1,5 +1,5 @@
-//! Asks every node that is left what it holds and knows. This node may have been away itself, so it also asks the stores
-//! that only others know, and those that look for Prophet's leader at a member.
+//! Asks every node that is left what it holds and knows. This node may have been away itself, so it also asks the
+//! stores that only others know, and those that look for Prophet's leader at a member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

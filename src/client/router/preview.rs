@@ -99,7 +99,7 @@ impl Held<'_> {
         fates
     }
 
-    /// Whether the voter is left. One that has missed its split catches up if the shard before it is `kept`.
+    /// Whether the voter is left. A voter that has missed its split catches up if the shard before it is `kept`.
     fn votes(&self, shard: &Shard, peer: &Peer, kept: &BTreeSet<ShardId>) -> bool {
         let Some(replicas) = self.replicas.get(&peer.store) else { return self.silent.contains(&peer.store) };
         let catches_up = |other: &&Shard| kept.contains(&other.id) && other.range.covers(&shard.range);

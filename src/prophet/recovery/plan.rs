@@ -1,7 +1,7 @@
 //! Chooses the data with which each shard goes on that has lost its majority.
 //!
-//! Descriptors may be older than splits, so the plan is made for the [`Layout`] of all that Prophet has heard. A replica
-//! whose log lacks a split has the rows of several shards, and loses those that do not go on with it at once.
+//! Descriptors may be older than splits, so the plan is made for the [`Layout`] of all that Prophet has heard. A
+//! replica whose log lacks a split has the rows of several shards, and loses those that do not go on with it at once.
 
 use std::collections::BTreeSet;
 
