@@ -118,7 +118,10 @@ impl Prophet {
             self.open_recoveries().filter(is_under_way).map(|recovery| recovery.shard).collect();
         drafts.reverse();
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
-        drafts.retain(|draft| !open.iter().any(|range| range.overlaps(&draft.source.shard.range)));
+        let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
+        let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
+        let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).collect();
+        drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
         let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.source), draft.shards));
         let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
         plan.recoveries = planned.map_while(|(store, source, into)| self.recovery(store, source, into)).collect();

@@ -64,8 +64,13 @@ impl Preview {
             };
             let announced = self.fate(shard);
             world.record().count(&format!("shards in previews: {result}"), 1);
-            // A replica may catch up with a split meanwhile, and so get rows, as docs/disasters.md says.
-            if announced != result && (announced, result) != (EMPTY, ONE_REPLICA) && !self.was_overtaken(world, shard) {
+            // A replica that has missed a split may catch up meanwhile, and bring rows or a vote.
+            let has_caught_up = match (announced, result) {
+                (EMPTY, ONE_REPLICA) => true,
+                (ONE_REPLICA, KEPT) => !self.keeps_prophet() && self.has_majority(shard),
+                _ => false,
+            };
+            if announced != result && !has_caught_up && !self.was_overtaken(world, shard) {
                 let shard = show::shard(shard);
                 world.misleads(format!(
                     "the preview of the recovery says {announced:?}, and {result:?} came true: {shard}"
@@ -82,11 +87,14 @@ impl Preview {
         view.and_then(|view| view["fate"].as_str()).unwrap_or_default()
     }
 
+    fn has_majority(&self, shard: &Shard) -> bool {
+        2 * shard.voters().filter(|peer| !self.lost.contains(&peer.store.0)).count() > shard.voters().count()
+    }
+
     /// Whether the preview was right for the voters of its time, and a change that was under way has made others.
     fn was_overtaken(&self, world: &World, shard: &Shard) -> bool {
-        let left = shard.voters().filter(|peer| !self.lost.contains(&peer.store.0)).count();
         let next = Epoch { conf_ver: shard.epoch.conf_ver + 1, ..shard.epoch };
-        let is_right = (self.fate(shard) == KEPT) == (2 * left > shard.voters().count());
+        let is_right = (self.fate(shard) == KEPT) == self.has_majority(shard);
         is_right && world.record().observer.descriptor(shard.id, next).is_some()
     }
 }
