@@ -176,7 +176,9 @@ impl<E: Env> Dispatcher<E> {
             Request::Forward(_) => Response::NotForwarded,
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
-            Request::LastVersion | Request::NewVersion | Request::Checkup | Request::Ping => return,
+            Request::LastVersion | Request::NewVersion | Request::Checkup | Request::Ping | Request::Inventory => {
+                return;
+            }
         };
         self.parts.network.reply(via, Body::Response { call, response });
     }
@@ -205,6 +207,9 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
             }
             (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
+            (Channel::Client, Request::Inventory) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
+            }
             (Channel::Client, Request::LastVersion) => {
                 let response = match self.is_gone(sender.identity.node) {
                     true => Response::GivenUp,
@@ -265,6 +270,10 @@ impl<E: Env> Dispatcher<E> {
         Response::Routes { routes, stores }
     }
 
+    fn inventory(&self) -> Response {
+        Response::Inventory(Box::new(self.parts.router.inventory(self.parts.policy())))
+    }
+
     fn local(&self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
@@ -276,6 +285,7 @@ impl<E: Env> Dispatcher<E> {
             // Another node may ask this one to forward to itself, where a name leads to the wrong node.
             Request::Ping => drop(reply.send(Response::Pong)),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
+            Request::Inventory => drop(reply.send(self.inventory())),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }
     }

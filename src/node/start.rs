@@ -9,8 +9,9 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, checkup, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder, forward::Forwarder, peers::Peers,
-    inboxes::Inboxes, parts::Parts, prophet::ProphetTask, store::run_store, tickets::Tickets, versions::LastVersions,
+    NodeError, NodeOptions, Stop, checkup, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder,
+    forward::Forwarder, inboxes::Inboxes, parts::Parts, peers::Peers, prophet::ProphetTask, store::run_store,
+    tickets::Tickets, versions::LastVersions,
 };
 use crate::{
     client::{Discovery, ProphetClient, Router, Rpc},
@@ -88,6 +89,7 @@ impl<E: Env> Node<E> {
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
         let parts = Arc::new(Parts {
             access: Arc::new(Access::new(&config.security, folder.known_users())),
+            policy: Mutex::new(folder.policy.clone()),
             versions: LastVersions::new(folder.address_book.versions.clone()),
             may_start: asked.signal(),
             engine: folder.engine.clone(),

@@ -11,6 +11,8 @@ mod data;
 mod edit;
 mod forward;
 mod health;
+mod knowledge;
+mod nodes;
 mod prophet;
 mod snapshot;
 mod sound;
@@ -24,12 +26,13 @@ pub use data::{
     Value, Versioned, When, WriteId,
 };
 pub use edit::number;
-pub use health::{Checkup, Health, Oversight, Problem, Severity, StoreCheckup};
 pub use forward::{Forward, Forwarded};
+pub use health::{Checkup, Health, Oversight, Problem, Severity, StoreCheckup};
+pub use knowledge::{Inventory, Knowledge, Policy};
+pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use prophet::{
-    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MemberInfo, MembershipAsk, OperatorInfo, ProphetReply,
-    ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreInfo, StoreOrders,
-    StoreState,
+    AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorInfo, ProphetReply,
+    ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 
@@ -170,6 +173,8 @@ pub enum Request {
     NewVersion,
     /// To any node: its state at this moment. Since [`crate::types::ClusterVersion::REPORTS`].
     Checkup,
+    /// To a store, before a recovery: all that its node holds and knows.
+    Inventory,
     /// To a store or a member of Prophet: whether it answers. Since `ClusterVersion::REPORTS`, as are the next two.
     Ping,
     /// To a store: send this on, and the answer back.
@@ -221,4 +226,6 @@ pub enum Response {
     NotForwarded,
     /// To [`Request::Forward`]: the request was sent on and got no answer, so it may have happened.
     Unanswered,
+    /// To [`Request::Inventory`].
+    Inventory(Box<Inventory>),
 }

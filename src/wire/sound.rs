@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Body, DataReply, DataRequest, Forward, Forwarded, JoinReply, Leaderless, MemberInfo, Op, ProphetReply,
+    Body, DataReply, DataRequest, Forward, Forwarded, JoinReply, Knowledge, Leaderless, MemberInfo, Op, ProphetReply,
     ProphetRequest, RaftMessage, Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
@@ -31,7 +31,12 @@ impl Body {
                 Request::Prophet(request) | Request::ProphetFor { request, .. } => prophet_request(request),
                 Request::Forward(request) => forward(request),
                 Request::Join(request) => member(&request.member),
-                Request::Routes | Request::LastVersion | Request::NewVersion | Request::Checkup | Request::Ping => true,
+                Request::Routes
+                | Request::LastVersion
+                | Request::NewVersion
+                | Request::Checkup
+                | Request::Ping
+                | Request::Inventory => true,
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -43,6 +48,7 @@ impl Body {
                     checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
                 }
                 Response::Pong | Response::NotForwarded | Response::Unanswered => true,
+                Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },
         }
@@ -137,6 +143,15 @@ fn heartbeat(heartbeat: &ShardHeartbeat) -> bool {
     route(&heartbeat.route) && number(heartbeat.size)
 }
 
+fn knowledge(Knowledge { stores, shards, members, policy, .. }: &Knowledge) -> bool {
+    let are_stores_sound = stores.iter().all(|known| id(known.id.0) && store(known));
+    let are_members_sound = members.iter().all(known_member);
+    are_stores_sound
+        && are_members_sound
+        && shards.iter().all(shard)
+        && policy.as_ref().is_none_or(|policy| number(policy.stamp))
+}
+
 fn prophet_request(request: &ProphetRequest) -> bool {
     match request {
         ProphetRequest::Register(info) => store(info),
@@ -145,6 +160,7 @@ fn prophet_request(request: &ProphetRequest) -> bool {
             store(&heartbeat.info) && are_sound && heartbeat.leaderless.len() <= Leaderless::MAX
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
+        ProphetRequest::CatchUpAndGoOn { knowledge: known, .. } => knowledge(known),
         _ => true,
     }
 }
@@ -160,6 +176,7 @@ fn prophet_reply(reply: &ProphetReply) -> bool {
             routes.iter().all(route) && stores.iter().all(store) && members.iter().all(member)
         }
         ProphetReply::Shards { orders, .. } => orders.iter().all(order),
+        ProphetReply::Knowledge(known) => knowledge(known),
         ProphetReply::Removed(removals) => removals.iter().all(removal),
         ProphetReply::SplitIds { shard, replicas } => id(shard.0) && replicas.iter().all(|replica| id(replica.0)),
         _ => true,

@@ -7,7 +7,10 @@ use matrixkv::types::Rng;
 
 use super::{Plan, Profile, Quiet, Timed, profile::Frequency};
 use crate::{
-    fault::{BadNames, WrongAddress, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, Upkeep, needs_no_link},
+    fault::{
+        BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, Upkeep, WrongAddress,
+        needs_no_link,
+    },
     knobs::{Knobs, seeded_rng},
     target::Target,
 };

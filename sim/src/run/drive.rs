@@ -5,8 +5,8 @@ use std::time::Duration;
 use madsim::{task::spawn, time::sleep};
 
 use super::{
-    diagnosis::shorten_down_time,
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults, watch_locks},
+    diagnosis::shorten_down_time,
     last_faults::lose_leaders,
     restore::demand_equal_restore,
 };
