@@ -313,7 +313,8 @@ impl Observed {
             since_ms: silence.map(millis),
             under_way,
             remedy: format!(
-                "start it again; if it is not to come back, `matrixkv ctl remove-store {id}` once it is empty"
+                "start it again, or repair its connections; if it is not to come back, `matrixkv ctl remove-store {id}` \
+                 once it is empty"
             ),
         })
     }
@@ -332,8 +333,8 @@ impl Observed {
             since_ms: silence.map(millis),
             under_way: format!("Prophet works with {answering} of its {all} members, and needs {needed}"),
             remedy: format!(
-                "start it again, with an empty folder if its disk is lost; if it is not to come back, `matrixkv ctl \
-                 prophet remove {name}`"
+                "start it again, with an empty folder if its disk is lost, or repair its connections; if it is not to \
+                 come back, `matrixkv ctl prophet remove {name}`"
             ),
         })
     }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// A certificate is named so long before it expires.
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 const CHECK_NETWORK: &str = "check its advertised addresses, its certificate and the network between these nodes";
 

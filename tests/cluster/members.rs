@@ -10,9 +10,14 @@ const HEARTBEATS: &str = "replication.store-heartbeat-duration = \"200ms\"\n";
 
 /// Three members of Prophet, all stores and ready, with a key.
 pub fn three(folder: &Folder) -> Vec<Node> {
+    three_with_heartbeats(folder, HEARTBEATS)
+}
+
+/// The same with these keys for the intervals of heartbeats.
+pub fn three_with_heartbeats(folder: &Folder, heartbeats: &str) -> Vec<Node> {
     let hosts: Vec<String> = (0..3).map(|_| next_host()).collect();
     let join = |node| if node == 0 { String::new() } else { format!("http://{}:2380", hosts[0]) };
-    let plans = hosts.iter().enumerate().map(|(node, host)| Plan::member(&folder.0, host, &join(node), HEARTBEATS));
+    let plans = hosts.iter().enumerate().map(|(node, host)| Plan::member(&folder.0, host, &join(node), heartbeats));
     let mut nodes: Vec<Node> = plans.map(|plan| plan.start()).collect();
     nodes.iter_mut().for_each(Node::wait_until_ready);
     within("all vote", || voters(&nodes[0]).len() == 3);

@@ -3,8 +3,8 @@
 use std::fs;
 
 use crate::{
-    members::three,
-    support::{Folder, Node, asked, ctl, within},
+    members::{three, three_with_heartbeats},
+    support::{Folder, Node, Plan, asked, ctl, within},
 };
 
 /// `ctl status` ends with `code`, and names all of `parts`.
@@ -51,4 +51,40 @@ fn a_node_that_came_back_empty_can_be_asked() {
     nodes.into_iter().for_each(|node| drop(node.kill()));
     within("the lost majority is named", || reports(&returned, 5, &["Prophet does not answer"]));
     assert!(returned.is_running(), "{}", returned.log());
+}
+
+/// Heartbeats and down-times are the default ones, so neither can show the loss in time.
+#[test]
+fn disks_are_replaced_as_fast_as_the_status_allows() {
+    let folder = Folder::new();
+    let mut nodes = three_with_heartbeats(&folder, "");
+    let can_stop = |asked: &Node, name: &str| ctl(asked, &["status", "--can-stop", name]).0;
+    assert_eq!(can_stop(&nodes[0], "no-such-node"), 4);
+    for turn in [2, 1] {
+        within("the node may go", || can_stop(&nodes[0], &nodes[turn].plan.host) == 0);
+        let plan = nodes.remove(turn).kill();
+        assert_eq!((can_stop(&nodes[0], &nodes[1].plan.host), can_stop(&nodes[0], &plan.host)), (5, 0));
+        assert!(reports(&nodes[0], 5, &[&plan.host]));
+        fs::remove_dir_all(plan.data()).unwrap();
+        nodes.insert(turn, plan.start());
+    }
+    within("the key is there", || nodes[1].reads("k", "v"));
+    within("all is well", || reports(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
+    assert!(!ctl(&nodes[0], &["status"]).1.contains("does not answer"), "the old stores are retired");
+}
+
+#[test]
+fn a_node_at_a_wrong_address_is_named_and_not_ready_alone() {
+    let folder = Folder::new();
+    let mut nodes = three(&folder);
+    let plan = nodes.pop().unwrap().stop();
+    let wrong = format!("{}:20009", plan.host);
+    let mut deaf = Plan { config: format!("addr-advertise-raft = {wrong:?}\n{}", plan.config), ..plan }.start();
+    deaf.wait_until_ready();
+    within("the address is named", || reports(&nodes[0], 5, &["cannot reach", &wrong, "fewer than 3 replicas"]));
+    assert_eq!(ctl(&nodes[0], &["status", "--can-stop", &nodes[1].plan.host]).0, 5);
+    assert_eq!(ctl(&nodes[0], &["settled", "--calm", "0", "--wait", "0"]).0, 1);
+
+    nodes.into_iter().for_each(|node| drop(node.kill()));
+    within("a node that serves nothing is not ready", || deaf.request("GET", "/ready", b"").status == 503);
 }

@@ -57,7 +57,7 @@ fn each_task_is_done_with_the_commands_of_its_page() {
             .current_dir(&folder.0)
             .args(["-c", &format!("{program}{text}")])
             .env("MATRIXKV_NODES", nodes[0].plan.address());
-        if command == "matrixkv ctl status" {
+        if command.starts_with("matrixkv ctl status") {
             within("the cluster is healthy", || shell.output().unwrap().status.success());
         }
         let output = shell.output().unwrap();

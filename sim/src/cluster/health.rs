@@ -48,6 +48,11 @@ fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
     groups.collect()
 }
 
+/// Whether some shard has a voter with data on each of `nodes`.
+pub fn share_a_shard(world: &World, nodes: &[usize]) -> bool {
+    all_voters(world).values().any(|voters| nodes.iter().all(|node| voters.serving.contains(node)))
+}
+
 /// Asks `node` for the status, and whether `to_stop` may stop. Judges the answer.
 pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
     let question = to_stop.map_or_else(String::new, |node| format!("?can-stop={}", Knobs::host(node)));

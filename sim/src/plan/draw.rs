@@ -86,7 +86,7 @@ impl Plan {
         for kind in ["empty-folder", "old-folder", "bit-flip", "lose-majority", "remove-member"] {
             self.drop_beside(kind, Upkeep::NAMES);
         }
-        for kind in ["damage", "remove-replica", "new-ports"] {
+        for kind in ["damage", "remove-replica", "new-ports", "wrong-address"] {
             self.drop_beside(kind, &["replace-disks"]);
         }
     }

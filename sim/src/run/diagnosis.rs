@@ -16,7 +16,7 @@ use crate::{
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// The time within which a lasting fault is named: the stores miss each other, and elections end.
-fn bound(knobs: &Knobs) -> Duration {
+pub(super) fn bound(knobs: &Knobs) -> Duration {
     knobs.election_timeout() * 6 + Duration::from_secs(5)
 }
 
@@ -41,6 +41,24 @@ pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> 
         }
         sleep(AGAIN).await;
     }
+}
+
+/// `node` advertises an address at which nothing listens. That matters as long as it has a voter.
+pub(super) async fn demand_address_named(world: &World, node: usize) -> Result<(), String> {
+    let named = demand_named(world, (node + 1) % world.knobs().nodes, node).await;
+    if health::share_a_shard(world, &[node]) { named } else { Ok(()) }
+}
+
+/// The link between two nodes has been cut for long. If they share a shard, no third node may go.
+pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) -> Result<(), String> {
+    let asked = (0..world.knobs().nodes).find(|node| ![one, other].contains(node)).expect("there are three members");
+    let has_shared = health::share_a_shard(world, &[one, other]);
+    let called = health::ask(world, asked, None).await;
+    let names_both = |what: &String| [one, other].iter().all(|node| what.contains(&Knobs::host(*node)));
+    if has_shared && health::share_a_shard(world, &[one, other]) && !health::troubles(&called).iter().any(names_both) {
+        return Err(format!("node{asked} does not name it in {called}"));
+    }
+    Ok(())
 }
 
 /// A node that is cut off from all others serves no shard, and must come to say so.

@@ -10,10 +10,11 @@ use futures_util::future::join_all;
 use madsim::{task::spawn, time::sleep};
 use serde_json::Value;
 
+use super::diagnosis;
 use crate::{
     check::{Invariant, converge},
     cluster::{Cluster, call::Call, probe},
-    fault::{BadNames, CutLink, Drained, Fault, NamesDo, Network, Site},
+    fault::{BadNames, CutLink, Drained, Fault, NamesDo, Network, Site, WrongAddress},
     knobs::seeded_rng,
     plan::Plan,
     show,
@@ -26,6 +27,9 @@ const BOUND: Duration = Duration::from_secs(15);
 
 /// By then the connections over a cut link have broken, and new ones are needed.
 const BROKEN_AFTER: Duration = Duration::from_secs(8);
+
+/// By then a node runs again, and the others have heard of its addresses.
+const RESTARTED_AFTER: Duration = Duration::from_secs(4);
 
 /// The length of a fault that stays until it has been judged.
 const FOR_GOOD: Duration = Duration::from_secs(60);
@@ -54,7 +58,10 @@ fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
     let again = |fault: &Fault| match fault.clone() {
         Fault::CutLink(cut) => Some(CutLink { lasts: FOR_GOOD, ..cut }.into()),
         Fault::BadNames(names) if names.kind == NamesDo::Slow => Some(BadNames { lasts: FOR_GOOD, ..names }.into()),
-        fault @ (Fault::BadNames(_) | Fault::WrongAddress(_)) => Some(fault),
+        Fault::WrongAddress(wrong) => {
+            Some(WrongAddress { lasts: RESTARTED_AFTER + diagnosis::bound(world.knobs()), ..wrong }.into())
+        }
+        fault @ Fault::BadNames(_) => Some(fault),
         _ => None,
     };
     let faults = plan.faults.iter().enumerate().filter_map(|(number, timed)| Some((number, again(&timed.fault)?)));
@@ -74,7 +81,16 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World
     let (network, drained) = (Network::default(), Drained::default());
     let site = Site { cluster: world.clone(), network, drained, number, name: fault.name() };
     let began = world.now();
+    let (misaddressed, cut) = match &fault {
+        Fault::WrongAddress(wrong) => (world.resolve(wrong.node), None),
+        Fault::CutLink(cut) => (None, world.resolve(cut.node).map(|node| (node, cut.other))),
+        _ => (None, None),
+    };
     let mut harm = spawn(async move { fault.simulate(&site).await });
+    if let Some(node) = misaddressed {
+        sleep(RESTARTED_AFTER).await;
+        diagnosis::demand_address_named(world, node).await?;
+    }
     if stays {
         // The fault has begun, and the nodes that it restarts are back.
         sleep(AGAIN).await;
@@ -86,6 +102,10 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World
     if is_cut {
         world.sleep_until(began + BROKEN_AFTER).await;
         demand_service(world, prober, world.now()).await?;
+    }
+    if let Some((node, other)) = cut {
+        diagnosis::demand_cut_named(world, node, if node == other { (node + 1) % world.knobs().nodes } else { other })
+            .await?;
     }
     harm.abort();
     mend(world).await
