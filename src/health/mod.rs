@@ -4,6 +4,7 @@
 //! The node that is asked calls all others ([`RollCall`]), since heartbeats are too old to say that a node may stop.
 //! `ctl status`, `ctl settled`, the console and the metrics all show that diagnosis.
 
+mod diagnosis;
 mod nodes;
 mod roll_call;
 mod shards;
@@ -13,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-pub use self::roll_call::{Answer, Diagnosis, MemberAnswer, RollCall};
+pub use self::{
+    diagnosis::Diagnosis,
+    roll_call::{Answer, MemberAnswer, RollCall},
+};
 use crate::{
     types::{Peer, Shard, ShardId, StoreId},
     wire::{Health, Problem, Severity, StoreInfo, StoreState},

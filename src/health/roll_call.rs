@@ -1,12 +1,12 @@
-//! The answers of all nodes to one question for their state, and the diagnosis that follows from them.
+//! The answers of all nodes to one question for their state.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Contact, Leader, Observed, ObservedStore, ShardCounts, list, shards::Seen};
+use super::Leader;
 use crate::{
     config::ClusterSettings,
-    types::{ShardId, ShardRoute, StoreId},
-    wire::{Checkup, Health, MemberInfo, StoreCheckup, StoreInfo},
+    types::{ShardRoute, StoreId},
+    wire::{Checkup, MemberInfo, StoreCheckup, StoreInfo},
 };
 
 /// The answer from the address of a store.
@@ -49,14 +49,6 @@ pub struct RollCall {
     pub unreachable: Vec<(String, String)>,
 }
 
-/// The result of a [`RollCall`].
-pub struct Diagnosis {
-    call: RollCall,
-    shards: BTreeMap<ShardId, Seen>,
-    /// The health by Prophet's heartbeats, where it knows more than the answers.
-    by_heartbeats: Option<Health>,
-}
-
 impl RollCall {
     /// The checkup of `store`, if that very store has answered with one.
     pub(super) fn checkup(&self, store: StoreId) -> Option<&StoreCheckup> {
@@ -72,102 +64,5 @@ impl RollCall {
     /// Whether `store` has answered.
     pub fn answers(&self, store: StoreId) -> bool {
         self.checkup(store).is_some() || matches!(self.stores.get(&store), Some((_, Answer::Present)))
-    }
-
-    /// The diagnosis.
-    pub fn diagnose(self) -> Diagnosis {
-        Diagnosis { shards: self.shards(), call: self, by_heartbeats: None }
-    }
-}
-
-impl Diagnosis {
-    /// The stores that are worth a second question: a shard may have been in the midst of a hand-over or a split.
-    pub fn to_ask_again(&self) -> Vec<StoreInfo> {
-        let has_checkup = |store: &StoreId| self.call.checkup(*store).is_some();
-        let may_pass = |seen: &Seen| !seen.has_leader || seen.missing.iter().any(has_checkup);
-        let stores = self.call.stores.values().map(|(info, _)| info).filter(|info| has_checkup(&info.id));
-        if self.shards.values().any(may_pass) { stores.cloned().collect() } else { Vec::new() }
-    }
-
-    /// Takes later answers. A shard has trouble only if it had some at each look.
-    pub fn look_again(&mut self, answers: impl IntoIterator<Item = (StoreInfo, Answer)>) {
-        self.call.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
-        for (shard, later) in self.call.shards() {
-            if let Some(seen) = self.shards.get_mut(&shard).filter(|seen| !seen.has_leader || !seen.missing.is_empty())
-            {
-                *seen = later;
-            }
-        }
-    }
-
-    /// Prophet has judged the cluster by heartbeats, which show more than an answer without a checkup.
-    pub fn add_heartbeats(&mut self, health: Health) {
-        self.by_heartbeats = (!health.is_healthy() || self.health().is_healthy()).then_some(health);
-    }
-
-    /// The health of the cluster.
-    pub fn health(&self) -> Health {
-        self.by_heartbeats.clone().unwrap_or_else(|| self.observed().health_with(self.call.findings(&self.shards)))
-    }
-
-    /// The stores that have not answered.
-    pub fn silent_stores(&self) -> impl Iterator<Item = StoreId> {
-        self.call.stores.keys().copied().filter(|store| !self.call.answers(*store))
-    }
-
-    /// The reasons why the node with this name, or with this store, must not stop now. `None` if there is no such node.
-    pub fn obstacles(&self, node: &str) -> Option<Vec<String>> {
-        let number = node.strip_prefix("store-").unwrap_or(node).parse().ok().map(StoreId);
-        let stores = || self.call.stores.values().map(|(info, _)| info);
-        let numbered = stores().find(|info| Some(info.id) == number).map(|info| info.name.as_str());
-        let name = if stores().any(|info| info.name == node) { node } else { numbered.unwrap_or(node) };
-        let own: Vec<StoreId> = stores().filter(|info| info.name == name).map(|info| info.id).collect();
-        let is_member = self.call.members.iter().any(|(member, ..)| member.name == name);
-        if own.is_empty() && !is_member {
-            return None;
-        }
-        let mut obstacles = Vec::new();
-        let needy = self.shards.values().filter(|seen| !seen.can_spare(&own));
-        let needy: Vec<_> = needy.map(|seen| seen.shard.id.to_string()).collect();
-        if !needy.is_empty() {
-            obstacles.push(format!("without {name}, too few replicas are in service of {}", list(&needy)));
-        }
-        let others = self.call.members.iter().filter(|(member, ..)| member.name != name);
-        let (left, all) =
-            (others.filter(|(_, answer, _)| *answer == MemberAnswer::TakesPart).count(), self.call.members.len());
-        if is_member && 2 * left <= all {
-            obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
-        }
-        let by_heartbeats = self.by_heartbeats.iter().filter(|health| !health.is_healthy());
-        obstacles.extend(by_heartbeats.map(|health| health.problems[0].what.clone()));
-        Some(obstacles)
-    }
-
-    fn observed(&self) -> Observed {
-        let RollCall { leader, settings, .. } = &self.call;
-        let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
-        let mut replicas: BTreeMap<StoreId, u64> = BTreeMap::new();
-        for Seen { shard, has_leader, missing, lost } in self.shards.values() {
-            let (runs, follows) = (|store| !lost.contains(&store), |store| !missing.contains(&store));
-            shards.add_with_laggards(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
-            shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
-        }
-        let stores = self.call.stores.iter().map(|(id, (info, _))| {
-            let (checkup, silence) = (self.call.checkup(*id), info.heard_ms_ago.map(Duration::from_millis));
-            let available = checkup.and_then(|checkup| checkup.available).unwrap_or(info.available.max(1));
-            let store = ObservedStore {
-                info: StoreInfo { available, ..info.clone() },
-                contact: if self.call.answers(*id) { Contact::Answers } else { Contact::Silent(silence) },
-                replicas: replicas.get(id).copied().unwrap_or_default(),
-                quarantined: checkup.map_or(0, |checkup| checkup.quarantined.len()),
-            };
-            (*id, store)
-        });
-        let members = self.call.members.iter().map(|(member, answer, silence)| {
-            let is_silent = *answer == MemberAnswer::Missing;
-            (member.name.clone(), if is_silent { Contact::Silent(*silence) } else { Contact::Answers })
-        });
-        let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
-        Observed { leader: leader.clone(), stores: stores.collect(), members: members.collect(), shards, down_time }
     }
 }

@@ -36,8 +36,8 @@ impl Prophet {
         }
     }
 
-    /// The first shard whose repair needs an administrator. One that waits for its turn, for a snapshot or for the
-    /// first heartbeat of a store is repaired by itself.
+    /// The first shard whose repair needs an administrator. A shard that waits for its turn, for a snapshot or for
+    /// the first heartbeat of a store is repaired by itself.
     fn beyond_repair(&self) -> Option<(ShardId, String)> {
         let cluster = self.look()?;
         let takes_replicas = |store: &&StoreInfo| {

@@ -370,6 +370,9 @@ impl Prophet {
                 // recognise a late replica by its id.
                 self.ids = 0..0;
                 self.refill_ids();
+                if let Outcome::Applied(Reply::Store(store)) = outcome {
+                    self.view.registered.insert(store, self.now);
+                }
                 Some(Send::Reply { ticket, reply: self.registered(outcome) })
             }
             Waiting::Join(ticket, member) => Some(Send::JoinReply { ticket, reply: self.joined(&member, outcome) }),

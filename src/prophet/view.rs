@@ -60,6 +60,8 @@ pub struct ClusterView {
     pub blocked: BTreeMap<ShardId, String>,
     /// Decisions about stores with their times, the latest first.
     pub decisions: VecDeque<(Instant, String)>,
+    /// The stores that this leader has registered, with the times. They were not silent before.
+    pub(super) registered: BTreeMap<StoreId, Instant>,
     loads: BTreeMap<StoreId, Load>,
     /// The sum of all loads.
     total: Load,
@@ -177,9 +179,10 @@ impl ClusterView {
             .collect()
     }
 
-    /// The time since the store's last heartbeat, or since this member leads.
+    /// The time since the store's last heartbeat, since its registration, or since this member leads.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
-        now.since(self.stores.get(&store).map_or(self.since, |heard| heard.at.max(self.since)))
+        let heard = self.stores.get(&store).map(|heard| heard.at).or_else(|| self.registered.get(&store).copied());
+        now.since(heard.map_or(self.since, |at| at.max(self.since)))
     }
 
     /// Whether the store has not missed several heartbeats.

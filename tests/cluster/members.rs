@@ -116,7 +116,10 @@ fn nodes_are_ready_while_prophet_has_no_majority() {
     let plan = Plan::store(&folder.0, &next_host(), &hosts);
     let mut store = Plan { config: format!("{HEARTBEATS}{}", plan.config), ..plan }.start();
     store.wait_until_ready();
+    // The shard keeps two of its voters, on the nodes that are left.
+    done(&members[0], &["drain", &members[2].plan.host]);
     members.drain(1..).for_each(|member| drop(member.kill()));
+    within("the shard has a leader", || members[0].writes("k", "w") && store.reads("k", "w"));
     for node in [&members[0], &store] {
         within("it misses Prophet", || {
             // Each answer must have status 200.

@@ -68,7 +68,7 @@ fn disks_are_replaced_as_fast_as_the_status_allows() {
         fs::remove_dir_all(plan.data()).unwrap();
         nodes.insert(turn, plan.start());
     }
-    within("the key is there", || nodes[1].reads("k", "v"));
+    within("the key is there", || nodes[0].reads("k", "v"));
     within("all is well", || reports(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
     assert!(!ctl(&nodes[0], &["status"]).1.contains("does not answer"), "the old stores are retired");
 }

@@ -1,5 +1,5 @@
-//! An administrator restarts nodes or replaces their disks, one after the other, as docs/operations.md describes it. The
-//! cluster's own answers decide when the next node may go. Other faults go on meanwhile.
+//! An administrator restarts nodes or replaces their disks, one after the other, as docs/operations.md describes it.
+//! The cluster's own answers decide when the next node may go. Other faults go on meanwhile.
 
 use std::time::Duration;
 

@@ -37,7 +37,8 @@ pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> 
             return Ok(());
         }
         if world.now() > until {
-            return Err(format!("for {} node{asked} answers GET /status with {called}", show::time(bound)));
+            let troubles = health::troubles(&called);
+            return Err(format!("for {} node{asked} reports {troubles:?} in {called}", show::time(bound)));
         }
         sleep(AGAIN).await;
     }

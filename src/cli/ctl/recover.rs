@@ -157,6 +157,8 @@ impl<E: Env> Asker<'_, E> {
                     continue;
                 }
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => reason(status, &body),
+                // Prophet misses a dead store some heartbeats later than `ctl status` does.
+                Ok(Answer { status: 400, body: why, .. }) if self.is_silent(&body["store"]).await => reason(400, &why),
                 Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
                 Err(error) => error.to_string(),
             };
@@ -170,6 +172,12 @@ impl<E: Env> Asker<'_, E> {
         }
         lost.iter().for_each(|store| print_line!("{store} is given up"));
         Ok(())
+    }
+
+    /// Whether the store with this number does not answer now.
+    async fn is_silent(&self, store: &Value) -> bool {
+        let status = self.get("/status").await.unwrap_or_default();
+        status["silent-store-ids"].as_array().is_some_and(|silent| silent.contains(store))
     }
 }
 
