@@ -13,7 +13,7 @@ use super::{
 use crate::{
     env::{Channel, Env, SharedIdentity},
     probe::probe,
-    wire::{Forwarded, ProphetReply, ProphetRequest, Response},
+    wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
 };
 
 /// The time for one member to answer.
@@ -154,7 +154,12 @@ impl<E: Env> ProphetClient<E> {
     /// Remembers the members. Gives their addresses, the leader's first.
     fn learn(&self, Discovery { leader, members, .. }: Discovery) -> Vec<String> {
         let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
-        self.address_book.lock().expect("no holder panics").members = members;
+        let known = &mut self.address_book.lock().expect("no holder panics").members;
+        // A removed member names the others as it knew them last. Later members have higher ids.
+        let newest = |members: &[MemberInfo]| members.iter().map(|member| member.id).max();
+        if !leader.is_none() || newest(&members) >= newest(known) {
+            *known = members;
+        }
         first.into_iter().chain(others).map(|member| member.rpc_address).collect()
     }
 }
