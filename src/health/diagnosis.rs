@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Answer, Contact, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen};
+use super::{
+    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen,
+};
 use crate::{
     config::ClusterSettings,
     types::{ShardId, StoreId},
@@ -71,14 +73,18 @@ impl Diagnosis {
             return None;
         }
         let mut obstacles = Vec::new();
-        let needy = self.shards.values().filter(|seen| !seen.can_spare(&own));
+        let needy = self.shards.values().filter(|seen| !seen.can_spare(&own, &self.call));
         let needy: Vec<_> = needy.map(|seen| seen.shard.id.to_string()).collect();
         if !needy.is_empty() {
-            obstacles.push(format!("without {name}, too few replicas are in service of {}", list(&needy)));
+            obstacles
+                .push(format!("without {name}, too few replicas are in service and connected of {}", list(&needy)));
         }
-        let others = self.call.members.iter().filter(|(member, ..)| member.name != name);
-        let (left, all) =
-            (others.filter(|(_, answer, _)| *answer == MemberAnswer::TakesPart).count(), self.call.members.len());
+        let others = self.call.members.iter();
+        let others = others.filter(|(member, answer, _)| member.name != name && *answer == MemberAnswer::TakesPart);
+        // Followers of Prophet send each other nothing, but their stores do.
+        let others =
+            others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
+        let (left, all) = (self.call.most_connected(&others.collect::<Vec<_>>()), self.call.members.len());
         if is_member && 2 * left <= all {
             obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
         }
@@ -108,7 +114,12 @@ impl Diagnosis {
             (*id, store)
         });
         let members = self.call.members.iter().map(|(member, answer, silence)| {
-            let is_silent = *answer == MemberAnswer::Missing;
+            // A node with an empty folder answers at the address of the member that it was.
+            let is_successor = |(_, answer): &(_, Answer)| {
+                matches!(answer, Answer::Checkup(node) if node.name == member.name && node.node != member.node)
+            };
+            let is_lost = matches!(leader, Leader::Silent(_)) && self.call.stores.values().any(is_successor);
+            let is_silent = *answer == MemberAnswer::Missing || is_lost;
             (member.name.clone(), if is_silent { Contact::Silent(*silence) } else { Contact::Answers })
         });
         let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();

@@ -207,8 +207,8 @@ impl Observed {
             // The last store that went took the majority along.
             since_ms: self.silences(missing).min(),
             under_way: "they are served again as soon as most of their replicas are back".into(),
-            remedy: "start these nodes again, or repair their connections; docs/disasters.md has what to do if their \
-                     disks are lost"
+            remedy: "start these nodes again, or repair their connections; if they run, ask one of them, since this \
+                     node may be cut off. docs/disasters.md has what to do if their disks are lost"
                 .into(),
         })
     }
@@ -252,7 +252,7 @@ impl Observed {
             severity: Severity::Risk,
             what: format!("Prophet does not answer{what}"),
             since_ms: silence.map(millis),
-            under_way: "data are served, but no shard is repaired, moved or split".into(),
+            under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
             remedy: remedy.into(),
         })
     }
@@ -277,7 +277,9 @@ impl Observed {
             Leader::Acts { .. } => "Prophet is making new ones".into(),
             Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
         };
-        let remedy = if usable < wanted {
+        let remedy = if usable < wanted && !missing.is_empty() {
+            format!("start or add {} nodes", wanted - usable)
+        } else if usable < wanted {
             format!("start or add {} nodes, or `matrixkv ctl config set max-replicas {usable}`", wanted - usable)
         } else {
             String::new()
@@ -331,6 +333,15 @@ impl Observed {
         }
         let answering = self.members.iter().filter(|(_, contact)| *contact == Contact::Answers).count();
         let (all, needed) = (self.members.len(), self.members.len() / 2 + 1);
+        if answering < needed {
+            return Some(Problem {
+                severity: Severity::Risk,
+                what: format!("{name}, a member of Prophet, does not answer this node"),
+                since_ms: None,
+                under_way: "Prophet still has a leader".into(),
+                remedy: "ask another node, since this one may be cut off".into(),
+            });
+        }
         Some(Problem {
             severity: Severity::Risk,
             what: format!("{name}, a member of Prophet, does not answer"),
@@ -348,7 +359,9 @@ impl Observed {
         let newest = self.stores.values().map(|store| store.info.build).max()?;
         // A node that fell silent right after its upgrade has not written the new version down.
         let is_behind = |store: &&ObservedStore| {
-            store.info.build < newest || store.contact != Contact::Answers && store.info.folder < newest
+            // A store reports its folder's version with its first heartbeat, and not when it registers.
+            let has_old_folder = store.info.folder < newest && store.info.capacity > 0;
+            store.info.build < newest || store.contact != Contact::Answers && has_old_folder
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.names(&older);

@@ -57,7 +57,9 @@ impl RollCall {
         let members = self.members.iter().filter(|(_, answer, _)| *answer != MemberAnswer::Missing);
         let members =
             members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
-        let unreached = stores.chain(members).filter_map(|(name, address)| {
+        // The others learn of a node's new data folder with their next heartbeat, and refuse it until then.
+        let is_renewed = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
+        let unreached = stores.chain(members).filter(|(name, _)| !is_renewed(name)).filter_map(|(name, address)| {
             let (callers, why) = callers.get(address.as_str())?;
             let what = format!("{} cannot reach {name} at {address}: {why}", list(&Vec::from_iter(callers)));
             Some(problem(Severity::Risk, what, CHECK_NETWORK))

@@ -61,6 +61,19 @@ impl RollCall {
         self.stores.keys().filter_map(|store| self.checkup(*store))
     }
 
+    /// The most of `stores` that one of them hears and is heard by, itself included: the votes that it could get.
+    pub(super) fn most_connected(&self, stores: &[StoreId]) -> usize {
+        let misses = |one: StoreId, other: StoreId| {
+            let address = &self.stores[&other].0.raft_address;
+            let Some((_, Answer::Checkup(node))) = self.stores.get(&one) else { return false };
+            node.unreachable.iter().any(|(unreachable, _)| unreachable == address)
+                || node.store.iter().any(|own| own.neighbours.contains(&(other, false)))
+        };
+        let votes =
+            |one: &StoreId| stores.iter().filter(|other| !misses(*one, **other) && !misses(**other, *one)).count();
+        stores.iter().map(votes).max().unwrap_or_default()
+    }
+
     /// Whether `store` has answered.
     pub fn answers(&self, store: StoreId) -> bool {
         self.checkup(store).is_some() || matches!(self.stores.get(&store), Some((_, Answer::Present)))

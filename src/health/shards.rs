@@ -21,11 +21,12 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// Whether the shard has no voter on `stores`, or most of its voters are in service without these.
-    pub fn can_spare(&self, stores: &[StoreId]) -> bool {
-        let others = || self.shard.voters().filter(|peer| !stores.contains(&peer.store));
-        let (voters, left) = (self.shard.voters().count(), others().filter(|peer| !self.missing.contains(&peer.store)));
-        others().count() == voters || self.has_leader && 2 * left.count() > voters
+    /// Whether the shard has no voter on `stores`, or most of its voters are in service and connected without these.
+    pub fn can_spare(&self, stores: &[StoreId], call: &RollCall) -> bool {
+        let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
+        let left: Vec<StoreId> = others().filter(|store| !self.missing.contains(store)).collect();
+        let voters = self.shard.voters().count();
+        others().count() == voters || self.has_leader && 2 * call.most_connected(&left) > voters
     }
 }
 

@@ -23,10 +23,12 @@ impl Prophet {
             *known = if known.at < heard.at { heard } else { known };
         }
         let successor = |old: &StoreInfo| {
-            let new = latest.get(&old.seat()).filter(|new| new.info.id > old.id)?;
+            let new = latest.get(&old.seat()).filter(|new| new.info.id != old.id)?;
             // Two nodes that run with the same configuration both go on sending heartbeats.
             let has_ended = self.view.stores.get(&old.id).is_none_or(|old| old.at < new.first_at);
-            (has_ended || !self.view.is_alive(old.id, self.now)).then_some((old.id, new.info.id))
+            // An earlier folder may return, but its last heartbeat may also be all that is left of it.
+            let is_missed = self.contact(old.id) != Contact::Answers && self.view.is_alive(new.info.id, self.now);
+            (has_ended && new.info.id > old.id || is_missed).then_some((old.id, new.info.id))
         };
         in_use().filter_map(successor).collect()
     }

@@ -193,11 +193,23 @@ impl Ranges {
         if self.newest.get(&shard.id).is_some_and(|known| !known.epoch.is_older_than(shard.epoch)) {
             return None;
         }
+        self.forget_vanished(shard);
         let before = self.newest.insert(shard.id, shard.clone());
         self.moved |= before.as_ref().is_none_or(|before| before.range != shard.range);
         let gone = before.iter().flat_map(|before| &before.peers).map(|peer| peer.replica);
         self.removed.extend(gone.filter(|replica| shard.peer(*replica).is_none()));
         self.settle(shard)
+    }
+
+    /// A recovery takes the keys back from a shard that was split off on the lost nodes alone. If a replica of that
+    /// shard shows up after all, it overlaps.
+    fn forget_vanished(&mut self, recovered: &Shard) {
+        let (living, epochs) = (&self.living, &self.epochs);
+        self.newest.retain(|id, other| {
+            let is_taken = other.epoch.losses() < recovered.epoch.losses() && recovered.range.covers(&other.range);
+            let exists = || living.keys().any(|key| key.1 == *id) || epochs.keys().any(|key| key.1 == *id);
+            *id == recovered.id || !is_taken || exists()
+        });
     }
 
     /// Whether its replicas are on the stores where they may be.

@@ -53,6 +53,12 @@ pub fn share_a_shard(world: &World, nodes: &[usize]) -> bool {
     all_voters(world).values().any(|voters| nodes.iter().all(|node| voters.serving.contains(node)))
 }
 
+/// Whether some shard has its voters on exactly these nodes.
+pub fn has_shard_on(world: &World, nodes: &[usize]) -> bool {
+    let is_on = |voters: &Voters| nodes.iter().all(|node| voters.serving.contains(node));
+    all_voters(world).values().any(|voters| voters.serving.len() == nodes.len() && is_on(voters))
+}
+
 /// Asks `node` for the status, and whether `to_stop` may stop. Judges the answer.
 pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
     let question = to_stop.map_or_else(String::new, |node| format!("?can-stop={}", Knobs::host(node)));

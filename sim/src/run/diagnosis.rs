@@ -59,6 +59,12 @@ pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) ->
     if has_shared && health::share_a_shard(world, &[one, other]) && !health::troubles(&called).iter().any(names_both) {
         return Err(format!("node{asked} does not name it in {called}"));
     }
+    // With three voters the two need each other without the third.
+    let trio = [one, other, asked];
+    let needs_link = || health::has_shard_on(world, &trio);
+    if needs_link() && health::ask(world, asked, Some(asked)).await.json()["can-stop"]["yes"] == true && needs_link() {
+        return Err(format!("node{asked} says that it can stop, and shares a shard with both ends alone"));
+    }
     Ok(())
 }
 

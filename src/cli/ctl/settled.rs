@@ -150,8 +150,9 @@ async fn get<E: Env, T: for<'a> Deserialize<'a>>(env: &E, nodes: &[String], path
 
 /// An administrator who waits for fewer replicas than the cluster wants knows of that risk.
 fn judge_health(health: Health, replicas: usize) -> Option<String> {
-    let bearable = if replicas < health.replicas { Severity::Risk } else { Severity::Notice };
-    health.problems.into_iter().find(|problem| problem.severity < bearable).map(|problem| problem.what)
+    let is_known = |what: &str| replicas < health.replicas && what.ends_with("replicas in service");
+    let mut problems = health.problems.iter().filter(|problem| problem.severity != Severity::Notice);
+    problems.find(|problem| !is_known(&problem.what)).map(|problem| problem.what.clone())
 }
 
 fn judge_shards(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
@@ -198,6 +199,20 @@ fn judge_shares(shards: &[Shard], up: &BTreeSet<u64>, even: f64) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fewer_replicas_than_wanted_excuse_no_other_risk() {
+        let judge = |what: &str, replicas| {
+            let problem = serde_json::json!({ "severity": "risk", "what": what, "under-way": "", "remedy": "" });
+            let health = serde_json::json!({
+                "stores": 3, "stores-silent": 0, "shards": 1, "shards-unavailable": 0, "shards-leaderless": 0,
+                "shards-short": 1, "replicas": 5, "problems": [problem],
+            });
+            judge_health(serde_json::from_value(health).unwrap(), replicas).is_some()
+        };
+        let short = "1 of 1 shards have fewer than 5 replicas in service";
+        assert_eq!([judge(short, 3), judge(short, 5), judge("node2 does not answer", 3)], [false, true, true]);
+    }
 
     #[test]
     fn a_cluster_without_shards_is_not_whole() {
