@@ -159,6 +159,7 @@ pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
 #[serde(deny_unknown_fields)]
 struct Lost {
     lost: Vec<String>,
+    stores: Option<Vec<StoreId>>,
 }
 
 /// `POST /prophet {"lost": [...]}`: if Prophet has lost its majority with the nodes of these names, a member that is
@@ -168,12 +169,16 @@ pub(super) async fn recover_prophet<E: Env>(Authorized(front): Authorized<E>, bo
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };
-    let Lost { lost } = match serde_json::from_slice(&body) {
+    let Lost { lost, stores } = match serde_json::from_slice(&body) {
         Ok(lost) => lost,
         Err(error) => return plain_error(&ApiError::bad("", format!("the body names no nodes: {error}"))),
     };
     front.audit(&format!("recover Prophet without {lost:?}"));
-    match front.router.recover_prophet(&lost).await {
+    let recovered = match stores {
+        Some(stores) => front.router.recover_prophet_without(&lost, Some(&stores)).await,
+        None => front.router.recover_prophet(&lost).await,
+    };
+    match recovered {
         Ok(()) => json(StatusCode::OK, &Done::default()),
         Err(failure) => refused(&failure),
     }

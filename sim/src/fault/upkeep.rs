@@ -98,7 +98,7 @@ impl Upkeep {
 }
 
 impl Procedure {
-    /// Waits until the cluster calls itself healthy, or says that `to_stop` can stop.
+    /// Waits until the cluster calls itself healthy without a notice about a loss, or says that `to_stop` can stop.
     async fn wait_for_leave(&mut self, to_stop: Option<usize>) {
         loop {
             let Some(node) = self.next_node() else {
@@ -107,7 +107,8 @@ impl Procedure {
             };
             let called = health::ask(&self.world, node, to_stop).await;
             let view = called.json();
-            if (if to_stop.is_some() { &view["can-stop"]["yes"] } else { &view["healthy"] }) == true {
+            let is_redundant = view["healthy"] == true && !called.text().contains("the loss of one");
+            if to_stop.map_or(is_redundant, |_| view["can-stop"]["yes"] == true) {
                 return;
             }
             self.wait(format!("waits until a node may go, and gets {called}")).await;

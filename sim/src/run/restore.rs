@@ -108,8 +108,10 @@ impl Site {
     async fn restore(&self, env: &SimEnv, saved: &Content, has_owner: bool) -> Result<(), String> {
         let (first, last) = (address(0), address(self.knobs.nodes - 1));
         let deadline = env.now() + PATIENCE;
-        while ask(env, &last, "GET", "/get?key=a", "").await.is_err() && env.now() < deadline {
-            env.sleep(GLANCE).await;
+        for node in [&first, &last] {
+            while ask(env, node, "GET", "/get?key=a", "").await.is_err() && env.now() < deadline {
+                env.sleep(GLANCE).await;
+            }
         }
         let owner = [format!("{OWNER}@{first}")];
         if has_owner {

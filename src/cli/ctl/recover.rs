@@ -93,6 +93,11 @@ impl<E: Env> Asker<'_, E> {
         lost.iter().for_each(|store| print_line!("to be given up: {store}"));
         let gone = stores.iter().filter(|store| is_gone(store)).filter_map(|store| store["store-id"].as_u64());
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
+        // A node of an older build gives no preview, and takes no stores.
+        let mut to_prophet = json!({ "lost": names });
+        if preview.is_some() {
+            to_prophet["stores"] = json!(gone);
+        }
         let printed = match preview {
             Some(preview) => {
                 print_preview(&preview);
@@ -108,7 +113,7 @@ impl<E: Env> Asker<'_, E> {
                        never run again with their present data";
             return refused(why);
         }
-        if let Err(why) = self.give_up(&lost, &names).await {
+        if let Err(why) = self.give_up(&lost, to_prophet).await {
             return refused(&why);
         }
         self.wait_for(Goal::Served).await
@@ -143,10 +148,10 @@ impl<E: Env> Asker<'_, E> {
         Ok(())
     }
 
-    /// Waits until Prophet has decided it. If its group has lost the majority with the nodes `names`, a member that is
-    /// left goes on alone.
-    async fn give_up(&self, lost: &[Store], names: &[String]) -> Result<(), String> {
-        let mut commands = vec![("/prophet", json!({ "lost": names }))];
+    /// Waits until Prophet has decided it. If its group has lost the majority with the nodes that `to_prophet`
+    /// names, a member that is left goes on alone.
+    async fn give_up(&self, lost: &[Store], to_prophet: Value) -> Result<(), String> {
+        let mut commands = vec![("/prophet", to_prophet)];
         commands.extend(lost.iter().map(|store| ("/operators", json!({ "command": "give-up", "store": store.id }))));
         let deadline = self.env.now() + self.patience;
         let (mut next, mut reported) = (0, String::new());

@@ -43,6 +43,14 @@ impl Census {
         self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 
+    /// One of the nodes `lost` that is a member of Prophet with another store than the lost `stores`.
+    pub fn returned(&self, lost: &[String], stores: &[StoreId]) -> Option<&str> {
+        let has_other_store = |member: &&MemberInfo| {
+            self.knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
+        };
+        self.members().filter(|member| lost.contains(&member.name)).find(has_other_store).map(|member| &*member.name)
+    }
+
     /// Whether the store of that data folder has answered.
     pub fn has_answered(&self, node: NodeToken) -> bool {
         self.knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))

@@ -7,6 +7,7 @@ use futures_util::future::{join_all, join3};
 use super::{Failure, Router, census::Census, lock};
 use crate::{
     env::{Channel, Env},
+    types::StoreId,
     wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response},
 };
 
@@ -17,6 +18,12 @@ impl<E: Env> Router<E> {
     /// If Prophet has no leader, and most of its members are on the nodes `lost`, the one with the longest log of the
     /// others goes on alone, with the knowledge of all nodes that are left.
     pub async fn recover_prophet(&self, lost: &[String]) -> Result<(), Failure> {
+        self.recover_prophet_without(lost, None).await
+    }
+
+    /// As [`Self::recover_prophet`], and only the data folders of these `stores` are lost. A node may have joined with
+    /// an empty folder since an earlier try, and a member that is cut off from it must not go on alone once more.
+    pub async fn recover_prophet_without(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Failure> {
         // One silent node after the other would take longer than `matrixkv ctl` waits for the answer.
         let (settings, census, answers) =
             join3(self.prophet.ask(ProphetRequest::Settings), self.census(), self.check_lost(lost)).await;
@@ -28,6 +35,11 @@ impl<E: Env> Router<E> {
         if let Some(store) = census.iter().flat_map(Census::silent).find(|store| !lost.contains(&store.name)) {
             let why = format!("{} does not answer; start it, or give it up as well", store.full_name());
             return Err(Failure::NotNow(format!("Prophet has no leader. {why}")));
+        }
+        if let Some(name) = census.as_ref().zip(stores).and_then(|(census, stores)| census.returned(lost, stores)) {
+            return Err(Failure::NotNow(format!(
+                "Prophet has no leader. {name} is a member with a folder that is not lost"
+            )));
         }
         let members = census.as_ref().map(|census| census.members().cloned().collect());
         let mut left = members.unwrap_or_else(|| lock(&self.address_book).members.clone());

@@ -388,7 +388,7 @@ impl Disaster {
         let give_up = |store: u64| Call::post("/operators", json!({ "command": "give-up", "store": store }));
         // Prophet's leader may lose its majority at any time, so only a decision shows that Prophet works.
         loop {
-            let recover = Call::post("/prophet", json!({ "lost": names }));
+            let recover = Call::post("/prophet", json!({ "lost": names, "stores": self.lost_stores }));
             let recovered = recover.at(world, world.client_address(asked), CTL_PATIENCE).await;
             let given_up = procedure.send(&give_up(*self.lost_stores.last().expect("a store is lost"))).await;
             if given_up.status() == Some(200) {
