@@ -1,13 +1,13 @@
-//! The health of a cluster in words for administrators, and the answers of the nodes that it is judged by.
+//! The health of a cluster in words for administrators, and Prophet's part in judging it.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{MemberInfo, ShardHeartbeat, StoreInfo};
+use super::{MemberInfo, StoreInfo};
 use crate::{
     config::ClusterSettings,
-    types::{NodeToken, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
+    types::{ReplicaId, ShardId, ShardRoute},
 };
 
 /// The urgency of a [`Problem`], the most urgent first.
@@ -65,40 +65,6 @@ impl Health {
     pub fn is_healthy(&self) -> bool {
         self.problems.iter().all(|problem| problem.severity == Severity::Notice)
     }
-}
-
-/// The state of a node at this moment. Heartbeats are too old to decide whether another node may stop.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkup {
-    /// Its configured name.
-    pub name: String,
-    /// Its data folder.
-    pub node: NodeToken,
-    /// Whether it is a member of Prophet, or is to be one.
-    pub runs_prophet: bool,
-    /// Its store, if that runs.
-    pub store: Option<StoreCheckup>,
-    /// The addresses that it cannot reach, each with the cause.
-    pub unreachable: Vec<(String, String)>,
-    /// The time until its certificate expires; zero if it has expired, `None` without TLS.
-    pub certificate_left: Option<Duration>,
-}
-
-/// The state of a store at this moment.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreCheckup {
-    /// The store.
-    pub id: StoreId,
-    /// The shards that it leads.
-    pub led: Vec<ShardHeartbeat>,
-    /// The shards whose replica here has data and hears no leader, ascending.
-    pub leaderless: Vec<Shard>,
-    /// The shards whose replica here is quarantined, ascending.
-    pub quarantined: Vec<ShardId>,
-    /// The stores that share a shard with it, each with whether it hears them.
-    pub neighbours: Vec<(StoreId, bool)>,
-    /// Bytes that clients may still write.
-    pub available: Option<u64>,
 }
 
 /// The part of a diagnosis that Prophet's leader knows.

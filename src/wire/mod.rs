@@ -6,6 +6,7 @@
 //! - an answer says whether a write happened: [`DataReply::Refused`] means "it did not", [`DataReply::Unknown`] means
 //!   "it may have".
 
+mod checkup;
 mod codec;
 mod data;
 mod edit;
@@ -20,6 +21,7 @@ mod sound;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use checkup::{Checkup, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use data::{
     Change, DataReply, DataRequest, Edit, Exported, Fetched, HeldView, Judged, Lifetime, Op, Refusal, Update, Updated,
@@ -27,7 +29,7 @@ pub use data::{
 };
 pub use edit::number;
 pub use forward::{Forward, Forwarded};
-pub use health::{Checkup, Health, Oversight, Problem, Severity, StoreCheckup};
+pub use health::{Health, Oversight, Problem, Severity};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use prophet::{
