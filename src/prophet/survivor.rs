@@ -95,7 +95,10 @@ impl Prophet {
         }
         let members = self.meta().map(|meta| meta.members()).unwrap_or_default();
         let voters = || members.iter().filter(|member| member.voter);
-        let are_left = 2 * voters().filter(|member| !lost.contains(&member.name)).count() > voters().count();
+        // The request may be an old one. A member that has joined since has a higher id, and is not the lost one.
+        let newest = knowledge.iter().flat_map(|known| &known.members).map(|member| member.id).max();
+        let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
+        let are_left = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
         if are_left || !members.iter().any(|member| member.id == self.group.replica()) {
             return Some(ProphetReply::Later("it knows more members that are left, or has no data".into()));
         }
