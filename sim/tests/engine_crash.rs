@@ -248,8 +248,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn a_commit_is_atomic_and_durable() {
     let (mut kills, mut decided, mut failed_opens, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
     let mut compacted = 0;
-    for seed in 0..SEEDS {
-        let (victim, _) = run(seed, None);
+    let victims = std::thread::scope(|scope| {
+        let runs: Vec<_> = (0..SEEDS).map(|seed| scope.spawn(move || run(seed, None).0)).collect();
+        runs.into_iter().map(|run| run.join().expect("the seed passes")).collect::<Vec<_>>()
+    });
+    for victim in victims {
         for (kill_kind, count) in victim.kills {
             *kills.entry(kill_kind).or_insert(0) += count;
         }

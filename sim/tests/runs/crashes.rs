@@ -50,6 +50,7 @@ pub fn power_lost_inside_disk_operations() {
 /// A node loses power when its vote is durable and on its way. Aims at election safety. Seen to fail with the planted
 /// bug `forget-vote`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
         let crash = |n| {
@@ -391,6 +392,7 @@ pub fn a_known_node_returns_empty() {
 /// the other replicas. Every run ends with the loss of a leader, and in these runs no earlier fault refreshes the
 /// routes. Seen to fail when the router does not refresh a route none of whose replicas answers.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_stale_route_to_a_lost_node_is_refreshed() {
     for seed in 0..3 {
         let report = run(Options::of_plan(Knobs { replicas: 3, ..Knobs::draw_plain(seed) }, Plan::empty(LENGTH)));

@@ -32,6 +32,7 @@ fn schedules_pass_and_do_not_depend_on_the_jobs() {
 /// A wrong read, a broken invariant of the observer, a wrong version, a copy that acts again, a replica that stays,
 /// and wrong sums after a split.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {
     use Bug::*;
     for bug in [ReadWithoutQuorum, ForgetVote, LoseRevision, ForgetWriteIds, LingeringLearner, CountSplitKey] {

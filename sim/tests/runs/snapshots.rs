@@ -53,6 +53,7 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
 /// meet. Aims at log matching and identical replicas. Seen to fail when a chunk of another snapshot is accepted (no
 /// convergence), and when a stale snapshot is installed (replicas differ).
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_snapshot_is_overtaken() {
     for (seeds, chunk_bytes, chunks_min) in [(133..136, 64, 150), (233..235, 1 << 20, 3)] {
         let (mut installed, mut chunks) = (0, 0);
@@ -72,6 +73,7 @@ pub fn a_snapshot_is_overtaken() {
 /// absent replica, not the number of entries. Aims at liveness and identical replicas. Seen to fail when bytes are not
 /// counted: then only four snapshots are installed.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
     let knobs = Knobs { compact_threshold: 1 << 20, compact_bytes: 4 << 10, value_bytes_max: 4000, ..chunky(134) };
     let plan = (0..6).fold(Plan::empty(LENGTH), |plan, n| {
