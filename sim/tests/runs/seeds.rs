@@ -1,4 +1,4 @@
-//! Fixed seeds of each profile, 50 in all, of which 12 run with every `cargo test`, and a seed that runs twice. A
+//! Fixed seeds of each profile, 52 in all, of which 12 run with every `cargo test`, and a seed that runs twice. A
 //! change of the core makes other runs of them; new ones are looked for by `matrixkv-sim hunt`. Seeds that failed once
 //! are plans under `sim/tests/regressions/`.
 
@@ -20,6 +20,9 @@ const SEEDS: Seeds =
 /// Ordinary seeds alone, so that they show what those reach.
 const MORE_SEEDS: Range<u64> = 4..42;
 
+/// Ordinary seeds with an old copy of a folder and with an empty one, which few have.
+const FOLDER_SEEDS: [u64; 2] = [45, 57];
+
 /// The situations that these seeds may miss. A sweep of 500 must reach them all.
 const UNREACHED_MAX: usize = 12;
 
@@ -32,7 +35,7 @@ fn fixed_seeds_pass() {
 #[test]
 #[ignore = "takes a minute: run by `.ci/run`"]
 fn more_fixed_seeds_pass_and_draw_every_route_and_command() {
-    let counters = must_pass(MORE_SEEDS.map(|seed| ("all", seed)));
+    let counters = must_pass(MORE_SEEDS.chain(FOLDER_SEEDS).map(|seed| ("all", seed)));
     let unreached = |probes: Vec<Probe>| -> Vec<_> {
         probes.iter().map(|probe| probe.situation).filter(|situation| counters.reaches(situation).runs == 0).collect()
     };
