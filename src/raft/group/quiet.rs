@@ -102,7 +102,9 @@ impl<M: Machine> Group<M> {
             let is_voter = self.row.voters.contains(id);
             voters += usize::from(is_voter);
             let is_absent = absent.contains(id) && !self.is_new_learner(ReplicaId(*id));
-            let is_complete = progress.matched == last && !is_absent && !self.is_silent(*id) && !self.is_slow(*id);
+            // A broken connection would lose the last heartbeat, and the followers would elect another leader.
+            let is_reached = !self.is_silent(*id) && !self.quorum.unreachable.contains(id);
+            let is_complete = progress.matched == last && !is_absent && is_reached && !self.is_slow(*id);
             if !is_complete && !is_absent {
                 return false;
             }
