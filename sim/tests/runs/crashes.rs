@@ -1,9 +1,10 @@
 //! Named scenarios of nodes that die, are cut off or stand still, and come back, some of them empty. Each demands all
 //! invariants, and that its fault did happen.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::support::{self, LENGTH, busy, crowd, everywhere, millis, moving, patient, repeated, secs, splitting};
+use matrixkv::types::Fact;
 use matrixkv_sim::{
     check::Moment,
     fault::{
@@ -195,8 +196,17 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
         let plan = Plan::empty(LENGTH).fail_for_good(&knobs, node, Failing::Deaf, secs(8), secs(25));
         // Two election time-outs until the leader notices, two more until there is a new leader.
         let plan = plan.must_serve(secs(10), secs(14)).must_serve(secs(14), secs(32));
-        let report = must_hold(knobs, plan, "cut-one-way", 4);
-        assert!(report.counters.get("elections") <= 6, "{report}");
+        let report = support::must_hold_recorded(knobs, plan);
+        support::at_least(&report, "fault cut-one-way", 4);
+        let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;
+        let mut leaders = BTreeMap::new();
+        for (at, winner, fact) in facts {
+            let (at, Fact::BecameLeader { shard, .. }) = (Duration::from_nanos(*at), fact) else { continue };
+            let before = leaders.insert(shard, *winner);
+            // The return of the node counts too. The faults at the end of the run do not.
+            let is_judged = (secs(8)..LENGTH).contains(&at);
+            assert!(!is_judged || before == Some(node) && *winner != node, "{fact:?} at {at:?}\n{report}");
+        }
     }
 }
 
