@@ -24,6 +24,13 @@ pub struct Discovery {
     pub members: Vec<MemberInfo>,
 }
 
+impl Discovery {
+    /// Whether the leading member runs on `node`.
+    pub(crate) fn is_led_by(&self, node: NodeToken) -> bool {
+        self.members.iter().any(|member| member.id == self.leader && member.node == node)
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 struct DiscoveryJson {

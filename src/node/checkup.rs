@@ -41,10 +41,7 @@ impl<E: Env> Parts<E> {
 /// While this node leads Prophet, its metrics have the health of the cluster as `ctl status` shows it.
 pub(super) async fn survey<E: Env>(parts: Arc<Parts<E>>, discovered: watch::Receiver<Discovery>) {
     loop {
-        let leads = {
-            let (Discovery { leader, members, .. }, own) = (&*discovered.borrow(), parts.identity.get().node);
-            members.iter().any(|member| member.id == *leader && member.node == own)
-        };
+        let leads = discovered.borrow().is_led_by(parts.identity.get().node);
         let health = if leads { Some(parts.router.health().await) } else { None };
         parts.metrics.cluster(health.as_ref());
         parts.env.sleep(SURVEY_EVERY).await;

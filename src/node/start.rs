@@ -163,9 +163,9 @@ impl<E: Env> Node<E> {
 
     /// Whether this node leads Prophet, and another member could.
     fn leads_prophet_with_others(&self) -> bool {
-        let (Discovery { leader, members, .. }, own) = (&*self.discovered.borrow(), self.parts.identity.get().node);
-        let leads = members.iter().any(|member| member.id == *leader && member.node == own);
-        leads && members.iter().any(|member| member.voter && member.id != *leader)
+        let known = self.discovered.borrow();
+        let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
+        has_successor && known.is_led_by(self.parts.identity.get().node)
     }
 }
 
