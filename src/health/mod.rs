@@ -27,7 +27,7 @@ use crate::{
 const NAMES_MAX: usize = 5;
 
 /// A group with fewer voters cannot lose one.
-const REDUNDANT: usize = 3;
+pub(crate) const REDUNDANT: usize = 3;
 
 /// The state of a repair without a leader of Prophet that could begin it.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";

@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::{
     members::{three, three_with_heartbeats},
-    support::{Folder, Node, Plan, asked, ctl, within},
+    support::{Folder, Node, Plan, asked, ctl, done, within},
 };
 
 /// `ctl status` ends with `code`, and names all of `parts`.
@@ -36,6 +36,19 @@ fn status_names_the_cause_and_the_remedy() {
     nodes.extend([first.start(), second.start()]);
     within("all is well again", || reports(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
     nodes.into_iter().for_each(|node| drop(node.stop()));
+}
+
+#[test]
+fn settled_waits_for_the_replicas_that_the_cluster_wants() {
+    let folder = Folder::new();
+    let nodes = three(&folder);
+    let settled = |more: &[&str]| ctl(&nodes[0], &[&["settled", "--calm", "0", "--wait", "0"], more].concat()).0;
+    done(&nodes[0], &["config", "set", "max-replicas", "5"]);
+    within("three stores have three replicas", || settled(&[]) == 0);
+    assert_eq!(settled(&["--replicas", "5"]), 1);
+    done(&nodes[0], &["config", "set", "max-replicas", "2"]);
+    within("two replicas are enough", || settled(&[]) == 0);
+    assert_eq!(settled(&["--replicas", "3"]), 1);
 }
 
 /// Its old store is still known, at the same address. Seen to end the node when it calls itself.

@@ -184,8 +184,8 @@ pub enum CtlCommand {
     },
     /// Wait until the cluster is healthy, every shard has its voters, shards and leaders are even, and nothing moves
     Settled {
-        /// Voters of each shard
-        #[arg(long, default_value_t = 3)]
+        /// Voters of each shard; 0 for the cluster's max-replicas, as far as it has the stores
+        #[arg(long, default_value_t = 0)]
         replicas: u64,
         /// Stores in use, if it matters how many
         #[arg(long)]
@@ -196,7 +196,7 @@ pub enum CtlCommand {
         /// Seconds during which nothing may move
         #[arg(long, default_value_t = 10)]
         calm: u64,
-        /// Seconds to wait for all that
+        /// Seconds within which that calm must begin
         #[arg(long, default_value_t = 600)]
         wait: u64,
     },

@@ -178,7 +178,8 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         }
         CtlCommand::Settled { replicas, stores, even, calm, wait } => {
             let (calm, patience) = (Duration::from_secs(calm), Duration::from_secs(wait));
-            let demand = settled::Demand { replicas: replicas as usize, stores, even, calm, patience };
+            let demand =
+                settled::Demand { replicas: (replicas > 0).then_some(replicas as usize), stores, even, calm, patience };
             settled::settled(env, nodes, demand).await
         }
         CtlCommand::Config { command: ConfigCommand::Show } => print_answer(get("/config").await, show::settings),

@@ -13,6 +13,7 @@ use crate::{
     cli::out::print_line,
     client::http::Answer,
     env::Env,
+    health::REDUNDANT,
     types::Instant,
     wire::{Health, Severity},
 };
@@ -23,15 +24,15 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The conditions for a settled cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Demand {
-    /// Voters of each shard.
-    pub replicas: usize,
+    /// Voters of each shard, if the cluster's own setting is not meant.
+    pub replicas: Option<usize>,
     /// The number of stores in use, if it matters.
     pub stores: Option<u64>,
     /// The difference from an even share that a store may have, in percent.
     pub even: f64,
     /// The time during which nothing may move.
     pub calm: Duration,
-    /// The time limit.
+    /// The time within which the calm must begin.
     pub patience: Duration,
 }
 
@@ -125,17 +126,21 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let shards = shards.shards.unwrap_or_default();
     let up: BTreeSet<u64> =
         stores.stores.iter().filter(|store| store.state == "up").map(|store| store.store_id).collect();
-    let replicated = judge_shards(&shards, &up, demand.replicas);
+    let health: Health = get(env, nodes, "/status").await?;
+    let replicas = demand.replicas.unwrap_or_else(|| attainable(health.replicas, up.len()));
+    let replicated = judge_shards(&shards, &up, replicas);
     let running = operators.running.len();
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
     let others = demand.stores.filter(|wanted| *wanted != up.len() as u64);
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     let wrong = others.or(replicated).or(busy).or_else(|| judge_shares(&shards, &up, demand.even));
-    let wrong = match wrong {
-        Some(why) => Some(why),
-        None => judge_health(get(env, nodes, "/status").await?, demand.replicas),
-    };
+    let wrong = wrong.or_else(|| judge_health(health, replicas));
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })
+}
+
+/// The replicas that a cluster wants, or one on each of its stores if those are fewer and can still lose one.
+fn attainable(wanted: usize, stores: usize) -> usize {
+    wanted.min(stores.max(REDUNDANT))
 }
 
 async fn get<E: Env, T: for<'a> Deserialize<'a>>(env: &E, nodes: &[String], path: &str) -> Result<T, String> {
