@@ -258,22 +258,19 @@ fn files_import_each_other_in_no_circle() {
     }
 }
 
-/// A test that `cargo test` skips names the command that runs it: `.ci/run` picks some by name, `just soak` runs all.
+/// A test that `cargo test` skips names the command that runs it. `.ci/longer.sh` looks for that mark in two folders,
+/// on the line above the function; `just soak` runs all.
 #[test]
 fn each_skipped_test_runs_elsewhere() {
-    let run = fs::read_to_string(Path::new(ROOT).join(".ci/run")).unwrap();
-    let (_, filters) = run.split_once("-- --ignored").expect("`.ci/run` runs skipped tests");
-    let filters: Vec<_> =
-        filters.split("||").next().unwrap().split(['\\', ' ', '\n']).filter(|word| !word.is_empty()).collect();
     for path in files("sim/tests", "rs").into_iter().chain(files("tests", "rs")) {
         let text = fs::read_to_string(&path).unwrap();
+        let is_searched =
+            ["sim/tests/runs", "tests/cluster"].iter().any(|folder| path.starts_with(Path::new(ROOT).join(folder)));
         for rest in text.split("\n#[ignore").skip(1) {
             let (reason, code) = rest.split_once('\n').unwrap();
-            let name = code.split_once("fn ").and_then(|(_, name)| name.split('(').next()).unwrap();
-            let name = format!("{}::{name}", path.file_stem().unwrap().to_str().unwrap());
-            let is_picked = filters.iter().any(|filter| name.contains(filter));
-            let runner = if is_picked { "run by `.ci/run`" } else { "run by `just soak`" };
-            assert!(reason.contains(runner), "{name} is {runner}, and says{reason}");
+            let head = code.lines().next().unwrap();
+            let is_picked = reason.ends_with("run by `.ci/run`\"]") && is_searched && head.contains("fn ");
+            assert!(is_picked || reason.contains("run by `just soak`"), "nothing runs `{head}` of {}", path.display());
         }
     }
 }
