@@ -84,6 +84,7 @@ enum Command {
     /// Write a history in another format
     Convert(histories::Convert),
     /// Plant bugs one at a time and see which seed finds each
+    #[command(alias = "bite")]
     Mutants(Mutants),
     /// Measure Prophet alone, with simulated stores and many shards; exit status 1 if some are not repaired or balanced
     Prophet(prophet::Prophet),

@@ -223,12 +223,12 @@ impl Kind {
 }
 
 macro_rules! faults {
-    ($($fault:ident,)*) => {
+    ($($(#[$attribute:meta])* $fault:ident,)*) => {
         /// One fault. In a plan file its type is the field `fault`.
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         #[serde(tag = "fault", rename_all = "kebab-case")]
         pub enum Fault {
-            $(#[doc = concat!("See [`struct@", stringify!($fault), "`].")] $fault($fault),)*
+            $(#[doc = concat!("See [`struct@", stringify!($fault), "`].")] $(#[$attribute])* $fault($fault),)*
         }
 
         $(impl From<$fault> for Fault {
@@ -312,7 +312,7 @@ faults! {
     Restart, Kill, KillLoop, Pause, NewPorts,
     PowerLoss, PowerLossAll, ArmedCrash, CheckpointCrash,
     CutPair, CutOneWay, Isolate, Split, Reset, Swizzle, Flapping,
-    BadLinks, BadLink, OldMessages,
+    #[serde(alias = "links")] BadLinks, BadLink, OldMessages,
     DiskStall, SlowDisk, DiskError, DiskFull, FullStart, Overload,
     ClockJump, ClockDrift, ClockFreeze,
     Damage, BitFlip, EmptyFolder, OldFolder,

@@ -27,6 +27,7 @@ pub struct Liveness {
     #[serde(with = "span")]
     pub from: Duration,
     /// The nodes that fail.
+    #[serde(alias = "ill")]
     pub faulty: Vec<usize>,
 }
 
