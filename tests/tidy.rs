@@ -43,6 +43,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "env",
             "prophet",
             "junit",
+            "events",
             "history",
             "linear",
             "transactions",

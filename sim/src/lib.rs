@@ -1,34 +1,74 @@
 //! The seeded simulator of MatrixKV: whole clusters (Prophet, stores, clients) from one seed, with the server's own
 //! code. `docs/simulation.md` describes its use, and how to read a failure.
+//!
+//! Programs use the checkers, [`linear`] and [`transactions`], and [`history`]; `docs/api.md` lists the items that
+//! later releases keep. The hidden modules are public only for the binary and the tests, and change with any release.
 
+#[doc(hidden)]
 pub mod chaos;
+#[doc(hidden)]
 pub mod check;
+#[doc(hidden)]
 pub mod cluster;
+mod events;
+#[doc(hidden)]
 pub mod explore;
+#[doc(hidden)]
 pub mod fault;
+#[doc(hidden)]
 pub mod foreign;
-pub mod history;
+#[doc(hidden)]
 pub mod invariant;
+#[doc(hidden)]
 pub mod junit;
+#[doc(hidden)]
 pub mod knobs;
 pub mod linear;
+#[doc(hidden)]
 pub mod mutants;
+#[doc(hidden)]
 pub mod nemesis;
+#[doc(hidden)]
 pub mod plan;
+#[doc(hidden)]
 pub mod prophet;
+#[doc(hidden)]
 pub mod record;
+#[doc(hidden)]
 pub mod replay;
+#[doc(hidden)]
 pub mod run;
+#[doc(hidden)]
 pub mod script;
+#[doc(hidden)]
 pub mod show;
+#[doc(hidden)]
 pub mod shrink;
 mod span;
+#[doc(hidden)]
 pub mod steer;
+#[doc(hidden)]
 pub mod story;
+#[doc(hidden)]
 pub mod sweep;
+#[doc(hidden)]
 pub mod target;
 pub mod transactions;
+#[doc(hidden)]
 pub mod workload;
+#[doc(hidden)]
 pub mod world;
 
+#[doc(hidden)]
 pub use matrixkv_sim_env as env;
+
+/// The history of a run, which `docs/history.md` describes: its events and operations, and their files.
+pub mod history {
+    pub use crate::{
+        events::*,
+        linear::{
+            event_files::{HistoryWriter, read, read_events as read_file},
+            write_events as write_file,
+        },
+    };
+}

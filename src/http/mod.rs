@@ -27,3 +27,5 @@ pub use api::Api;
 pub use discovery::discovery;
 pub use parse::ApiError;
 pub use serve::serve;
+
+pub use crate::client::http as client;
