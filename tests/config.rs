@@ -343,3 +343,16 @@ fn the_reference_lists_every_key_as_the_code_has_it() {
     let expected: Vec<String> = KEYS.iter().map(row).collect();
     assert_eq!(written, expected, "the table in docs/configuration.md would be:\n{}\n", expected.join("\n"));
 }
+
+#[test]
+fn the_configurations_of_each_release_are_read_and_no_key_is_unknown() {
+    let list = |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let files: Vec<_> =
+        list(project("tests/releases")).flat_map(|release| list(release.join("configurations"))).collect();
+    assert!(files.len() >= 8, "{files:?}");
+    for path in files {
+        let (_, warnings) = Config::load(&path).unwrap_or_else(|error| panic!("{error}"));
+        let is_unknown = |warning: &&Warning| matches!(warning, Warning::UnknownKey { .. });
+        assert_eq!(warnings.iter().find(is_unknown), None, "{}", path.display());
+    }
+}

@@ -20,6 +20,7 @@ mod metrics;
 mod operators;
 mod programs;
 mod redis;
+mod releases;
 mod security;
 mod settings;
 #[path = "../support/skipped.rs"]

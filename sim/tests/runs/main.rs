@@ -17,6 +17,7 @@ mod moves;
 mod prophet;
 mod quarantine;
 mod regressions;
+mod releases;
 mod seeds;
 mod snapshots;
 mod splits;

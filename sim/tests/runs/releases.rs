@@ -1,0 +1,83 @@
+//! Today's simulator takes the commands, plans, profiles, targets and programs of each release. The files are in
+//! `tests/releases/` of the workspace.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs programs in the real world")]
+
+#[path = "../../../tests/releases/28b82ad/checker.rs"]
+mod checker_28b82ad;
+#[path = "../../../tests/releases/abd7be7/checker.rs"]
+mod checker_abd7be7;
+#[path = "../../../tests/support/transcript.rs"]
+mod transcript;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use matrixkv_sim::{
+    foreign::TargetFile,
+    plan::{Profile, file::PlanFile},
+    run::{Options, Verdict, run},
+};
+
+use crate::support::share;
+
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases");
+
+/// The files in the folders of this name, of all releases.
+fn files(name: &str) -> Vec<PathBuf> {
+    let list = |folder: &Path| fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let files: Vec<_> = list(Path::new(RELEASES)).flat_map(|release| list(&release.join(name))).collect();
+    assert!(!files.is_empty(), "no release has {name}");
+    files
+}
+
+/// Replays the release's `simulator.txt` and runs its program, in a copy of its folder.
+fn replay(release: &str, program: fn(&Path)) {
+    let original = Path::new(RELEASES).join(release);
+    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{release}-{}", std::process::id()));
+    assert!(Command::new("cp").arg("-R").args([&original, &copy]).status().unwrap().success());
+    let simulator = transcript::recorded_program().unwrap_or(env!("CARGO_BIN_EXE_matrixkv-sim").into());
+    transcript::replay(&original.join("simulator.txt"), |request| match request.split_once(' ') {
+        Some(("matrixkv-sim", arguments)) => transcript::run(Command::new(&simulator).current_dir(&copy), arguments),
+        Some(("file", name)) => serde_json::json!({ "body": transcript::body(&fs::read(copy.join(name)).unwrap()) }),
+        _ => panic!("{request:?} is no request"),
+    });
+    program(&copy);
+    fs::remove_dir_all(copy).unwrap();
+}
+
+#[test]
+fn commands_and_a_program_of_abd7be7_work() {
+    replay("abd7be7", checker_abd7be7::main);
+}
+
+#[test]
+fn commands_and_a_program_of_28b82ad_work() {
+    replay("28b82ad", checker_28b82ad::main);
+}
+
+#[test]
+fn every_fault_profile_and_target_of_a_release_is_read() {
+    for path in files("vocabulary") {
+        PlanFile::read(&path).unwrap();
+    }
+    for path in files("profiles") {
+        path.to_str().unwrap().parse::<Profile>().unwrap();
+    }
+    for path in files("targets") {
+        path.to_str().unwrap().parse::<TargetFile>().unwrap();
+    }
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn plans_of_each_release_pass() {
+    share(files("plans"), |path| {
+        let PlanFile { knobs, plan, .. } = PlanFile::read(&path).unwrap();
+        let report = run(Options::of_plan(knobs, plan));
+        assert_eq!(report.verdict(), Verdict::Passed, "{}: {report}", path.display());
+    });
+}

@@ -1,0 +1,111 @@
+//! Today's build serves the requests, commands, configurations and programs of each release, and opens its data. The
+//! files are in `tests/releases/`.
+
+#[path = "../../releases/28b82ad/client.rs"]
+mod client_28b82ad;
+#[path = "../../releases/abd7be7/client.rs"]
+mod client_abd7be7;
+mod session;
+#[path = "../../support/transcript.rs"]
+mod transcript;
+
+use std::{
+    env, fs,
+    net::TcpListener,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use self::session::{replay, runtime};
+use crate::support::{Folder, Node, Plan, next_host};
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
+}
+
+fn start(mut plan: Plan) -> Node {
+    if transcript::recorded_program().is_some() {
+        plan.launcher = vec!["sh", "-c", r#"exec "$RECORD_WITH" "$@""#];
+    }
+    plan.start()
+}
+
+/// The first node of a release's compose file, with an address and a folder of its own. It still binds `0.0.0.0`.
+fn first_node(release: &str, folder: &Folder) -> Plan {
+    let plan = Plan::new(&folder.0, &next_host(), "", "");
+    let config = fs::read_to_string(file(release).join("configurations/node0.toml")).unwrap();
+    let config = config
+        .replace("node0:", &format!("{}:", plan.host))
+        .replace("/data/matrixkv", plan.data().to_str().unwrap())
+        .replace("[prophet]\n", "[prophet]\nfounding-wait = \"200ms\"\n");
+    Plan { config: format!("capacity = \"1GB\"\n{config}"), ..plan }
+}
+
+/// Replays the release's `server.txt` in a copy of its folder, and returns the node.
+fn serve(release: &str, folder: &Folder) -> Node {
+    let plan = first_node(release, folder);
+    let mut nodes = [start(Plan { config: plan.config.replace("0.0.0.0", &plan.host), ..plan })];
+    assert!(Command::new("cp").arg("-R").arg(file(release)).arg(&folder.0).status().unwrap().success());
+    nodes[0].wait_until_ready();
+    replay(&file(release).join("server.txt"), &nodes, &folder.0.join(release));
+    let [node] = nodes;
+    node
+}
+
+#[test]
+fn requests_commands_and_a_program_of_abd7be7_work() {
+    let folder = Folder::new();
+    let node = serve("abd7be7", &folder);
+    runtime().block_on(client_abd7be7::main(&node.plan.address(), &node.plan.folder.join("cube.toml")));
+}
+
+#[test]
+fn requests_commands_and_a_program_of_28b82ad_work() {
+    let folder = Folder::new();
+    let node = serve("28b82ad", &folder);
+    runtime().block_on(client_28b82ad::main(&format!("token-of-root@{}", node.plan.address())));
+}
+
+#[test]
+fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
+    let folder = Folder::new();
+    let mut plan = first_node("abd7be7", &folder);
+    // The nodes of other tests have the usual ports, each on its own address.
+    let listeners = [8081, 8082, 8083, 8084, 8085].map(|port| (port, TcpListener::bind("0.0.0.0:0").unwrap()));
+    for (port, listener) in listeners {
+        let free = listener.local_addr().unwrap().port();
+        plan.config = plan.config.replace(&format!(":{port}\""), &format!(":{free}\""));
+    }
+    let mut node = plan.start();
+    node.wait_until_ready();
+    assert!(node.writes("k", "v") && node.reads("k", "v"));
+}
+
+fn unpack(archive: &str, folder: &Folder) {
+    assert!(Command::new("tar").arg("-xzf").arg(file(archive)).arg("-C").arg(&folder.0).status().unwrap().success());
+}
+
+#[test]
+fn a_killed_cluster_of_format_11_opens_whole() {
+    // The addresses are in the data, so two runs on one machine take turns.
+    let lock = fs::File::create(env::temp_dir().join("matrixkv-format11.lock")).unwrap();
+    lock.lock().unwrap();
+    let folder = Folder::new();
+    unpack("format11/killed.tar.gz", &folder);
+    let mut nodes = [1, 2, 3].map(|number| {
+        let plan = Plan::new(&folder.0, &format!("127.11.9.{number}"), "", "");
+        let config = fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
+        start(Plan { config: config.replace("\"data\"", &format!("{:?}", plan.data())), ..plan })
+    });
+    nodes.iter_mut().for_each(Node::wait_until_ready);
+    replay(&file("format11/killed.txt"), &nodes, &folder.0);
+}
+
+#[test]
+fn a_backup_of_format_11_is_restored_whole() {
+    let folder = Folder::new();
+    unpack("format11/backup.tar.gz", &folder);
+    let mut node = start(Plan::member(&folder.0, &next_host(), "", ""));
+    node.wait_until_ready();
+    replay(&file("format11/backup.txt"), &[node], &folder.0);
+}
