@@ -24,5 +24,7 @@ pub mod raft;
 pub mod redis;
 pub mod shard;
 pub mod store;
+#[doc(hidden)]
+pub mod text;
 pub mod types;
 pub mod wire;

@@ -33,8 +33,8 @@ const LAYERS: [(&str, &[&str]); 2] = [
     (
         "src",
         &[
-            "planted", "probe", "types", "config", "wire", "health", "metrics", "env", "engine", "raft", "shard",
-            "store", "prophet", "client", "front", "http", "redis", "backup", "node", "cli",
+            "planted", "probe", "types", "text", "config", "wire", "health", "metrics", "env", "engine", "raft",
+            "shard", "store", "prophet", "client", "front", "http", "redis", "backup", "node", "cli",
         ],
     ),
     (
