@@ -208,7 +208,8 @@ fn an_ignored_key_is_named_in_a_warning() {
         [
             "cube.toml: colour: unknown key, ignored (`matrixkv config default` lists all keys)",
             "cube.toml: raft.more: unknown key, ignored (`matrixkv config default` lists all keys)",
-            "cube.toml: raft.tick-intervall: unknown key, ignored (`matrixkv config default` lists all keys)",
+            "cube.toml: raft.tick-intervall: unknown key, ignored (`matrixkv config default` lists all keys); did you \
+             mean raft.tick-interval?",
         ]
     );
     assert_eq!(
@@ -219,6 +220,32 @@ fn an_ignored_key_is_named_in_a_warning() {
         warned("[prophet]\nprophet-node = false\nexternal-etcd = [\"http://a:1\"]\nembed-etcd.join = \"http://b:1\""),
         ["cube.toml: prophet.embed-etcd.join: ignored, because prophet.prophet-node is false"]
     );
+}
+
+#[test]
+fn a_misspelt_or_misplaced_key_is_named_with_the_right_one() {
+    for (text, meant) in [
+        ("Dir_Data = \"d\"", "dir-data"),
+        ("prophet.dir-data = \"d\"", "dir-data"),
+        ("limits.memroy-max = 1", "limits.memory-max"),
+        ("[limit]\nmemory-max = 1", "limits"),
+    ] {
+        let warnings = read(text).unwrap().1;
+        assert!(warnings[0].is_mistake() && warnings[0].to_string().ends_with(&format!("mean {meant}?")), "{text}");
+    }
+    assert!(!read("colour = 1").unwrap().1[0].is_mistake());
+    let error = Config::parse("prophet.prophet_node = true", "cube.toml").unwrap_err().to_string();
+    assert!(error.ends_with("did you mean prophet.prophet-node?"), "{error}");
+}
+
+#[test]
+fn units_are_read_as_people_write_them() {
+    let config = accepted("raft.max-entry-bytes = '2.5MB'\ncapacity = '3Gi'\nlimits.request-deadline = '9S'");
+    assert_eq!((config.raft.max_entry_bytes, config.capacity), (5 << 19, Some(3 << 30)));
+    assert_eq!(config.limits.request_deadline, seconds(9));
+    let (config, warnings) = read("replication.max-peer-down-time = '2M'").unwrap();
+    assert!(config.cluster.max_peer_down_time > seconds(60 * 86_400) && warnings[0].is_mistake());
+    assert!(refused("limits.request-deadline = '2M'").contains("minutes or months"));
 }
 
 #[test]

@@ -4,11 +4,15 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::config::{Config, default_toml};
+use crate::config::{Config, Warning, default_toml};
 
-/// `config check FILE`: reports the errors and warnings of a file. Warnings do not fail it.
+/// `config check FILE`: reports the errors and warnings of a file. Only warnings of likely mistakes fail it.
 pub fn check(path: &Path) -> ExitCode {
     match Config::load(path) {
+        Ok((_, warnings)) if warnings.iter().any(Warning::is_mistake) => {
+            warnings.iter().for_each(|it| eprintln!("{}: {it}", if it.is_mistake() { "error" } else { "warning" }));
+            ExitCode::FAILURE
+        }
         Ok((_, warnings)) => {
             warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
             print(&format!("{}: valid, {} warning(s)\n", path.display(), warnings.len()))

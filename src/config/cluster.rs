@@ -172,6 +172,17 @@ impl ClusterSettings {
         Ok(())
     }
 
+    /// The value `text` of `key` as it is proposed. Each member of Prophet parses it on its own, so it must be in a
+    /// form that older builds read alike. A value that may mean two things is refused.
+    pub(crate) fn proposed_text(&self, key: &str, text: &str) -> Result<String, String> {
+        let info = self.paths().map(key_at).find(|info| info.path == key || info.name() == key);
+        let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
+            return Ok(text.to_owned());
+        };
+        let written = read(kind, text).map_or_else(|| text.to_owned(), |setting| kind.write(&setting));
+        kind.ambiguity(text).map_or(Ok(written), |why| Err(format!("{key} = {text}: {why}")))
+    }
+
     /// The heartbeat interval of a store whose file says `configured`. It is shorter if a down-time is short.
     pub fn heartbeat(&self, configured: Duration) -> Duration {
         configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
@@ -246,6 +257,19 @@ mod tests {
         settings.set("replication.max-peer-down-time", "15s").unwrap();
         settings.set("shard-capacity", "1024").unwrap();
         assert_eq!((settings.max_peer_down_time, settings.shard_capacity), (Duration::from_secs(15), 1024));
+    }
+
+    #[test]
+    fn values_are_proposed_as_every_build_reads_them() {
+        for (key, text, proposed) in [
+            ("shard-capacity", "1.5Mi", r#""1536KB""#),
+            ("replication.max-peer-down-time", "15S", r#""15s""#),
+            ("shard-capacity", "1M", r#""1MB""#),
+            ("max-replicas", "5", "5"),
+        ] {
+            assert_eq!(settings().proposed_text(key, text).as_deref(), Ok(proposed));
+        }
+        assert!(settings().proposed_text("max-peer-down-time", "\"1M\"").unwrap_err().contains("minutes or months"));
     }
 
     #[test]

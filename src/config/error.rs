@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::default_toml::how_to_get_one;
+use super::{default_toml::how_to_get_one, doubts::likely_meant};
 
 /// The reason why a configuration is refused. The node has opened nothing yet.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum ConfigError {
     },
 }
 
-/// Something in a file without effect. The node starts.
+/// Something in a file without effect, or with one that may not be meant. The node starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
     /// There is no such key.
@@ -62,6 +62,37 @@ pub enum Warning {
         /// The reason.
         why: String,
     },
+    /// The value may mean two things.
+    Ambiguous {
+        /// The file.
+        file: String,
+        /// The key with its section.
+        key: String,
+        /// The meaning that counts, and how to write each one.
+        why: String,
+    },
+}
+
+impl Warning {
+    pub(super) fn ambiguous(file: &str, key: &str, why: String) -> Warning {
+        Warning::Ambiguous { file: file.to_owned(), key: key.to_owned(), why }
+    }
+
+    /// Whether the file likely says something else than was meant, so that `config check` fails.
+    pub fn is_mistake(&self) -> bool {
+        matches!(self, Self::Ambiguous { .. })
+            || matches!(self, Self::UnknownKey { key, .. } if likely_meant(key).is_some())
+    }
+}
+
+impl ConfigError {
+    /// This error with the mistakes among `warnings`, since a misspelt key may be its cause.
+    pub(super) fn with_mistakes(mut self, warnings: &[Warning]) -> ConfigError {
+        if let Self::Value { valid, .. } = &mut self {
+            valid.extend(warnings.iter().filter(|warning| warning.is_mistake()).map(|warning| format!("\n{warning}")));
+        }
+        self
+    }
 }
 
 /// A setting in this node's file that differs from the cluster's, which counts.
@@ -92,8 +123,10 @@ impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnknownKey { file, key } => {
-                write!(f, "{file}: {key}: unknown key, ignored (`matrixkv config default` lists all keys)")
+                let meant = likely_meant(key).map_or_else(String::new, |meant| format!("; did you mean {meant}?"));
+                write!(f, "{file}: {key}: unknown key, ignored (`matrixkv config default` lists all keys){meant}")
             }
+            Self::Ambiguous { file, key, why } => write!(f, "{file}: {key}: {why}"),
             Self::Ignored { file, key, why } => write!(f, "{file}: {key}: ignored, because {why}"),
         }
     }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use toml::Value;
 
-use super::units::{format_duration, format_size, host_port, parse_duration, parse_size, split_address};
+use super::units::{
+    MONTH_OR_MINUTE, format_duration, format_size, has_capital_m, host_port, parse_duration, parse_size, split_address,
+};
 
 /// Bytes. Names are in every list of members and in log lines.
 const NAME_BYTES_MAX: usize = 128;
@@ -83,6 +85,11 @@ impl Kind {
             Self::Count(min, max) => count(value).filter(|it| (min..=max).contains(it)).map(Setting::Number),
             Self::Ratio => ratio(value).map(Setting::Ratio),
         }
+    }
+
+    /// The reason why `text` may mean two things as a value of this kind.
+    pub(super) fn ambiguity(self, text: &str) -> Option<&'static str> {
+        (matches!(self, Self::Duration(..)) && has_capital_m(text)).then_some(MONTH_OR_MINUTE)
     }
 
     /// Writes a value as in a file.

@@ -10,12 +10,11 @@
 //! - Old words of existing files (container, resource, etcd) are known to this module alone.
 //! - An unknown key, or one without effect, is a [`Warning`]. A bad value is a [`ConfigError`].
 
-#![allow(clippy::disallowed_methods, reason = "reads the one file that is read before there is a disk")]
-
 mod build;
 mod check;
 mod cluster;
 mod default_toml;
+mod doubts;
 mod error;
 mod keys;
 mod kind;
@@ -33,8 +32,9 @@ pub use error::{ConfigError, Overruled, Warning};
 pub use keys::{Fallback, KEYS, KeyInfo};
 pub use kind::Kind;
 pub use model::*;
-pub use units::{NotAUrl, host_port, parse_duration};
+pub use units::{NotAUrl, host_port, parse_duration, parse_size, read_duration};
 
+use crate::text;
 use settings::Settings;
 
 impl Config {
@@ -42,19 +42,34 @@ impl Config {
     pub fn parse(text: &str, file_name: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let (settings, mut warnings) = Settings::read(text, file_name)?;
         let config = build::build(&settings);
-        config.validate(file_name)?;
+        config.validate(file_name).map_err(|error| error.with_mistakes(&warnings))?;
         warnings.extend(config.ignored(file_name));
         Ok((config, warnings))
     }
 
-    /// Reads a configuration from a file.
+    /// Reads a configuration from a file, or from standard input where `path` is `-`.
     pub fn load(path: &Path) -> Result<(Self, Vec<Warning>), ConfigError> {
         let file = path.display().to_string();
-        match std::fs::read_to_string(path) {
-            Ok(text) => Self::parse(&text, &file),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(ConfigError::Missing { file }),
-            Err(source) => Err(ConfigError::Unreadable { file, source }),
-        }
+        let (mut config, mut warnings) = match text::read(path) {
+            Ok(text) => Self::parse(&text, &file)?,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(ConfigError::Missing { file }),
+            Err(source) => return Err(ConfigError::Unreadable { file, source }),
+        };
+        warnings.extend(config.expand_paths(&file));
+        Ok((config, warnings))
+    }
+
+    /// Puts the home folder in place of `~`, and warns about paths that only look as if they were expanded.
+    fn expand_paths(&mut self, file: &str) -> Vec<Warning> {
+        let SecurityConfig { ca_path, cert_path, key_path, .. } = &mut self.security;
+        let keys = ["dir-data", "security.ca-path", "security.cert-path", "security.key-path"];
+        let paths = [Some(&mut self.dir_data), ca_path.as_mut(), cert_path.as_mut(), key_path.as_mut()];
+        let doubts = keys.into_iter().zip(paths).filter_map(|(key, path)| {
+            let path = path?;
+            *path = text::expand_home(path);
+            doubts::unexpanded(path).map(|why| Warning::ambiguous(file, key, why))
+        });
+        doubts.collect()
     }
 }
 

@@ -138,9 +138,13 @@ impl Walk<'_> {
     }
 
     fn key(&mut self, key: &'static KeyInfo, value: &Value) -> Result<(), ConfigError> {
+        let ambiguity = value.as_str().and_then(|text| key.kind.ambiguity(text));
         let Some(setting) = key.kind.read(value) else {
-            return Err(self.refuse(key.path, value, key.kind.to_string()));
+            let cause = ambiguity.map_or_else(String::new, |why| format!(" ({why})"));
+            return Err(self.refuse(key.path, value, format!("{}{cause}", key.kind)));
         };
+        let doubt = |why| Warning::ambiguous(self.file, key.path, format!("{value} counts as months: {why}"));
+        self.warnings.extend(ambiguity.map(doubt));
         self.settings.given.insert(key.path, setting);
         Ok(())
     }

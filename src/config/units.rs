@@ -68,20 +68,22 @@ pub(super) fn is_wildcard(host: &str) -> bool {
     ip.is_ok_and(|ip| ip.is_unspecified())
 }
 
-/// Bytes of `200MB`. `200MiB` and `200m` are read as the same number.
-pub(super) fn parse_size(text: &str) -> Option<u64> {
+/// Bytes of `200MB` or `1.5GB`, rounded down. `200MiB`, `200Mi` and `200m` are read as the same number.
+pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
+    let digits = text.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'.').count();
     let (number, unit) = text.split_at(digits);
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let scale = match unit.trim_start().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kb" | "kib" => KB,
-        "m" | "mb" | "mib" => MB,
-        "g" | "gb" | "gib" => GB,
-        "t" | "tb" | "tib" => TB,
+        "" | "b" if whole == number => 1,
+        "k" | "kb" | "ki" | "kib" => KB,
+        "m" | "mb" | "mi" | "mib" => MB,
+        "g" | "gb" | "gi" | "gib" => GB,
+        "t" | "tb" | "ti" | "tib" => TB,
         _ => return None,
     };
-    number.parse::<u64>().ok()?.checked_mul(scale)
+    let scaled = format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(scale.into())?;
+    u64::try_from(scaled / 10_u128.checked_pow(fraction.len().try_into().ok()?)?).ok()
 }
 
 /// A size in the largest unit that fits.
@@ -91,9 +93,27 @@ pub(super) fn format_size(bytes: u64) -> String {
     format!("{}{name}", bytes / scale)
 }
 
-/// A duration such as `15s` or `1h 30m`. Its parts are added here, because humantime panics over some sums that are too
-/// large.
+/// The reason why a duration with the unit `M` is doubted.
+pub(super) const MONTH_OR_MINUTE: &str = "M may mean minutes or months; write \"m\" or \"months\"";
+
+/// Whether `text` has a number with the unit `M`.
+pub(super) fn has_capital_m(text: &str) -> bool {
+    let has_number = text.contains(|letter: char| letter.is_ascii_digit());
+    has_number && text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M")
+}
+
+/// As [`parse_duration`], but the unit `M` is refused. An error names the cause.
+pub fn read_duration(text: &str) -> Result<Duration, String> {
+    let why = if has_capital_m(text) { MONTH_OR_MINUTE } else { "each number needs a unit: ms, s, m, h or d" };
+    let duration = parse_duration(text).filter(|_| !has_capital_m(text));
+    duration.ok_or_else(|| format!("{text:?} is not a duration such as \"12s 500ms\": {why}"))
+}
+
+/// A duration such as `15s`, `15S` or `1h 30m`. `M` is a month, since files that nodes start with may have it. Beside
+/// other capitals, as in `1H30M`, it is refused.
 pub fn parse_duration(text: &str) -> Option<Duration> {
+    let text = if has_capital_m(text) { text.to_owned() } else { text.to_ascii_lowercase() };
+    // The parts are added here, because humantime panics over some sums that are too large.
     let (mut sum, mut rest) = (Duration::ZERO, text.trim());
     loop {
         let unit = rest.find(char::is_alphabetic).unwrap_or(rest.len());
@@ -123,9 +143,23 @@ mod tests {
     fn sizes_are_binary_and_checked() {
         assert_eq!(parse_size("200MB"), Some(200 * 1_048_576));
         assert_eq!(parse_size("1 KiB"), Some(1024));
+        assert_eq!(["1.5MB", ".5 k", "0.1KB", "512Mi"].map(parse_size), [1_572_864, 512, 102, 512 * MB].map(Some));
         assert_eq!(parse_size("17"), Some(17));
         assert_eq!(parse_size("16777215TB"), Some(16_777_215 * TB));
-        for bad in ["", "MB", "-1", "+1", "1.5GB", "1XB", "16777216TB", "99999999999999999999"] {
+        for bad in [
+            "",
+            "MB",
+            "-1",
+            "+1",
+            "1.5",
+            "1.5B",
+            "1,5GB",
+            "1.2.3GB",
+            ".GB",
+            "1XB",
+            "16777216TB",
+            "99999999999999999999",
+        ] {
             assert_eq!(parse_size(bad), None, "{bad}");
         }
     }
@@ -149,6 +183,15 @@ mod tests {
         for bad in ["", "15", "s", "1s 2", "1s, 2s", "1x", "18446744073709551615s 1000ms", "9999999999999y"] {
             assert_eq!(parse_duration(bad), None, "{bad}");
         }
+    }
+
+    #[test]
+    fn units_of_time_may_be_capitals_but_for_the_month() {
+        for (text, millis) in [("15S", 15_000), ("1H 30Min", 5_400_000), ("5MS", 5), ("1 Month", 2_630_016_000)] {
+            assert_eq!(read_duration(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+        assert_eq!(["1M", "1H30M"].map(parse_duration), [parse_duration("1month"), None]);
+        assert!(["1M", "1h 30 M"].map(read_duration).iter().all(|read| read.as_ref().unwrap_err().contains("months")));
     }
 
     #[test]

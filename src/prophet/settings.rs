@@ -22,16 +22,17 @@ impl Prophet {
     pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
         let settings = self.meta()?.settings();
         let mut changed = settings.clone();
-        if let Err(why) = changed.set(&key, &value) {
-            return Some(ProphetReply::Refused(why));
-        }
+        let proposed = match changed.set(&key, &value).and_then(|()| settings.proposed_text(&key, &value)) {
+            Ok(proposed) => proposed,
+            Err(why) => return Some(ProphetReply::Refused(why)),
+        };
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
         if let Some(store) = self.unheard_store().filter(|_| is_shorter) {
             let why = format!("Prophet's leader is new and waits for a heartbeat of {store}");
             return Some(ProphetReply::Later(why));
         }
         self.decide(format!("{key} is to be {value}: an administrator asked for it"));
-        self.propose_for_admin(ticket, &Command::SetSetting { key, value })
+        self.propose_for_admin(ticket, &Command::SetSetting { key, value: proposed })
     }
 
     /// A store that may be alive although this leader has not heard from it yet.

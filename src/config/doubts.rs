@@ -1,0 +1,29 @@
+//! Forms in a file that are valid, but likely not what was meant. A node starts with them and warns, and `config check`
+//! fails.
+
+use std::path::Path;
+
+use super::keys::KEYS;
+
+/// The key or section that an unknown `path` was likely meant to be: the same name in another spelling or another
+/// section, or one with a typing error.
+pub(super) fn likely_meant(path: &str) -> Option<&'static str> {
+    let path = path.trim().to_lowercase().replace(['_', ' '], "-");
+    let name = last_part(&path);
+    let errors_max = (name.len() / 4).min(2);
+    let sections = KEYS.iter().map(|key| key.section()).filter(|section| !section.is_empty());
+    let known = KEYS.iter().map(|key| key.path).chain(sections);
+    let near = known.filter(|known| strsim::osa_distance(name, last_part(known)) <= errors_max);
+    near.min_by_key(|known| strsim::osa_distance(&path, known))
+}
+
+fn last_part(path: &str) -> &str {
+    path.rsplit('.').next().unwrap_or(path)
+}
+
+/// A sentence about a path whose start a shell would have expanded.
+pub(super) fn unexpanded(path: &Path) -> Option<String> {
+    let path = path.to_str().filter(|path| path.starts_with(['~', '$']))?;
+    let why = if Path::new(path).exists() { "since it exists there" } else { "since it cannot be expanded" };
+    Some(format!("{path:?} counts as a path in the working folder, {why}; write \"./{path}\" or an absolute path"))
+}
