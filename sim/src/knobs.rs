@@ -8,6 +8,7 @@
 //!   they were.
 
 mod last_fault;
+mod saved;
 mod show;
 mod workload;
 
@@ -69,7 +70,7 @@ pub fn zone(node: usize, zones: usize) -> usize {
 
 /// How envelopes travel between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default = "usual_links")]
 pub struct Links {
     /// The shortest and the longest time that an envelope usually takes.
     #[serde(with = "span::pair")]
@@ -122,7 +123,7 @@ const ODD: [&str; 14] =
 
 /// The knobs of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default = "usual_knobs")]
 pub struct Knobs {
     /// The seed.
     pub seed: u64,
@@ -291,6 +292,50 @@ impl Place {
     pub(crate) fn simulated(node: usize) -> Self {
         Place { bind: "0.0.0.0".into(), host: Knobs::host(node), port: HTTP_PORT, data: "/data/matrixkv".into() }
     }
+}
+
+/// The knobs that a plan's file leaves out, unless their fields have a default of their own. They do not depend on the
+/// seed, so that a file keeps its meaning. Without `starts` all nodes start at once.
+fn usual_knobs() -> Knobs {
+    Knobs {
+        seed: 1,
+        nodes: 5,
+        clients: 8,
+        shards: 3,
+        shard_capacity: 64 << 20,
+        keys: 20,
+        key_shape: KeyShape::Short,
+        value_bytes_max: 24,
+        skew: 1,
+        think_max: millis(200),
+        request_deadline: millis(2000),
+        tick: millis(100),
+        heartbeat_ticks: 2,
+        election_ticks: 10,
+        quiet_after_ticks: 30,
+        batch_bytes_max: 256 << 10,
+        inflight_max: 256,
+        compact_threshold: 64,
+        chunk_bytes: 4096,
+        chunks_max: 8,
+        shard_heartbeat: millis(600),
+        store_heartbeat: millis(600),
+        peer_down_time: millis(6000),
+        store_down_time: millis(6000),
+        membership_check: millis(2000),
+        founding_wait: millis(1000),
+        disk_latency: (micros(50), millis(2)),
+        file_slack_max: 64 << 20,
+        disk_stall_max: millis(60_000),
+        transport: Transport::Datagrams,
+        links: usual_links(),
+        starts: Vec::new(),
+        ..Knobs::draw_plain(1)
+    }
+}
+
+fn usual_links() -> Links {
+    Links { latency: (micros(200), millis(3)), loss: 0.0, duplicate: 0.0, late: 0.0, late_by: millis(50) }
 }
 
 fn usual_prophet_nodes() -> usize {
@@ -578,8 +623,9 @@ impl Knobs {
     /// says where each node is.
     pub(crate) fn config(&self, node: usize, place: &dyn Fn(usize) -> Place) -> Config {
         let text = self.config_text_at(node, place);
-        match Config::parse(&text, &format!("{}.toml", Self::host(node))) {
-            Ok((mut config, _)) => {
+        let file = format!("{}.toml", Self::host(node));
+        match saved::read_as_saved(&text, &file, seeded_rng(self.seed, &file)) {
+            Ok(mut config) => {
                 config.set_shard_capacity(self.shard_capacity);
                 config
             }

@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
-use humantime::{format_duration, parse_duration};
+use humantime::format_duration;
+use matrixkv::config::read_duration;
 use serde::{Deserialize, Serialize};
 
 /// How much later than planned a client may have asked and still have asked at once.
@@ -132,7 +133,7 @@ impl FromStr for Step {
         for (word, span) in [("rest ", &mut rest), ("think ", &mut think)] {
             if let Some(behind) = left.strip_prefix(word) {
                 let (time, behind) = behind.split_once(", ").ok_or_else(wrong)?;
-                (*span, left) = (parse_duration(time).map_err(|_| wrong())?, behind);
+                (*span, left) = (read_duration(time).map_err(|_| wrong())?, behind);
             }
         }
         let (node, what) = left.strip_prefix("node").and_then(|left| left.split_once(": ")).ok_or_else(wrong)?;

@@ -1,13 +1,10 @@
 //! Durations in a plan's file: `"12s 500ms"`, exact to the nanosecond. For `#[serde(with)]`.
 
-use std::{fmt::Display, time::Duration};
+use std::time::Duration;
 
-use humantime::{format_duration, parse_duration};
+use humantime::format_duration;
+use matrixkv::config::read_duration as parse;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-
-fn parse(text: &str) -> Result<Duration, impl Display + use<>> {
-    parse_duration(text).map_err(|error| format!("{text:?} is not a duration such as \"12s 500ms\": {error}"))
-}
 
 pub fn serialize<S: Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_duration(*span))

@@ -98,7 +98,7 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
 /// Prints a story with the output of this build; whether it passes its checks.
 pub fn story(arguments: &Story) -> Result<bool, String> {
     let path = &arguments.file;
-    let file = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let file = matrixkv::text::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
     plant(bug(arguments.bug.as_deref())?);
     let (output, verdict) = story::run(&file);
     if let Some(mistake) = verdict.mistake {

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use matrixkv::text;
 use serde::Deserialize;
 
 use super::template::fill;
@@ -214,9 +215,10 @@ impl FromStr for TargetFile {
             return Ok(TargetFile { name: name.to_owned(), home: ".".into(), ..file });
         }
         let names = KNOWN.map(|(known, ..)| known).join(", ");
-        let text = std::fs::read_to_string(name);
+        let path = text::expand_home(Path::new(name));
+        let text = text::read(&path);
         let text = text.map_err(|error| format!("{name}: neither one of {names}, nor a file: {error}"))?;
-        let home = Path::new(name).parent().filter(|home| !home.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let home = path.parent().filter(|home| !home.as_os_str().is_empty()).unwrap_or(Path::new("."));
         Ok(TargetFile { name: name.to_owned(), home: home.to_owned(), ..Self::parse(&text).map_err(with_name)? })
     }
 }

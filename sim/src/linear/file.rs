@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    fs::{self, File},
+    fs::File,
     io::{self, BufWriter, Write},
     path::{Path, PathBuf},
 };
@@ -92,7 +92,7 @@ impl History {
 
 /// The text of the file at `path`, or of standard input where that is `-`.
 pub fn read_text(path: &Path) -> Result<String, HistoryError> {
-    Ok(if path == Path::new("-") { io::read_to_string(io::stdin())? } else { fs::read_to_string(path)? })
+    Ok(matrixkv::text::read(path)?)
 }
 
 /// The text from its first event on, and the number of lines before that.

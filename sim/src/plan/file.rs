@@ -25,6 +25,13 @@ pub const CLIENTS_MAX: usize = 1000;
 /// The longest run.
 pub const LENGTH_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// In a plan without `heal-at`: the earliest healing, and its distance from the end of the last fault.
+const HEAL_AT_MIN: Duration = Duration::from_secs(15);
+const BEFORE_HEALING: Duration = Duration::from_secs(5);
+
+/// In a plan without `end-at`: how long the clients go on after the healing.
+const AFTER_HEALING: Duration = Duration::from_secs(15);
+
 /// A plan and all that it needs to run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlanFile {
@@ -50,10 +57,9 @@ struct Written {
     bug: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     breaks: Option<String>,
-    #[serde(with = "span")]
-    heal_at: Duration,
-    #[serde(with = "span")]
-    end_at: Duration,
+    heal_at: Option<Moment>,
+    end_at: Option<Moment>,
+    #[serde(default = "unwritten_knobs")]
     knobs: Knobs,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     liveness: Option<Liveness>,
@@ -68,15 +74,49 @@ struct Written {
     scripts: Option<Vec<Script>>,
 }
 
+/// A time since the start of the run.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Moment(#[serde(with = "span")] Duration);
+
+fn unwritten_knobs() -> Knobs {
+    toml::from_str("").expect("each knob has a default")
+}
+
+impl Written {
+    /// `heal-at` and `end-at`. By default the healing waits for all that the plan names, and the end for the healing.
+    fn times(&self) -> (Duration, Duration) {
+        let faults = self.faults.iter().map(|timed| timed.at.saturating_add(timed.fault.lasts()));
+        let pauses = |script: &Script| {
+            script.asks.iter().flat_map(|step| [step.rest, step.think]).fold(Duration::ZERO, Duration::saturating_add)
+        };
+        let last = faults
+            .chain(self.changes.iter().map(|change| change.at))
+            .chain(self.serving.iter().map(|serving| serving.until))
+            .chain(self.liveness.iter().map(|liveness| liveness.from.saturating_add(Liveness::patience(&self.knobs))))
+            .chain(self.scripts.iter().flatten().map(pauses))
+            .max();
+        let usual = last.unwrap_or_default().saturating_add(BEFORE_HEALING).max(HEAL_AT_MIN);
+        let end_at = self.end_at.map(|Moment(at)| at);
+        // A short run has the last quarter for its healing, as a drawn one.
+        let within = |end: Duration| usual.min((end / 4 * 3).max(last.unwrap_or_default())).min(end);
+        let heal_at = self.heal_at.map_or_else(|| end_at.map_or(usual, within), |Moment(at)| at);
+        (heal_at, end_at.unwrap_or(heal_at.saturating_add(AFTER_HEALING)))
+    }
+}
+
 impl PlanFile {
     /// Reads and checks `path`; the error names the field.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+        let text = matrixkv::text::read(path).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// Reads and checks `text`.
     pub fn parse(text: &str) -> Result<Self, String> {
+        if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
+            return Err("the plan is empty; it needs a [[fault]] or another key".into());
+        }
         let written: Written = toml::from_str(text).map_err(|error| error.to_string())?;
         let file = Self::of_written(written)?;
         check(&file.knobs, &file.plan)?;
@@ -92,14 +132,19 @@ impl PlanFile {
             let found = Invariant::ALL.iter().find(|invariant| invariant.letter() == letter);
             found.copied().ok_or_else(|| format!("breaks: there is no invariant {letter:?}"))
         };
+        let (heal_at, end_at) = written.times();
+        let mut knobs = written.knobs;
+        if knobs.starts.is_empty() {
+            knobs.starts = vec![Duration::ZERO; knobs.nodes.min(NODES_MAX)];
+        }
         let mut faults = written.faults;
         faults.sort_by_key(|timed| timed.at);
-        let Written { heal_at, end_at, liveness, serving, changes, scripts, .. } = written;
+        let Written { liveness, serving, changes, scripts, .. } = written;
         Ok(PlanFile {
             about: written.about,
             bug: written.bug.as_ref().map(bug).transpose()?,
             breaks: written.breaks.as_ref().map(invariant).transpose()?,
-            knobs: written.knobs,
+            knobs,
             plan: Plan { faults, changes, liveness, serving, scripts, heal_at, end_at },
         })
     }
@@ -111,8 +156,8 @@ impl PlanFile {
             about: self.about.clone(),
             bug: self.bug.map(|bug| bug.name().to_owned()),
             breaks: self.breaks.map(|invariant| invariant.letter().to_owned()),
-            heal_at: plan.heal_at,
-            end_at: plan.end_at,
+            heal_at: Some(Moment(plan.heal_at)),
+            end_at: Some(Moment(plan.end_at)),
             knobs: self.knobs.clone(),
             liveness: plan.liveness,
             serving: plan.serving,
@@ -215,6 +260,24 @@ mod tests {
             let text = file.text().unwrap();
             assert_eq!(PlanFile::parse(&text).unwrap(), file, "{text}");
         }
+    }
+
+    #[test]
+    fn a_plan_may_name_its_faults_alone() {
+        let kill = "[[fault]]\nat = \"40S\"\nfault = \"kill\"\nnode = \"node2\"\ndown = \"2s\"\n";
+        for (before, times) in [
+            ("", (47, 62)),
+            ("heal-at = \"50s\"", (50, 65)),
+            ("end-at = \"44s\"", (42, 44)),
+            ("[knobs]\nnodes = 3\nlinks.loss = 0.01", (47, 62)),
+        ] {
+            let file = PlanFile::parse(&format!("{before}\n{kill}")).unwrap();
+            assert_eq!((file.plan.heal_at.as_secs(), file.plan.end_at.as_secs()), times, "{before}");
+            assert_eq!(PlanFile::parse(&file.text().unwrap()), Ok(file));
+        }
+        assert!(PlanFile::parse("# nothing\n").unwrap_err().contains("empty"));
+        assert!(PlanFile::parse(&kill.replace("2s", "2M")).unwrap_err().contains("minutes or months"));
+        assert!(PlanFile::parse("knobs.node = 3").unwrap_err().contains("unknown field `node`"));
     }
 
     #[test]

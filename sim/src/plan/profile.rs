@@ -123,7 +123,7 @@ impl FromStr for Profile {
             return Self::parse(name, known);
         }
         let names = Self::names().collect::<Vec<_>>().join(", ");
-        let read = std::fs::read_to_string(Path::new(text));
+        let read = matrixkv::text::read(Path::new(text));
         let read = read.map_err(|error| format!("{text}: neither one of {names}, nor a file: {error}"))?;
         Self::parse(text, &read)
     }

@@ -10,6 +10,7 @@ mod causes;
 mod connections;
 mod crashes;
 mod explorer;
+mod files;
 mod links;
 mod liveness;
 mod machines;

@@ -1,0 +1,28 @@
+//! A node's configuration as an administrator may have saved it: in any encoding, with any line ends, and perhaps with
+//! a misspelt key. The node must start with the same configuration, and name the key.
+
+use matrixkv::{
+    config::{Config, ConfigError},
+    text,
+    types::Rng,
+};
+
+const MISSPELT: &str = "dir_data = \"/elsewhere\"\n";
+
+/// Saves `text` in a form that `rng` draws, and reads it as a node reads its file.
+pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Config, ConfigError> {
+    let mark = if rng.chance(0.5) { "\u{feff}" } else { "" };
+    let misspelt = if rng.chance(0.1) { MISSPELT } else { "" };
+    let saved = format!("{mark}{misspelt}{text}").replace('\n', ["\n", "\r\n", "\r"][rng.below(3) as usize]);
+    let bytes = match rng.below(8) {
+        0 => saved.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        1 => saved.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        _ => saved.into_bytes(),
+    };
+    let read = text::decode(&bytes[..]).expect("it is UTF-8 or UTF-16");
+    assert_eq!(read, format!("{misspelt}{text}"), "{file} is misread");
+    let (config, warnings) = Config::parse(&read, file)?;
+    let is_named = warnings.iter().any(|warning| warning.is_mistake() && warning.to_string().contains("dir-data"));
+    assert_eq!(is_named, !misspelt.is_empty(), "{file}: {warnings:?}");
+    Ok(config)
+}

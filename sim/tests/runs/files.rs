@@ -1,0 +1,56 @@
+//! Plans, profiles, targets and histories as editors save them.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use matrixkv_sim::{
+    foreign::TargetFile,
+    linear::History,
+    plan::{Profile, file::PlanFile},
+    run::{Options, Verdict, run},
+};
+
+/// `text` with each kind of mark, encoding and line end, in files whose names begin with `name`.
+fn saved(name: &str, text: &str) -> [PathBuf; 4] {
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let wide = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let forms =
+        [("lf", text.into()), ("cr", text.replace('\n', "\r").into()), ("crlf", windows.into()), ("wide", wide)];
+    forms.map(|(form, bytes): (_, Vec<u8>)| {
+        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{form}"));
+        fs::write(&path, bytes).unwrap();
+        path
+    })
+}
+
+#[test]
+fn the_plan_of_the_manual_runs() {
+    let page = include_str!("../../../docs/simulation.md");
+    let text = page.split("```toml\n").find(|block| block.starts_with("[[fault]]")).unwrap().split("```").next();
+    let [file, others @ ..] = saved("plan", text.unwrap()).map(|path| PlanFile::read(&path).unwrap());
+    assert!(others.iter().all(|other| *other == file));
+    let report = run(Options::of_plan(file.knobs, file.plan));
+    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+}
+
+#[test]
+fn a_command_of_several_lines_has_no_cr() {
+    let text = "nodes = 1\nclient.protocol = 'redis'\nstart = '''\ncd {folder}\nexec store {port}\n'''\n";
+    for path in saved("target", text) {
+        let target: TargetFile = path.to_str().unwrap().parse().unwrap();
+        assert!(format!("{target:?}").contains(r"cd {folder}\nexec store {port}\n"), "{target:?}");
+    }
+}
+
+#[test]
+fn profiles_and_histories_are_read_in_each_form() {
+    for path in saved("profile", "about = ''\n[faults]\nkill = { chance = 1.0, most = 2 }\n") {
+        assert_eq!(path.to_str().unwrap().parse::<Profile>().unwrap().kinds().collect::<Vec<_>>(), ["kill"]);
+    }
+    let event = |kind| format!("{{\"process\":0,\"type\":\"{kind}\",\"f\":\"set\",\"key\":\"ü\",\"value\":\"1\"}}\n\n");
+    for path in saved("history", &["invoke", "ok"].map(event).concat()) {
+        assert_eq!(History::open(&path).unwrap().operations.len(), 1, "{}", path.display());
+    }
+}
