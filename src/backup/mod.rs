@@ -17,6 +17,7 @@ mod restore;
 
 pub use copy::{Copied, Pace, back_up};
 pub use load::{Sums, Tries, load};
+pub(crate) use pairs::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader};
 pub use pairs::{Entry, Pairs, parse_pairs};
 pub use parts::Backup;
 pub use restore::{RestoreOptions, Restored, restore};

@@ -10,13 +10,14 @@ use std::{
 use clap::Args;
 use indicatif::BinaryBytes;
 
+use super::out::escape;
 use crate::{
     engine::{Engine, View},
     env::{
         Disk, Env,
         real::{ReadOnlyDisk, RealEnv},
     },
-    http::rows::{FIRST_LINE, escape},
+    http::rows::FIRST_LINE,
     store::{self, Inspection, Rescued},
 };
 

@@ -16,12 +16,11 @@ pub mod log;
 mod memory;
 mod out;
 pub mod serve;
+mod values;
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-
-use crate::config::{SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN};
 
 /// A runtime with a thread for each core: more of them would only wake each other.
 fn runtime() -> tokio::runtime::Runtime {
@@ -51,9 +50,9 @@ pub struct NodeArgs {
     /// Configuration file
     #[arg(long, value_name = "FILE", default_value = "./cube.toml")]
     pub cfg: PathBuf,
-    /// A shard splits once its keys and values exceed this many bytes: 67108864 unless the node that founds the cluster
+    /// A shard splits once its keys and values exceed this size: 64MB unless the node that founds the cluster
     /// is told otherwise. In a cluster that is there, `ctl config set shard-capacity` changes it
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(SHARD_CAPACITY_MIN..=SHARD_CAPACITY_MAX))]
+    #[arg(long, value_name = "SIZE", value_parser = values::shard_capacity)]
     pub shard_capacity: Option<u64>,
     /// Log text, or one JSON object a line
     #[arg(long, env = "MATRIXKV_LOG_FORMAT", value_enum, default_value_t)]

@@ -1,10 +1,12 @@
-//! The output of commands.
+//! The output of commands. Text has no control characters but TABs and line ends, so that a terminal obeys no key.
 
 use std::{
     fmt::{Arguments, Display},
     io::{ErrorKind, Write, stdout},
     sync::atomic::{AtomicBool, Ordering},
 };
+
+use crate::{http::rows, text::replace_controls};
 
 /// Whether each line is a JSON object.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
@@ -28,11 +30,39 @@ pub fn line(message: Arguments) {
     }
 }
 
-/// Prints a line as it is. If the reader is gone, as in `matrixkv ctl operators | head`, the command ends quietly.
+/// Prints a line. Callers escape the TABs and line ends within keys and values.
 pub fn print(line: impl Display) {
-    if let Err(error) = writeln!(stdout(), "{line}") {
-        std::process::exit(i32::from(error.kind() != ErrorKind::BrokenPipe));
+    // JSON leaves DEL and the controls from U+0080 on in its strings.
+    let escaped = replace_controls(&format!("{line}\n"), |control| match control {
+        '\t' | '\n' => control.into(),
+        _ if is_json() => format!("\\u{:04x}", u32::from(control)),
+        _ => control.escape_debug().to_string(),
+    });
+    bytes(escaped.as_bytes());
+}
+
+/// Prints exactly these bytes. If the reader is gone, as in `matrixkv ctl operators | head`, the command ends quietly.
+pub fn bytes(bytes: &[u8]) {
+    match stdout().write_all(bytes).and_then(|()| stdout().flush()) {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) => {
+            let _ = writeln!(std::io::stderr(), "matrixkv: standard output: {error}");
+            std::process::exit(1);
+        }
     }
+}
+
+/// The text of a key or a value, if it needs no escapes.
+pub fn plain(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|text| !text.contains(char::is_control))
+}
+
+/// A key or a value with the escapes that `ctl load` reads, for all control characters too.
+pub fn escape(bytes: &[u8]) -> String {
+    replace_controls(&rows::escape(bytes), |control| {
+        control.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat()
+    })
 }
 
 /// [`line()`], as `println`.

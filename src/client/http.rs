@@ -12,7 +12,10 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 
-use crate::env::{Env, within};
+use crate::{
+    env::{Env, within},
+    text::printable,
+};
 
 /// Bytes of the longest answer.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
@@ -140,11 +143,11 @@ pub fn host_of(address: &str) -> &str {
     address.rsplit_once('@').map_or(address, |(_, host)| host)
 }
 
-/// The `error` of an answer.
+/// The `error` of an answer. It may quote a key, so control characters become escapes.
 pub fn reason(status: u16, body: &[u8]) -> String {
     let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
     let error = parsed.as_ref().and_then(|answer| answer["error"].as_str()).filter(|error| !error.is_empty());
-    format!("{} (status {status})", error.unwrap_or("no reason was given"))
+    format!("{} (status {status})", printable(error.unwrap_or("no reason was given")))
 }
 
 /// Asks over `connection`, which is opened first if there is none, and kept if it is still good.

@@ -97,8 +97,8 @@ pub(crate) struct Row {
 }
 
 impl Client {
-    /// A client of the cluster to which these nodes belong (`host:port` of their HTTP addresses). It asks the first one
-    /// that can be reached.
+    /// A client of the cluster to which these nodes belong (`host:port` or `http://host:port` of their HTTP
+    /// addresses). It asks the first one that can be reached.
     pub fn new<N: Into<String>>(nodes: impl IntoIterator<Item = N>) -> Client {
         Client::with_env(RealEnv::new(), nodes)
     }
@@ -107,7 +107,8 @@ impl Client {
 impl<E: Env> Client<E> {
     /// As [`Client::new`], in another world.
     pub fn with_env<N: Into<String>>(env: E, nodes: impl IntoIterator<Item = N>) -> Client<E> {
-        Client { env, nodes: nodes.into_iter().map(Into::into).collect(), idle: Mutex::default() }
+        let bare = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
+        Client { env, nodes: nodes.into_iter().map(Into::into).map(bare).collect(), idle: Mutex::default() }
     }
 
     /// The value of `key` with its version; `None` if the key is missing.
@@ -237,7 +238,8 @@ fn failure(answer: &Answer) -> Failure {
     }
 }
 
-fn page(body: &[u8]) -> Option<Page> {
+/// The page in an answer to `GET /scan`.
+pub(crate) fn page(body: &[u8]) -> Option<Page> {
     let Scanned { rows, next, next_base64, .. } = serde_json::from_slice(body).ok()?;
     let row = |row: Row| Some((exact(row.key, row.key_base64)?, exact(row.value, row.value_base64)?));
     let has_more = next.is_some() || next_base64.is_some();

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::user::UserCommand;
+use super::{keys::KeyCommand, user::UserCommand};
+use crate::cli::values;
 
 /// The options of `ctl`.
 #[derive(Debug, Args)]
@@ -12,8 +13,8 @@ use super::user::UserCommand;
                         4 there is no such key, shard, store or member, 5 the cluster is not healthy, 6 no node can be \
                         reached.")]
 pub struct CtlArgs {
-    /// HTTP addresses of nodes, with commas; the first that can be reached is asked. Without it, the node on this
-    /// machine or in this container
+    /// HTTP addresses or URLs of nodes, with commas; the first that can be reached is asked. Without it, the node on
+    /// this machine or in this container
     #[arg(long, global = true, env = "MATRIXKV_NODES", value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub node: Vec<String>,
     /// Certificate of the cluster's authority, in PEM, for nodes that speak TLS
@@ -25,7 +26,7 @@ pub struct CtlArgs {
     /// Private key of this certificate
     #[arg(long = "key", global = true, env = "MATRIXKV_KEY", value_name = "FILE")]
     pub private_key: Option<PathBuf>,
-    /// Token of a user, once the cluster has users
+    /// Token of a user, once the cluster has users; file:PATH reads it from a file
     #[arg(long, global = true, env = "MATRIXKV_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
     pub token: Option<String>,
     /// Print text, or one JSON object for each line
@@ -64,19 +65,25 @@ pub enum CtlCommand {
         /// The key.
         key: String,
     },
-    /// Write a key
+    /// The commands for keys.
+    #[command(flatten)]
+    Keys(KeyCommand),
+    /// [`KeyCommand::Set`] without options, for programs that call [`super::ctl`].
+    #[command(skip)]
     Set {
         /// The key.
         key: String,
         /// Its value.
         value: String,
     },
-    /// Read a key; exit code 4 if it is missing
+    /// [`KeyCommand::Get`], likewise.
+    #[command(skip)]
     Get {
         /// The key.
         key: String,
     },
-    /// Remove a key
+    /// [`KeyCommand::Delete`], likewise.
+    #[command(skip)]
     Delete {
         /// The key.
         key: String,
@@ -95,16 +102,14 @@ pub enum CtlCommand {
         #[arg(long)]
         explain: bool,
     },
-    /// Read the keys from START on, in order
+    /// [`KeyCommand::Scan`] without a prefix, for programs that call [`super::ctl`].
+    #[command(skip)]
     Scan {
-        /// The first key; from the beginning if it is empty
-        #[arg(default_value = "")]
+        /// The first key; from the beginning if it is empty.
         start: String,
-        /// The first key beyond; to the end if it is empty
-        #[arg(default_value = "")]
+        /// The first key beyond; to the end if it is empty.
         end: String,
-        /// Keys at the most
-        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+        /// Keys at the most.
         limit: u64,
     },
     /// Split the shard that holds KEY, so that KEY is the first one of the right part
@@ -209,10 +214,10 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
         keys: u64,
         /// Bytes of a value
-        #[arg(long, default_value_t = 1000)]
+        #[arg(long, default_value_t = 1000, value_parser = values::size)]
         value_bytes: u64,
         /// Seconds to go on
-        #[arg(long, default_value_t = 30)]
+        #[arg(long, default_value_t = 30, value_parser = values::seconds)]
         seconds: u64,
         /// Requests a second of all clients; without it they ask as fast as they can
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -249,15 +254,14 @@ pub enum CtlCommand {
         #[arg(long)]
         ready: bool,
     },
-    /// Write the lines of FILE, each key TAB value, through all given nodes; 0 only when every key is in
+    /// [`KeyCommand::Load`] without a format, for programs that call [`super::ctl`].
+    #[command(skip)]
     Load {
         /// The file.
         file: PathBuf,
-        /// Requests at once
-        #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+        /// Requests at once.
         in_flight: u64,
-        /// Seconds after which a key is given up
-        #[arg(long, default_value_t = 60)]
+        /// Seconds after which a key is given up.
         give_up: u64,
     },
     /// Copy all keys with their lifetimes, the users and the settings into the folder DIR: a file for each shard, each
@@ -280,18 +284,17 @@ pub enum CtlCommand {
         #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
         in_flight: u64,
         /// Seconds after which a key is given up
-        #[arg(long, default_value_t = 60)]
+        #[arg(long, default_value_t = 60, value_parser = values::seconds)]
         give_up: u64,
     },
-    /// Read every key of FILE through each given node and say what differs
+    /// [`KeyCommand::Verify`] without a format, for programs that call [`super::ctl`].
+    #[command(skip)]
     Verify {
         /// The file.
         file: PathBuf,
-        /// Requests at once
-        #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+        /// Requests at once.
         in_flight: u64,
-        /// Seconds after which a key is given up
-        #[arg(long, default_value_t = 60)]
+        /// Seconds after which a key is given up.
         give_up: u64,
     },
 }
@@ -330,6 +333,6 @@ pub enum ProphetChange {
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Wait {
     /// Seconds to wait until it is so
-    #[arg(long = "wait", default_value_t = 300)]
+    #[arg(long = "wait", default_value_t = 300, value_parser = values::seconds)]
     pub seconds: u64,
 }

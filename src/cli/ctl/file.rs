@@ -1,14 +1,4 @@
-//! Files of keys and values, and the progress of commands that work through them.
-
-use std::path::Path;
-
-use crate::backup::{Pairs, parse_pairs};
-
-/// The pairs in `file`. An error names the line.
-pub(super) fn read(file: &Path) -> Result<Pairs, String> {
-    let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    parse_pairs(&text, file)
-}
+//! The progress of commands that work through files.
 
 /// Each call of the result moves `bar` on by one.
 pub(super) fn counter(bar: &indicatif::ProgressBar) -> impl Fn() + Clone + Send + use<> {

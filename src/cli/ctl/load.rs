@@ -1,10 +1,10 @@
 //! `ctl load`: writes the pairs of a file through all nodes.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use super::{End, file};
 use crate::{
-    backup::{self, Sums, Tries},
+    backup::{self, Pairs, Sums, Tries},
     cli::out::print_line,
     env::Env,
 };
@@ -12,14 +12,7 @@ use crate::{
 /// Refusals that are shown.
 const SHOWN: usize = 20;
 
-pub(super) async fn load<E: Env>(env: &E, nodes: &[String], path: &Path, tries: Tries) -> End {
-    let pairs = match file::read(path) {
-        Ok(pairs) => pairs,
-        Err(error) => {
-            eprintln!("matrixkv: {error}");
-            return End::NotDone;
-        }
-    };
+pub(super) async fn load<E: Env>(env: &E, nodes: &[String], pairs: Pairs, tries: Tries) -> End {
     let total = pairs.len();
     let (bar, began) = (file::bar(total, "loading"), env.now());
     let sums = backup::load(env, nodes, pairs, tries, Sums::default(), file::counter(&bar)).await;

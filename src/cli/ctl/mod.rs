@@ -7,12 +7,16 @@
 mod args;
 mod backup;
 mod bench;
+mod csv;
 mod file;
 mod goal;
+mod keys;
 mod load;
 mod operate;
 mod recover;
 mod restore;
+mod rows;
+mod scan;
 mod settled;
 mod show;
 mod user;
@@ -27,7 +31,15 @@ use self::{
     goal::{Asker, Goal},
     show::{Names, Shown},
 };
-use super::out;
+pub use self::{
+    keys::{Bulk, Condition, KeyCommand},
+    rows::RowsFile,
+    scan::Scan,
+};
+use super::{
+    out,
+    values::{self, PORT},
+};
 use crate::{
     backup::Tries,
     client::{
@@ -38,16 +50,15 @@ use crate::{
         Env,
         real::{RealEnv, Tls, TlsFiles},
     },
+    text::expand_home,
 };
-
-/// The default port of a node's HTTP address.
-const PORT: u16 = 8080;
 
 /// The end of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Done,
     NotDone,
+    Usage,
     Unknown,
     Missing,
     Unhealthy,
@@ -59,30 +70,34 @@ pub fn ctl(args: CtlArgs) -> ExitCode {
     if args.output == Output::Json {
         out::use_json();
     }
-    let tls = match tls(args.ca, args.cert, args.private_key) {
-        Ok(tls) => tls,
-        Err(error) => {
-            eprintln!("matrixkv: {error}");
-            return ExitCode::from(2);
-        }
-    };
-    let runtime = crate::cli::runtime();
-    let end = runtime.block_on(async move {
-        let env = RealEnv::connected(None, tls);
-        let mut nodes = if args.node.is_empty() { vec![own_node(&env).await] } else { args.node };
-        if let Some(token) = args.token {
-            nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
-        }
-        run(&env, &nodes, args.command).await
-    });
+    let end = connect_and_run(args).unwrap_or_else(|why| usage(&why));
     ExitCode::from(match end {
         End::Done => 0,
         End::NotDone => 1,
+        End::Usage => 2,
         End::Unknown => 3,
         End::Missing => 4,
         End::Unhealthy => 5,
         End::Unreachable => 6,
     })
+}
+
+/// An error is a mistake in the options.
+fn connect_and_run(args: CtlArgs) -> Result<End, String> {
+    let [ca, cert, key] = [args.ca, args.cert, args.private_key].map(|path| path.as_deref().map(expand_home));
+    let tls = tls(ca, cert, key)?;
+    let token = args.token.as_deref().map(values::token).transpose()?;
+    // A comma may end the list. A list of nothing is refused, or an unset variable would name the node on this machine.
+    let given = args.node.iter().enumerate().filter(|(place, node)| *place == 0 || !node.trim().is_empty());
+    let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
+    Ok(crate::cli::runtime().block_on(async move {
+        let env = RealEnv::connected(None, tls);
+        let mut nodes = if given.is_empty() { vec![own_node(&env).await] } else { given };
+        if let Some(token) = token {
+            nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
+        }
+        run(&env, &nodes, args.command).await
+    }))
 }
 
 fn tls(ca: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Result<Option<Tls>, String> {
@@ -106,6 +121,7 @@ async fn own_node<E: Env>(env: &E) -> String {
 
 async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
     let get = async |path: &str| ask(env, nodes, "GET", path, &[]).await;
+    let on_keys = |command| keys::run(env, nodes, command);
     match command {
         CtlCommand::Status | CtlCommand::Diagnose { can_stop: None } => {
             print_answer(get("/status").await, show::status)
@@ -116,17 +132,14 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             let end = print_answer(answer, |body| show::can_stop(body, &node));
             if is_missing { End::Missing } else { end }
         }
+        CtlCommand::Keys(command) => on_keys(command).await,
         CtlCommand::Set { key, value } => {
-            let body = serde_json::json!({ "key": key, "value": value }).to_string();
-            print_answer(ask(env, nodes, "POST", "/set", body.as_bytes()).await, |_| format!("{key} is written").into())
+            on_keys(KeyCommand::Set { key, value: Some(value), ttl: None, condition: Condition::default() }).await
         }
         CtlCommand::Delete { key } => {
-            let body = serde_json::json!({ "key": key }).to_string();
-            print_answer(ask(env, nodes, "POST", "/delete", body.as_bytes()).await, |_| {
-                format!("{key} is deleted").into()
-            })
+            on_keys(KeyCommand::Delete { key: Some(key), prefix: None, if_version: None }).await
         }
-        CtlCommand::Get { key } => print_answer(get(&get_path(&key)).await, show::value),
+        CtlCommand::Get { key } => on_keys(KeyCommand::Get { key, print_version: false }).await,
         CtlCommand::Shards { local } => {
             let (path, names) = (if local { "/shards?local=true" } else { "/shards" }, names(env, nodes).await);
             print_answer(get(path).await, |body| show::shards(body, &names))
@@ -143,8 +156,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             }
         }
         CtlCommand::Scan { start, end, limit } => {
-            let [start, end] = [&start, &end].map(|key| utf8_percent_encode(key, NON_ALPHANUMERIC));
-            print_answer(get(&format!("/scan?start={start}&end={end}&limit={limit}")).await, show::rows)
+            on_keys(KeyCommand::Scan(Scan { start, end, prefix: None, limit, all: false })).await
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
@@ -196,13 +208,15 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
             print_answer(get(path).await, |_| format!("the node is {output}").into())
         }
-        CtlCommand::Load { file, in_flight, give_up } => load::load(env, nodes, &file, tries(in_flight, give_up)).await,
-        CtlCommand::Backup { dir, rate } => backup::backup(env, nodes, &dir, rate).await,
+        CtlCommand::Load { file, in_flight, give_up } => {
+            on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
+        }
+        CtlCommand::Backup { dir, rate } => backup::backup(env, nodes, &expand_home(&dir), rate).await,
         CtlCommand::Restore { dir, overwrite, in_flight, give_up } => {
-            restore::restore(env, nodes, &dir, overwrite, tries(in_flight, give_up)).await
+            restore::restore(env, nodes, &expand_home(&dir), overwrite, tries(in_flight, give_up)).await
         }
         CtlCommand::Verify { file, in_flight, give_up } => {
-            verify::verify(env, nodes, &file, in_flight as usize, Duration::from_secs(give_up)).await
+            on_keys(KeyCommand::Verify(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
     }
 }
@@ -225,33 +239,42 @@ async fn names<E: Env>(env: &E, nodes: &[String]) -> Names {
 
 /// Prints the answer of a request, or the reason why there is none.
 fn print_answer(answer: Result<Answer, RequestError>, show: impl FnOnce(&[u8]) -> Shown) -> End {
-    match answer {
-        Ok(Answer { status: 200, body, .. }) => {
-            let Shown { lines, end, part } = show(&body);
-            if let Some(part) = part.filter(|_| out::is_json()) {
-                out::print(part);
-            } else if out::is_json() && end != End::Missing {
-                out::print(String::from_utf8_lossy(&body));
-            } else if end == End::Missing {
-                lines.iter().for_each(|line| eprintln!("matrixkv: {line}"));
-            } else {
-                lines.iter().for_each(out::print);
-            }
-            end
-        }
-        Ok(Answer { status, body, .. }) => {
-            eprintln!("matrixkv: {}", reason(status, &body));
-            if status == 504 { End::Unknown } else { End::NotDone }
-        }
-        Err(error @ RequestError::NotSent(_)) => {
-            eprintln!("matrixkv: {error}");
-            End::Unreachable
-        }
-        Err(error @ RequestError::Lost(_)) => {
-            eprintln!("matrixkv: {error}; if it was a write, it may or may not have happened");
-            End::Unknown
-        }
+    let body = match accepted(answer) {
+        Ok(answer) => answer.body,
+        Err(end) => return end,
+    };
+    let Shown { lines, end, part } = show(&body);
+    if let Some(part) = part.filter(|_| out::is_json()) {
+        out::print(part);
+    } else if out::is_json() && end != End::Missing {
+        out::print(String::from_utf8_lossy(&body));
+    } else if end == End::Missing {
+        lines.iter().for_each(|line| eprintln!("matrixkv: {line}"));
+    } else {
+        lines.iter().for_each(out::print);
     }
+    end
+}
+
+/// The answer, if its status is 200. Otherwise the reason is printed.
+fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
+    let (why, end) = match answer {
+        Ok(answer @ Answer { status: 200, .. }) => return Ok(answer),
+        Ok(Answer { status: 504, body, .. }) => (reason(504, &body), End::Unknown),
+        Ok(Answer { status, body, .. }) => (reason(status, &body), End::NotDone),
+        Err(error @ RequestError::NotSent(_)) => (error.to_string(), End::Unreachable),
+        Err(error @ RequestError::Lost(_)) => {
+            (format!("{error}; if it was a write, it may or may not have happened"), End::Unknown)
+        }
+    };
+    eprintln!("matrixkv: {why}");
+    Err(end)
+}
+
+/// Prints what is wrong with the command line.
+fn usage(why: &str) -> End {
+    eprintln!("matrixkv: {why}");
+    End::Usage
 }
 
 /// Asks the first node that can be reached.

@@ -10,7 +10,7 @@ use super::{
     goal::{Asker, Goal, Store, shards},
     print_answer, reason,
 };
-use crate::{cli::out::print_line, client::http::Answer, env::Env, types::Instant};
+use crate::{cli::out::print_line, client::http::Answer, env::Env, text::printable, types::Instant};
 
 /// The interval at which the cluster is looked at.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
@@ -253,18 +253,18 @@ impl<E: Env> Asker<'_, E> {
         let Some(shard) = shard else { return };
         if let Ok(output) = self.get(&format!("/explain?shard={shard}")).await {
             output["explanation"].as_array().into_iter().flatten().filter_map(Value::as_str).for_each(|line| {
-                eprintln!("  {line}");
+                eprintln!("  {}", printable(line));
             });
         }
     }
 }
 
 fn missing(why: &str) -> End {
-    eprintln!("matrixkv: {why}");
+    eprintln!("matrixkv: {}", printable(why));
     End::Missing
 }
 
 pub(super) fn refused(why: &str) -> End {
-    eprintln!("matrixkv: {why}");
+    eprintln!("matrixkv: {}", printable(why));
     End::NotDone
 }

@@ -6,6 +6,7 @@ use comfy_table::Table;
 use serde_json::Value;
 
 use super::End;
+use crate::text::printable;
 
 /// An answer as text, and the end of its command.
 pub(super) struct Shown {
@@ -48,15 +49,6 @@ impl Names {
         let name = store.as_u64().and_then(|store| self.0.get(&store)).filter(|name| !name.is_empty());
         name.cloned().unwrap_or_else(|| format!("store-{store}"))
     }
-}
-
-/// The value of a key.
-pub(super) fn value(body: &[u8]) -> Shown {
-    let answer = parse(body);
-    if answer["found"] == true {
-        return text(&answer["value"]).into();
-    }
-    Shown::missing(format!("{} is missing", answer["key"]))
 }
 
 /// `/status`: one line if the cluster is healthy, otherwise a paragraph for each problem.
@@ -130,8 +122,8 @@ pub(super) fn shard(body: &[u8], id: u64, names: &Names) -> Shown {
 pub(super) fn place(body: &[u8], key: &str, names: &Names) -> Shown {
     let answer = parse(body);
     let holds = |shard: &&Value| {
-        let (start, end) = (text(&shard["range"]["start"]), text(&shard["range"]["end"]));
-        start.as_str() <= key && (end.is_empty() || key < end.as_str())
+        let (start, end) = (raw(&shard["range"]["start"]), raw(&shard["range"]["end"]));
+        start <= key && (end.is_empty() || key < end)
     };
     match list(&answer["shards"]).iter().find(holds) {
         Some(shard) => Shown { part: Some(shard.clone()), ..table_of([shard], names).into() },
@@ -142,16 +134,6 @@ pub(super) fn place(body: &[u8], key: &str, names: &Names) -> Shown {
 /// `/explain`.
 pub(super) fn explanation(body: &[u8]) -> Shown {
     list(&parse(body)["explanation"]).iter().map(text).collect::<Vec<_>>().into()
-}
-
-/// `/scan`.
-pub(super) fn rows(body: &[u8]) -> Shown {
-    let answer = parse(body);
-    let rows = list(&answer["rows"]).iter().map(|row| format!("{}\t{}", text(&row["key"]), text(&row["value"])));
-    if let Some(next) = answer["next"].as_str() {
-        eprintln!("matrixkv: there may be more, from {next:?} on");
-    }
-    rows.collect::<Vec<_>>().into()
 }
 
 /// `/operators`.
@@ -255,8 +237,12 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
+fn raw(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
 fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+    printable(raw(value))
 }
 
 fn seconds(millis: &Value) -> f64 {

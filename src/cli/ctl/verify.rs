@@ -1,7 +1,6 @@
 //! `ctl verify`: reads every key of a file through each node in turn.
 
 use std::{
-    path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -10,6 +9,7 @@ use serde::Deserialize;
 
 use super::{End, file, get_path};
 use crate::{
+    backup::{Pairs, Tries},
     cli::out::print_line,
     client::http::{Answer, ask_one, host_of, reason},
     env::Env,
@@ -27,14 +27,12 @@ struct Read {
     found: bool,
 }
 
-pub(super) async fn verify<E: Env>(env: &E, nodes: &[String], path: &Path, in_flight: usize, give_up: Duration) -> End {
-    let pairs = match file::read(path) {
-        Ok(pairs) => pairs,
-        Err(error) => {
-            eprintln!("matrixkv: {error}");
-            return End::NotDone;
-        }
-    };
+pub(super) async fn verify<E: Env>(
+    env: &E,
+    nodes: &[String],
+    pairs: &Pairs,
+    Tries { in_flight, give_up }: Tries,
+) -> End {
     let mut all_equal = true;
     for node in nodes {
         let began = env.now();

@@ -1,0 +1,262 @@
+//! `ctl set`, `get` and `delete`, and the other commands for keys.
+
+use std::{
+    fs,
+    io::{IsTerminal, Read, stdin, stdout},
+    os::unix::fs::FileTypeExt,
+    time::Duration,
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use clap::{Args, Subcommand};
+use futures_util::{StreamExt, stream};
+use serde_json::{Value, json};
+
+use super::{
+    End, accepted, get_path, load,
+    operate::refused,
+    print_answer,
+    rows::RowsFile,
+    scan::{self, PAGE_ROWS, Pages, Scan},
+    tries, usage, verify,
+};
+use crate::{
+    cli::{
+        out::{self, print_line},
+        values,
+    },
+    client::{
+        Client,
+        http::{Answer, RequestError},
+        key_path,
+    },
+    env::Env,
+    text::printable,
+};
+
+/// Bytes of a value from standard input: no node can be configured to take more.
+const VALUE_BYTES_MAX: u64 = 1 << 30;
+
+/// Deletes at once of `delete --prefix`.
+const DELETES_IN_FLIGHT: usize = 32;
+
+/// The commands for keys.
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Write a key; exit code 1 if a condition does not hold
+    Set {
+        /// The key.
+        key: String,
+        /// Its value; without it, the exact bytes of standard input
+        #[arg(allow_negative_numbers = true)]
+        value: Option<String>,
+        /// The key is deleted after this time, such as 30s or 1h30m; a plain number is seconds
+        #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+        ttl: Option<Duration>,
+        /// The condition.
+        #[command(flatten)]
+        condition: Condition,
+    },
+    /// Read a key; exit code 4 if it is missing. A pipe or a file gets the exact bytes, a terminal gets escapes
+    Get {
+        /// The key.
+        key: String,
+        /// Print the version of its value instead, for --if-version
+        #[arg(long)]
+        print_version: bool,
+    },
+    /// Remove a key, or all keys with a prefix
+    Delete {
+        /// The key.
+        #[arg(required_unless_present = "prefix")]
+        key: Option<String>,
+        /// Remove all keys that begin with PREFIX, one by one; without a value, with KEY
+        #[arg(long)]
+        prefix: Option<Option<String>>,
+        /// Only if its value has this version
+        #[arg(long, value_name = "VERSION", conflicts_with = "prefix")]
+        if_version: Option<u64>,
+    },
+    /// Read the keys from START on, in order, as rows that `load` reads back exactly
+    Scan(Scan),
+    /// Write the rows of FILE, each key TAB value or CSV, through all given nodes; 0 only when every key is in
+    Load(Bulk),
+    /// Read every key of FILE through each given node and say what differs
+    Verify(Bulk),
+}
+
+/// The options of `load` and `verify`.
+#[derive(Debug, Args)]
+pub struct Bulk {
+    #[command(flatten)]
+    pub(super) file: RowsFile,
+    /// Requests at once
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    pub(super) in_flight: u64,
+    /// Seconds after which a key is given up
+    #[arg(long, default_value_t = 60, value_parser = values::seconds)]
+    pub(super) give_up: u64,
+}
+
+/// The condition of a write.
+#[derive(Clone, Copy, Debug, Default, Args)]
+#[group(multiple = false)]
+pub struct Condition {
+    /// Only if the key is missing
+    #[arg(long)]
+    if_absent: bool,
+    /// Only if the key is there
+    #[arg(long)]
+    if_present: bool,
+    /// Only if its value has this version, which `get --print-version` prints
+    #[arg(long, value_name = "VERSION")]
+    if_version: Option<u64>,
+}
+
+impl Condition {
+    fn header(self) -> Option<(&'static str, String)> {
+        match self.if_version {
+            Some(version) => Some(("if-match", format!("\"{version}\""))),
+            None if self.if_absent => Some(("if-none-match", "*".into())),
+            None => self.if_present.then(|| ("if-match", "*".into())),
+        }
+    }
+}
+
+pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) -> End {
+    let client = Client::with_env(env.clone(), nodes);
+    match command {
+        KeyCommand::Set { key, value, ttl, condition } => match value_of(value) {
+            Ok(value) => report(set(&client, &key, &value, ttl, condition).await, &key, "written"),
+            Err(end) => end,
+        },
+        KeyCommand::Get { key, print_version } => {
+            match accepted(client.request("GET", &get_path(&key), None, &[]).await) {
+                Ok(answer) => print_value(&key, &answer, print_version),
+                Err(end) => end,
+            }
+        }
+        KeyCommand::Delete { key: Some(key), prefix: None, if_version } => {
+            report(delete(&client, &key, Condition { if_version, ..Condition::default() }).await, &key, "deleted")
+        }
+        KeyCommand::Delete { key: Some(prefix), prefix: Some(None), .. }
+        | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => delete_all(&client, &prefix).await,
+        KeyCommand::Delete { .. } => usage("give either a key or --prefix PREFIX"),
+        KeyCommand::Scan(options) => scan::scan(&client, options).await,
+        KeyCommand::Load(Bulk { file, in_flight, give_up }) => match file.read() {
+            Ok(pairs) => load::load(env, nodes, pairs, tries(in_flight, give_up)).await,
+            Err(why) => refused(&why),
+        },
+        KeyCommand::Verify(Bulk { file, in_flight, give_up }) => match file.read() {
+            Ok(pairs) => verify::verify(env, nodes, &pairs, tries(in_flight, give_up)).await,
+            Err(why) => refused(&why),
+        },
+    }
+}
+
+/// The argument, or else standard input. `-` is a value as any other, or a script that passes values on would break.
+fn value_of(argument: Option<String>) -> Result<Vec<u8>, End> {
+    // With a terminal or /dev/null, the value was rather forgotten.
+    let has_input = !fs::metadata("/dev/stdin").is_ok_and(|input| input.file_type().is_char_device());
+    if let Some(value) = argument {
+        if value == "-" && has_input {
+            eprintln!("matrixkv: warning: the value is \"-\"; to read it from standard input, give no VALUE");
+        }
+        return Ok(value.into_bytes());
+    }
+    if !has_input {
+        return Err(usage("give a VALUE, or a pipe or a file as standard input"));
+    }
+    let mut value = Vec::new();
+    match stdin().take(VALUE_BYTES_MAX + 1).read_to_end(&mut value) {
+        Ok(bytes) if bytes as u64 > VALUE_BYTES_MAX => Err(refused("standard input is longer than any value may be")),
+        Ok(_) => Ok(value),
+        Err(error) => Err(refused(&format!("standard input: {error}"))),
+    }
+}
+
+async fn set<E: Env>(
+    client: &Client<E>,
+    key: &str,
+    value: &[u8],
+    ttl: Option<Duration>,
+    condition: Condition,
+) -> Result<Answer, RequestError> {
+    let header = condition.header();
+    // Every build knows `/set`. Its JSON could make a long value too long for a body.
+    if let Some(value) = out::plain(value).filter(|value| ttl.is_none() && header.is_none() && value.len() < 1 << 16) {
+        return client
+            .request("POST", "/set", None, json!({ "key": key, "value": value }).to_string().as_bytes())
+            .await;
+    }
+    let ttl = ttl.map_or_else(String::new, |ttl| format!("?ttl={}s{}ms", ttl.as_secs(), ttl.subsec_millis()));
+    let header = header.as_ref().map(|(name, tag)| (*name, tag.as_str()));
+    client.request("PUT", &format!("{}{ttl}", key_path(key.as_bytes())), header, value).await
+}
+
+async fn delete<E: Env>(client: &Client<E>, key: &str, condition: Condition) -> Result<Answer, RequestError> {
+    match condition.header() {
+        Some((name, tag)) => client.request("DELETE", &key_path(key.as_bytes()), Some((name, &tag)), &[]).await,
+        None => client.request("POST", "/delete", None, json!({ "key": key }).to_string().as_bytes()).await,
+    }
+}
+
+fn report(answer: Result<Answer, RequestError>, key: &str, done: &str) -> End {
+    print_answer(answer, |_| format!("{} is {done}", printable(key)).into())
+}
+
+/// Prints the answer of `/get`.
+fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
+    let read: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    if read["found"] != true {
+        eprintln!("matrixkv: {key:?} is missing");
+        return End::Missing;
+    }
+    let exact = read["value-base64"].as_str().and_then(|base64| BASE64_STANDARD.decode(base64).ok());
+    let value = exact.as_deref().unwrap_or_else(|| read["value"].as_str().unwrap_or_default().as_bytes());
+    match (prints_version, answer.version()) {
+        (true, None) => return refused("values have no versions while a node runs an older build"),
+        // Readers of JSON would round a long number.
+        (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
+        (true, Some(version)) => out::print(version),
+        _ if out::is_json() => out::print(String::from_utf8_lossy(&answer.body)),
+        _ if stdout().is_terminal() => out::print(out::plain(value).map_or_else(|| out::escape(value), String::from)),
+        _ => out::bytes(value),
+    }
+    End::Done
+}
+
+/// Deletes the keys that a scan finds. That is not atomic, so after a failure the command can be given again.
+async fn delete_all<E: Env>(client: &Client<E>, prefix: &str) -> End {
+    if prefix.is_empty() {
+        return usage("an empty prefix would delete all keys");
+    }
+    let mut deleted = 0;
+    let end = delete_pages(client, Pages::of_prefix(prefix, ""), &mut deleted).await.err().unwrap_or(End::Done);
+    if end != End::Done {
+        eprintln!("matrixkv: at least {deleted} keys are deleted; the same command goes on with the others");
+    } else if out::is_json() {
+        out::print(json!({ "prefix": prefix, "deleted": deleted }));
+    } else {
+        print_line!("{deleted} keys that begin with {prefix:?} are deleted");
+    }
+    end
+}
+
+async fn delete_pages<E: Env>(client: &Client<E>, mut pages: Pages, deleted: &mut u64) -> Result<(), End> {
+    while !pages.is_done() {
+        let (page, _) = pages.read(client, PAGE_ROWS).await?;
+        let deletes = stream::iter(page.rows).map(|(key, _)| async move {
+            match str::from_utf8(&key) {
+                Ok(key) => delete(client, key, Condition::default()).await,
+                Err(_) => client.request("DELETE", &key_path(&key), None, &[]).await,
+            }
+        });
+        let mut answers = deletes.buffer_unordered(DELETES_IN_FLIGHT);
+        while let Some(answer) = answers.next().await {
+            accepted(answer)?;
+            *deleted += 1;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,338 @@
+//! Files of keys and values for `load` and `verify`: lines with a TAB, the same with escapes, or CSV.
+//!
+//! Invariants:
+//! - a file whose first row has a TAB is read literally, unless an option or the header of escaped rows says otherwise.
+//!   A form that looks like a mistake there gets a warning, since it may be meant;
+//! - the whole file is read before a key is written, so a file with a bad line writes nothing.
+
+use std::{
+    collections::BTreeMap,
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, ValueEnum};
+
+use super::csv::{self, Record};
+use crate::{
+    backup::{PairReader, Pairs},
+    text::{self, MARK},
+};
+
+/// Words of which header rows are made.
+const COLUMN_NAMES: [&str; 8] = ["key", "keys", "id", "name", "value", "values", "val", "data"];
+
+const HEADER_LOADED: &str =
+    "this looks like a header row, and counts as a key; --header skips it, --no-header keeps it";
+const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
+const QUOTES: &str = "the quotes are kept; --format csv removes those of a spreadsheet, --format tsv keeps them";
+const MORE_COLUMNS: &str = "a further TAB and all behind it are part of the value; --format tsv accepts that";
+const LONE_CR: &str = "a CR is part of this row, since the file's line ends are LF; --format tsv accepts that";
+const SPACES: &str = "the spaces beside the separator are part of the key or the value; --format csv accepts that";
+
+/// A file of rows and its layout.
+#[derive(Clone, Debug, Default, Args)]
+pub struct RowsFile {
+    /// The file, in UTF-8 or UTF-16; - is standard input
+    file: PathBuf,
+    /// Without it, a file whose first row has a TAB is tsv, and any other one csv
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Read CSV with this character between key and value; `tab` is a TAB
+    #[arg(long, value_name = "CHARACTER", value_parser = separator)]
+    separator: Option<char>,
+    /// Skip the first row, which names the columns
+    #[arg(long)]
+    header: bool,
+    /// The first row is a key, whatever it looks like
+    #[arg(long, conflicts_with = "header")]
+    no_header: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    /// KEY TAB VALUE, each as it stands
+    Tsv,
+    /// As spreadsheets write it: with quotes, and a comma, a semicolon or a TAB
+    Csv,
+}
+
+fn separator(text: &str) -> Result<char, String> {
+    let letter = if matches!(text, "tab" | "\\t") { Some('\t') } else { text.parse().ok() };
+    letter.filter(|letter| !"\"\r\n".contains(*letter)).ok_or_else(|| "expected one character, or `tab`".into())
+}
+
+/// Warnings, each with the first line that has caused it.
+type Doubts = BTreeMap<&'static str, usize>;
+
+impl RowsFile {
+    /// The file at `path`, without options.
+    pub(super) fn at(path: &Path) -> RowsFile {
+        RowsFile { file: path.to_owned(), ..RowsFile::default() }
+    }
+
+    /// The pairs in the file. Warnings are printed, and an error names the line.
+    pub(super) fn read(&self) -> Result<Pairs, String> {
+        let input = text::open(&self.file).map_err(|error| format!("{}: {error}", self.name()))?;
+        let (pairs, doubts) = self.parse(input)?;
+        doubts.iter().for_each(|(doubt, line)| eprintln!("matrixkv: warning: {}:{line}: {doubt}", self.name()));
+        Ok(pairs)
+    }
+
+    fn name(&self) -> String {
+        if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
+    }
+
+    pub(super) fn parse(&self, input: impl Read) -> Result<(Pairs, Doubts), String> {
+        if self.format == Some(Format::Tsv) && self.separator.is_some() {
+            return Err("--separator is for CSV, and --format tsv has TABs".into());
+        }
+        let unreadable = |error| format!("{}: {error}", self.name());
+        let mut rows = Rows::new(self);
+        for (place, piece) in text::lines(input).map_err(unreadable)?.enumerate() {
+            let piece = piece.map_err(unreadable)?;
+            rows.piece(&piece, place == 0).map_err(|why| format!("{}:{}: {why}", self.name(), rows.row_line))?;
+        }
+        if rows.record.is_open() {
+            return Err(format!("{}:{}: a quote is never closed", self.name(), rows.row_line));
+        }
+        Ok((rows.reader.pairs, rows.doubts))
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Layout {
+    Tsv,
+    Csv(char),
+}
+
+/// A file that is being read.
+struct Rows<'a> {
+    options: &'a RowsFile,
+    /// The first line that is not blank decides it.
+    layout: Option<Layout>,
+    reader: PairReader,
+    record: Record,
+    doubts: Doubts,
+    line: usize,
+    /// The line in which the current row begins.
+    row_line: usize,
+    has_rows: bool,
+}
+
+impl<'a> Rows<'a> {
+    fn new(options: &'a RowsFile) -> Self {
+        let (reader, record, doubts) = Default::default();
+        Rows { options, layout: None, reader, record, doubts, line: 0, row_line: 0, has_rows: false }
+    }
+
+    /// Takes the text up to an LF. A CR ends a line in CSV and in a file without any LF; elsewhere it is data.
+    fn piece(&mut self, piece: &str, is_first: bool) -> Result<(), String> {
+        let has_cr_ends = is_first && !piece.ends_with('\n');
+        let mut rest = piece;
+        while !rest.is_empty() {
+            let first_line = &rest[..line_length(rest)];
+            if self.layout.is_none() && !first_line.trim().is_empty() {
+                self.layout = Some(self.layout_of(first_line, rest)?);
+            }
+            // A single row may have a CR in its value.
+            let is_one_row = rest.len() == piece.len() && !rest[first_line.len()..].contains(['\t', '\r']);
+            let is_data = matches!(self.layout, Some(Layout::Tsv)) && (!has_cr_ends || is_one_row);
+            let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
+            self.line(line)?;
+            rest = others;
+        }
+        Ok(())
+    }
+
+    /// `line` is the first one of `piece`.
+    fn layout_of(&mut self, line: &str, piece: &str) -> Result<Layout, String> {
+        self.row_line = self.line + 1;
+        let RowsFile { format, separator, .. } = *self.options;
+        let has_tab = if piece.ends_with('\n') { piece } else { line }.contains('\t');
+        if PairReader::is_header(line) || format == Some(Format::Tsv) {
+            return Ok(Layout::Tsv);
+        }
+        if let Some(separator) = separator.or_else(|| announced_separator(line)) {
+            return Ok(Layout::Csv(separator));
+        }
+        match (format, &csv::separators(line, &['\t', ',', ';'])[..]) {
+            (None, _) if has_tab => Ok(Layout::Tsv),
+            (_, [separator] | [separator @ '\t', ..]) => Ok(Layout::Csv(*separator)),
+            (_, []) => Err("no TAB between key and value, and no comma or semicolon either".into()),
+            _ => Err("a comma or a semicolon may be between key and value; give --separator".into()),
+        }
+    }
+
+    fn line(&mut self, line: &str) -> Result<(), String> {
+        self.line += 1;
+        if self.record.is_open() {
+            return self.csv_line(line);
+        }
+        self.row_line = self.line;
+        // `cat` leaves the marks of its files.
+        let line = if self.reader.is_escaped { line } else { line.trim_start_matches(MARK) };
+        if matches!(self.layout, Some(Layout::Csv(_))) { self.csv_line(line) } else { self.tsv_line(line) }
+    }
+
+    fn tsv_line(&mut self, line: &str) -> Result<(), String> {
+        let line = line.strip_suffix('\n').unwrap_or(line);
+        let line = line.strip_suffix('\r').unwrap_or(line);
+        let Some((key, value)) = self.reader.row(line)? else { return Ok(()) };
+        if self.skips(key, value, false) {
+            return Ok(());
+        }
+        if self.options.format.is_none() && !self.reader.is_escaped {
+            self.doubt(is_quoted(key) || is_quoted(value), QUOTES);
+            self.doubt(line.contains('\r'), LONE_CR);
+            self.doubt(value.contains('\t'), MORE_COLUMNS);
+        }
+        self.reader.insert(key, value)
+    }
+
+    fn csv_line(&mut self, line: &str) -> Result<(), String> {
+        let Some(Layout::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
+        let is_announcement = !self.has_rows && announced_separator(line).is_some();
+        let Some(fields) = self.record.push(line, separator)? else { return Ok(()) };
+        match &fields[..] {
+            _ if is_announcement => Ok(()),
+            [first, others @ ..] if others.is_empty() && first.trim().is_empty() => Ok(()),
+            _ if fields.iter().all(String::is_empty) => Ok(()),
+            [key, value, others @ ..] if others.iter().all(String::is_empty) => {
+                let has_spaces = key.ends_with(' ') || value.starts_with(' ');
+                self.doubt(has_spaces && self.options.format.is_none(), SPACES);
+                if self.skips(key, value, true) { Ok(()) } else { self.reader.insert(key, value) }
+            }
+            _ => Err(format!(
+                "expected a key and a value with {separator:?} between them, and found {} field(s); a field with a \
+                 {separator:?} needs quotes",
+                fields.len()
+            )),
+        }
+    }
+
+    /// Whether this row is the header. In CSV, `key` and `value` are one without an option.
+    fn skips(&mut self, key: &str, value: &str, is_csv: bool) -> bool {
+        if std::mem::replace(&mut self.has_rows, true) || self.options.no_header {
+            return false;
+        }
+        if self.options.header || self.reader.is_escaped {
+            return self.options.header;
+        }
+        let names = [key, value].map(|name| name.trim().trim_matches('"').to_lowercase());
+        let is_skipped = is_csv && names == ["key", "value"];
+        let is_header = names.iter().all(|name| COLUMN_NAMES.contains(&name.as_str()));
+        self.doubt(is_header, if is_skipped { HEADER_SKIPPED } else { HEADER_LOADED });
+        is_skipped
+    }
+
+    fn doubt(&mut self, is_there: bool, doubt: &'static str) {
+        if is_there {
+            self.doubts.entry(doubt).or_insert(self.row_line);
+        }
+    }
+}
+
+/// Bytes of the first line with its end, which may be a CR.
+fn line_length(text: &str) -> usize {
+    text.find(['\r', '\n']).map_or(text.len(), |end| end + if text[end..].starts_with("\r\n") { 2 } else { 1 })
+}
+
+/// The separator of a first line such as `sep=;`, which Excel knows.
+fn announced_separator(line: &str) -> Option<char> {
+    line.trim_end_matches(['\r', '\n']).strip_prefix("sep=")?.parse().ok().filter(|separator| *separator != '\t')
+}
+
+/// Whether a spreadsheet may have put quotes around this field.
+fn is_quoted(field: &str) -> bool {
+    let inner = field.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    inner.is_some_and(|inner| !inner.replace("\"\"", "").contains('"'))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        file: RowsFile,
+    }
+
+    /// The rows as `key=value`, with `|` between them, and the warnings.
+    fn parse(options: &str, text: &str) -> Result<(String, Vec<&'static str>), String> {
+        let file = Line::parse_from(["load", "rows"].into_iter().chain(options.split_whitespace())).file;
+        let (pairs, doubts) = file.parse(text.as_bytes())?;
+        let rows: Vec<_> = pairs.into_iter().map(|(key, entry)| [key, entry.value].join(&b'=')).collect();
+        Ok((String::from_utf8(rows.join(&b'|')).unwrap(), doubts.into_keys().collect()))
+    }
+
+    #[test]
+    fn each_way_to_save_two_rows_gives_those() {
+        for (options, text) in [
+            ("", "a\t1\nb\t2"),
+            ("", "\u{feff}a\t1\r\n\u{feff}b\t2\r\n"),
+            ("", "a\t1\rb\t2\r"),
+            ("", "\ra\t1\r\rb\t2"),
+            ("", "\n  \na\t1\n\t\n\r\nb\t2\n\n"),
+            ("", "a,1\nb,2\n"),
+            ("", "a;1;;\r;;\r\"b\";\"2\"\r"),
+            ("", "sep=|\r\na|1\r\n\r\nb|2\r\n"),
+            ("", "\u{feff}# matrixkv rows\t\t\r\n# a comment\r\n\r\n\\x61\t1\r\nb\t2\r\n"),
+            ("--header", "\nfirst\tsecond\na\t1\nb\t2\n"),
+            ("--header", "first;second\na;1\nb;2\n"),
+            ("--format csv", "\"a\"\t1\nb\t\"2\"\n"),
+            ("--separator :", "a:1\nb:2\n"),
+        ] {
+            assert_eq!(parse(options, text), Ok(("a=1|b=2".into(), vec![])), "{options} {text:?}");
+        }
+    }
+
+    #[test]
+    fn quotes_of_csv_hold_separators_quotes_and_line_ends() {
+        let rows = parse("", "\"a;,\",\"x\"\"y\r\n\n\u{feff}z\"\nb,5\" disk\nc,\n").unwrap().0;
+        assert_eq!(rows, "a;,=x\"y\r\n\n\u{feff}z|b=5\" disk|c=");
+        assert_eq!(parse("--separator ;", "a;1,5\n").unwrap().0, "a=1,5");
+        assert_eq!(parse("--format csv", "a\t\"[\"\"x\"\"]\"\n").unwrap().0, "a=[\"x\"]");
+    }
+
+    #[test]
+    fn rows_with_a_tab_stay_as_they_stand_and_odd_ones_get_a_warning() {
+        for (text, rows, doubts) in [
+            ("#a\tC:\\new,1;2\n \t \n", " = |#a=C:\\new,1;2", &[][..]),
+            ("key\tvalue\na\t1\n", "a=1|key=value", &[HEADER_LOADED]),
+            ("a\t\"[\"\"x\"\"]\"\n", "a=\"[\"\"x\"\"]\"", &[QUOTES]),
+            ("a\t1\t2\n", "a=1\t2", &[MORE_COLUMNS]),
+            ("a\r1\t2\nb\t3\r4\n", "a\r1=2|b=3\r4", &[LONE_CR]),
+            ("a\t1\r2", "a=1\r2", &[LONE_CR]),
+        ] {
+            assert_eq!(parse("", text), Ok((rows.into(), doubts.into())), "{text:?}");
+            assert_eq!(parse("--format tsv --no-header", text), Ok((rows.into(), vec![])), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn the_usual_header_of_csv_is_skipped_with_a_warning() {
+        assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED])));
+        assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
+        assert_eq!(parse("", "id,name\na, 1\n"), Ok(("a= 1|id=name".into(), vec![SPACES, HEADER_LOADED])));
+    }
+
+    #[test]
+    fn a_bad_row_is_refused_with_its_line() {
+        for (text, error) in [
+            ("\ntitle\na\t1\n", "rows:2: no TAB between key and value"),
+            ("a\t1\rb\r", "rows:2: no TAB between key and value"),
+            ("a\t1\n\t2\n", "rows:2: a key of 0 bytes"),
+            ("a,1\nb,\"2\nc,3\n", "rows:2: a quote is never closed"),
+            ("a,\"1\n2\"\nb,2,3\n", "rows:3: expected a key and a value"),
+            ("a,\"1\"2\n", "rows:1: text follows a closing quote"),
+            ("a;1,5\n", "rows:1: a comma or a semicolon may be"),
+        ] {
+            let found = parse("", text).unwrap_err();
+            assert!(found.starts_with(error), "{text:?}: {found}");
+        }
+    }
+}

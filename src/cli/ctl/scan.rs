@@ -1,0 +1,200 @@
+//! `ctl scan`: reads a range of keys page by page, and prints rows that `ctl load` reads back exactly.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use clap::Args;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::Value;
+
+use super::{End, accepted, operate::refused, usage};
+use crate::{
+    backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader},
+    cli::out,
+    client::{Client, Page, page},
+    env::Env,
+    http::rows::FIRST_LINE,
+    text::MARK,
+    types::KeyRange,
+};
+
+/// Rows that a node gives at most for one request.
+pub(super) const PAGE_ROWS: u64 = 10_000;
+
+/// The options of `scan`.
+#[derive(Debug, Args)]
+pub struct Scan {
+    /// The first key; from the beginning if it is empty
+    #[arg(default_value = "")]
+    pub(super) start: String,
+    /// The first key beyond; to the end if it is empty
+    #[arg(default_value = "")]
+    pub(super) end: String,
+    /// Only keys that begin with PREFIX; without a value, with START
+    #[arg(long, conflicts_with = "end")]
+    pub(super) prefix: Option<Option<String>>,
+    /// Keys at the most
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=PAGE_ROWS))]
+    pub(super) limit: u64,
+    /// All keys, without a limit
+    #[arg(long, conflicts_with = "limit")]
+    pub(super) all: bool,
+}
+
+/// The rest of a range, which is read page by page.
+pub(super) struct Pages {
+    /// The start of the next page; `None` behind the last one.
+    next: Option<Bytes>,
+    end: String,
+    prefix: String,
+}
+
+impl Pages {
+    /// The keys from `start` on that begin with `prefix`.
+    pub fn of_prefix(prefix: &str, start: &str) -> Pages {
+        let start = start.max(prefix);
+        let next = start.starts_with(prefix).then(|| Bytes::from(start.to_owned()));
+        Pages { next, end: text_behind(prefix), prefix: prefix.to_owned() }
+    }
+
+    /// Whether all pages are read.
+    pub fn is_done(&self) -> bool {
+        self.next.is_none()
+    }
+
+    /// The rows of the next page, and the node's answer with those alone. An error is printed.
+    pub async fn read<E: Env>(&mut self, client: &Client<E>, limit: u64) -> Result<(Page, Bytes), End> {
+        let start = self.next.take().unwrap_or_default();
+        let encoded = |bytes: &[u8]| percent_encode(bytes, NON_ALPHANUMERIC).to_string();
+        // Older builds know `start` alone.
+        let start = match str::from_utf8(&start) {
+            Ok(_) => format!("start={}", encoded(&start)),
+            Err(_) => format!("start-base64={}", encoded(BASE64_STANDARD.encode(&start).as_bytes())),
+        };
+        let path = format!("/scan?{start}&end={}&limit={limit}", encoded(self.end.as_bytes()));
+        let mut body = accepted(client.request("GET", &path, None, &[]).await)?.body;
+        let mut page = page(&body).ok_or_else(|| refused("the answer is no page of a scan"))?;
+        let within = KeyRange::of_prefix(self.prefix.as_bytes());
+        let rows = page.rows.partition_point(|(key, _)| within.contains(key));
+        if rows < page.rows.len() || page.next.as_ref().is_some_and(|next| !within.contains(next)) {
+            page.rows.truncate(rows);
+            page.next = None;
+            body = last_page(&body, rows);
+        }
+        self.next.clone_from(&page.next);
+        Ok((page, body))
+    }
+}
+
+/// The first text behind all that begin with `prefix`; empty if there is none. `/scan` takes only text for its end, so
+/// keys of other bytes may lie between the two.
+fn text_behind(prefix: &str) -> String {
+    let mut letters = prefix.trim_end_matches(char::MAX).chars();
+    let next = letters.next_back().and_then(|last| (last..=char::MAX).nth(1));
+    letters.chain(next).collect()
+}
+
+/// The answer in `body` with its first `rows` rows, and without a next page.
+fn last_page(body: &[u8], rows: usize) -> Bytes {
+    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
+    let rows: Vec<_> = answer["rows"].as_array().into_iter().flatten().take(rows).collect();
+    serde_json::json!({ "rows": rows, "next": null, "error": "" }).to_string().into()
+}
+
+pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, limit, all }: Scan) -> End {
+    let mut pages = match prefix {
+        Some(None) if start.is_empty() => return usage("--prefix needs a value"),
+        Some(prefix) => Pages::of_prefix(prefix.as_ref().unwrap_or(&start), &start),
+        None => Pages { next: Some(start.into()), end, prefix: String::new() },
+    };
+    let mut left = if all { u64::MAX } else { limit };
+    while left > 0 && !pages.is_done() {
+        let (page, body) = match pages.read(client, left.min(PAGE_ROWS)).await {
+            Ok(read) => read,
+            Err(end) => return end,
+        };
+        left = left.saturating_sub(page.rows.len() as u64);
+        if !out::is_json() {
+            out::bytes(rows_text(&page.rows).as_bytes());
+            continue;
+        }
+        out::print(String::from_utf8_lossy(&body));
+        // A program expects one object, which has the start of the next page.
+        if !all {
+            break;
+        }
+    }
+    if let Some(next) = pages.next {
+        eprintln!("matrixkv: there may be more, from {:?} on; --all prints all", String::from_utf8_lossy(&next));
+    }
+    End::Done
+}
+
+/// The rows as they are, unless one of them needs escapes. Then two lines around all of them say so to `ctl load`.
+fn rows_text(rows: &[(Bytes, Bytes)]) -> String {
+    let plain: Option<String> = rows.iter().map(|(key, value)| plain_row(key, value)).collect();
+    plain.unwrap_or_else(|| {
+        let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", out::escape(key), out::escape(value)));
+        format!("{FIRST_LINE}\n{}{END_OF_ESCAPES}\n", lines.collect::<String>())
+    })
+}
+
+fn plain_row(key: &[u8], value: &[u8]) -> Option<String> {
+    let (key, value) = out::plain(key).zip(out::plain(value))?;
+    let is_plain = key.len() <= KEY_BYTES_MAX && !key.starts_with(MARK) && !PairReader::is_header(key);
+    is_plain.then(|| format!("{key}\t{value}\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::{
+        collection::{btree_map, vec},
+        prelude::*,
+        test_runner::RngSeed,
+    };
+
+    use super::*;
+    use crate::cli::ctl::rows::RowsFile;
+
+    /// Any bytes, or pieces that mean something to a reader of rows.
+    fn field(pieces_min: usize) -> impl Strategy<Value = Vec<u8>> {
+        let plain = vec!["a", "é", " ", "\\", "\\n", "#", "\"", ",", ";", "key", "value", "sep=", END_OF_ESCAPES];
+        let odd = [&plain[..], &["\t", "\n", "\r", "\0", "\x1b", "\u{85}", "\u{feff}", FIRST_LINE]].concat();
+        let of = |pieces: Vec<&'static str>| {
+            vec(prop::sample::select(pieces), pieces_min..4).prop_map(|all: Vec<&str>| all.concat().into_bytes())
+        };
+        prop_oneof![6 => of(plain), 2 => of(odd), 1 => vec(any::<u8>(), pieces_min..9)]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
+
+        #[test]
+        fn load_reads_back_what_scans_print(pages in vec(btree_map(field(1), field(0), 0..3), 1..4)) {
+            let rows = |page: &BTreeMap<Vec<u8>, Vec<u8>>| -> Vec<(Bytes, Bytes)> {
+                page.clone().into_iter().map(|(key, value)| (key.into(), value.into())).collect()
+            };
+            let text: String = pages.iter().map(|page| rows_text(&rows(page))).collect();
+            prop_assert!(!text.contains(|letter: char| letter.is_control() && !"\t\n".contains(letter)));
+            let (pairs, _) = RowsFile::default().parse(text.as_bytes()).unwrap();
+            let read: BTreeMap<_, _> = pairs.into_iter().map(|(key, entry)| (key, entry.value)).collect();
+            prop_assert_eq!(read, pages.into_iter().flatten().collect::<BTreeMap<_, _>>());
+        }
+    }
+
+    #[test]
+    fn ordinary_rows_have_no_escapes() {
+        assert_eq!(rows_text(&[("#a".into(), "C:\\new \"é\"".into())]), "#a\tC:\\new \"é\"\n");
+        assert!(rows_text(&[(vec![b'k'; KEY_BYTES_MAX + 1].into(), "v".into())]).starts_with(FIRST_LINE));
+    }
+
+    #[test]
+    fn the_end_of_a_prefix_is_text() {
+        for (prefix, end) in
+            [("", ""), ("a/", "a0"), ("\x7f", "\u{80}"), ("\u{d7ff}", "\u{e000}"), ("a\u{10ffff}", "b")]
+        {
+            assert_eq!(text_behind(prefix), end);
+        }
+    }
+}
