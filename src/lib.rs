@@ -42,6 +42,8 @@ pub mod shard;
 #[doc(hidden)]
 pub mod store;
 #[doc(hidden)]
+pub mod text;
+#[doc(hidden)]
 pub mod types;
 #[doc(hidden)]
 pub mod wire;
