@@ -169,11 +169,11 @@ impl Env for RealEnv {
     }
 
     async fn listen(&self, address: &str) -> io::Result<RealListener> {
-        RealListener::bind(address, self.inner.tls.clone().map(|tls| (tls, Callers::Clients))).await
+        RealListener::bind(address, self.inner.tls.clone(), Callers::Clients).await
     }
 
     async fn listen_to_nodes(&self, address: &str) -> io::Result<RealListener> {
-        RealListener::bind(address, self.inner.tls.clone().map(|tls| (tls, Callers::Nodes))).await
+        RealListener::bind(address, self.inner.tls.clone(), Callers::Nodes).await
     }
 
     async fn connect(&self, address: &str) -> io::Result<Self::Stream> {

@@ -19,21 +19,25 @@ const PROBE_AFTER: Duration = Duration::from_secs(3);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBES: u32 = 3;
 
+/// The kernel counts a full window as silence too, and a client may pause while it reads a long answer.
+const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(60);
+
 /// A bound TCP socket.
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
-    tls: Option<(Tls, Callers)>,
+    tls: Option<Tls>,
+    callers: Callers,
 }
 
 impl RealListener {
-    pub(super) async fn bind(address: &str, tls: Option<(Tls, Callers)>) -> io::Result<Self> {
-        if tls.as_ref().is_some_and(|(tls, _)| !tls.can_serve()) {
+    pub(super) async fn bind(address: &str, tls: Option<Tls>, callers: Callers) -> io::Result<Self> {
+        if tls.as_ref().is_some_and(|tls| !tls.can_serve()) {
             return Err(io::Error::other(format!("cannot listen on {address}: this process has no certificate")));
         }
         let bound = TcpListener::bind(address).await;
         let socket = bound.map_err(|error| named(&format!("cannot listen on {address}"), error))?;
-        Ok(Self { socket, tls })
+        Ok(Self { socket, tls, callers })
     }
 
     /// The address that it is bound to.
@@ -48,11 +52,11 @@ impl Listener for RealListener {
     async fn accept(&mut self) -> io::Result<(RealStream, String)> {
         let (stream, from) = self.socket.accept().await?;
         // A stream that broke already fails here. Its reader will notice.
-        let _ = prepare(&stream);
+        let _ = prepare(&stream, self.callers);
         // The port differs for each connection, and the log folds only equal lines.
         let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
         Ok(match &self.tls {
-            Some((tls, callers)) => (RealStream::accepted(tls.accept(*callers, tcp)), from),
+            Some(tls) => (RealStream::accepted(tls.accept(self.callers, tcp)), from),
             None => (RealStream::plain(tcp), from),
         })
     }
@@ -71,7 +75,7 @@ pub(super) async fn connect(
             None => None,
         };
         let stream = TcpStream::connect(&sockets.await?[..]).await?;
-        prepare(&stream)?;
+        prepare(&stream, Callers::Nodes)?;
         let tcp = Tcp::new(stream, link);
         Ok(match tls {
             Some(tls) => RealStream::dialled(tls.connect(address, tcp).await?),
@@ -81,14 +85,15 @@ pub(super) async fn connect(
     opened.await.map_err(|error| named(&format!("cannot connect to {address}"), error))
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn prepare(stream: &TcpStream, callers: Callers) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    let silence_max = if matches!(callers, Callers::Clients) { CLIENT_PAUSE_MAX } else { UNACKNOWLEDGED_MAX };
     #[cfg(target_os = "linux")]
-    sockopt::set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?;
+    sockopt::set_tcp_user_timeout(stream, silence_max.as_millis() as u32)?;
     Ok(())
 }
 
