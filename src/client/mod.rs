@@ -18,8 +18,8 @@ mod rpc;
 
 pub use address_book::AddressBook;
 pub use discovery::Discovery;
+pub(crate) use program::Scanned;
 pub use program::{Client, KEY_PATH, Page, key_path};
-pub(crate) use program::{Row, Scanned};
 pub use prophet::ProphetClient;
 pub use router::{Answer, Check, ClusterStatus, Failure, Fate, Preview, Router};
 pub use routes::RouteCache;

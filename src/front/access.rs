@@ -148,7 +148,7 @@ impl Caller {
     }
 
     /// Whether the caller may send `op`.
-    pub(super) fn demand_op(&self, op: &Op) -> Result<(), Failure> {
+    pub fn demand_op(&self, op: &Op) -> Result<(), Failure> {
         match op {
             // They concern the keys of others too.
             Op::Split { .. } | Op::Export { .. } | Op::ExportTimed { .. } | Op::Scan { .. } => self.demand(Role::Admin),

@@ -15,7 +15,7 @@ use crate::{
     client::{Answer, Check, ClusterStatus, Failure},
     health::Diagnosis,
     types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
-    wire::{Health, Value, Versioned},
+    wire::Health,
 };
 
 /// Bytes that are enough for most answers without a value.
@@ -28,15 +28,11 @@ struct Written<'a> {
 }
 
 #[derive(Serialize)]
-#[serde(rename_all = "kebab-case")]
 struct Read<'a> {
     key: &'a str,
     value: &'a str,
     error: &'a str,
     found: bool,
-    /// The exact value, where it is not UTF-8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
 }
 
 /// These bytes as base64, where JSON cannot carry them as text.
@@ -296,20 +292,25 @@ impl Prophet {
     }
 }
 
-/// The answer to a data request.
+/// The answer to a write, or to a read that failed.
 pub(super) fn answer_data(key: &str, result: Result<Answer, Failure>, is_read: bool) -> Response {
-    match result {
-        Ok(Answer::Value(value)) => read(key, value.as_ref()),
-        Ok(Answer::Versioned(Some(Versioned { version, value }))) => {
-            ([(header::ETAG, tag_of(version))], read(key, Some(&value))).into_response()
-        }
-        Ok(Answer::Versioned(None)) => read(key, None),
+    match result.map_err(ApiError::from) {
         Ok(_) => json(StatusCode::OK, &Written { key, error: "" }),
-        Err(Failure::Invalid(why)) => failed(key, StatusCode::BAD_REQUEST, &why, is_read),
-        Err(Failure::Unauthenticated(why)) => failed(key, StatusCode::UNAUTHORIZED, &why, is_read),
-        Err(Failure::Denied(why)) => failed(key, StatusCode::FORBIDDEN, &why, is_read),
-        Err(Failure::NotNow(why)) => failed(key, StatusCode::SERVICE_UNAVAILABLE, &why, is_read),
-        Err(Failure::Unknown(why)) => failed(key, StatusCode::GATEWAY_TIMEOUT, &why, is_read),
+        Err(error) => failed(key, error.status, &error.error, is_read),
+    }
+}
+
+/// The reason for a 412 at a key with this version.
+pub(super) fn unmet(version: Option<u64>) -> String {
+    let current = version.map_or("is missing".into(), |version| format!("has version {version}"));
+    format!("the condition does not hold: the key {current}")
+}
+
+/// The answer to a read whose conditions ask for this status instead of the value.
+pub(super) fn withheld(key: &str, status: StatusCode, version: Option<u64>) -> Response {
+    match status {
+        StatusCode::NOT_MODIFIED => status.into_response(),
+        _ => json(status, &Read { key, value: "", error: &unmet(version), found: version.is_some() }),
     }
 }
 
@@ -318,20 +319,9 @@ pub(super) fn tag_of(version: u64) -> String {
     format!("\"{version}\"")
 }
 
-fn read(key: &str, value: Option<&Value>) -> Response {
-    let bytes = value.map_or(&[][..], |value| value);
-    // `from_utf8` is many times faster than `from_utf8_lossy`.
-    let (text, value_base64) = match str::from_utf8(bytes) {
-        Ok(text) => (text.into(), None),
-        Err(_) => (String::from_utf8_lossy(bytes), exact(bytes)),
-    };
-    let answer = Read { key, value: &text, error: "", found: value.is_some(), value_base64 };
-    json_of_about(SHORT_BYTES + text.len(), StatusCode::OK, &answer)
-}
-
 fn failed(key: &str, status: StatusCode, error: &str, is_read: bool) -> Response {
     if is_read {
-        json(status, &Read { key, value: "", error, found: false, value_base64: None })
+        json(status, &Read { key, value: "", error, found: false })
     } else {
         json(status, &Written { key, error })
     }
@@ -349,13 +339,14 @@ pub(super) fn get_error(error: &ApiError) -> Response {
 
 /// An answer as JSON.
 pub(super) fn json<T: Serialize>(status: StatusCode, answer: &T) -> Response {
-    json_of_about(SHORT_BYTES, status, answer)
+    let mut body = Vec::with_capacity(SHORT_BYTES);
+    serde_json::to_writer(&mut body, answer).expect("our answers are JSON");
+    json_body(status, body.into())
 }
 
-fn json_of_about<T: Serialize>(bytes: usize, status: StatusCode, answer: &T) -> Response {
-    let mut body = Vec::with_capacity(bytes);
-    serde_json::to_writer(&mut body, answer).expect("our answers are JSON");
-    let mut response = Response::new(Body::from(body));
+/// An answer whose body is JSON already.
+pub(super) fn json_body(status: StatusCode, body: Body) -> Response {
+    let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));
     response
@@ -363,12 +354,5 @@ fn json_of_about<T: Serialize>(bytes: usize, status: StatusCode, answer: &T) -> 
 
 /// The answer to a request of an administrator that failed.
 pub(super) fn refused(failure: &Failure) -> Response {
-    let status = match failure {
-        Failure::Invalid(_) => StatusCode::BAD_REQUEST,
-        Failure::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-        Failure::Denied(_) => StatusCode::FORBIDDEN,
-        Failure::NotNow(_) => StatusCode::SERVICE_UNAVAILABLE,
-        Failure::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
-    };
-    plain_error(&ApiError::new(status, "", failure.to_string()))
+    plain_error(&failure.clone().into())
 }

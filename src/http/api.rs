@@ -2,7 +2,6 @@
 
 use axum::{
     Router as App,
-    body::Body,
     extract::Request,
     http::{Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
@@ -10,29 +9,29 @@ use axum::{
 };
 
 use super::{
-    answers::{self, answer_data, get_error, json, plain_error},
+    answers::{self, get_error, json, plain_error},
     authorized::{Authorized, authorize, unauthorized},
-    bodies::{hold, read_body},
-    console, export, kv, operate,
-    parse::{self, ApiError},
+    console, export, json_keys, kv, operate, parse,
+    places::Places,
     recovery,
-    routing::{is_served, routes, unknown_path, wrong_method},
+    routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
     settings, users,
 };
-use crate::{config::Limits, env::Env, front::Front, probe::probe_each, types::ClusterVersion, wire::Op};
+use crate::{env::Env, front::Front, probe::probe_each};
 
 /// The API of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct Api<E: Env> {
     front: Front<E>,
     other_paths: App,
+    places: Places,
 }
 
 impl<E: Env> Api<E> {
     /// The API over `front`.
     pub fn new(front: Front<E>) -> Api<E> {
-        Api { other_paths: other_paths(front.clone()), front }
+        Api { other_paths: other_paths(front.clone()), places: Places::new(&front.limits), front }
     }
 
     /// Requests for one key do not pass axum's router, whose layers each allocate and copy.
@@ -40,24 +39,24 @@ impl<E: Env> Api<E> {
         let path = request.uri().path();
         let route = ON_KEY.iter().find(|route| route.path == path);
         match route {
-            Some(OnKey { method, .. }) if method != request.method() => {
+            Some(OnKey { method, .. }) if *method != as_get(request.method()) => {
                 return wrong_method(&request, std::slice::from_ref(method));
             }
             None if path.strip_prefix(kv::PATH).is_none_or(str::is_empty) => {
-                return self.other_paths.answer(request).await;
+                return Box::pin(self.places.answer(&self.front, &self.other_paths, request)).await;
             }
             _ => {}
         }
         let (head, body) = request.into_parts();
         let front = match authorize(&head, &self.front) {
             Ok(front) => front,
-            Err(failure) => return unauthorized(&failure),
+            Err(error) => return unauthorized(&error),
         };
         let Some(route) = route else { return Box::pin(kv::kv(front, head, body)).await };
         let answer = match route.verb {
-            Verb::Set => write(&front, body, parse::set).await,
-            Verb::Get => get(&front, &head.uri).await,
-            Verb::Delete => write(&front, body, parse::delete).await,
+            Verb::Set => json_keys::set(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
+            Verb::Get => json_keys::get(&front, &head).await.unwrap_or_else(|error| get_error(&error)),
+            Verb::Delete => json_keys::delete(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
         };
         probe_each!(is_served(&answer), "HTTP serves", route.name(), ON_KEY.iter().map(OnKey::name));
         answer
@@ -66,7 +65,11 @@ impl<E: Env> Api<E> {
 
 impl<E: Env> Handler for Api<E> {
     fn for_client(&self, address: &str) -> Self {
-        Api { front: self.front.for_client(address), other_paths: self.other_paths.clone() }
+        Api {
+            front: self.front.for_client(address),
+            other_paths: self.other_paths.clone(),
+            places: self.places.clone(),
+        }
     }
 
     async fn answer(&self, request: Request) -> Response {
@@ -132,38 +135,6 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
     // These paths refuse a caller without the role before they look at the method.
     let with_commands = with_commands.route_layer(from_extractor_with_state::<Authorized<E>, _>(front.clone()));
     plain.merge(with_commands).merge(console::routes()).fallback(unknown_path).with_state(front)
-}
-
-async fn write<E: Env>(
-    front: &Front<E>,
-    body: Body,
-    parse: impl Fn(&[u8], &Limits) -> Result<(String, Op), ApiError>,
-) -> Response {
-    let body = match read_body(front, body).await {
-        Ok(body) => body,
-        Err(error) => return plain_error(&error),
-    };
-    match parse(&body, &front.limits) {
-        Err(error) => plain_error(&error),
-        Ok((key, op)) => match front.admit(op.name()) {
-            Err(full) => plain_error(&ApiError::overloaded(&key, &full)),
-            Ok(_in_flight) => answer_data(&key, front.execute(op).await, false),
-        },
-    }
-}
-
-async fn get<E: Env>(front: &Front<E>, uri: &Uri) -> Response {
-    let has_versions = front.router.knows(ClusterVersion::CONDITIONS);
-    match parse::get(uri, has_versions, &front.limits) {
-        Err(error) => get_error(&error),
-        Ok((key, op)) => match front.admit(op.name()) {
-            Err(full) => get_error(&ApiError::overloaded(&key, &full)),
-            Ok(_in_flight) => {
-                let answer = answer_data(&key, front.execute(op).await, true);
-                hold(&front.memory, answer).await.unwrap_or_else(|full| get_error(&ApiError::overloaded(&key, &full)))
-            }
-        },
-    }
 }
 
 async fn shards<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {

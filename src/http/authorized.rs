@@ -2,16 +2,20 @@
 
 use axum::{
     extract::FromRequestParts,
-    http::{HeaderMap, Method, header, request::Parts},
+    http::{HeaderMap, Method, StatusCode, header, request::Parts},
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 
-use super::{answers::refused, parse::IDEMPOTENCY_KEY};
+use super::{
+    answers::plain_error,
+    parse::ApiError,
+    request::head::{self, is_read},
+};
 use crate::{
     client::{Failure, KEY_PATH},
     env::Env,
-    front::{Front, Token},
+    front::{Caller, Front, Token},
     types::Role,
 };
 
@@ -22,29 +26,41 @@ impl<E: Env> FromRequestParts<Front<E>> for Authorized<E> {
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
-        authorize(request, front).map(Authorized).map_err(|failure| unauthorized(&failure))
+        authorize(request, front).map(Authorized).map_err(|error| unauthorized(&error))
     }
 }
 
-/// The node for the sender of `request`, if the sender has the role that it needs.
-pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, Failure> {
-    if request.method != Method::GET && is_of_another_site(&request.headers) {
-        return Err(Failure::Denied("a page of another site may change nothing here".into()));
+/// The node for the sender of `request`, if the sender has the role that it needs and the route can obey its head.
+pub(super) fn authorize<E: Env>(request: &Parts, front: &Front<E>) -> Result<Front<E>, ApiError> {
+    if !is_read(&request.method) && is_of_another_site(&request.headers) {
+        return Err(Failure::Denied("a page of another site may change nothing here".into()).into());
     }
     let Some(role) = role(&request.method, request.uri.path()) else { return Ok(front.clone()) };
-    if request.method == Method::POST && request.headers.contains_key(IDEMPOTENCY_KEY) {
-        return Err(Failure::Invalid(format!("{IDEMPOTENCY_KEY}: only PUT and DELETE {KEY_PATH}KEY take it")));
-    }
     let front = front.for_token(token(&request.headers).as_ref());
     front.caller.demand(role)?;
+    head::check(request, &front.limits)?;
     Ok(front)
 }
 
+/// Refuses a user that may write no key, for the routes whose key is not known before their body is read.
+pub(super) fn demand_writer(caller: &Caller) -> Result<(), Failure> {
+    match caller {
+        Caller::User(user) if user.role != Role::Admin && !user.grants.iter().any(|grant| grant.may_write) => {
+            Err(Failure::Denied(format!("this key may not be written, by the user {:?}", user.name)))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The answer to a request that [`authorize`] has refused.
-pub(super) fn unauthorized(failure: &Failure) -> Response {
-    // With this header a browser asks for name and token.
-    let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"matrixkv\"")];
-    (matches!(failure, Failure::Unauthenticated(_)).then_some(challenge), refused(failure)).into_response()
+pub(super) fn unauthorized(error: &ApiError) -> Response {
+    let hint = match error.status {
+        // With this header a browser asks for name and token.
+        StatusCode::UNAUTHORIZED => Some([(header::WWW_AUTHENTICATE, "Basic realm=\"matrixkv\"")]),
+        StatusCode::UNSUPPORTED_MEDIA_TYPE => Some([(header::ACCEPT_ENCODING, "identity")]),
+        _ => None,
+    };
+    (hint, plain_error(error)).into_response()
 }
 
 /// Whether a browser sends this for a page that another server has given it. It would add certificate and token of its
@@ -65,7 +81,7 @@ fn role(method: &Method, path: &str) -> Option<Role> {
         "/set" | "/get" | "/delete" | "/scan" | "/import" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
         "/split" | "/export" | "/export/metadata" | "/users" => Some(Role::Admin),
-        _ if method == Method::GET => Some(Role::Viewer),
+        _ if is_read(method) => Some(Role::Viewer),
         _ => Some(Role::Admin),
     }
 }

@@ -1,19 +1,25 @@
 //! Bodies of requests and answers, which count as [`crate::front::BodyMemory`].
 
-use std::{error::Error, ops::Deref};
+use std::ops::Deref;
 
 use axum::{
     body::{Body, Bytes, HttpBody},
     http::StatusCode,
     response::Response,
 };
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 
-use super::parse::ApiError;
+use super::{
+    parse::{ApiError, body_too_long},
+    request::json::BYTE_ORDER_MARK,
+};
 use crate::{
     env::{Env, within},
     front::{BodyMemory, COUNTED_BYTES_MIN, Front, Full, Share},
 };
+
+/// Bytes of the longest command of an administrator. Its JSON is parsed into many times as much memory.
+const COMMAND_BYTES_MAX: usize = 1 << 20;
 
 /// Counts the body of an answer until the client has read it or is gone.
 pub(super) async fn hold(memory: &BodyMemory, answer: Response) -> Result<Response, Full> {
@@ -21,19 +27,27 @@ pub(super) async fn hold(memory: &BodyMemory, answer: Response) -> Result<Respon
     if bytes < COUNTED_BYTES_MIN {
         return Ok(answer);
     }
-    let share = memory.for_answer(bytes)?;
+    hold_with(memory.for_answer(bytes)?, answer).await
+}
+
+/// Keeps `share` until the client has read the answer or is gone.
+pub(super) async fn hold_with(share: impl Send + 'static, answer: Response) -> Result<Response, Full> {
     let (head, body) = answer.into_parts();
     let bytes = body.collect().await.map_err(|_| Full)?.to_bytes();
-    Ok(Response::from_parts(head, Body::from(Bytes::from_owner(Answer { bytes, _share: share }))))
+    Ok(Response::from_parts(head, Body::from(held(bytes, share))))
 }
 
-/// The body of an answer with its memory. hyper drops the body early, but keeps its bytes until they are written.
-struct Answer {
+/// Bytes of an answer with their memory. hyper drops a body early, but keeps its bytes until they are written.
+pub(super) fn held(bytes: Bytes, share: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(Held { bytes, _share: share })
+}
+
+struct Held<S> {
     bytes: Bytes,
-    _share: Share,
+    _share: S,
 }
 
-impl AsRef<[u8]> for Answer {
+impl<S> AsRef<[u8]> for Held<S> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -41,7 +55,7 @@ impl AsRef<[u8]> for Answer {
 
 /// The body of a request with its memory.
 pub(super) struct Received {
-    bytes: Bytes,
+    pub bytes: Bytes,
     _shares: Vec<Share>,
 }
 
@@ -55,30 +69,56 @@ impl Deref for Received {
 
 /// Reads a body of at most `body-bytes-max`. It must arrive within `request-deadline`.
 pub(super) async fn read_body<E: Env>(front: &Front<E>, body: Body) -> Result<Received, ApiError> {
-    let (max, patience) = (front.limits.body_bytes_max, front.limits.request_deadline);
-    let Some(read) = within(&front.env, patience, receive(Limited::new(body, max), &front.memory)).await else {
+    read_at_most(front, body, front.limits.body_bytes_max, || body_too_long(&front.limits)).await
+}
+
+/// Reads the JSON of an administrator's command, without a byte order mark.
+pub(super) async fn read_command<E: Env>(front: &Front<E>, body: Body) -> Result<Received, ApiError> {
+    let max = front.limits.body_bytes_max.min(COMMAND_BYTES_MAX);
+    let too_long = || ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", format!("the body is larger than {max} bytes"));
+    let mut body = read_at_most(front, body, max, too_long).await?;
+    if body.starts_with(BYTE_ORDER_MARK) {
+        body.bytes = body.bytes.slice(BYTE_ORDER_MARK.len()..);
+    }
+    Ok(body)
+}
+
+async fn read_at_most<E: Env>(
+    front: &Front<E>,
+    body: Body,
+    max: usize,
+    too_long: impl FnOnce() -> ApiError,
+) -> Result<Received, ApiError> {
+    let patience = front.limits.request_deadline;
+    let Some(read) = within(&front.env, patience, receive(body, max, &front.memory)).await else {
         let why = format!("the body did not arrive within {patience:?} (limits.request-deadline)");
         return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "", why));
     };
-    match read {
-        Ok(body) => Ok(body),
-        Err(error) if error.is::<Full>() => Err(ApiError::overloaded("", &error)),
-        Err(error) if error.is::<LengthLimitError>() => {
-            let why = format!("the body is larger than {max} bytes (limits.body-bytes-max)");
-            Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why))
-        }
-        Err(error) => Err(ApiError::bad("", format!("the body is incomplete: {error}"))),
-    }
+    read?.ok_or_else(too_long)
 }
 
-/// Bytes count when they arrive, so that a client which announces a long body and sends nothing takes no memory.
-async fn receive(mut body: Limited<Body>, memory: &BodyMemory) -> Result<Received, Box<dyn Error + Send + Sync>> {
-    let (mut parts, mut shares) = (Vec::new(), Vec::new());
-    while let Some(frame) = body.frame().await {
-        let Ok(part) = frame?.into_data() else { continue };
-        shares.push(memory.for_request(part.len())?);
-        parts.push(part);
+/// `None` for a body of more than `max` bytes. The buffer grows when bytes arrive, so that a client which announces a
+/// long body and sends nothing takes no memory. Parts are copied, since each would keep a buffer of hyper alive.
+async fn receive(mut body: Body, max: usize, memory: &BodyMemory) -> Result<Option<Received>, ApiError> {
+    let (mut bytes, mut shares) = (Vec::new(), Vec::new());
+    let most = body.size_hint().exact().map_or(max, |announced| usize::try_from(announced).unwrap_or(usize::MAX));
+    if most > max {
+        return Ok(None);
     }
-    let bytes = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
-    Ok(Received { bytes, _shares: shares })
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| ApiError::bad("", format!("the body is incomplete: {error}")))?;
+        let Ok(part) = frame.into_data() else { continue };
+        let needed = bytes.len() + part.len();
+        if needed > most {
+            return Ok(None);
+        }
+        if needed > bytes.capacity() {
+            let capacity = needed.max(2 * bytes.capacity()).min(most);
+            let share = memory.for_request(capacity - bytes.capacity());
+            shares.push(share.map_err(|full| ApiError::overloaded("", &full))?);
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        bytes.extend_from_slice(&part);
+    }
+    Ok(Some(Received { bytes: bytes.into_boxed_slice().into(), _shares: shares }))
 }

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     answers::{json, plain_error, refused},
     authorized::Authorized,
-    bodies::{hold, read_body},
+    bodies::read_body,
+    escaped::{Escaped, Form},
     parse::{self, ApiError},
     rows::{escape, unescape},
     users::View,
@@ -22,7 +23,7 @@ use super::{
 use crate::{
     client::{Answer, Failure},
     env::{Env, within},
-    front::Front,
+    front::{Front, Full},
     types::{ClusterVersion, Incarnation, Role, StoreId, User},
     wire::{Exported, HeldView, Op, ProphetReply, ProphetRequest},
 };
@@ -127,8 +128,10 @@ pub(super) async fn export<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -
 
 /// `POST /export?view=&bytes=`, for a first key that is too long for a URL: the body is that key.
 pub(super) async fn export_from_body<E: Env>(Authorized(front): Authorized<E>, uri: Uri, body: Body) -> Response {
-    let from = read_body(&front, body).await.map(|key| Bytes::copy_from_slice(&key));
-    page(&front, from.and_then(|from| asked(&uri, from, &front))).await
+    match read_body(&front, body).await {
+        Ok(from) => page(&front, asked(&uri, from.bytes.clone(), &front)).await,
+        Err(error) => plain_error(&error),
+    }
 }
 
 async fn page<E: Env>(front: &Front<E>, op: Result<Op, ApiError>) -> Response {
@@ -142,8 +145,21 @@ async fn page<E: Env>(front: &Front<E>, op: Result<Op, ApiError>) -> Response {
         Ok(_) => return refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
         Err(failure) => return refused(&failure),
     };
-    let answer = json(StatusCode::OK, &Page { ttls, cluster_id: Some(front.router.cluster().0), ..page.into() });
-    hold(&front.memory, answer).await.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+    write_page(front, page, ttls).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+}
+
+fn write_page<E: Env>(front: &Front<E>, mut page: Exported, ttls: Option<Vec<(usize, u64)>>) -> Result<Response, Full> {
+    const START: &str = r#"{"rows":""#;
+    let mut json = Escaped::new(front);
+    json.raw(START);
+    for (key, value) in std::mem::take(&mut page.rows) {
+        json.add(Form::Row, &key)?;
+        json.raw(r"\t");
+        json.add(Form::Row, &value)?;
+        json.raw(r"\n");
+    }
+    json.rest_of(START, &Page { ttls, cluster_id: Some(front.router.cluster().0), ..page.into() });
+    json.finish()
 }
 
 /// `GET /export/metadata`. It needs no Prophet, since a backup matters most when a part of the cluster is lost.
@@ -168,12 +184,17 @@ pub(super) async fn metadata<E: Env>(Authorized(front): Authorized<E>) -> Respon
 
 fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, ApiError> {
     let (mut view, mut bytes_max) = (None, BYTES_MAX);
-    for (name, value) in parse::query(uri)? {
+    for (name, value) in parse::parameters(uri)? {
         let wrong = |valid: &str| ApiError::bad("", format!("{name}={value}: {valid} is valid"));
         match name.as_str() {
             "from" => {
                 let key = unescape(&value).filter(|key| key.len() <= front.limits.key_bytes_max);
-                from = key.ok_or_else(|| wrong("a key, escaped as in the answers,"))?.into();
+                let key = key.ok_or_else(|| wrong("a key, escaped as in the answers,"))?;
+                if from.is_empty() {
+                    from = key.into();
+                } else if !key.is_empty() && key != from {
+                    return Err(ApiError::bad("", "from and the body name different keys"));
+                }
             }
             "view" => view = Some(held_view(&value).ok_or_else(|| wrong("the view of the page before"))?),
             "bytes" => {
@@ -185,6 +206,9 @@ fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, Api
                 return Err(ApiError::bad("", why));
             }
         }
+    }
+    if !from.is_empty() {
+        parse::check_key_bytes("", from.len(), &front.limits)?;
     }
     let is_timed = front.router.knows(ClusterVersion::REPORTS);
     Ok(if is_timed { Op::ExportTimed { from, view, bytes_max } } else { Op::Export { from, view, bytes_max } })

@@ -1,36 +1,36 @@
 //! `/kv/KEY`: keys and values of any bytes, with the version of a value as its `ETag`, conditions on it, and lifetimes.
 
 use axum::{
-    body::Body,
-    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header, request::Parts},
+    body::{Body, HttpBody},
+    http::{HeaderMap, Method, StatusCode, Uri, header, request::Parts},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    answers::{answer_data, get_error, plain_error, tag_of},
-    authorized::Authorized,
+    answers::{answer_data, get_error, plain_error, tag_of, withheld},
+    authorized::{Authorized, demand_writer},
     bodies::{hold, read_body},
-    parse::{self, ApiError, IDEMPOTENCY_KEY, check_key_bytes, value_too_long},
+    parse::{self, ApiError, TTL, check_key_bytes, check_value_bytes},
+    request::{conditions::Conditions, ranges},
     routing::{is_served, list},
+    write::Write,
 };
 use crate::{
     client::Answer,
-    config::parse_duration,
     env::Env,
     front::Front,
-    planted::{Bug, planted},
     probe::probe_each,
     types::ClusterVersion,
-    wire::{Change, Edit, Fetched, Judged, Lifetime, Op, Update, Updated, Versioned, When, WriteId},
+    wire::{Change, Fetched, Lifetime, Op, Versioned},
 };
 
 pub(super) use crate::client::KEY_PATH as PATH;
 pub use crate::client::key_path as path;
 
-/// Bytes of the longest id.
-const ID_BYTES_MAX: usize = 255;
+/// Bodies that libraries send where a request has none.
+const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 
 /// The methods that a key takes.
 static METHODS: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
@@ -42,12 +42,9 @@ pub(super) async fn kv<E: Env>(front: Front<E>, Parts { method, uri, headers, ..
     };
     let name = String::from_utf8_lossy(&key).into_owned();
     let answer = match METHODS.iter().find(|known| **known == method) {
-        Some(&Method::GET | &Method::HEAD) => get(&front, &headers, &name, key).await,
-        Some(&Method::PUT) => put(&front, &headers, &name, key, lifetime, body).await,
-        Some(&Method::DELETE) => match op(key, &headers, Change::Remove, Lifetime::Forever) {
-            Ok(op) => write(&front, &name, op).await,
-            Err(error) => Err(error),
-        },
+        Some(&Method::GET | &Method::HEAD) => get(&front, &method, &headers, &name, key).await,
+        Some(&Method::PUT) => write(&front, &headers, &name, key, Some(lifetime), body).await,
+        Some(&Method::DELETE) => write(&front, &headers, &name, key, None, body).await,
         _ => {
             let methods = list(&METHODS, ", ");
             let why = format!("{method}: a key takes {methods}");
@@ -72,25 +69,10 @@ fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
 
 /// The parameter `ttl`, which a write may have.
 fn lifetime_of(uri: &Uri, method: &Method) -> Result<Lifetime, ApiError> {
-    let mut lifetime = Lifetime::Forever;
     if uri.query() == Some("") {
         return Err(ApiError::bad("", "a ? in a key is %3F"));
     }
-    for (name, value) in parse::query(uri)? {
-        if name != "ttl" || method != Method::PUT {
-            let why = format!("?{name}: {PATH}KEY takes ttl=DURATION for a PUT alone; a ? in a key is %3F");
-            return Err(ApiError::bad("", why));
-        }
-        lifetime = ttl(&value)?;
-    }
-    Ok(lifetime)
-}
-
-fn ttl(value: &str) -> Result<Lifetime, ApiError> {
-    let millis = parse_duration(value).and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
-    let millis = millis.filter(|millis| (1..=Lifetime::MILLIS_MAX).contains(millis));
-    let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
-    Ok(Lifetime::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
+    parse::lifetime(uri, method == Method::PUT, "/kv/KEY takes ttl=DURATION for a PUT alone; a ? in a key is %3F")
 }
 
 /// `POST /import?key-bytes=&ttl=`: a `PUT` of a key that is too long for a URL. The body is the key, then the value.
@@ -101,11 +83,12 @@ pub(super) async fn import<E: Env>(
     body: Body,
 ) -> Response {
     let written = async {
+        demand_writer(&front.caller)?;
         let (mut key_bytes, mut lifetime) = (None, Lifetime::Forever);
-        for (name, value) in parse::query(&uri)? {
+        for (name, value) in parse::parameters(&uri)? {
             match name.as_str() {
                 "key-bytes" => key_bytes = value.parse().ok(),
-                "ttl" => lifetime = ttl(&value)?,
+                "ttl" => lifetime = parse::ttl(&value)?,
                 _ => {
                     return Err(ApiError::bad(
                         "",
@@ -114,17 +97,24 @@ pub(super) async fn import<E: Env>(
                 }
             }
         }
+        let write = Write::new(&headers, lifetime)?;
+        let wrong = || ApiError::bad("", "key-bytes: the length of the key at the start of the body is valid");
+        let key_bytes = key_bytes.ok_or_else(wrong)?;
         let body = read_body(&front, body).await?;
-        let parts = key_bytes.and_then(|bytes| body.split_at_checked(bytes));
-        let why = "key-bytes: the length of the key at the start of the body is valid";
-        let (key, value) = parts.ok_or_else(|| ApiError::bad("", why))?;
-        let change = Change::Put(Bytes::copy_from_slice(value));
-        write(&front, "", op(Bytes::copy_from_slice(key), &headers, change, lifetime)?).await
+        let key = Bytes::copy_from_slice(body.get(..key_bytes).ok_or_else(wrong)?);
+        write.run(&front, "", key, Change::Put(body.bytes.slice(key_bytes..))).await
     };
     written.await.unwrap_or_else(|error| plain_error(&error))
 }
 
-async fn get<E: Env>(front: &Front<E>, headers: &HeaderMap, name: &str, key: Bytes) -> Result<Response, ApiError> {
+async fn get<E: Env>(
+    front: &Front<E>,
+    method: &Method,
+    headers: &HeaderMap,
+    name: &str,
+    key: Bytes,
+) -> Result<Response, ApiError> {
+    let conditions = Conditions::of_read(headers)?;
     check_key_bytes(name, key.len(), &front.limits)?;
     let op = if front.router.knows(ClusterVersion::LIFETIMES) { Op::Fetch { key } } else { Op::Read { key } };
     let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(name, &full))?;
@@ -139,106 +129,60 @@ async fn get<E: Env>(front: &Front<E>, headers: &HeaderMap, name: &str, key: Byt
     let Some(Fetched { version, millis_left, value }) = found else {
         return Ok(get_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };
-    let tag = [(header::ETAG, tag_of(version))];
-    let ttl = millis_left.map(|millis| [(HeaderName::from_static("ttl"), format!("{millis}ms"))]);
-    if headers.get(header::IF_NONE_MATCH).is_some_and(|tags| has_tag(tags, version)) {
-        return Ok((StatusCode::NOT_MODIFIED, tag, ttl, ()).into_response());
-    }
-    // hyper leaves a length of zero out of the answer to HEAD.
-    let length = [(header::CONTENT_LENGTH, value.len())];
-    hold(&front.memory, (tag, ttl, length, value).into_response())
-        .await
-        .map_err(|full| ApiError::overloaded(name, &full))
+    let tag = tag_of(version);
+    let answer = match conditions.instead(Some(version)) {
+        Some(status) => withheld(name, status, Some(version)),
+        // hyper leaves a length of zero out of the answer to HEAD.
+        None if method == Method::HEAD => ([(header::CONTENT_LENGTH, value.len())], Bytes::new()).into_response(),
+        None => {
+            let answer = asked_part(name, headers, &tag, value);
+            hold(&front.memory, answer).await.map_err(|full| ApiError::overloaded(name, &full))?
+        }
+    };
+    let ttl = millis_left.map(|millis| [(TTL, format!("{millis}ms"))]);
+    Ok(([(header::ETAG, tag)], ttl, [(header::ACCEPT_RANGES, "bytes")], answer).into_response())
 }
 
-async fn put<E: Env>(
+/// The value, or the part of it that `Range` names.
+fn asked_part(name: &str, headers: &HeaderMap, tag: &str, value: Bytes) -> Response {
+    let length = value.len();
+    let (range, answer) = match ranges::asked(headers, tag, length) {
+        None => return value.into_response(),
+        Some(range) if range.is_empty() => {
+            let why = format!("range: the value has {length} bytes");
+            ("*".to_owned(), plain_error(&ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, name, why)))
+        }
+        Some(range) => {
+            let places = format!("{}-{}", range.start, range.end - 1);
+            // A slice would keep the whole value in memory, and only its own bytes are counted.
+            (places, (StatusCode::PARTIAL_CONTENT, Bytes::copy_from_slice(&value[range])).into_response())
+        }
+    };
+    ([(header::CONTENT_RANGE, format!("bytes {range}/{length}"))], answer).into_response()
+}
+
+/// A `PUT` with its lifetime, or a `DELETE`. All that the head decides is refused before the body is read.
+async fn write<E: Env>(
     front: &Front<E>,
     headers: &HeaderMap,
     name: &str,
     key: Bytes,
-    lifetime: Lifetime,
+    lifetime: Option<Lifetime>,
     body: Body,
 ) -> Result<Response, ApiError> {
+    let write = Write::new(headers, lifetime.unwrap_or(Lifetime::Forever))?;
+    check_key_bytes(name, key.len(), &front.limits)?;
+    let is_allowed = front.caller.demand_op(&Op::Delete { key: key.clone() });
+    is_allowed.map_err(|failure| ApiError { key: name.to_owned(), ..failure.into() })?;
+    check_value_bytes(name, body.size_hint().lower() as usize, &front.limits)?;
     let body = read_body(front, body).await?;
-    if body.len() > front.limits.value_bytes_max {
-        return Err(value_too_long(name, body.len(), &front.limits));
-    }
-    write(front, name, op(key, headers, Change::Put(Bytes::copy_from_slice(&body)), lifetime)?).await
-}
-
-/// The write that a request asks for.
-fn op(key: Bytes, headers: &HeaderMap, change: Change, lifetime: Lifetime) -> Result<Op, ApiError> {
-    let when = condition(headers)?;
-    let Some(name) = headers.get(IDEMPOTENCY_KEY) else {
-        return Ok(match (change, lifetime) {
-            (Change::Put(value), Lifetime::Millis(_)) => {
-                Op::Update { key, update: Update { when, edit: Edit::Put(value), lifetime }, wants_old: false }
-            }
-            (change, _) => Op::Write { key, when, change },
-        });
+    check_value_bytes(name, body.len(), &front.limits)?;
+    let change = match lifetime {
+        Some(_) => Change::Put(body.bytes.clone()),
+        None if EMPTY_BODIES.contains(&body.trim_ascii()) => Change::Remove,
+        None => return Err(ApiError::bad(name, "a DELETE takes no body; its condition is the header If-Match")),
     };
-    if !(1..=ID_BYTES_MAX).contains(&name.len()) {
-        return Err(ApiError::bad(
-            "",
-            format!("{IDEMPOTENCY_KEY}: {} bytes; 1 to {ID_BYTES_MAX} are valid", name.len()),
-        ));
-    }
-    let id = WriteId::of(name.as_bytes(), when, &change, lifetime);
-    Ok(Op::WriteOnce { key, when, change, lifetime, id })
-}
-
-async fn write<E: Env>(front: &Front<E>, name: &str, op: Op) -> Result<Response, ApiError> {
-    check_key_bytes(name, op.key().len(), &front.limits)?;
-    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(name, &full))?;
-    let op = if planted(Bug::JudgeTooSoon) { judge_now(front, op).await } else { op };
-    let Judged { is_done, version } = match front.execute(op).await {
-        Ok(Answer::Judged(judged) | Answer::Updated(Updated { judged, .. })) => judged,
-        other => return Ok(answer_data(name, other, false)),
-    };
-    let tag = version.map(|version| [(header::ETAG, tag_of(version))]);
-    let answer = if is_done {
-        answer_data(name, Ok(Answer::Written), false)
-    } else {
-        let current = version.map_or("is missing".into(), |version| format!("has version {version}"));
-        let why = format!("nothing was changed, since the condition does not hold: the key {current}");
-        plain_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
-    };
-    Ok((tag, answer).into_response())
-}
-
-/// For a planted bug: if the condition holds now, the write goes on without it.
-async fn judge_now<E: Env>(front: &Front<E>, op: Op) -> Op {
-    let Op::Write { key, when, change } = op else { return op };
-    let found = front.execute(Op::Read { key: key.clone() }).await;
-    let holds = matches!(found, Ok(Answer::Versioned(found)) if when.holds(found.as_ref().map(|found| found.version)));
-    Op::Write { key, when: if holds { When::Always } else { when }, change }
-}
-
-/// Whether a reader knows this version. Proxies that compress make weak tags of ours.
-fn has_tag(tags: &HeaderValue, version: u64) -> bool {
-    let mut tags = tags.to_str().unwrap_or_default().split(',').map(str::trim);
-    tags.any(|tag| tag == "*" || tag.trim_start_matches("W/") == tag_of(version))
-}
-
-/// The condition that the headers of a write set.
-fn condition(headers: &HeaderMap) -> Result<When, ApiError> {
-    let (wanted, unwanted) = (headers.get(header::IF_MATCH), headers.get(header::IF_NONE_MATCH));
-    match (wanted, unwanted) {
-        (None, None) => Ok(When::Always),
-        (Some(tag), None) if tag == "*" => Ok(When::Present),
-        (Some(tag), None) => version(tag).map(When::Version),
-        (None, Some(tag)) if tag == "*" => Ok(When::Absent),
-        (None, Some(_)) => Err(ApiError::bad("", "if-none-match: a write takes * alone, for a key that is missing")),
-        (Some(_), Some(_)) => Err(ApiError::bad("", "if-match and if-none-match exclude each other")),
-    }
-}
-
-/// The version that `If-Match` names.
-fn version(tag: &HeaderValue) -> Result<u64, ApiError> {
-    let text = tag.to_str().ok().and_then(|text| text.strip_prefix('"')?.strip_suffix('"'));
-    let number = text.and_then(|text| text.parse().ok());
-    let why = || format!("if-match: {tag:?} is not an ETag; the ETag of a read with its quotes, or * are valid");
-    number.ok_or_else(|| ApiError::bad("", why()))
+    write.run(front, name, key, change).await
 }
 
 #[cfg(test)]
@@ -261,33 +205,11 @@ mod tests {
         assert_eq!(lifetime("/kv/a?ttl=1m30s", Method::PUT), Ok(Lifetime::Millis(90_000)));
         assert!(lifetime("/kv/a?b=1", Method::PUT).unwrap_err().contains("%3F"));
         assert!(lifetime("/kv/a?ttl=1s", Method::GET).unwrap_err().contains("for a PUT alone"));
+        assert_eq!(lifetime("/kv/a?ttl=1s&ttl=1s", Method::PUT), Ok(Lifetime::Millis(1000)));
+        assert!(lifetime("/kv/a?ttl=1s&ttl=2s", Method::PUT).unwrap_err().contains("twice"));
         assert!(lifetime("/kv/what?", Method::PUT).unwrap_err().contains("%3F"));
         for wrong in ["", "30", "-1s", "0s", "1us", "9999999999999999d", "2000y"] {
             assert!(lifetime(&format!("/kv/a?ttl={wrong}"), Method::PUT).unwrap_err().contains("valid"), "{wrong}");
         }
-    }
-
-    #[test]
-    fn a_reader_may_know_several_versions() {
-        let knows = |tags| has_tag(&HeaderValue::from_static(tags), 17);
-        assert!(["\"17\"", "W/\"17\"", "\"3\", W/\"17\"", "*"].into_iter().all(knows));
-        assert!(!["\"1\"", "17", ""].into_iter().any(knows));
-    }
-
-    #[test]
-    fn headers_set_the_condition() {
-        let of = |pairs: &[(HeaderName, &'static str)]| {
-            let pairs = pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value)));
-            condition(&pairs.collect()).map_err(|error| error.error)
-        };
-        assert_eq!(of(&[]), Ok(When::Always));
-        assert_eq!(of(&[(header::IF_MATCH, "*")]), Ok(When::Present));
-        assert_eq!(of(&[(header::IF_MATCH, "\"17\"")]), Ok(When::Version(17)));
-        assert_eq!(of(&[(header::IF_NONE_MATCH, "*")]), Ok(When::Absent));
-        for wrong in ["17", "W/\"17\"", "\"a\"", "\"1\", \"2\"", "\"-1\"", ""] {
-            assert!(of(&[(header::IF_MATCH, wrong)]).unwrap_err().contains("if-match"), "{wrong}");
-        }
-        assert!(of(&[(header::IF_NONE_MATCH, "\"17\"")]).is_err());
-        assert!(of(&[(header::IF_MATCH, "*"), (header::IF_NONE_MATCH, "*")]).is_err());
     }
 }

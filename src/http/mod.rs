@@ -2,26 +2,33 @@
 //!
 //! Invariants:
 //! - each answer to a data request says whether it is done, did not happen, or may have happened;
-//! - headers are limited before they take memory, and all else by [`crate::front`];
+//! - each part of a request that would change its meaning is obeyed or refused;
+//! - heads and views of the cluster are limited here, bodies and the other answers by [`crate::front`];
 //! - hyper uses the Env's clock.
 
 mod answers;
 mod api;
 mod authorized;
 mod bodies;
+mod budget;
 mod console;
 mod discovery;
+mod escaped;
 pub mod export;
+mod json_keys;
 pub mod kv;
 mod operate;
 mod parse;
+mod places;
 mod recovery;
+mod request;
 mod routing;
 pub mod rows;
 mod serve;
 mod settings;
 mod timer;
 mod users;
+mod write;
 
 pub use api::Api;
 pub use discovery::discovery;

@@ -6,19 +6,21 @@ use axum::{
     response::Response,
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
 use super::{
     answers::{Done, answer_data, exact, json, plain_error, refused},
     authorized::Authorized,
-    bodies::{hold, read_body},
+    bodies::{read_body, read_command},
+    escaped::{Escaped, Form},
     parse::{self, ApiError},
 };
 use crate::{
-    client::{Answer, Failure, Row, Scanned},
+    client::{Answer, Failure, Scanned},
     env::Env,
-    front::Front,
+    front::{Front, Full},
     probe::probe_each,
     types::{KeyRange, ReplicaId, ShardId, StoreId},
     wire::{AdminRequest, Decision, OperatorInfo, ProphetReply, ProphetRequest},
@@ -49,9 +51,21 @@ fn next_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
     String::from_utf8(next).ok().or_else(after_last)
 }
 
-fn row(key: &[u8], value: &[u8]) -> Row {
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    Row { key: text(key), value: text(value), key_base64: exact(key), value_base64: exact(value) }
+fn page<E: Env>(front: &Front<E>, rows: &[(Bytes, Bytes)], next: Option<Bytes>) -> Result<Response, Full> {
+    const START: &str = r#"{"rows":["#;
+    let mut json = Escaped::new(front);
+    json.raw(START);
+    for (place, (key, value)) in rows.iter().enumerate() {
+        json.field(if place == 0 { r#"{"key""# } else { r#",{"key""# }, Form::Text, key)?;
+        json.field(r#","value""#, Form::Text, value)?;
+        json.exact_field(r#","key-base64""#, key)?;
+        json.exact_field(r#","value-base64""#, value)?;
+        json.raw("}");
+    }
+    let next_base64 = next.as_deref().and_then(exact);
+    let next = next.and_then(|next| next_text(next.into(), rows.last().map(|(key, _)| &key[..])));
+    json.rest_of(START, &Scanned { rows: Vec::new(), next, next_base64, error: String::new() });
+    json.finish()
 }
 
 /// `GET /scan?start=&end=&limit=`, or `start-base64=`.
@@ -62,11 +76,7 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
     };
     match front.scan(range, rows_max, SCAN_BYTES_MAX).await {
         Ok(Answer::Rows { rows, next }) => {
-            let next_base64 = next.as_deref().and_then(exact);
-            let next = next.and_then(|next| next_text(next.into(), rows.last().map(|(key, _)| &key[..])));
-            let rows = rows.iter().map(|(key, value)| row(key, value)).collect();
-            let answer = json(StatusCode::OK, &Scanned { rows, next, next_base64, error: String::new() });
-            hold(&front.memory, answer).await.unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+            page(&front, &rows, next).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
         }
         Ok(_) => refused(&Failure::NotNow("a scan got a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
@@ -75,12 +85,18 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
 
 fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize), ApiError> {
     let (mut range, mut rows_max) = (KeyRange::all(), SCAN_ROWS);
-    for (name, value) in parse::query(uri)? {
+    for (name, value) in parse::parameters(uri)? {
         match name.as_str() {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
                 let start = BASE64_STANDARD.decode(&value);
-                range.start = start.map_err(|error| ApiError::bad("", format!("start-base64={value}: {error}")))?;
+                let start = start.map_err(|error| ApiError::bad("", format!("start-base64={value}: {error}")))?;
+                // `start` comes first in the map. A client may send both forms of `next`, see `next_text`.
+                let is_next = range.start.ends_with(&[0]) && range.start < start;
+                if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
+                    return Err(ApiError::bad("", "start and start-base64 name different keys"));
+                }
+                range.start = range.start.max(start);
             }
             "end" => range.end = value.into_bytes(),
             "limit" => {
@@ -135,7 +151,7 @@ impl From<Admin> for AdminRequest {
 
 /// `POST /operators`: a command of an administrator. 200 says that it is decided and begins.
 pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    let body = match read_body(&front, body).await {
+    let body = match read_command(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };
@@ -165,7 +181,7 @@ struct Lost {
 /// `POST /prophet {"lost": [...]}`: if Prophet has lost its majority with the nodes of these names, a member that is
 /// left goes on alone. 200 says that Prophet has a leader.
 pub(super) async fn recover_prophet<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    let body = match read_body(&front, body).await {
+    let body = match read_command(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };

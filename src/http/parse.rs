@@ -1,12 +1,26 @@
 //! Reads HTTP requests. Each mistake has an error text of its own.
 
+use std::collections::BTreeMap;
+
 use axum::{
     body::Bytes,
     http::{HeaderName, StatusCode, Uri},
 };
 use serde_json::{Map, Value};
 
-use crate::{config::Limits, types::ShardId, wire::Op};
+use super::request::json;
+use crate::{
+    client::Failure,
+    config::{Limits, parse_duration},
+    types::ShardId,
+    wire::{Change, Lifetime, Op},
+};
+
+/// The header of an answer with the rest of a lifetime.
+pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
+
+/// Parameters that browsers and scripts add to get past a cache.
+const CACHE_BUSTERS: [&str; 4] = ["_", "t", "ts", "nocache"];
 
 /// With this header a write may be sent again.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -36,24 +50,50 @@ impl ApiError {
     }
 }
 
-/// `POST /set`.
-pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> ApiError {
+        let status = match failure {
+            Failure::Invalid(_) => StatusCode::BAD_REQUEST,
+            Failure::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
+            Failure::Denied(_) => StatusCode::FORBIDDEN,
+            Failure::NotNow(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Failure::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
+        };
+        ApiError::new(status, "", failure.to_string())
+    }
+}
+
+/// The body of `POST /set`.
+pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Change), ApiError> {
     let mut fields = fields(body, &["key", "value"])?;
     let key = key_field(&mut fields, limits)?;
     let value = string(&mut fields, "value", &key)?;
-    if value.len() > limits.value_bytes_max {
-        return Err(value_too_long(&key, value.len(), limits));
-    }
-    let op = Op::Set { key: Bytes::from(key.clone()), value: Bytes::from(value) };
-    Ok((key, op))
+    check_value_bytes(&key, value.len(), limits)?;
+    Ok((key, Change::Put(value.into())))
 }
 
-/// `POST /delete`.
-pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiError> {
-    let mut fields = fields(body, &["key"])?;
-    let key = key_field(&mut fields, limits)?;
-    let op = Op::Delete { key: Bytes::from(key.clone()) };
-    Ok((key, op))
+/// The body of `POST /delete`.
+pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Change), ApiError> {
+    Ok((key_field(&mut fields(body, &["key"])?, limits)?, Change::Remove))
+}
+
+/// The parameter `ttl`, if the request `takes_ttl`. Any other parameter is refused with `hint`.
+pub(super) fn lifetime(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Lifetime, ApiError> {
+    let mut lifetime = Lifetime::Forever;
+    for (name, value) in parameters(uri)? {
+        if name != "ttl" || !takes_ttl {
+            return Err(ApiError::bad("", format!("?{name}: {hint}")));
+        }
+        lifetime = ttl(&value)?;
+    }
+    Ok(lifetime)
+}
+
+pub(super) fn ttl(value: &str) -> Result<Lifetime, ApiError> {
+    let millis = parse_duration(value).and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
+    let millis = millis.filter(|millis| (1..=Lifetime::MILLIS_MAX).contains(millis));
+    let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
+    Ok(Lifetime::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
 }
 
 /// `POST /split`.
@@ -67,7 +107,7 @@ pub(super) fn split(body: &[u8], limits: &Limits) -> Result<(String, Op), ApiErr
 /// `GET /explain?shard=ID`.
 pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     let mut shard = None;
-    for (name, value) in query(uri)? {
+    for (name, value) in parameters(uri)? {
         match name.as_str() {
             "shard" => {
                 let why = || ApiError::bad("", format!("shard={value}: a shard's number is valid"));
@@ -98,7 +138,7 @@ pub(super) fn get(uri: &Uri, has_versions: bool, limits: &Limits) -> Result<(Str
 /// Whether `GET /shards` asks for this node's shards alone.
 pub(super) fn is_local(uri: &Uri) -> Result<bool, ApiError> {
     let mut local = false;
-    for (name, value) in query(uri)? {
+    for (name, value) in parameters(uri)? {
         local = match (name.as_str(), value.as_str()) {
             ("local", "true") => true,
             ("local", "false") => false,
@@ -120,11 +160,30 @@ pub(super) fn is_verbose(uri: &Uri) -> Result<bool, ApiError> {
 
 /// `GET /status?can-stop=NODE`.
 pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
-    let mut nodes = query(uri)?.into_iter().filter(|(name, _)| name == "can-stop").map(|(_, node)| node);
-    match (nodes.next(), nodes.next()) {
-        (node, None) => Ok(node),
-        _ => Err(ApiError::bad("", "can-stop takes one node: stop one after the other")),
+    let mut node = None;
+    for (name, value) in query(uri)? {
+        match name.as_str() {
+            "can-stop" if node.is_some() => {
+                return Err(ApiError::bad("", "can-stop takes one node: stop one after the other"));
+            }
+            "can-stop" => node = Some(value),
+            other if CACHE_BUSTERS.contains(&other) => {}
+            other => return Err(ApiError::bad("", format!("unknown parameter {other:?}; /status takes can-stop"))),
+        }
     }
+    Ok(node)
+}
+
+/// As [`query`], for parameters that have one value each.
+pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
+    let mut parameters = BTreeMap::new();
+    for (name, value) in query(uri)? {
+        if parameters.get(&name).is_some_and(|first| *first != value) {
+            return Err(ApiError::bad("", format!("the parameter {name:?} is given twice, with different values")));
+        }
+        parameters.insert(name, value);
+    }
+    Ok(parameters)
 }
 
 /// The parameters, percent-decoded. A plus sign is a space, as HTML forms write it and curl's `--data-urlencode`
@@ -158,19 +217,8 @@ fn decode(text: &str) -> Result<String, ApiError> {
     String::from_utf8(bytes).map_err(|_| ApiError::bad("", "a parameter is not UTF-8 once it is percent-decoded"))
 }
 
-/// The body as a JSON object with the fields `known` and no others, so that a misspelt one is not ignored.
 fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, ApiError> {
-    let text = std::str::from_utf8(body).map_err(|_| ApiError::bad("", "the body is not UTF-8"))?;
-    let expected = || format!("expected a JSON object with {}", known.join(" and "));
-    let value = serde_json::from_str(text).map_err(|error| {
-        let empty = if text.trim().is_empty() { "the body is empty".to_owned() } else { error.to_string() };
-        ApiError::bad("", format!("{empty}; {}", expected()))
-    })?;
-    let Value::Object(fields) = value else { return Err(ApiError::bad("", expected())) };
-    match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(other) => Err(ApiError::bad("", format!("unknown field {other:?}; {}", expected()))),
-        None => Ok(fields),
-    }
+    json::fields(body, known).map_err(|why| ApiError::bad("", why))
 }
 
 fn string(fields: &mut Map<String, Value>, name: &str, key: &str) -> Result<String, ApiError> {
@@ -202,9 +250,15 @@ pub(super) fn check_key_bytes(name: &str, bytes: usize, limits: &Limits) -> Resu
     Ok(())
 }
 
-pub(super) fn value_too_long(key: &str, bytes: usize, limits: &Limits) -> ApiError {
-    let why = format!("value: {bytes} bytes; 0 to {} are valid", limits.value_bytes_max);
-    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, why)
+pub(super) fn check_value_bytes(key: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
+    let max = limits.value_bytes_max;
+    let why = || format!("value: {bytes} bytes; 0 to {max} are valid");
+    if bytes > max { Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, why())) } else { Ok(()) }
+}
+
+pub(super) fn body_too_long(limits: &Limits) -> ApiError {
+    let why = format!("the body is larger than {} bytes (limits.body-bytes-max)", limits.body_bytes_max);
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", why)
 }
 
 #[cfg(test)]
@@ -216,15 +270,16 @@ mod tests {
         Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits }
     }
 
-    fn error_of(result: Result<(String, Op), ApiError>) -> (u16, String, String) {
+    fn error_of(result: Result<(String, Change), ApiError>) -> (u16, String, String) {
         let error = result.unwrap_err();
         (error.status.as_u16(), error.key, error.error)
     }
 
     #[test]
     fn a_sound_set_is_taken_as_it_is() {
-        let (key, op) = set("{\"key\":\"kä\",\"value\":\"\"}".as_bytes(), &limits()).unwrap();
-        assert_eq!((key.as_str(), op), ("kä", Op::Set { key: Bytes::from("kä"), value: Bytes::new() }));
+        for body in [r#"{"key":"kä","value":""}"#, "\u{feff}{\"value\":\"\",\"key\":\"kä\",\"key\":\"kä\"}\r\n"] {
+            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Change::Put(Bytes::new()))));
+        }
     }
 
     #[test]
@@ -242,6 +297,8 @@ mod tests {
             (b"{\"key\":\"k\"}", "k", "value is missing"),
             (b"{\"key\":\"k\",\"value\":{}}", "k", "value: must be a JSON string"),
             (b"{\"key\":\"k\",\"value\":\"v\",\"valeu\":\"x\"}", "", "unknown field \"valeu\""),
+            (b"{\"key\":\"k\",\"value\":\"v\",\"key\":\"l\"}", "", "the field key is given twice"),
+            (b"{\"key\":\"k\",\"value\":[true,-1,0.5,{\"a\":1}]}", "k", "value: must be a JSON string"),
             (b"{\"key\":\"k\",\"value\":\"v\"} x", "", "trailing"),
         ] {
             let (status, echoed, error) = error_of(set(body, &limits()));

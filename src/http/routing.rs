@@ -1,23 +1,34 @@
 //! Tables of routes. A request with another method than its path takes, or for an unknown path, is refused here.
 
 use axum::{
+    body::HttpBody,
     extract::Request,
-    http::{Method, StatusCode, Uri},
+    http::{HeaderValue, Method, StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
 
-use super::{answers::plain_error, parse::ApiError};
+use super::{
+    answers::plain_error,
+    parse::ApiError,
+    request::{conditions::Conditions, head::is_read},
+};
+
+/// The paths whose reads check their parameters.
+const WITH_PARAMETERS: [&str; 7] = ["/scan", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
+
+/// Bytes of a body that says nothing, such as `{}` or `null`.
+const EMPTY_BODY_BYTES_MAX: u64 = 4;
 
 /// A router with this state, from a handler for each path and method. Each route is a probe, whose name begins with
-/// `$title`. axum's own routing by method would answer HEAD too.
+/// `$title`. The handler of GET answers HEAD too, and axum drops the body.
 macro_rules! routes {
     ($title:literal, $state:ty, $($path:literal: $($method:ident $handler:expr),+;)+) => {{
         use axum::{extract::{Request, State}, handler::Handler, http::Method, routing::any};
         #[allow(clippy::disallowed_methods, reason = "these routes are declared as probes")]
         let app = axum::Router::new()$(.route($path, any(|State(state): State<$state>, request: Request| async move {
-            match *request.method() {
+            match $crate::http::routing::as_get(request.method()) {
                 $(Method::$method => {
-                    let answer = Handler::call($handler, request, state).await;
+                    let answer = $crate::http::routing::call(request, |request| Handler::call($handler, request, state)).await;
                     $crate::probe::probe!(
                         $crate::http::routing::is_served(&answer),
                         concat!($title, " ", stringify!($method), " ", $path)
@@ -32,6 +43,43 @@ macro_rules! routes {
 }
 pub(super) use routes;
 
+/// GET for HEAD, otherwise the method itself.
+pub(super) fn as_get(method: &Method) -> Method {
+    if is_read(method) { Method::GET } else { method.clone() }
+}
+
+/// Calls a handler, and obeys the parts of a read that no handler looks at. None of their answers has an `ETag`.
+pub(super) async fn call<F: Future<Output = Response>>(
+    request: Request,
+    handler: impl FnOnce(Request) -> F,
+) -> Response {
+    if !is_read(request.method()) {
+        return handler(request).await;
+    }
+    let (path, has_body) = (request.uri().path(), request.body().size_hint().lower() > EMPTY_BODY_BYTES_MAX);
+    let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
+    let has_surplus = has_body || has_query && !WITH_PARAMETERS.contains(&path);
+    // Without their optional parameters these would answer another question.
+    if has_body && matches!(path, "/scan" | "/export" | "/status" | "/recovery") {
+        return plain_error(&ApiError::bad("", format!("GET {path} takes no body; its parameters are in the URL")));
+    }
+    let instead = match Conditions::of_read(request.headers()) {
+        Ok(conditions) => conditions.instead_of_untagged(),
+        Err(error) => return plain_error(&error),
+    };
+    let mut answer = handler(request).await;
+    match instead.filter(|_| answer.status().is_success()) {
+        Some(StatusCode::NOT_MODIFIED) => return StatusCode::NOT_MODIFIED.into_response(),
+        Some(status) => return plain_error(&ApiError::new(status, "", "if-match: this path has no ETag")),
+        None => {}
+    }
+    if has_surplus && answer.status().is_success() {
+        let warning = "299 - \"a body or a parameter had no effect: this is the full answer of the path\"";
+        answer.headers_mut().insert(header::WARNING, HeaderValue::from_static(warning));
+    }
+    answer
+}
+
 /// Whether the request was carried out.
 pub(super) fn is_served(answer: &Response) -> bool {
     answer.status().is_success() || answer.status().is_redirection()
@@ -41,7 +89,8 @@ pub(super) fn is_served(answer: &Response) -> bool {
 pub(super) fn wrong_method(request: &Request, methods: &[Method]) -> Response {
     let why = format!("{} {}: this path takes {}", request.method(), request.uri().path(), list(methods, " and "));
     let answer = plain_error(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "", why));
-    ([("allow", list(methods, ", "))], answer).into_response()
+    let allowed = list(methods, ", ").replace("GET", "GET, HEAD");
+    ([(header::ALLOW, allowed)], answer).into_response()
 }
 
 pub(super) fn list(methods: &[Method], separator: &str) -> String {

@@ -1,8 +1,17 @@
 //! Serves HTTP/1.1 over the Env's streams.
 
-use std::{convert::Infallible, pin::pin};
+mod lent;
+mod metered;
 
-use axum::{Router, body::Body, extract::Request, response::Response};
+use std::{convert::Infallible, io, pin::pin};
+
+use axum::{
+    Router,
+    body::{Body, HttpBody},
+    extract::Request,
+    http::{HeaderValue, header},
+    response::Response,
+};
 use futures_util::future::{Either, FutureExt, select};
 use hyper::{
     body::Incoming,
@@ -10,16 +19,18 @@ use hyper::{
     service::{Service, service_fn},
 };
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
-use super::timer::EnvTimer;
+use self::{
+    lent::Lent,
+    metered::{BUFFER_MIN, Buffers, Metered, Progress},
+};
+use super::{request::head::is_read, timer::EnvTimer};
 use crate::{
     config::Limits,
-    env::{Env, Signal},
-    front::accept,
+    env::{Env, Signal, within},
+    front::{Full, accept},
 };
-
-/// hyper takes no smaller buffer.
-const BUFFER_MIN: usize = 8192;
 
 /// Answers the requests of a port.
 pub trait Handler: Clone + Send + Sync + 'static {
@@ -41,30 +52,87 @@ impl Handler for Router {
 
 /// Serves `app` until `stop` is raised, then answers the requests in flight.
 pub async fn serve<E: Env>(env: E, listener: E::Listener, app: impl Handler, limits: Limits, stop: Signal) {
-    let connection =
-        |stream, from: &str| connection(env.clone(), stream, app.for_client(from), limits.clone(), stop.clone());
+    let buffers = Buffers::new(&limits);
+    let connection = |stream, from: &str| {
+        connection(env.clone(), stream, app.for_client(from), buffers.clone(), limits.clone(), stop.clone())
+    };
     accept(env.clone(), listener, limits.clone(), stop.clone(), connection).await;
 }
 
-async fn connection<E: Env>(env: E, stream: E::Stream, app: impl Handler, limits: Limits, stop: Signal) {
-    let service = service_fn(|request: Request<Incoming>| app.answer(request.map(Body::new)).map(Ok::<_, Infallible>));
-    let connection = http1::Builder::new()
-        .timer(EnvTimer(env))
-        .header_read_timeout(limits.header_timeout)
-        .max_headers(limits.headers_max)
-        .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
-        // The header `date` would need a wall clock.
-        .auto_date_header(false)
-        .serve_connection(TokioIo::new(stream), service);
-    let mut connection = pin!(connection);
-    let ended = match select(connection.as_mut(), pin!(stop.raised())).await {
-        Either::Left((ended, _)) => ended,
-        Either::Right(_) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+async fn connection<E: Env>(
+    env: E,
+    mut stream: E::Stream,
+    app: impl Handler,
+    buffers: Buffers,
+    limits: Limits,
+    stop: Signal,
+) {
+    let progress = Progress::default();
+    let mut metered = Metered::new(&mut stream, buffers, &progress);
+    let ended = {
+        let service = service_fn(|request| answer(&env, &app, &progress, request).map(Ok::<_, Infallible>));
+        let connection = http1::Builder::new()
+            .timer(EnvTimer(env.clone()))
+            .header_read_timeout(limits.header_timeout)
+            .max_headers(limits.headers_max)
+            .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
+            // A client may close its side after its last request, and wait for the answer.
+            .half_close(true)
+            // The header `date` would need a wall clock.
+            .auto_date_header(false)
+            .serve_connection(TokioIo::new(&mut metered), service);
+        let mut connection = pin!(connection);
+        match select(connection.as_mut(), pin!(stop.raised())).await {
+            Either::Left((ended, _)) => ended,
+            Either::Right(_) => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = &ended {
         tracing::debug!(%error, "an HTTP connection ended early");
     }
+    let is_full = metered.is_full;
+    drop(metered);
+    if is_full || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
+        let lingering = within(&env, limits.request_deadline, linger(&mut stream, is_full));
+        select(Box::pin(lingering), pin!(stop.raised())).await;
+    }
+}
+
+async fn answer<E: Env>(env: &E, app: &impl Handler, progress: &Progress, request: Request<Incoming>) -> Response {
+    progress.begin_request();
+    let (head, body) = request.into_parts();
+    let is_read = is_read(&head.method);
+    // A read of the body would ask such a client to send it.
+    let awaits_leave = head.headers.contains_key(header::EXPECT);
+    let lent = (!body.is_end_stream()).then(|| Lent::new(body));
+    let mut answer = app.answer(Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new))).await;
+    let has_ended = match lent.filter(|body| !body.is_end_stream()) {
+        Some(rest) => !awaits_leave && Box::pin(rest.discard(env)).await,
+        None => true,
+    };
+    if has_ended {
+        progress.end_request();
+    } else {
+        answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    if is_read {
+        // An answer from a cache would not be linearizable.
+        answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    }
+    answer
+}
+
+/// Drops the rest of a refused request. The kernel resets a connection that is closed with unread bytes, and a client
+/// that sends all before it reads would never see its answer.
+async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), is_full: bool) -> io::Result<u64> {
+    if is_full {
+        let body = format!(r#"{{"key":"","error":"{Full}"}}"#);
+        let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
+        stream.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    }
+    stream.shutdown().await?;
+    tokio::io::copy(stream, &mut tokio::io::sink()).await
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     answers::{Done, json, plain_error, refused},
     authorized::Authorized,
-    bodies::read_body,
+    bodies::read_command,
     parse::ApiError,
 };
 use crate::{
@@ -43,7 +43,7 @@ struct Change {
 
 /// `POST /config {"key": ..., "value": ...}`: 200 says that the cluster has the new value.
 pub(super) async fn set<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    let body = match read_body(&front, body).await {
+    let body = match read_command(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };

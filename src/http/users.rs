@@ -9,7 +9,7 @@ use strum::VariantNames;
 use super::{
     answers::{Done, json, plain_error, refused},
     authorized::Authorized,
-    bodies::read_body,
+    bodies::read_command,
     parse::ApiError,
 };
 use crate::{
@@ -81,7 +81,7 @@ pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
 
 /// 200 says that the change is decided, and that this node knows it. Other nodes hear of it within seconds.
 pub(super) async fn change<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
-    let body = match read_body(&front, body).await {
+    let body = match read_command(&front, body).await {
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };

@@ -7,7 +7,7 @@ fn kv(node: &Node, method: &str, key: &str, headers: &str, body: &str) -> Answer
     ask(node, method, &format!("/kv/{key}"), headers, body)
 }
 
-fn ask(node: &Node, method: &str, path: &str, headers: &str, body: &str) -> Answer {
+pub fn ask(node: &Node, method: &str, path: &str, headers: &str, body: &str) -> Answer {
     let mut line = Line::open(&node.plan.address());
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{headers}content-length: {length}\r\n\r\n");
@@ -15,7 +15,7 @@ fn ask(node: &Node, method: &str, path: &str, headers: &str, body: &str) -> Answ
     line.answer()
 }
 
-fn tag(answer: &Answer) -> String {
+pub fn tag(answer: &Answer) -> String {
     let tag = answer.head.lines().find_map(|line| line.strip_prefix("etag: "));
     tag.unwrap_or_else(|| panic!("{answer:?}")).to_owned()
 }
@@ -47,11 +47,54 @@ fn a_write_may_have_a_condition() {
     assert!(node.has_nothing_at("a/b/c"));
 
     for (method, headers, status) in
-        [("PUT", "if-match: 3\r\n", 400), ("DELETE", "if-none-match: \"3\"\r\n", 400), ("PATCH", "", 405)]
+        [("PUT", "if-match: 3\r\n", 400), ("DELETE", "if-none-match: 3\r\n", 400), ("PATCH", "", 405)]
     {
         let answer = kv(&node, method, "k", headers, "");
         assert_eq!(answer.status, status, "{answer:?}");
     }
+    node.stop();
+}
+
+#[test]
+fn each_route_of_a_key_obeys_conditions_and_lifetimes() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("the cluster knows lifetimes", || kv(&node, "PUT", "k?ttl=1h", "", "").status == 200);
+    let writes = [
+        ("PUT", "/kv/k", "new", Some("new")),
+        ("POST", "/set", r#"{"key":"k","value":"new"}"#, Some("new")),
+        ("POST", "/import?key-bytes=1", "knew", Some("new")),
+        ("DELETE", "/kv/k", "", None),
+        ("POST", "/delete", r#"{"key":"k"}"#, None),
+    ];
+    let conditions = [
+        ("if-match: STALE", 412),
+        ("if-match: CURRENT", 200),
+        ("if-match: \"99999\", CURRENT, STALE", 200),
+        ("if-match: STALE\r\nif-match: CURRENT", 200),
+        ("if-match: \"99999\", STALE", 412),
+        ("if-match: W/CURRENT", 412),
+        ("if-none-match: *", 412),
+        ("if-none-match: STALE", 200),
+        ("if-none-match: \"99999\"", 200),
+        ("if-none-match: STALE, W/CURRENT", 412),
+        ("if-match: *\r\nif-none-match: CURRENT", 412),
+        ("if-unmodified-since: Sat, 29 Oct 1994 19:43:31 GMT", 400),
+    ];
+    let stale = tag(&kv(&node, "GET", "k", "", ""));
+    for (method, path, body, value) in writes {
+        for (condition, status) in conditions {
+            let current = tag(&kv(&node, "PUT", "k", "", "old"));
+            let headers = condition.replace("STALE", &stale).replace("CURRENT", &current) + "\r\n";
+            let answer = ask(&node, method, path, &headers, body);
+            assert_eq!(answer.status, status, "{method} {path} {condition}: {answer:?}");
+            assert!(status != 412 || tag(&answer) == current, "{answer:?}");
+            let left = if status == 200 { value } else { Some("old") };
+            assert!(left.map_or_else(|| node.has_nothing_at("k"), |left| node.reads("k", left)), "{path} {condition}");
+        }
+    }
+    assert_eq!(ask(&node, "POST", "/set?ttl=1h", "", r#"{"key":"k","value":"v"}"#).status, 200);
+    assert!(kv(&node, "GET", "k", "", "").head.contains("\nttl: "));
     node.stop();
 }
 
@@ -70,7 +113,20 @@ fn a_write_with_an_id_may_be_sent_again() {
     assert_eq!(kv(&node, "DELETE", "a", id, "").status, 200);
     assert_eq!(kv(&node, "PUT", "a", id, "1").status, 200);
     assert!(node.has_nothing_at("a"), "the key remembers its writes");
-    let elsewhere = ask(&node, "POST", "/set", id, r#"{"key":"a","value":"1"}"#);
+    assert_eq!(ask(&node, "POST", "/set", id, r#"{"key":"a","value":"1"}"#).status, 200);
+    assert!(node.has_nothing_at("a"), "a copy may come by another route");
+
+    // Each of these takes two tries, and its copy must repeat both.
+    for condition in ["if-none-match: \"0\"", "if-match: \"99999\", KNOWN"] {
+        let known = tag(&kv(&node, "PUT", "b", "", "old"));
+        let headers = format!("{id}{}\r\n", condition.replace("KNOWN", &known));
+        let first = kv(&node, "PUT", "b", &headers, "new");
+        assert!(node.reads("b", "new") && node.writes("b", "newer"), "{first:?}");
+        let copy = kv(&node, "PUT", "b", &headers, "new");
+        assert_eq!((copy.status, tag(&copy)), (200, tag(&first)), "{copy:?}");
+        assert!(node.reads("b", "newer"), "{condition}");
+    }
+    let elsewhere = ask(&node, "POST", "/split", id, r#"{"key":"a"}"#);
     assert!(elsewhere.status == 400 && elsewhere.body.contains("only PUT and DELETE"), "{elsewhere:?}");
     let nameless = kv(&node, "PUT", "a", "idempotency-key: \r\n", "1");
     assert!(nameless.status == 400 && nameless.body.contains("1 to 255"), "{nameless:?}");

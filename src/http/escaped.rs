@@ -1,0 +1,230 @@
+//! JSON answers with the keys and values of clients, counted against the node's memory while they grow. Escapes can
+//! make a value seven times as long, so a long one is escaped piece by piece while the client reads.
+
+use std::{
+    collections::VecDeque,
+    convert::Infallible,
+    io, mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{
+    body::{Body, HttpBody},
+    http::StatusCode,
+    response::Response,
+};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use serde::Serialize;
+use serde_json::ser::Formatter;
+
+use super::{answers::json_body, bodies::held, rows};
+use crate::{
+    env::Env,
+    front::{BodyMemory, COUNTED_BYTES_MIN, Front, Full, Share},
+};
+
+/// Bytes that are escaped at once. It is a multiple of three, so that pieces of base64 need no padding.
+const PIECE_BYTES: usize = 24 << 10;
+
+/// The way in which bytes stand in a JSON string.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Form {
+    /// Bytes that are not UTF-8 become replacement characters.
+    Text,
+    Base64,
+    /// As [`rows::escape`] writes them.
+    Row,
+}
+
+/// An answer that is being built.
+pub(super) struct Escaped<'a> {
+    memory: &'a BodyMemory,
+    /// The bytes that may still be counted. An answer that needs more passes if nothing else is counted.
+    countable: usize,
+    /// The escaped bytes that wait in a connection at most.
+    buffered: usize,
+    shares: Vec<Share>,
+    /// The parts before `tail`, each with the form that it has yet to get.
+    parts: VecDeque<(Option<Form>, Bytes)>,
+    /// The escaped length of the parts.
+    length: usize,
+    tail: Vec<u8>,
+}
+
+impl Escaped<'_> {
+    pub fn new<E: Env>(front: &Front<E>) -> Escaped<'_> {
+        Escaped {
+            memory: &front.memory,
+            countable: front.limits.bodies_bytes_max(),
+            buffered: front.limits.header_bytes_max + 7 * PIECE_BYTES,
+            shares: Vec::new(),
+            parts: VecDeque::new(),
+            length: 0,
+            tail: Vec::with_capacity(256),
+        }
+    }
+
+    /// Adds JSON as it is.
+    pub fn raw(&mut self, json: &str) {
+        self.tail.extend_from_slice(json.as_bytes());
+    }
+
+    /// Adds `json`, which ends in the name of a field, and the string for that field.
+    pub fn field(&mut self, json: &str, form: Form, bytes: &Bytes) -> Result<(), Full> {
+        self.raw(json);
+        self.raw(":\"");
+        self.add(form, bytes)?;
+        self.raw("\"");
+        Ok(())
+    }
+
+    /// As [`Self::field`] in base64, unless JSON can carry the bytes as text.
+    pub fn exact_field(&mut self, json: &str, bytes: &Bytes) -> Result<(), Full> {
+        if str::from_utf8(bytes).is_ok() { Ok(()) } else { self.field(json, Form::Base64, bytes) }
+    }
+
+    /// Adds to a string that is open.
+    pub fn add(&mut self, form: Form, bytes: &Bytes) -> Result<(), Full> {
+        if bytes.len() <= PIECE_BYTES {
+            form.write(bytes, &mut self.tail);
+            return if self.tail.len() > 2 * PIECE_BYTES { self.count_tail() } else { Ok(()) };
+        }
+        self.count_tail()?;
+        self.count(bytes.len())?;
+        let (mut rest, before) = (bytes.clone(), self.length);
+        while !rest.is_empty() {
+            self.length += form.next_piece(&mut rest).len();
+        }
+        self.parts.push_back((Some(form), bytes.clone()));
+        self.count(self.buffered.min(self.length - before))
+    }
+
+    /// Adds the JSON of `answer` without `start`, which is already there.
+    pub fn rest_of(&mut self, start: &str, answer: &impl Serialize) {
+        let json = serde_json::to_string(answer).expect("our answers are JSON");
+        self.raw(json.strip_prefix(start).expect("the fields keep their order"));
+    }
+
+    /// The answer, with status 200.
+    pub fn finish(mut self) -> Result<Response, Full> {
+        if self.parts.is_empty() && (self.tail.len() as u64) < COUNTED_BYTES_MIN {
+            return Ok(json_body(StatusCode::OK, self.tail.into()));
+        }
+        self.count_tail()?;
+        let body = Streamed { parts: self.parts, left: self.length, shares: Arc::new(self.shares) };
+        Ok(json_body(StatusCode::OK, Body::new(body)))
+    }
+
+    fn count_tail(&mut self) -> Result<(), Full> {
+        self.count(self.tail.len())?;
+        self.length += self.tail.len();
+        self.parts.push_back((None, mem::take(&mut self.tail).into_boxed_slice().into()));
+        Ok(())
+    }
+
+    fn count(&mut self, bytes: usize) -> Result<(), Full> {
+        let bytes = bytes.min(self.countable);
+        self.countable -= bytes;
+        self.shares.push(self.memory.for_answer(bytes as u64)?);
+        Ok(())
+    }
+}
+
+impl Form {
+    /// Takes a piece from the start of `rest`, and escapes it. No character is cut in two.
+    fn next_piece(self, rest: &mut Bytes) -> Vec<u8> {
+        let most = rest.len().min(PIECE_BYTES);
+        let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
+        let end = match self {
+            Form::Base64 => most,
+            Form::Text | Form::Row => (0..=most).rev().take(4).find(is_boundary).unwrap_or(most),
+        };
+        let mut piece = Vec::new();
+        self.write(&rest.split_to(end), &mut piece);
+        piece
+    }
+
+    fn write(self, bytes: &[u8], out: &mut Vec<u8>) {
+        // `from_utf8` is many times faster than `from_utf8_lossy`.
+        let text = match self {
+            Form::Text => str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Into::into),
+            Form::Base64 => BASE64_STANDARD.encode(bytes).into(),
+            Form::Row => rows::escape(bytes).into(),
+        };
+        out.reserve(text.len());
+        text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("a vector takes all bytes");
+    }
+}
+
+/// Writes a string without its quotes.
+struct Unquoted;
+
+impl Formatter for Unquoted {
+    fn begin_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn end_string<W: ?Sized + io::Write>(&mut self, _: &mut W) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The body of a long answer.
+struct Streamed {
+    parts: VecDeque<(Option<Form>, Bytes)>,
+    /// The escaped length of the parts.
+    left: usize,
+    shares: Arc<Vec<Share>>,
+}
+
+impl HttpBody for Streamed {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let Some((form, mut rest)) = self.parts.pop_front() else { return Poll::Ready(None) };
+        let piece = match form {
+            Some(form) => form.next_piece(&mut rest).into(),
+            None => mem::take(&mut rest),
+        };
+        if !rest.is_empty() {
+            self.parts.push_front((form, rest));
+        }
+        self.left -= piece.len();
+        Poll::Ready(Some(Ok(Frame::data(held(piece, self.shares.clone())))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pieces_of_a_value_add_up_to_the_whole() {
+        let ends: [&[u8]; 4] =
+            ["\u{1f600}\u{20ac}\"".as_bytes(), b"\xf0\x9f\x98\0\\", &[0x80; 9], b"\xe2\x82\xe2\x82\xac"];
+        for (end, before) in ends.iter().flat_map(|end| (0..9).map(move |before| (end, before))) {
+            let value = Bytes::from([&vec![b'v'; PIECE_BYTES - before][..], end].concat());
+            for (form, whole) in [
+                (Form::Text, String::from_utf8_lossy(&value).into_owned()),
+                (Form::Base64, BASE64_STANDARD.encode(&value)),
+                (Form::Row, rows::escape(&value)),
+            ] {
+                let (mut rest, mut json) = (value.clone(), b"\"".to_vec());
+                while !rest.is_empty() {
+                    json.extend(form.next_piece(&mut rest));
+                }
+                json.push(b'"');
+                assert!(json == serde_json::to_vec(&whole).unwrap(), "{form:?} with {end:?}, {before} bytes early");
+            }
+        }
+    }
+}

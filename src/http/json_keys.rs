@@ -1,0 +1,90 @@
+//! `/set`, `/get` and `/delete`: keys and values as strings of JSON.
+
+use axum::{
+    body::Body,
+    http::{header, request::Parts},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+
+use super::{
+    answers::{answer_data, tag_of, withheld},
+    authorized::demand_writer,
+    bodies::read_body,
+    escaped::{Escaped, Form},
+    parse::{self, ApiError},
+    request::conditions::Conditions,
+    write::Write,
+};
+use crate::{
+    client::Answer,
+    config::Limits,
+    env::Env,
+    front::{Front, Full},
+    types::ClusterVersion,
+    wire::{Change, Lifetime, Op},
+};
+
+pub(super) async fn set<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+    let lifetime = parse::lifetime(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
+    write(front, head, lifetime, body, parse::set).await
+}
+
+pub(super) async fn delete<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+    let lifetime = parse::lifetime(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
+    write(front, head, lifetime, body, parse::delete).await
+}
+
+async fn write<E: Env>(
+    front: &Front<E>,
+    head: &Parts,
+    lifetime: Lifetime,
+    body: Body,
+    parse: impl Fn(&[u8], &Limits) -> Result<(String, Change), ApiError>,
+) -> Result<Response, ApiError> {
+    demand_writer(&front.caller)?;
+    let write = Write::new(&head.headers, lifetime)?;
+    let mut body = read_body(front, body).await?;
+    // The memory of the body counts for the value from here on.
+    let (name, change) = parse(&std::mem::take(&mut body.bytes), &front.limits)?;
+    let key = Bytes::from(name.clone());
+    if !write.is_plain() {
+        return Box::pin(write.run(front, &name, key, change)).await;
+    }
+    // A cluster of any version knows these two.
+    let op = match change {
+        Change::Put(value) => Op::Set { key, value },
+        Change::Remove => Op::Delete { key },
+    };
+    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(&name, &full))?;
+    Ok(answer_data(&name, front.execute(op).await, false))
+}
+
+pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Response, ApiError> {
+    let conditions = Conditions::of_read(&head.headers)?;
+    let needs_version = !conditions.are_none() || front.router.knows(ClusterVersion::CONDITIONS);
+    let (name, op) = parse::get(&head.uri, needs_version, &front.limits)?;
+    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(&name, &full))?;
+    let (version, value) = match front.execute(op).await {
+        Ok(Answer::Versioned(found)) => found.map(|found| (found.version, found.value)).unzip(),
+        Ok(Answer::Value(value)) => (None, value),
+        other => return Ok(answer_data(&name, other, true)),
+    };
+    let answer = match conditions.instead(version) {
+        Some(status) => withheld(&name, status, version),
+        None => found(front, &name, value).map_err(|full| ApiError::overloaded(&name, &full))?,
+    };
+    Ok((version.map(|version| [(header::ETAG, tag_of(version))]), answer).into_response())
+}
+
+fn found<E: Env>(front: &Front<E>, name: &str, value: Option<Bytes>) -> Result<Response, Full> {
+    let mut json = Escaped::new(front);
+    let outcome = if value.is_some() { r#","error":"","found":true"# } else { r#","error":"","found":false"# };
+    let value = value.unwrap_or_default();
+    json.field(r#"{"key""#, Form::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
+    json.field(r#","value""#, Form::Text, &value)?;
+    json.raw(outcome);
+    json.exact_field(r#","value-base64""#, &value)?;
+    json.raw("}");
+    json.finish()
+}

@@ -1,0 +1,6 @@
+//! The parts of a request beside its path and parameters. Each is obeyed or refused, as RFC 9110 describes it.
+
+pub(super) mod conditions;
+pub(super) mod head;
+pub(super) mod json;
+pub(super) mod ranges;

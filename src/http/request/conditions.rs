@@ -1,0 +1,197 @@
+//! `If-Match` and `If-None-Match`. The `ETag` of a value is its version in quotes.
+
+use std::collections::BTreeSet;
+
+use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+
+use crate::{http::parse::ApiError, wire::When};
+
+/// No key has this version, so a write with this condition only learns the version of its key.
+const NEVER: When = When::Version(u64::MAX);
+
+/// The values that a header names.
+#[derive(Debug, PartialEq, Eq)]
+enum Tags {
+    Any,
+    /// Tags that match no value are left out.
+    Versions(BTreeSet<u64>),
+}
+
+/// The conditions of a request.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Conditions {
+    wanted: Option<Tags>,
+    unwanted: Option<Tags>,
+}
+
+impl Conditions {
+    /// A malformed `If-None-Match` names no value: the full answer is right for every reader.
+    pub fn of_read(headers: &HeaderMap) -> Result<Conditions, ApiError> {
+        let wanted = Tags::of(headers, &header::IF_MATCH)?;
+        Ok(Conditions { wanted, unwanted: Tags::of(headers, &header::IF_NONE_MATCH).unwrap_or_default() })
+    }
+
+    pub fn of_write(headers: &HeaderMap) -> Result<Conditions, ApiError> {
+        match (Tags::of(headers, &header::IF_MATCH)?, Tags::of(headers, &header::IF_NONE_MATCH)?) {
+            (Some(_), Some(Tags::Any)) => Err(ApiError::bad("", "if-match and if-none-match exclude each other")),
+            (None, _) if headers.contains_key(header::IF_UNMODIFIED_SINCE) => {
+                Err(ApiError::bad("", "if-unmodified-since: keys have no dates; if-match with an ETag is valid"))
+            }
+            (wanted, unwanted) => Ok(Conditions { wanted, unwanted }),
+        }
+    }
+
+    pub fn are_none(&self) -> bool {
+        self.wanted.is_none() && self.unwanted.is_none()
+    }
+
+    /// The status that replaces the answer to a read of a key with this version; `None` for a missing key.
+    pub fn instead(&self, version: Option<u64>) -> Option<StatusCode> {
+        self.status(|tags| match tags {
+            Tags::Any => version.is_some(),
+            Tags::Versions(versions) => version.is_some_and(|version| versions.contains(&version)),
+        })
+    }
+
+    /// The status that replaces an answer that has no `ETag`.
+    pub fn instead_of_untagged(&self) -> Option<StatusCode> {
+        self.status(|tags| *tags == Tags::Any)
+    }
+
+    fn status(&self, matches: impl Fn(&Tags) -> bool) -> Option<StatusCode> {
+        if !self.wanted.as_ref().is_none_or(&matches) {
+            return Some(StatusCode::PRECONDITION_FAILED);
+        }
+        self.unwanted.as_ref().is_some_and(matches).then_some(StatusCode::NOT_MODIFIED)
+    }
+
+    /// The condition of a write's first try. It implies these conditions, but a shard takes only one version.
+    pub fn first_try(&self) -> When {
+        match (&self.wanted, &self.unwanted) {
+            (None, None) => When::Always,
+            (None, Some(_)) => When::Absent,
+            (Some(Tags::Any), None) => When::Present,
+            (Some(Tags::Any), Some(_)) => NEVER,
+            (Some(Tags::Versions(versions)), _) => {
+                let newest = versions.iter().rfind(|version| self.instead(Some(**version)).is_none());
+                newest.map_or(NEVER, |version| When::Version(*version))
+            }
+        }
+    }
+
+    /// The condition of the next try, after one has failed at a key with `version`; `None` if the write fails.
+    pub fn next_try(&self, version: Option<u64>) -> Option<When> {
+        // Versions only grow, so other writers cannot bring the key back to an unwanted one.
+        let is_past = matches!(&self.unwanted, Some(Tags::Versions(unwanted)) if unwanted.last().copied() < version);
+        self.instead(version).is_none().then(|| match self.wanted {
+            None if is_past => When::Always,
+            Some(Tags::Any) if is_past => When::Present,
+            _ => version.map_or(When::Absent, When::Version),
+        })
+    }
+}
+
+impl Tags {
+    /// Several lines of a header are one list. Proxies that compress make weak tags of ours, which `If-None-Match`
+    /// takes and `If-Match` does not.
+    fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, ApiError> {
+        if !headers.contains_key(name) {
+            return Ok(None);
+        }
+        let lines = headers.get_all(name);
+        if lines.iter().all(|line| line == "*") {
+            return Ok(Some(Tags::Any));
+        }
+        let mut versions = BTreeSet::new();
+        for line in lines {
+            let why = || format!("{name}: {line:?} is not an ETag; ETags of reads with their quotes, or * are valid");
+            let tags = list(line.as_bytes()).ok_or_else(|| ApiError::bad("", why()))?;
+            let comparable = tags.into_iter().filter(|(is_weak, _)| !is_weak || name == header::IF_NONE_MATCH);
+            versions.extend(comparable.filter_map(|(_, tag)| version(tag)));
+        }
+        Ok(Some(Tags::Versions(versions)))
+    }
+}
+
+/// For each tag of a list, whether it is weak, and its text, which may have commas. `None` without a tag.
+fn list(mut rest: &[u8]) -> Option<Vec<(bool, &[u8])>> {
+    let mut tags = Vec::new();
+    while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
+        let weak = rest[start..].strip_prefix(b"W/");
+        let quoted = weak.unwrap_or(&rest[start..]).strip_prefix(b"\"")?;
+        let end = quoted.iter().position(|byte| *byte == b'"')?;
+        tags.push((weak.is_some(), &quoted[..end]));
+        rest =
+            Some(quoted[end + 1..].trim_ascii_start()).filter(|rest| rest.first().is_none_or(|byte| *byte == b','))?;
+    }
+    (!tags.is_empty()).then_some(tags)
+}
+
+/// Tags are compared as text, so `"017"` is not the version 17.
+fn version(tag: &[u8]) -> Option<u64> {
+    str::from_utf8(tag).ok()?.parse().ok().filter(|version: &u64| version.to_string().as_bytes() == tag)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(wanted: &[&str], unwanted: &[&str]) -> HeaderMap {
+        let lines = |name: HeaderName, lines: &[&str]| {
+            lines.iter().map(|line| (name.clone(), line.parse().unwrap())).collect::<Vec<_>>()
+        };
+        [lines(header::IF_MATCH, wanted), lines(header::IF_NONE_MATCH, unwanted)].concat().into_iter().collect()
+    }
+
+    #[test]
+    fn a_read_is_judged_by_if_match_and_then_by_if_none_match() {
+        let status = |wanted: &[&str], unwanted: &[&str]| {
+            let instead = Conditions::of_read(&headers(wanted, unwanted)).unwrap().instead(Some(17));
+            instead.map_or(200, |status| status.as_u16())
+        };
+        for lines in [&["\"17\""][..], &["*"], &["\"3\",\"17\""], &["\"3\"", "\"17\""], &[", \"a,b\" ,, \"17\","]] {
+            assert_eq!([status(lines, &[]), status(&[], lines), status(lines, lines)], [200, 304, 304], "{lines:?}");
+        }
+        for line in ["\"1\"", "\"017\"", "\"+17\"", "\"\"", "\"a\", \"1,17\""] {
+            assert_eq!(
+                [status(&[line], &[]), status(&[], &[line]), status(&[line], &["*"])],
+                [412, 200, 412],
+                "{line}"
+            );
+        }
+        assert_eq!([status(&["W/\"17\""], &[]), status(&[], &["W/\"17\""]), status(&[], &["17"])], [412, 304, 200]);
+    }
+
+    #[test]
+    fn a_write_with_a_malformed_condition_is_refused() {
+        for line in ["17", "", ",", "\"17", "\"1\" \"2\"", "w/\"17\"", "*, \"17\"", "\"17\"x"] {
+            for headers in [headers(&[line], &[]), headers(&[], &[line])] {
+                assert!(Conditions::of_write(&headers).unwrap_err().error.contains("is not an ETag"), "{line}");
+            }
+        }
+        assert!(Conditions::of_write(&headers(&["*"], &["*"])).is_err());
+    }
+
+    /// Other clients write between the tries, so each try may meet a later state of the key.
+    #[test]
+    fn a_write_is_done_only_where_its_conditions_hold_and_fails_only_where_they_do_not() {
+        let forms: [&[&str]; 6] = [&[], &["*"], &["\"2\""], &["\"1\", \"3\""], &["\"2\", \"3\""], &["W/\"1\""]];
+        let states = [None, Some(1), Some(2), None, Some(3), Some(4), None, Some(5)];
+        let all = forms.iter().flat_map(|wanted| forms.map(|unwanted| headers(wanted, unwanted)));
+        for conditions in all.filter_map(|headers| Conditions::of_write(&headers).ok()) {
+            for (first, step) in (0..states.len()).flat_map(|first| (0..4).map(move |step| (first, step))) {
+                let mut when = Some(conditions.first_try());
+                for tries in 0.. {
+                    let version = states[(first + tries * step).min(states.len() - 1)];
+                    let is_done = when.unwrap().holds(version);
+                    when = conditions.next_try(version);
+                    if is_done || when.is_none() {
+                        assert_eq!(is_done, conditions.instead(version).is_none(), "{conditions:?} at {version:?}");
+                        break;
+                    }
+                    assert!(tries < if step == 0 { 1 } else { states.len() }, "{conditions:?} at {version:?}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Refuses a request whose head asks for something that its route cannot do, before its body is read.
+
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header, request::Parts};
+
+use crate::{
+    client::KEY_PATH,
+    config::Limits,
+    http::parse::{ApiError, IDEMPOTENCY_KEY, TTL, body_too_long},
+};
+
+/// Values of `Content-Encoding` that leave a body as it is. Some clients name its character set there.
+const PLAIN_CODINGS: [&str; 6] = ["", "identity", "utf-8", "utf8", "binary", "none"];
+
+/// Headers that only a write of a key obeys.
+const FOR_KEYS: [HeaderName; 4] =
+    [IDEMPOTENCY_KEY, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
+
+/// Whether a request with this method changes nothing.
+pub fn is_read(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+}
+
+/// The length of the body, if the request announces one.
+pub fn announced_bytes(headers: &HeaderMap) -> Option<usize> {
+    headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+/// Checks all that holds for every route, or for every one that writes no key.
+pub fn check(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
+    let headers = &head.headers;
+    if announced_bytes(headers).is_some_and(|bytes| bytes > limits.body_bytes_max) {
+        return Err(body_too_long(limits));
+    }
+    if !has_only(headers, &header::TRANSFER_ENCODING, &["chunked", "identity"]) {
+        return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "", "transfer-encoding: chunked is valid"));
+    }
+    if !has_only(headers, &header::EXPECT, &["", "100-continue"]) {
+        return Err(ApiError::new(StatusCode::EXPECTATION_FAILED, "", "expect: 100-continue is valid"));
+    }
+    if is_read(&head.method) { Ok(()) } else { check_write(head) }
+}
+
+fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiError> {
+    if method != Method::DELETE && !has_only(headers, &header::CONTENT_ENCODING, &PLAIN_CODINGS) {
+        let why = "content-encoding: a node decodes no body; without this header a value is stored as it is sent";
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "", why));
+    }
+    refuse(headers, &[header::CONTENT_RANGE, header::RANGE], "a write changes the whole value, not a part of it")?;
+    refuse(headers, &[TTL], "a lifetime is a parameter, as in ?ttl=30s")?;
+    let path = uri.path();
+    if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
+        return Ok(());
+    }
+    refuse(headers, &FOR_KEYS, "only PUT and DELETE /kv/KEY, /set, /delete and /import take it")?;
+    if path != "/export" && uri.query().is_some_and(|query| !query.is_empty()) {
+        return Err(ApiError::bad("", format!("{method} {path} takes no parameters, only the fields of its body")));
+    }
+    Ok(())
+}
+
+fn refuse(headers: &HeaderMap, names: &[HeaderName], why: &str) -> Result<(), ApiError> {
+    let found = names.iter().find(|name| headers.contains_key(*name));
+    found.map_or(Ok(()), |name| Err(ApiError::bad("", format!("{name}: {why}"))))
+}
+
+/// Whether each member of the list in this header is one of `valid`.
+fn has_only(headers: &HeaderMap, name: &HeaderName, valid: &[&str]) -> bool {
+    let mut members = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    members.all(|member| valid.iter().any(|valid| member.trim_ascii().eq_ignore_ascii_case(valid.as_bytes())))
+}

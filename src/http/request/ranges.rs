@@ -1,0 +1,62 @@
+//! `Range` and `If-Range`, for reads of a part of a value.
+
+use std::ops::Range;
+
+use axum::http::{HeaderMap, header};
+
+/// The bytes of a value that a reader asks for; an empty range if the value has none of them. `None` stands for the
+/// whole value, which RFC 9110 allows as the answer to several ranges and to a malformed one.
+pub fn asked(headers: &HeaderMap, tag: &str, length: usize) -> Option<Range<usize>> {
+    let mut lines = headers.get_all(header::RANGE).iter();
+    let (unit, range) = lines.next()?.to_str().ok()?.split_once('=')?;
+    let is_current = headers.get_all(header::IF_RANGE).iter().all(|known| known == tag);
+    if !unit.eq_ignore_ascii_case("bytes") || lines.next().is_some() || !is_current || length == 0 {
+        return None;
+    }
+    match range.trim().split_once('-')? {
+        ("", count) => Some(length.saturating_sub(number(count)?)..length),
+        (first, "") => Some(number(first)?..length),
+        (first, last) => {
+            let (first, last) = (number(first)?, number(last)?);
+            (first <= last).then(|| first..last.saturating_add(1).min(length))
+        }
+    }
+}
+
+fn number(digits: &str) -> Option<usize> {
+    let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then(|| digits.parse().unwrap_or(usize::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_ten(range: &str, known: Option<&str>) -> Option<Range<usize>> {
+        let lines = [(header::RANGE, range)].into_iter().chain(known.map(|known| (header::IF_RANGE, known)));
+        asked(&lines.map(|(name, line)| (name, line.parse().unwrap())).collect(), "\"7\"", 10)
+    }
+
+    #[test]
+    fn one_range_of_bytes_is_served() {
+        for (range, bytes) in
+            [("2-3", 2..4), ("2-", 2..10), ("-3", 7..10), ("-30", 0..10), ("9-99999999999999999999999", 9..10)]
+        {
+            assert_eq!(of_ten(&format!("bytes={range}"), None), Some(bytes));
+        }
+        for outside in ["bytes=10-", "bytes=10-20", "bytes=-0", "bytes=99999999999999999999999-"] {
+            assert!(of_ten(outside, None).unwrap().is_empty(), "{outside}");
+        }
+        for whole in ["bytes=3-2", "bytes=0-1,4-5", "bytes=-", "bytes=+1-2", "lines=1-2", "1-2"] {
+            assert_eq!(of_ten(whole, None), None, "{whole}");
+        }
+    }
+
+    #[test]
+    fn a_reader_of_another_version_gets_the_whole_value() {
+        assert_eq!(of_ten("bytes=2-3", Some("\"7\"")), Some(2..4));
+        for other in ["\"6\"", "W/\"7\"", "Sat, 29 Oct 1994 19:43:31 GMT"] {
+            assert_eq!(of_ten("bytes=2-3", Some(other)), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Bounds the read buffers of all connections of a port. hyper's buffer grows with a long head and after a read that
+//! fills it, and stays until the connection ends.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::{
+    config::Limits,
+    http::budget::{Budget, Taken},
+};
+
+/// Bytes of hyper's first buffer, which is also its smallest.
+pub const BUFFER_MIN: usize = 8192;
+/// Bytes of a read that does not make the buffer grow.
+const SHORT_READ_BYTES: usize = BUFFER_MIN / 2;
+
+/// The memory of a port for buffers that have grown. Cheap to clone.
+#[derive(Clone)]
+pub struct Buffers {
+    /// Places of connections that read much at once. The others read long bodies in more steps.
+    long_reads: Budget,
+    /// Bytes of heads beyond [`BUFFER_MIN`].
+    heads: Budget,
+}
+
+impl Buffers {
+    pub fn new(limits: &Limits) -> Buffers {
+        let bytes = limits.bodies_bytes_max() / 2;
+        Buffers { long_reads: Budget::new(bytes / (2 * limits.header_bytes_max)), heads: Budget::new(bytes) }
+    }
+}
+
+/// The state of a connection, as its stream and its handler share it.
+#[derive(Default)]
+pub struct Progress {
+    /// Whether a request has its head, and either no answer or a body that was not read.
+    is_in_request: AtomicBool,
+    head_bytes: AtomicUsize,
+}
+
+impl Progress {
+    pub fn begin_request(&self) {
+        self.is_in_request.store(true, Relaxed);
+    }
+
+    /// The next bytes are a head.
+    pub fn end_request(&self) {
+        self.is_in_request.store(false, Relaxed);
+        self.head_bytes.store(0, Relaxed);
+    }
+
+    pub fn is_in_request(&self) -> bool {
+        self.is_in_request.load(Relaxed)
+    }
+}
+
+/// A stream whose reads fail once there is no memory for the head that they carry.
+pub struct Metered<'a, S> {
+    stream: &'a mut S,
+    buffers: Buffers,
+    progress: &'a Progress,
+    long_reads: Option<Taken>,
+    head: Vec<Taken>,
+    /// The longest head that is paid for.
+    head_bytes_max: usize,
+    /// Whether a head was refused.
+    pub is_full: bool,
+}
+
+impl<'a, S> Metered<'a, S> {
+    pub fn new(stream: &'a mut S, buffers: Buffers, progress: &'a Progress) -> Self {
+        let head = Vec::new();
+        Metered { stream, buffers, progress, long_reads: None, head, head_bytes_max: BUFFER_MIN, is_full: false }
+    }
+
+    /// hyper reads again only if the head is incomplete, so no byte of a body is counted here.
+    fn count_head(&mut self) -> io::Result<()> {
+        let bytes = self.progress.head_bytes.load(Relaxed);
+        if !self.progress.is_in_request() && bytes > self.head_bytes_max {
+            let more = (bytes - self.head_bytes_max).next_multiple_of(SHORT_READ_BYTES);
+            let taken = self.buffers.heads.take(more).inspect_err(|_| self.is_full = true);
+            self.head.push(taken.map_err(io::Error::other)?);
+            self.head_bytes_max += more;
+        }
+        Ok(())
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.count_head()?;
+        let before = out.filled().len();
+        if self.long_reads.is_some() {
+            ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
+        } else {
+            let mut short = ReadBuf::new(out.initialize_unfilled_to(out.remaining().min(SHORT_READ_BYTES)));
+            ready!(Pin::new(&mut self.stream).poll_read(context, &mut short))?;
+            let read = short.filled().len();
+            out.advance(read);
+            if read == SHORT_READ_BYTES {
+                self.long_reads = self.buffers.long_reads.take(1).ok();
+            }
+        }
+        self.progress.head_bytes.fetch_add(out.filled().len() - before, Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<'_, S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
