@@ -4,6 +4,7 @@
 
 mod backups;
 mod bad_input;
+mod bodies;
 mod certificates;
 mod conditions;
 mod configured;
@@ -12,6 +13,7 @@ mod demo;
 mod disasters;
 mod failover;
 mod full_disk;
+mod headers;
 mod limits;
 mod logs;
 mod members;
