@@ -129,6 +129,11 @@ impl Visit {
                 ..manner("does not end its body", vec![put(9), "half".into()], Some(408))
             },
             Manner { hangs_up: true, ..manner("hangs up in its body", vec![put(9), "half".into()], Some(400)) },
+            Manner {
+                hangs_up: true,
+                ..manner("closes its side after its request", vec![get.clone() + "\r\n"], Some(200))
+            },
+            manner("announces an endless body", vec![put(10 << 30)], Some(413)),
             manner("sends its request in pieces", vec![get[..9].into(), get[9..].into(), "\r\n".into()], Some(200)),
             manner("does not speak HTTP", vec!["\u{1}\u{2} hello\r\n\r\n".into()], Some(400)),
             manner("sends too many headers", vec![format!("{get}{}\r\n", "a: b\r\n".repeat(headers_max))], Some(431)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http::Response;
-use matrixkv::{client::http::RequestError, http::kv::path, wire::When};
+use matrixkv::{client::http::RequestError, http::kv::path, types::Rng, wire::When};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
@@ -25,6 +25,87 @@ type Answer = Response<Bytes>;
 
 fn tag(version: u64) -> String {
     format!("\"{version}\"")
+}
+
+/// The headers that say `when`. Some `form`s add tags that match no value: weak ones, those of other servers, and
+/// versions that no key has.
+fn condition(when: When, form: u64) -> Vec<(&'static str, String)> {
+    let (wanted, unwanted) = (|tags: String| ("if-match", tags), |tags: &str| ("if-none-match", tags.to_owned()));
+    match (when, form % 8) {
+        (When::Always, 0) => vec![unwanted("\"0\", \"a,b\"")],
+        (When::Always, _) => Vec::new(),
+        (When::Absent, _) => vec![unwanted("*")],
+        (When::Present, 0 | 1) => vec![wanted("*".into()), unwanted("W/\"0\"")],
+        (When::Present, _) => vec![wanted("*".into())],
+        (When::Version(version), 0) => vec![wanted(format!("{}, {}", tag(1 << 60), tag(version)))],
+        (When::Version(version), 1) => vec![wanted(format!("W/{}", tag(version + 1))), wanted(tag(version))],
+        (When::Version(version), 2) => {
+            vec![wanted(format!("{},{}", tag(version), tag(version + 1))), unwanted(&tag(version + 1))]
+        }
+        (When::Version(version), _) => vec![wanted(tag(version))],
+    }
+}
+
+/// A request for the write, by one of the routes that can carry its key and value.
+fn carry(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>) -> Request {
+    let query = |separator: char| ttl.as_ref().map_or(String::new(), |ttl| format!("{separator}ttl={ttl}"));
+    let mark = pick(rng, &["", "", "\u{feff}"]);
+    let post = |path: String, body: Value| Request::new("POST", path, format!("{mark}{body}"));
+    match (rng.below(5), str::from_utf8(key), value.map(|value| (value, str::from_utf8(value)))) {
+        (0 | 1, Ok(key), None) => post("/delete".into(), json!({ "key": key })),
+        (0 | 1, Ok(key), Some((_, Ok(value)))) => {
+            post(format!("/set{}", query('?')), json!({ "key": key, "value": value }))
+        }
+        (2, _, Some((value, _))) => {
+            Request::new("POST", format!("/import?key-bytes={}{}", key.len(), query('&')), [&key[..], value].concat())
+        }
+        (_, _, Some((value, _))) => Request::new("PUT", path(key) + &query('?'), value.clone()),
+        (_, _, None) => Request::new("DELETE", path(key), pick(rng, &["", "", "{}"])),
+    }
+}
+
+/// The conditions of a read: a version that the client wants, and one that it has.
+#[derive(Clone, Copy)]
+struct Known {
+    wanted: Option<u64>,
+    cached: Option<u64>,
+}
+
+impl Known {
+    fn draw(rng: &mut Rng, key: &Key) -> Known {
+        let wanted = rng.chance(0.15).then(|| key.draw_version(rng));
+        Known { wanted, cached: rng.chance(0.3).then(|| key.draw_version(rng)) }
+    }
+
+    fn headers(self) -> Vec<(&'static str, String)> {
+        let wanted = self.wanted.map(|wanted| ("if-match", format!("W/{}, {}", tag(wanted + 1), tag(wanted))));
+        wanted
+            .into_iter()
+            .chain(self.cached.map(|cached| ("if-none-match", format!("\"0\", W/{}", tag(cached)))))
+            .collect()
+    }
+
+    /// The status that must replace the value of a key with this version.
+    fn instead(self, found: Option<u64>) -> Option<u16> {
+        let is_other = self.wanted.is_some() && self.wanted != found;
+        if is_other { Some(412) } else { (found.is_some() && self.cached == found).then_some(304) }
+    }
+}
+
+/// The claims of the answer to a read of the bytes from `first` to `last`.
+fn range_claims(answer: &Answer, first: usize, last: usize) -> Option<Vec<Claim>> {
+    if answer.status() == 200 {
+        return answer.body().is_empty().then(|| vec![Claim::Found(Some(Bytes::new()))]);
+    }
+    let (places, length) = header(answer, "content-range")?.strip_prefix("bytes ")?.split_once('/')?;
+    let length: usize = length.parse().ok()?;
+    match answer.status().as_u16() {
+        206 if first < length && places == format!("{first}-{}", last.min(length - 1)) => {
+            Some(vec![Claim::Length(length), Claim::Part(first as i64, last as i64, answer.body().clone())])
+        }
+        416 if first >= length && places == "*" => Some(vec![Claim::Length(length)]),
+        _ => None,
+    }
 }
 
 fn header<'a>(answer: &'a Answer, name: &str) -> Option<&'a str> {
@@ -67,7 +148,8 @@ impl<G: Cluster> Lane<G> {
             _ => {
                 let (request, status) =
                     wrong::request(&mut self.rng, str::from_utf8(&keys[0].name).expect("it is text"));
-                let has_reason = |answer: &Answer| body(answer)["error"].as_str().is_some_and(|why| !why.is_empty());
+                let has_reason =
+                    |answer: &Answer| status < 400 || body(answer)["error"].as_str().is_some_and(|why| !why.is_empty());
                 let (ended, end) =
                     self.ask(request, |answer| (answer.status() == status && has_reason(answer)).then_some(())).await;
                 self.conclude(&ended, end);
@@ -92,19 +174,16 @@ impl<G: Cluster> Lane<G> {
     }
 
     async fn write(&mut self, slot: usize, key: &Key, Write { value, when, lifetime, id }: Write) {
-        let query = lifetime.map_or(String::new(), |lifetime| format!("?ttl={}ms", lifetime.as_millis()));
-        let method = if value.is_some() { "PUT" } else { "DELETE" };
-        let mut request = Request::new(method, path(&key.name) + &query, value.clone().unwrap_or_default());
-        request.headers.extend(match when {
-            When::Always => None,
-            When::Absent => Some(("if-none-match", "*".into())),
-            When::Present => Some(("if-match", "*".into())),
-            When::Version(version) => Some(("if-match", tag(version))),
-        });
+        let ttl = lifetime.map(|lifetime| format!("{}ms", lifetime.as_millis()));
+        let mut request = carry(&mut self.rng, &key.name, value.as_ref(), ttl);
+        // The copies of a write have the same headers.
+        request.headers.extend(condition(when, id.unwrap_or_else(|| self.rng.id())));
         request.headers.extend(id.map(|id| ("idempotency-key", format!("{id:x}"))));
+        let has_version = !(matches!(&*request.path, "/set" | "/delete") && request.headers.is_empty());
         let claims = |answer: &Answer| {
             let is_done = Some(answer.status().as_u16()).filter(|status| matches!(status, 200 | 412))? == 200;
-            Some(vec![Claim::Done(is_done), Claim::Version(version(answer))])
+            let version = has_version.then(|| Claim::Version(version(answer)));
+            Some([Claim::Done(is_done)].into_iter().chain(version).collect())
         };
         let (ended, end) = self.ask(request, claims).await;
         let ttl = lifetime.map_or(Ttl::Forever, Ttl::For);
@@ -112,12 +191,16 @@ impl<G: Cluster> Lane<G> {
         self.finish(slot, &ended, id.map_or(Guard::None, Guard::Once), action, end);
     }
 
-    /// `GET` or `HEAD` of `/kv/KEY`, which may name a version that the client has. The version that it finds.
+    /// `GET` or `HEAD` of `/kv/KEY`, which may have conditions and a range. The version that it finds.
     async fn read(&mut self, slot: usize, key: &Key) -> Option<u64> {
         let method = pick(&mut self.rng, &["GET", "GET", "GET", "HEAD"]);
-        let known = self.rng.chance(0.3).then(|| key.draw_version(&mut self.rng));
-        let mut request = Request::new(method, path(&key.name), "");
-        request.headers.extend(known.map(|known| ("if-none-match", format!("\"0\", W/{}", tag(known)))));
+        let known = Known::draw(&mut self.rng, key);
+        let mut request = Request { headers: known.headers(), ..Request::new(method, path(&key.name), "") };
+        let first = self.rng.below(12) as usize;
+        let range = self.rng.chance(0.25).then(|| (first, first + self.rng.below(12) as usize));
+        let ranged = range.filter(|_| self.rng.chance(0.3)).map(|_| key.draw_version(&mut self.rng));
+        request.headers.extend(range.map(|(first, last)| ("range", format!("bytes={first}-{last}"))));
+        request.headers.extend(ranged.map(|version| ("if-range", tag(version))));
         let mut found = None;
         let claims = |answer: &Answer| {
             found = version(answer);
@@ -125,14 +208,17 @@ impl<G: Cluster> Lane<G> {
                 Some(ttl) => Some(ttl.strip_suffix("ms")?.parse::<u64>().ok()?),
                 None => None,
             };
-            let content = match (answer.status().as_u16(), method) {
-                (404, _) => return Some(vec![Claim::Exists(false), Claim::Version(found)]),
-                (304, _) if found == known => Claim::Exists(true),
-                (200, "GET") if found != known => Claim::Found(Some(answer.body().clone())),
-                (200, _) if found != known => Claim::Length(header(answer, "content-length")?.parse().ok()?),
+            let range = range.filter(|_| ranged.is_none() || ranged == found);
+            let mut claims = match (answer.status().as_u16(), known.instead(found), method, range) {
+                (404, ..) => return Some(vec![Claim::Exists(false), Claim::Version(found)]),
+                (status, Some(instead), ..) => (status == instead).then(|| vec![Claim::Exists(true)])?,
+                (_, _, "GET", Some((first, last))) => range_claims(answer, first, last)?,
+                (200, _, "GET", _) => vec![Claim::Found(Some(answer.body().clone()))],
+                (200, ..) => vec![Claim::Length(header(answer, "content-length")?.parse().ok()?)],
                 _ => return None,
             };
-            Some(vec![content, Claim::Version(Some(found?)), Claim::Left(left.map(|left| left..=left))])
+            claims.extend([Claim::Version(Some(found?)), Claim::Left(left.map(|left| left..=left))]);
+            Some(claims)
         };
         let (ended, end) = self.ask(request, claims).await;
         self.finish(slot, &ended, Guard::None, Action::Read, end);
@@ -142,6 +228,7 @@ impl<G: Cluster> Lane<G> {
     /// `/get`, `/set` or `/delete` of the key in the first slot, which is text.
     async fn speak_json(&mut self, key: &Key) {
         let (name, value) = (String::from_utf8_lossy(&key.name), self.client.new_value(0) + "\"\n\u{e9}");
+        let known = Known::draw(&mut self.rng, key);
         let (request, action) = match self.rng.below(5) {
             0 => (
                 Request::new("POST", "/delete".into(), json!({ "key": name }).to_string()),
@@ -151,12 +238,15 @@ impl<G: Cluster> Lane<G> {
                 let request = Request::new("POST", "/set".into(), json!({ "key": name, "value": value }).to_string());
                 (request, Action::Put(value.into(), When::Always, Ttl::Forever))
             }
-            _ => (
-                Request::new("GET", format!("/get?key={}", percent_encode(&key.name, NON_ALPHANUMERIC)), ""),
-                Action::Read,
-            ),
+            _ => {
+                let path = format!("/get?key={}", percent_encode(&key.name, NON_ALPHANUMERIC));
+                (Request { headers: known.headers(), ..Request::new("GET", path, "") }, Action::Read)
+            }
         };
         let claims = |answer: &Answer| {
+            if let Some(status) = known.instead(version(answer)).filter(|_| action == Action::Read) {
+                return (answer.status() == status).then(|| vec![Claim::Version(version(answer))]);
+            }
             let body = Some(body(answer))
                 .filter(|body| answer.status() == 200 && body["key"] == *name && body["error"] == "")?;
             if action != Action::Read {
@@ -207,6 +297,9 @@ impl<G: Cluster> Lane<G> {
         let (answer, end) = match answer {
             Some(Ok(answer)) => {
                 let end = match answer.status().as_u16() {
+                    _ if matches!(method, "GET" | "HEAD") && header(&answer, "cache-control") != Some("no-store") => {
+                        End::Wrong
+                    }
                     401 | 408 | 503 => End::Refused,
                     504 if !matches!(method, "GET" | "HEAD") => End::Unknown,
                     _ => read(&answer).map_or(End::Wrong, End::Done),

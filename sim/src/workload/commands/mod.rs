@@ -36,8 +36,8 @@ pub const PAUSE_MAX: Duration = Duration::from_millis(1000);
 /// Connections that ask at once.
 const LANES: usize = 3;
 
-/// A key is given up before it has taken as many writes with an id as it may.
-const IDS_MAX: usize = 200;
+/// A key is given up before it has taken as many writes with an id as it may. One with a list of tags counts twice.
+const IDS_MAX: usize = 120;
 
 struct Owner<G: Cluster> {
     lanes: Vec<Lane<G>>,

@@ -13,7 +13,7 @@ pub(super) struct Request {
     pub body: Bytes,
 }
 
-/// A `PUT` or `DELETE` of `/kv/KEY`.
+/// A write of a key, by any route.
 #[derive(Clone)]
 pub(super) struct Write {
     /// `None` for a delete.
