@@ -106,6 +106,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
             if read == SHORT_READ_BYTES {
                 self.long_reads = self.buffers.long_reads.take(1).ok();
             }
+            if self.long_reads.is_some() {
+                // A read that fills the buffer lets it grow. The next read meets an error or the end again.
+                let _ = Pin::new(&mut self.stream).poll_read(context, out);
+            }
         }
         self.progress.head_bytes.fetch_add(out.filled().len() - before, Relaxed);
         Poll::Ready(Ok(()))
