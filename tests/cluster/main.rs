@@ -4,6 +4,7 @@
 
 mod backups;
 mod bad_input;
+mod bodies;
 mod certificates;
 mod conditions;
 mod configured;
@@ -13,6 +14,7 @@ mod disasters;
 mod failover;
 mod files;
 mod full_disk;
+mod headers;
 mod limits;
 mod logs;
 mod members;
