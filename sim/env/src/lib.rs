@@ -12,12 +12,6 @@
 //! A package of its own, since the server is compiled once more for this world, which takes longer than the rest of the
 //! simulator.
 
-#[cfg(not(madsim))]
-compile_error!(
-    "the simulator exists only under `--cfg madsim`, which .cargo/config.toml sets; an exported RUSTFLAGS replaces \
-     that line: unset it, or add `--cfg madsim` to it"
-);
-
 mod disk;
 mod net;
 mod network;

@@ -85,18 +85,24 @@ fn reserve(block: Range<u16>) -> Option<Vec<TcpListener>> {
     block.filter(|port| port % PORTS != RESERVED).all(|port| bind(port).is_some()).then_some(reserved)
 }
 
-/// The server's program: the one beside this one. Under `cargo run` it is built first, as this one was.
+/// The server's program: the one beside this one, or else the one on `PATH`. Under `cargo run` it is built first, as
+/// this one was.
 pub fn server() -> Result<PathBuf, String> {
     let own = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     let folder = own.parent().ok_or("this program has no folder")?;
-    let server = folder.join("matrixkv");
-    if let Some(cargo) = std::env::var_os("CARGO") {
+    // An installed simulator sees `CARGO` too when the tests of another project run it.
+    if let Some(cargo) = std::env::var_os("CARGO").filter(|_| folder.join("deps").is_dir()) {
         build(Path::new(&cargo), folder)?;
     }
-    match server.is_file() {
-        true => Ok(server),
-        false => Err(format!("{} is missing: build it, or name it with --server", server.display())),
-    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let on_path = std::env::split_paths(&path).filter(|folder| folder.is_absolute());
+    let mut candidates = [folder.to_owned()].into_iter().chain(on_path).map(|folder| folder.join("matrixkv"));
+    candidates.find(|server| server.is_file()).ok_or_else(|| {
+        format!(
+            "matrixkv is missing in {} and on PATH: build or install that package too, or name the program with --server",
+            folder.display()
+        )
+    })
 }
 
 fn build(cargo: &Path, folder: &Path) -> Result<(), String> {

@@ -9,15 +9,15 @@ use crate::fault::Fault;
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
 
-/// The profiles that come with the simulator.
+/// The profiles that come with the simulator. `sim/profiles` is a link, since a package holds only its own folder.
 const KNOWN: [(&str, &str); 7] = [
-    ("all", include_str!("../../../cfg/profiles/all.toml")),
-    ("calm", include_str!("../../../cfg/profiles/calm.toml")),
-    ("storm", include_str!("../../../cfg/profiles/storm.toml")),
-    ("disk", include_str!("../../../cfg/profiles/disk.toml")),
-    ("membership", include_str!("../../../cfg/profiles/membership.toml")),
-    ("chaos", include_str!("../../../cfg/profiles/chaos.toml")),
-    ("target", include_str!("../../../cfg/profiles/target.toml")),
+    ("all", include_str!("../../profiles/all.toml")),
+    ("calm", include_str!("../../profiles/calm.toml")),
+    ("storm", include_str!("../../profiles/storm.toml")),
+    ("disk", include_str!("../../profiles/disk.toml")),
+    ("membership", include_str!("../../profiles/membership.toml")),
+    ("chaos", include_str!("../../profiles/chaos.toml")),
+    ("target", include_str!("../../profiles/target.toml")),
 ];
 
 /// A profile.
