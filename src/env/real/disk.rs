@@ -115,7 +115,10 @@ impl Disk for RealDisk {
 
     fn space(&self, folder: &Path) -> io::Result<Space> {
         let found = rustix::fs::statvfs(folder).map_err(|error| named("measure", folder, error.into()))?;
-        Ok(Space { capacity: found.f_blocks * found.f_frsize, available: found.f_bavail * found.f_frsize })
+        // As in `df`, free blocks that are reserved for others do not count. Otherwise a disk that is half empty could
+        // look too full to take a replica.
+        let usable = found.f_blocks.saturating_sub(found.f_bfree.saturating_sub(found.f_bavail));
+        Ok(Space { capacity: usable * found.f_frsize, available: found.f_bavail * found.f_frsize })
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
