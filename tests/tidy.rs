@@ -299,6 +299,22 @@ fn each_dependency_is_used() {
     }
 }
 
+/// `cargo install` of a package has the package's folder alone.
+#[test]
+fn packages_include_only_their_own_files() {
+    for source in ["src", "sim/src", "sim/env/src"] {
+        for path in files(source, "rs") {
+            let depth = path.strip_prefix(Path::new(ROOT).join(source)).unwrap().components().count();
+            // The server's package leaves out the folders beside `src`.
+            let outside = "../".repeat(if source == "src" { depth } else { depth + 1 });
+            let code = code(&path);
+            let leaves = |start: &&str| code.contains(&format!("{start}\"{outside}"));
+            let found = ["include_str!(", "include_bytes!(", "#[path = "].into_iter().find(leaves);
+            assert_eq!(found, None, "{} includes a file from outside its package", path.display());
+        }
+    }
+}
+
 /// A public item that no other line names is dead, and the compiler does not say so.
 #[test]
 fn each_public_item_is_used() {

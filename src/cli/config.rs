@@ -4,20 +4,30 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
+use super::preflight::preflight;
 use crate::config::{Config, default_toml};
 
-/// `config check FILE`: reports the errors and warnings of a file. Warnings do not fail it.
+/// `config check FILE`: reports what would stop a start, and the warnings of a file. Warnings do not fail it.
 pub fn check(path: &Path) -> ExitCode {
-    match Config::load(path) {
-        Ok((_, warnings)) => {
-            warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-            print(&format!("{}: valid, {} warning(s)\n", path.display(), warnings.len()))
-        }
+    let (config, warnings) = match Config::load(path) {
+        Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("error: {error}");
-            ExitCode::FAILURE
+            return ExitCode::FAILURE;
         }
+    };
+    let runtime = super::runtime();
+    let found = runtime.block_on(preflight(&config));
+    // A thread may still wait for a name server.
+    runtime.shutdown_background();
+    let file = path.display();
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    found.warnings.iter().for_each(|warning| eprintln!("warning: {file}: {warning}"));
+    found.errors.iter().for_each(|error| eprintln!("error: {file}: {error}"));
+    if !found.errors.is_empty() {
+        return ExitCode::FAILURE;
     }
+    print(&format!("{file}: valid, {} warning(s)\n", warnings.len() + found.warnings.len()))
 }
 
 /// `config default`: prints a file with every key, its default and its meaning.

@@ -15,7 +15,10 @@ pub mod inspect;
 pub mod log;
 mod memory;
 mod out;
+mod preflight;
+mod run_as;
 pub mod serve;
+mod volatile;
 
 use std::path::PathBuf;
 
@@ -93,7 +96,7 @@ pub enum Command {
 /// Commands for configuration files.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Say whether FILE is valid, and what in it has no effect
+    /// Say whether a node would start with FILE, and what in it has no effect
     Check {
         /// The file.
         file: PathBuf,

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{NodeArgs, hook, log::Log, memory};
+use super::{NodeArgs, hook, log::Log, memory, run_as, volatile};
 use crate::{
     config::{Config, SecurityConfig},
     env::{
@@ -38,21 +38,25 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    if let Err(error) = run_as::switch_user(&config.dir_data) {
+        eprintln!("matrixkv: {error}");
+        return ExitCode::FAILURE;
+    }
     log.name_node(&config.prophet.name);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if let Err(error) = crate::config::host_port(&format!("http://{}", args.addr)) {
         eprintln!("matrixkv: --addr = {:?}: {error}", args.addr);
         return ExitCode::from(2);
     }
-    if let Some(exposure) = config.exposure(&args.addr) {
-        if !config.security.insecure {
-            eprintln!(
-                "matrixkv: {exposure}. Give it certificates (`matrixkv cert` makes them, docs/security.md has the \
-                 steps), or set insecure = true in [security]"
-            );
+    match exposure_warning(&config, &args.addr) {
+        Ok(warning) => warning.iter().for_each(|warning| tracing::warn!("{warning}")),
+        Err(error) => {
+            eprintln!("matrixkv: {error}");
             return ExitCode::FAILURE;
         }
-        tracing::warn!("this node is insecure: {exposure}");
+    }
+    if let Some(warning) = volatile::warning(&config.dir_data) {
+        tracing::warn!("{warning}");
     }
     if !config.security.token_auth {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
@@ -85,6 +89,22 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The warning for ports that other machines reach. An error if the node may not start with them.
+pub(super) fn exposure_warning(config: &Config, http_address: &str) -> Result<Option<String>, String> {
+    let Some(exposure) = config.exposure(http_address) else { return Ok(None) };
+    if config.security.insecure {
+        return Ok(Some(format!("this node is insecure: {exposure}")));
+    }
+    if !config.is_protected(http_address) {
+        return Err(format!("{exposure}. Set client-cert-auth, token-auth or insecure to true in [security]"));
+    }
+    Ok(Some(format!(
+        "this node is in protected mode: it takes connections from loopback and private addresses only. From there, \
+         {exposure}. Give it certificates (`matrixkv cert` makes them, docs/security.md has the steps), or set \
+         insecure = true in [security] to admit all addresses"
+    )))
 }
 
 /// Takes as many file descriptors as the system gives. If those are few, the node accepts fewer connections, so that
@@ -137,7 +157,10 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
     if let Some(tls) = tls.clone() {
         tokio::spawn(tls.keep_fresh());
     }
-    let env = RealEnv::connected(links.clone(), tls);
+    let env = match options.config.is_protected(&options.http_address) {
+        true => RealEnv::protected(links.clone()),
+        false => RealEnv::connected(links.clone(), tls),
+    };
     if let (Some(address), Some(links)) = (fault_hook, links) {
         let opened = hook::open(env.clone(), links, address, &options.config, stopped.clone()).await;
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
@@ -171,7 +194,7 @@ fn survive_hangups() {
 }
 
 /// The certificates of this node, if it has some.
-fn tls(config: &Config) -> Result<Option<Tls>, String> {
+pub(super) fn tls(config: &Config) -> Result<Option<Tls>, String> {
     let SecurityConfig { ca_path: Some(ca), cert_path: Some(cert), key_path: Some(key), client_cert_auth, .. } =
         &config.security
     else {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::http::Connection;
+use super::http::{Connection, reason};
 use crate::{
     config::host_port,
     env::{Env, within},
@@ -53,7 +53,7 @@ pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Res
     };
     let answer = within(env, timeout, asking).await.ok_or("no answer in time")?.map_err(|error| error.to_string())?;
     if answer.status != 200 {
-        return Err(format!("status {}", answer.status));
+        return Err(format!("{:.400}", reason(answer.status, &answer.body).escape_debug().to_string()));
     }
     serde_json::from_slice(&answer.body).map_err(|error| error.to_string())
 }

@@ -81,12 +81,23 @@ impl Config {
         }
         // With certificates the ports between nodes are closed.
         let is_for_clients = |key: &str| ["redis.addr", "prophet.embed-etcd.client-urls"].contains(&key);
-        let bound = self.services().into_iter().map(|service| (service.bind_key, service.bind));
+        let bound = self.bound_addresses().into_iter();
         let bound = bound.filter(|(key, _)| !has_tls || is_for_clients(key)).chain([("--addr", http_address)]);
         let open = bound.filter(|(_, address)| !is_loopback(bare_address(address))).map(|(key, _)| key);
         let ports = open.collect::<Vec<_>>().join(", ");
         let what = "can read and write all data, or overhear the tokens of users";
         (!ports.is_empty()).then(|| format!("anyone who reaches its ports ({ports}) {what}"))
+    }
+
+    /// Whether the node runs in protected mode: other machines reach a port, and the file has neither certificates nor
+    /// `insecure = true`.
+    pub(crate) fn is_protected(&self, http_address: &str) -> bool {
+        self.security.ca_path.is_none() && !self.security.insecure && self.exposure(http_address).is_some()
+    }
+
+    /// `host:port` of each port that the file has this node bind, with its key.
+    pub(crate) fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
+        self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()
     }
 
     fn prophet_services(&self) -> [Service<'_>; 3] {

@@ -112,7 +112,7 @@ pub const KEYS: &[KeyInfo] = &[
     key("security.token-auth", "true", Flag,
         "once the cluster has users, requests need the token of one; false admits every client that reaches this node, for an administrator who has lost all tokens"),
     key("security.insecure", "false", Flag,
-        "lets every client that reaches an open port read and write; without it a node with such a port does not start"),
+        "lets every client that reaches an open port read and write; without it and without certificates a node takes connections from loopback and private addresses only"),
 
     key("raft.tick-interval", r#""100ms""#, Duration(1, MINUTE),
         "raft's clock"),

@@ -76,6 +76,16 @@ pub trait Env: Clone + Send + Sync + 'static {
         self.listen(address)
     }
 
+    /// As [`Self::listen`], for clients of Redis. A caller that the world refuses gets the reason in their protocol.
+    fn listen_to_redis(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
+        self.listen(address)
+    }
+
+    /// Whether all ports refuse callers from public addresses.
+    fn is_protected(&self) -> bool {
+        false
+    }
+
     /// Opens a byte stream to `address` (`host:port`). The name is resolved each time, since containers move.
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 

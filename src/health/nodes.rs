@@ -28,6 +28,7 @@ impl RollCall {
         problems.extend(self.members_apart(&nodes));
         problems.extend(nodes.iter().filter_map(|node| certificate(node)));
         problems.extend(self.single_points());
+        problems.extend(protected(&nodes));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
             let (address, why) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
             Some((*id, format!("{address}: {why}")))
@@ -128,4 +129,14 @@ fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Probl
         left => (Severity::Notice, format!("expires in {} days", left / 86_400)),
     };
     Some(problem(severity, format!("the certificate of {name} {end}"), "renew it, see docs/security.md"))
+}
+
+fn protected(nodes: &[&Checkup]) -> Option<Problem> {
+    let entry = Checkup::protected_mode();
+    let names: BTreeSet<_> =
+        nodes.iter().filter(|node| node.unreachable.contains(&entry)).map(|node| &node.name).collect();
+    let what =
+        format!("protected mode on {}: only loopback and private addresses may connect", list(&Vec::from_iter(&names)));
+    let remedy = "add certificates, or set insecure = true in [security], see docs/security.md";
+    (!names.is_empty()).then(|| problem(Severity::Notice, what, remedy))
 }

@@ -26,12 +26,13 @@ impl<E: Env> Parts<E> {
 
     /// Adds the node's own part to that of its store.
     pub fn answer_checkup(&self, ticket: u64, store: Option<StoreCheckup>) {
+        let failures = self.network.failures().into_iter().map(|link| (link.address, link.why));
         let checkup = Checkup {
             name: self.config.prophet.name.clone(),
             node: self.identity.get().node,
             runs_prophet: self.inboxes.has_prophet(),
             store,
-            unreachable: self.network.failures().into_iter().map(|link| (link.address, link.why)).collect(),
+            unreachable: failures.chain(self.env.is_protected().then(Checkup::protected_mode)).collect(),
             certificate_left: self.env.certificate_end().map(|end| end.saturating_sub(self.env.unix_time())),
         };
         self.store_tickets.answer(&self.network, ticket, Response::Checkup(Box::new(checkup)));

@@ -194,13 +194,28 @@ async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) 
     env.disk().offload(move || engine.commit(batch)).await
 }
 
+/// Whether a file of this name in a data folder is a node's.
+pub(crate) fn is_own_file(name: &str) -> bool {
+    ["LOCK", "ballast", ".gitkeep", "store.", "prophet."].iter().any(|own| name.starts_with(own))
+}
+
+/// Whether a node with `config` would take the folder. `disk` must keep its writes to itself.
+pub(crate) fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<(), NodeError> {
+    let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
+        // A start migrates such a file.
+        Err(EngineError::Format { found: 6, .. }) => Ok(None),
+        opened => opened.map(Some),
+    };
+    let Some(engine) = open(STORE_FILE)? else { return Ok(()) };
+    config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
+    admit(env, config, ClusterVersion::BUILD, read(&engine)?.0).map(drop)
+}
+
 fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
     let start = |what: &str, error: std::io::Error| {
         NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
     };
-    let is_own =
-        |name: &str| ["LOCK", "ballast", ".gitkeep", "store.", "prophet."].iter().any(|own| name.starts_with(own));
-    disk.create_private_dir(folder, is_own).map_err(|error| start("cannot be made", error))?;
+    disk.create_private_dir(folder, is_own_file).map_err(|error| start("cannot be made", error))?;
     disk.lock(&folder.join("LOCK")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
             "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",

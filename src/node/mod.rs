@@ -29,6 +29,7 @@ mod users;
 mod versions;
 mod watchdog;
 
+pub(crate) use folder::{check_folder, is_own_file};
 pub use start::run;
 
 use crate::{config::Config, types::ClusterVersion};

@@ -70,7 +70,7 @@ impl<E: Env> Node<E> {
         tracing::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
         let api_listener = listen(&env, &http_address).await?;
         let redis_listener = match &config.redis_addr {
-            Some(address) => Some(listen(&env, address).await?),
+            Some(address) => Some(env.listen_to_redis(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
             None => None,
         };
         let (network, events) =

@@ -24,6 +24,14 @@ pub struct Checkup {
     pub certificate_left: Option<Duration>,
 }
 
+impl Checkup {
+    /// The entry of `unreachable` of a node in protected mode. It has no field of its own, since older builds must read
+    /// a checkup. They look up only the addresses of nodes.
+    pub(crate) fn protected_mode() -> (String, String) {
+        ("public addresses".into(), "protected mode".into())
+    }
+}
+
 /// The state of a store at this moment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreCheckup {

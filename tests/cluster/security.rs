@@ -239,12 +239,15 @@ fn a_refused_client_has_time_to_read_the_alert() {
 }
 
 #[test]
-fn a_node_with_an_open_port_starts_only_if_it_may_be_insecure() {
+fn a_node_with_an_open_port_is_protected_unless_it_may_be_insecure() {
     let folder = Folder::new();
     // Below the ports that systems give to outgoing connections.
     let port = 11_000 + std::process::id() % 8_000;
     let redis = format!("[redis]\naddr = \"0.0.0.0:{port}\"\n");
-    let printed = Plan::member(&folder.0, &next_host(), "", &redis).start_expecting_failure();
+    let mut node = Plan::member(&folder.0, &next_host(), "", &redis).start();
+    node.wait_for_log("this node is in protected mode");
+    let printed = node.log();
+    drop(node);
     assert!(printed.contains("anyone who reaches its ports (redis.addr) can read and write all data"), "{printed}");
     let insecure = format!("{redis}[security]\ninsecure = true\n");
     let mut node = Plan::member(&folder.0, &next_host(), "", &insecure).start();

@@ -5,6 +5,7 @@
 
 mod disk;
 pub mod links;
+mod protected;
 mod read_only;
 mod resolve;
 mod stream;
@@ -34,7 +35,7 @@ pub use stream::RealStream;
 pub use tcp::RealListener;
 pub use tls::{Authorities, Tls, TlsFiles, names_host};
 
-use tls::Callers;
+use protected::Protocol;
 
 use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
 use crate::types::{Instant, Rng};
@@ -53,6 +54,7 @@ struct Inner {
     names: Names<Vec<SocketAddr>>,
     links: Option<Links>,
     tls: Option<Tls>,
+    is_protected: bool,
     /// The name of the first task that panicked.
     panicked: OnceLock<&'static str>,
     has_panicked: Raise,
@@ -74,6 +76,15 @@ impl RealEnv {
     ///
     /// Outside of a tokio runtime.
     pub fn connected(links: Option<Links>, tls: Option<Tls>) -> Self {
+        Self::build(links, tls, false)
+    }
+
+    /// As [`Self::connected`], without TLS. Its ports refuse callers from public addresses.
+    pub(crate) fn protected(links: Option<Links>) -> Self {
+        Self::build(links, None, true)
+    }
+
+    fn build(links: Option<Links>, tls: Option<Tls>, is_protected: bool) -> Self {
         let runtime = Handle::current();
         let (disk, start) = (RealDisk::new(runtime.clone()), std::time::Instant::now());
         let (panicked, has_panicked) = (OnceLock::new(), Raise::new());
@@ -85,10 +96,15 @@ impl RealEnv {
                 names: Names::default(),
                 links,
                 tls,
+                is_protected,
                 panicked,
                 has_panicked,
             }),
         }
+    }
+
+    async fn bind(&self, address: &str, protocol: Protocol) -> io::Result<RealListener> {
+        RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.is_protected).await
     }
 
     /// `task`, whose panic is noticed.
@@ -169,11 +185,19 @@ impl Env for RealEnv {
     }
 
     async fn listen(&self, address: &str) -> io::Result<RealListener> {
-        RealListener::bind(address, self.inner.tls.clone().map(|tls| (tls, Callers::Clients))).await
+        self.bind(address, Protocol::Http).await
     }
 
     async fn listen_to_nodes(&self, address: &str) -> io::Result<RealListener> {
-        RealListener::bind(address, self.inner.tls.clone().map(|tls| (tls, Callers::Nodes))).await
+        self.bind(address, Protocol::Link).await
+    }
+
+    async fn listen_to_redis(&self, address: &str) -> io::Result<RealListener> {
+        self.bind(address, Protocol::Redis).await
+    }
+
+    fn is_protected(&self) -> bool {
+        self.inner.is_protected
     }
 
     async fn connect(&self, address: &str) -> io::Result<Self::Stream> {

@@ -9,6 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{
     links::{Links, UNACKNOWLEDGED_MAX},
+    protected::{self, Protocol},
     stream::{RealStream, Tcp},
     tls::{Callers, Tls},
 };
@@ -23,17 +24,35 @@ const PROBES: u32 = 3;
 #[derive(Debug)]
 pub struct RealListener {
     socket: TcpListener,
-    tls: Option<(Tls, Callers)>,
+    protocol: Protocol,
+    tls: Option<Tls>,
+    is_protected: bool,
 }
 
 impl RealListener {
-    pub(super) async fn bind(address: &str, tls: Option<(Tls, Callers)>) -> io::Result<Self> {
-        if tls.as_ref().is_some_and(|(tls, _)| !tls.can_serve()) {
+    pub(super) async fn bind(
+        address: &str,
+        protocol: Protocol,
+        tls: Option<Tls>,
+        is_protected: bool,
+    ) -> io::Result<Self> {
+        if tls.as_ref().is_some_and(|tls| !tls.can_serve()) {
             return Err(io::Error::other(format!("cannot listen on {address}: this process has no certificate")));
         }
         let bound = TcpListener::bind(address).await;
         let socket = bound.map_err(|error| named(&format!("cannot listen on {address}"), error))?;
-        Ok(Self { socket, tls })
+        Ok(Self { socket, protocol, tls, is_protected })
+    }
+
+    /// The next connection that protected mode does not refuse.
+    async fn admit(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        loop {
+            let (stream, from) = self.socket.accept().await?;
+            if !self.is_protected || protected::is_private(from.ip()) {
+                return Ok((stream, from));
+            }
+            protected::refuse(stream, from.ip(), self.protocol);
+        }
     }
 
     /// The address that it is bound to.
@@ -46,13 +65,14 @@ impl Listener for RealListener {
     type Stream = RealStream;
 
     async fn accept(&mut self) -> io::Result<(RealStream, String)> {
-        let (stream, from) = self.socket.accept().await?;
+        let (stream, from) = self.admit().await?;
         // A stream that broke already fails here. Its reader will notice.
         let _ = prepare(&stream);
         // The port differs for each connection, and the log folds only equal lines.
         let (tcp, from) = (Tcp::new(stream, None), from.ip().to_canonical().to_string());
+        let callers = if self.protocol == Protocol::Link { Callers::Nodes } else { Callers::Clients };
         Ok(match &self.tls {
-            Some((tls, callers)) => (RealStream::accepted(tls.accept(*callers, tcp)), from),
+            Some(tls) => (RealStream::accepted(tls.accept(callers, tcp)), from),
             None => (RealStream::plain(tcp), from),
         })
     }

@@ -1,0 +1,131 @@
+//! Tries what a start needs beside a valid file: certificates, addresses and the data folder. It changes no data, and
+//! disturbs no node that runs.
+//!
+//! A file is often checked on another machine, by another user, or while its node runs. An obstacle that this would
+//! explain is a warning, and any other one is an error.
+
+use std::{fs, io, net::SocketAddr, path::Path, time::Duration};
+
+use futures_util::future::join_all;
+use tokio::{
+    net::{TcpSocket, lookup_host},
+    time::timeout,
+};
+
+use super::{run_as, serve, volatile};
+use crate::{
+    config::Config,
+    env::{
+        Disk, Env,
+        real::{ReadOnlyDisk, RealEnv},
+    },
+    node,
+};
+
+/// The time for a name server.
+const LOOKUP_MAX: Duration = Duration::from_secs(2);
+
+/// The result of the checks.
+#[derive(Default)]
+pub struct Findings {
+    /// The node would not start.
+    pub errors: Vec<String>,
+    /// The node would start with a risk, or it would not start here and now.
+    pub warnings: Vec<String>,
+}
+
+/// Checks a configuration against this machine.
+pub async fn preflight(config: &Config) -> Findings {
+    let mut findings = Findings::default();
+    findings.errors.extend(run_as::wanted().err());
+    findings.security(config);
+    findings.addresses(config).await;
+    findings.folder(config);
+    findings.warnings.extend(volatile::warning(&config.dir_data));
+    findings
+}
+
+impl Findings {
+    fn not_here(&mut self, why: String) {
+        self.warnings.push(format!("a start here and now would fail: {why}"));
+    }
+
+    /// The file does not have `--addr`, so its default counts.
+    fn security(&mut self, config: &Config) {
+        match serve::exposure_warning(config, "127.0.0.1:8080") {
+            Err(error) => self.errors.push(error),
+            Ok(Some(warning)) => self.warnings.push(warning),
+            Ok(None) => {
+                let error = serve::exposure_warning(config, "0.0.0.0:8080").err();
+                self.warnings.extend(error.map(|error| format!("it starts only with a loopback --addr, or {error}")));
+            }
+        }
+        self.errors.extend(serve::tls(config).err());
+    }
+
+    async fn addresses(&mut self, config: &Config) {
+        let tries =
+            config.bound_addresses().into_iter().map(async |(key, address)| (key, address, bind(address).await));
+        let mut bound: Vec<(&str, SocketAddr)> = Vec::new();
+        for (key, address, outcome) in join_all(tries).await {
+            match outcome {
+                Ok(socket) => {
+                    let earlier = bound.iter().find(|(_, earlier)| collide(*earlier, socket));
+                    let error = earlier.map(|(other, _)| format!("{key} = {address:?}: {other} has this address too"));
+                    self.errors.extend(error);
+                    bound.push((key, socket));
+                }
+                Err(error) => self.not_here(format!("{key}: cannot listen on {address}: {error}")),
+            }
+        }
+    }
+
+    fn folder(&mut self, config: &Config) {
+        let folder = &config.dir_data;
+        let env = RealEnv::new();
+        let disk = ReadOnlyDisk::new(env.disk().clone());
+        let usable = try_writing(folder).and_then(|()| disk.lock(&folder.join("LOCK")));
+        let why = |error: io::Error| format!("dir-data = {folder:?} cannot be used: {error}");
+        match usable {
+            Ok(_lock) if folder.is_dir() => {
+                self.errors.extend(node::check_folder(&env, &disk, config).err().map(|error| error.to_string()));
+            }
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.not_here(format!("dir-data = {folder:?} is in use by a node"));
+            }
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.not_here(why(error)),
+            Err(error) => self.errors.push(why(error)),
+        }
+    }
+}
+
+/// The first socket address of `address` that can be bound. The socket never listens, so a node can start meanwhile.
+async fn bind(address: &str) -> io::Result<SocketAddr> {
+    let mut outcome = Err(io::Error::other("the name has no address"));
+    for candidate in timeout(LOOKUP_MAX, lookup_host(address)).await?? {
+        let socket = if candidate.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+        let bound = socket.and_then(|socket| socket.set_reuseaddr(true).and_then(|()| socket.bind(candidate)));
+        outcome = bound.map(|()| candidate);
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    outcome
+}
+
+/// Two spellings of one address pass the check of the file, as `localhost` and `127.0.0.1` do.
+fn collide(one: SocketAddr, other: SocketAddr) -> bool {
+    one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
+}
+
+/// Makes and removes an empty folder in `folder`, or in the nearest one above it that exists. Modes do not show what
+/// root may do, or whether a file system takes folders.
+fn try_writing(folder: &Path) -> io::Result<()> {
+    let folder = std::path::absolute(folder)?;
+    let is_missing = |path: &&Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    let nearest = folder.ancestors().find(|path| !is_missing(path)).unwrap_or(&folder);
+    let probe = nearest.join(format!(".matrixkv-check-{}", std::process::id()));
+    fs::create_dir(&probe)?;
+    fs::remove_dir(&probe)
+}
