@@ -1,6 +1,6 @@
-# Four nodes: node0 to node2 are Prophet members and stores, node3 is a store only. `just docker` makes the image.
+# Four nodes: node0 to node2 are Prophet members and stores, node3 is a store only. `make docker` makes the image.
 # Each node's HTTP address is its own name; from outside it is at port 8080 to 8083 of this machine.
-# These nodes have `insecure = true`: no TLS and no users, so anyone who reaches a port reads and writes everything. See docs/security.md.
+# These nodes run in protected mode: without TLS and users, every caller from a private address reads and writes everything. See docs/security.md.
 x-node: &node
   image: matrixkv
   # Built here, never looked for elsewhere.

@@ -6,9 +6,12 @@ ARG RUNTIME_IMAGE=debian:bookworm-slim
 
 FROM scratch AS prebuilt
 COPY docker/prebuilt/ /usr/local/bin/
+# With /tmp, the default place of the data.
+COPY --chown=10001:10001 docker/root/ /
 # A named volume takes over owner and mode of the folder that it hides: this is why the user can write there.
 COPY --chown=10001:10001 docker/data/ /data/matrixkv/
-USER 10001:10001
+# Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.
+ENV MATRIXKV_RUN_AS=10001:10001
 VOLUME /data/matrixkv
 EXPOSE 8080 8081 8082 8083 8084 8085
 STOPSIGNAL SIGTERM
@@ -28,7 +31,7 @@ COPY --from=build /source/matrixkv.debug /
 FROM ${RUNTIME_IMAGE} AS runtime
 COPY --from=build /source/target/release/matrixkv /usr/local/bin/matrixkv
 COPY --chown=10001:10001 docker/data/ /data/matrixkv/
-USER 10001:10001
+ENV MATRIXKV_RUN_AS=10001:10001
 VOLUME /data/matrixkv
 EXPOSE 8080 8081 8082 8083 8084 8085
 STOPSIGNAL SIGTERM

@@ -17,7 +17,7 @@ trap cleanup EXIT
 trap 'exit 1' INT TERM
 cleanup
 
-ports=(8080 8081 8082 8083)
+mapfile -t ports < <(seq "${FIRST_PORT:-8080}" $((${FIRST_PORT:-8080} + 3)))
 fail() {
     echo "FAILED: $*"
     for port in "${ports[@]}"; do
@@ -32,16 +32,31 @@ say() { echo "ok: $*"; }
 
 ask() { curl -s -m 8 "http://127.0.0.1:$1$2" "${@:3}"; }
 is_ready() { ask "$1" /ready -f; }
-has_three_voters() { [ "$(ask 8080 /shards | grep -o '"learner":false' | wc -l)" -eq 3 ]; }
+has_three_voters() { [ "$(ask "${ports[0]}" /shards | grep -o '"learner":false' | wc -l)" -eq 3 ]; }
 container() { "${compose[@]}" ps -a -q "$1"; }
 inspect() { docker inspect -f "$2" "$(container "$1")"; }
+user_of() { docker top "$(container "$1")" -o pid,uid,comm | awk '$3 == "matrixkv" { print $2; exit }'; }
+# `ctl status` in that container names it.
+status_has() {
+    local said
+    said=$(docker exec "$(container "$1")" matrixkv ctl status) || true
+    [[ $said = *"$2"* ]]
+}
+writes() { [ "$(ask "$1" /set -d "{\"key\":\"$2\",\"value\":\"$3\"}")" = "{\"key\":\"$2\",\"error\":\"\"}" ]; }
+reads() { [ "$(ask "$1" "/get?key=$2")" = "{\"key\":\"$2\",\"value\":\"$3\",\"error\":\"\",\"found\":true}" ]; }
+# curl exits with 7 if the port is closed.
+refuses() {
+    local status=0
+    ask "$1" /health || status=$?
+    [ $status -eq 7 ]
+}
 
 # Builds the image, starts four nodes and waits until they serve.
 up() {
     local port
     for port in "${ports[@]}"; do
         if (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then
-            echo "FAILED: port $port is in use (by \`matrixkv demo\`, or a cluster that is up?); 8080 to 8083 are needed"
+            echo "FAILED: port $port is in use (by \`matrixkv demo\`, or a cluster that is up?); ${ports[*]} are needed"
             exit 1
         fi
     done

@@ -9,20 +9,6 @@ export COMPOSE_PROJECT_NAME=matrixkv-story
 # shellcheck source=docker/cluster.sh
 . docker/cluster.sh
 
-# `ctl status` in that container names it.
-status_has() {
-    local said
-    said=$(docker exec "$(container "$1")" matrixkv ctl status) || true
-    [[ $said = *"$2"* ]]
-}
-writes() { [ "$(ask "$1" /set -d "{\"key\":\"$2\",\"value\":\"$3\"}")" = "{\"key\":\"$2\",\"error\":\"\"}" ]; }
-reads() { [ "$(ask "$1" "/get?key=$2")" = "{\"key\":\"$2\",\"value\":\"$3\",\"error\":\"\",\"found\":true}" ]; }
-# curl exits with 7 if the port is closed.
-refuses() {
-    local status=0
-    ask "$1" /health || status=$?
-    [ $status -eq 7 ]
-}
 # After `docker kill` the engine leaves a container alone, so this kills its process from outside, which takes root.
 crash() {
     local pid
@@ -34,7 +20,7 @@ is_healthy() { [ "$(inspect "$1" '{{.State.Health.Status}}')" = healthy ]; }
 
 up
 within 30 "the health check passes" is_healthy node1
-[ "$(inspect node1 '{{.Config.User}}')" = 10001:10001 ] || fail "it runs as another user than 10001"
+[ "$(user_of node1)" = 10001 ] || fail "it runs as another user than 10001"
 binary=$(mktemp)
 docker cp "$(container node1):/usr/local/bin/matrixkv" "$binary"
 sections=$(readelf -SW "$binary")
