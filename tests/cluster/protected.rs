@@ -62,15 +62,17 @@ fn every_port_refuses_public_addresses_with_the_reason() {
 
     let refused = matrixkv(&["ctl", "--node", "203.0.113.7:8080", "status"]);
     assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains(REASON), "{refused:?}");
+
+    // Other nodes need the port 8080 of their own addresses.
+    let node = Plan { host: "10.1.2.3".into(), ..node.kill() }.start();
     Plan::store(&folder.0, "127.0.0.3", &["203.0.113.7"]).start().wait_for_log(REASON);
 
     // This one has loopback ports only, and names the other node alone.
     let mut store = Plan::store(&folder.0, "127.0.0.2", &["10.1.2.3"]).start();
     store.wait_until_ready();
     within("the status has the notice", || ctl(&store, &["status"]).1.contains("protected mode on guarded:"));
-    drop(store);
+    drop((store, node));
 
-    let mut plan = node.kill();
     plan.config += "[security]\ninsecure = true\n";
     let mut node = plan.start();
     node.wait_until_ready();
