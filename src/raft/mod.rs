@@ -55,6 +55,16 @@ pub trait Machine: Sized + Send + 'static {
     /// How the membership is to change, if this command changes it.
     fn membership(command: &Self::Command) -> Option<MemberChange>;
 
+    /// The worst that the command may do with the rows that it finds.
+    fn row_use(_command: &Self::Command) -> RowUse {
+        RowUse::Replaces
+    }
+
+    /// Bytes of the rows that commands have read since the last call.
+    fn take_bytes_read(&mut self) -> u64 {
+        0
+    }
+
     /// Whether a membership command changed the membership. It is void if another change came first.
     fn accepted(reply: &Self::Reply) -> bool;
 
@@ -89,6 +99,18 @@ pub trait Machine: Sized + Send + 'static {
 
     /// A hash of data and descriptor, equal on all replicas at the same index.
     fn data_hash(&self) -> u64;
+}
+
+/// How a command uses the rows that it finds. A short command may find a long row, and an entry is applied as a whole.
+/// So this decides how many commands share an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowUse {
+    /// It replaces or removes the row, so all such commands of an entry read no more than the machine has.
+    Replaces,
+    /// It may leave the row as it is, and the next command reads it again.
+    Reads,
+    /// It may copy the old value into the batch or into its result, where it stays in memory until the turn ends.
+    Copies,
 }
 
 /// A change of a group's membership.

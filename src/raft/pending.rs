@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Outcome, Refused};
+use super::{Outcome, Refused, RowUse};
 use crate::{probe::probe, types::Instant};
 
 /// Names a waiting request. The caller chooses it.
@@ -15,7 +15,7 @@ pub type Token = u64;
 #[derive(Default)]
 pub(super) struct Proposals {
     /// Encoded commands that are not in the log yet.
-    pub queued: Vec<(Token, Vec<u8>)>,
+    pub queued: Vec<(Token, Vec<u8>, RowUse)>,
     /// By index: the term in which the entry was appended here, and its proposals in order.
     in_log: BTreeMap<u64, (u64, Vec<Token>)>,
     waiting: usize,
@@ -52,7 +52,7 @@ impl Proposals {
     /// Leadership is over. The next leader may still commit proposals that are in the log; the others never happen.
     pub fn give_up<R>(&mut self, outcomes: &mut Vec<(Token, Outcome<R>)>) {
         let queued = std::mem::take(&mut self.queued);
-        outcomes.extend(queued.into_iter().map(|(token, _)| (token, Outcome::Refused(Refused::NotLeader))));
+        outcomes.extend(queued.into_iter().map(|(token, ..)| (token, Outcome::Refused(Refused::NotLeader))));
         for (_, (_, tokens)) in std::mem::take(&mut self.in_log) {
             outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Unknown)));
         }

@@ -40,6 +40,9 @@ pub struct KvMachine {
     /// Whether a command had a time since the last call of `take_is_timed`.
     #[serde(skip)]
     pub(super) is_timed: bool,
+    /// Bytes of the rows that were read since the last call of `take_bytes_read`.
+    #[serde(skip)]
+    pub(super) bytes_read: u64,
     /// Events since the last call of `take_events`.
     #[serde(skip)]
     pub(super) events: Vec<Event>,
@@ -100,7 +103,7 @@ impl KvMachine {
         // Writes may be lost, but none of their versions comes again.
         let revision = shard.epoch.losses() << LOSS_BIT;
         let (events, changes) = (Vec::new(), Vec::new());
-        KvMachine { shard, sums, preparation: None, revision, time: 0, is_timed: false, events, changes }
+        KvMachine { shard, sums, preparation: None, revision, time: 0, is_timed: false, bytes_read: 0, events, changes }
     }
 
     /// A shard without keys.
@@ -159,6 +162,14 @@ impl KvMachine {
     pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
         is_current || planted(Bug::DropEpochCheck)
+    }
+
+    /// The bytes of the row of `key`, for a command.
+    #[inline]
+    pub(super) fn read_row(&mut self, key: &[u8], batch: &Batch) -> Result<Option<Bytes>, EngineError> {
+        let row = batch.get(Table::Data, key)?;
+        self.bytes_read += row.as_ref().map_or(0, |row| row.len() as u64);
+        Ok(row)
     }
 
     /// Writes the row of a key, or removes it, and counts the difference.

@@ -5,9 +5,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Command, Event, KvMachine, Reply, write::Write};
 use crate::{
     engine::{Batch, EngineError, View},
-    raft::{Machine, MemberChange},
+    raft::{Machine, MemberChange, RowUse},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
-    wire::{decode, encode},
+    wire::{Change, Edit, Update, When, decode, encode},
 };
 
 impl Machine for KvMachine {
@@ -40,6 +40,27 @@ impl Machine for KvMachine {
             Command::RemovePeer { replica, .. } => Some(MemberChange::Remove(*replica)),
             _ => None,
         }
+    }
+
+    fn row_use(command: &Command) -> RowUse {
+        match command {
+            Command::Set { .. }
+            | Command::Write { when: When::Always, .. }
+            | Command::Write { when: When::Present, change: Change::Remove, .. } => RowUse::Replaces,
+            Command::Update { wants_old: true, .. }
+            | Command::Update { update: Update { edit: Edit::Keep | Edit::Append(_), .. }, .. } => RowUse::Copies,
+            Command::Update { update: Update { when: When::Always, edit: Edit::Put(_), .. }, .. } => RowUse::Replaces,
+            Command::Write { .. } | Command::Update { .. } | Command::WriteOnce { when: When::Always, .. } => {
+                RowUse::Reads
+            }
+            // The row is written again to remember or forget an id, though its value stays.
+            Command::WriteOnce { .. } | Command::Expire { .. } => RowUse::Copies,
+            _ => RowUse::Replaces,
+        }
+    }
+
+    fn take_bytes_read(&mut self) -> u64 {
+        std::mem::take(&mut self.bytes_read)
     }
 
     fn accepted(reply: &Reply) -> bool {

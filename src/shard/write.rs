@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Command, Content, KvMachine, Reply, Row, kv::Stored};
 use crate::{
-    engine::{Batch, EngineError, Table},
+    engine::{Batch, EngineError},
     planted::{Bug, planted},
     probe::probe,
     types::Cause,
@@ -76,7 +76,7 @@ impl Write {
             return Ok(Reply::StaleEpoch(machine.shard.clone()));
         }
         machine.learn_time(time);
-        let bytes = batch.get(Table::Data, &key)?;
+        let bytes = machine.read_row(&key, batch)?;
         let Row { content: old, mut writes } = bytes.as_ref().map(Row::decode).transpose()?.unwrap_or_default();
         writes.forget(machine.time);
         match id.map_or(Ok(None), |id| writes.find(id)) {
@@ -158,7 +158,7 @@ impl KvMachine {
         self.learn_time(time);
         let mut left = Vec::new();
         for key in keys {
-            let Some(bytes) = batch.get(Table::Data, &key)?.filter(|_| self.shard.range.contains(&key)) else {
+            let Some(bytes) = self.read_row(&key, batch)?.filter(|_| self.shard.range.contains(&key)) else {
                 continue;
             };
             let before = Row::decode(&bytes)?;

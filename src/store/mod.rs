@@ -88,6 +88,10 @@ pub struct Store {
     cluster_version: ClusterVersion,
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
+    /// Bytes of old rows that this turn may still read to apply entries.
+    row_bytes_left: u64,
+    /// The shard that used up the last turn's bytes of old rows. The shards after it go first, so that none starves.
+    used_up_by: Option<ShardId>,
     last_token: u64,
     /// Messages and facts since the last turn, in the order in which they arose.
     out: StoreReady,
@@ -133,6 +137,8 @@ impl Store {
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
             answered_bytes: 0,
+            row_bytes_left: 0,
+            used_up_by: None,
             last_token: 1,
             out: StoreReady::default(),
             now: Instant::default(),

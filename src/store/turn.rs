@@ -16,6 +16,10 @@ use crate::{
 
 /// Bytes of old log entries that a turn reads for followers that lag, in all shards together.
 const LOG_BYTES_READ: u64 = 8 << 20;
+/// Bytes of old rows that a turn reads to apply entries, in all shards together. The batch may get a copy of each.
+const ROW_BYTES_READ: u64 = 2 << 20;
+/// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
+const ROW_BYTES_ENTRIES: u64 = 64;
 
 impl Store {
     /// Takes an input. It never blocks and never reads the disk.
@@ -115,6 +119,12 @@ impl Store {
         self.work_on_receiving(batch)?;
         let installed = self.work_on_installing(batch)?;
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
+        self.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
+        if let Some(last) = self.used_up_by.take() {
+            for shard in self.dirty.split_off(&ShardId(last.0 + 1)) {
+                self.turn(shard, read_bytes_max, batch)?;
+            }
+        }
         while let Some(shard) = self.dirty.pop_first() {
             self.turn(shard, read_bytes_max, batch)?;
         }
@@ -131,11 +141,16 @@ impl Store {
     fn turn(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
         group.limit_log_reads(read_bytes_max);
+        group.limit_row_reads(self.row_bytes_left);
         // Each group fills a batch of its own first, so that a failed one can be left out.
         let mut part = Batch::new(batch.view().clone());
         match contained_rows(|| group.has_work().then(|| group.ready(&mut part)).transpose())? {
             Ok(None) => {}
             Ok(Some(ready)) => {
+                if group.row_bytes_left() == 0 && self.row_bytes_left > 0 {
+                    self.used_up_by = Some(shard);
+                }
+                self.row_bytes_left = group.row_bytes_left();
                 batch.absorb(part);
                 self.turned.push(shard);
                 self.collect(shard, ready, batch)?;
@@ -151,9 +166,13 @@ impl Store {
         ready: GroupReady<Reply, Event>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let (snapshots, messages): (Vec<_>, Vec<_>) =
-            ready.send_before_commit.into_iter().partition(|outgoing| outgoing.is_snapshot);
-        self.out.send_before_commit.extend(messages.into_iter().map(send));
+        let mut snapshots = Vec::new();
+        for outgoing in ready.send_before_commit {
+            match outgoing.is_snapshot {
+                true => snapshots.push(outgoing),
+                false => self.out.send_before_commit.push(send(outgoing)),
+            }
+        }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         ready.timed.into_iter().for_each(|entry| self.set_clock(shard, entry));
         let mut damage = None;

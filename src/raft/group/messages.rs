@@ -36,6 +36,10 @@ impl<M: Machine> Group<M> {
         self.measure_round(&inner);
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
+            if self.has_backlog {
+                // Entries stay in memory until they are applied. The leader sends these again.
+                inner.entries.clear();
+            }
         }
         let needs_own_round = kind == MessageType::MsgReadIndex;
         let needs_own_round = needs_own_round && !planted(Bug::ReuseReadContext);

@@ -33,7 +33,7 @@ use raft::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    FIRST_INDEX, GroupConfig, GroupRow, Machine, MemberChange, Outcome, Refused,
+    FIRST_INDEX, GroupConfig, GroupRow, Machine, MemberChange, Outcome, Refused, RowUse,
     log::Log,
     pending::{Proposals, Reads, Token},
 };
@@ -48,6 +48,8 @@ use crate::{
 const BULK_BYTES: usize = 256 << 10;
 /// Bytes of committed entries that one turn applies, about.
 const APPLY_BYTES_MAX: u64 = 8 << 20;
+/// An entry ends with so many commands that may read a row without replacing it.
+const ROW_READS_MAX: u32 = 32;
 /// A leader refuses proposals while this many times `compact_bytes` are uncommitted.
 const UNCOMMITTED: u64 = 4;
 /// Transfers of one replica while its node stops. Nodes that stop together would hand a group back and forth.
@@ -140,8 +142,13 @@ pub struct Group<M: Machine> {
     seen: (u64, StateRole),
     proposals: Proposals,
     reads: Reads,
-    /// Entries that raft-rs reported as committed in the last advance. The next turn applies them.
+    /// Entries that raft-rs reported as committed in the last advance, after those that the last turn has put off. The
+    /// next turn applies them.
     committed: Vec<Entry>,
+    /// Bytes of old rows that the entries of this turn may still read, beyond their own length.
+    row_bytes_left: u64,
+    /// Whether the last turn has put off so many entries that a follower takes no more.
+    has_backlog: bool,
     outstanding: Option<raft::Ready>,
     /// Output that arose between turns.
     next_ready: GroupReady<M::Reply, M::Event>,
@@ -218,6 +225,16 @@ impl<M: Machine> Group<M> {
         self.read_bytes_max = bytes;
     }
 
+    /// Limits the old rows that the next turn reads to apply entries. The last entry may exceed the limit.
+    pub(crate) fn limit_row_reads(&mut self, bytes: u64) {
+        self.row_bytes_left = bytes;
+    }
+
+    /// The part of [`Self::limit_row_reads`] that the turn has not used.
+    pub(crate) fn row_bytes_left(&self) -> u64 {
+        self.row_bytes_left
+    }
+
     /// The `conf_ver` of the membership that first counted on this replica.
     pub fn first_conf_ver(&self) -> u64 {
         self.row.first_conf_ver
@@ -283,6 +300,8 @@ impl<M: Machine> Group<M> {
             proposals: Proposals::default(),
             reads: Reads::default(),
             committed: Vec::new(),
+            row_bytes_left: u64::MAX,
+            has_backlog: false,
             outstanding: None,
             next_ready,
             heard: BTreeMap::new(),

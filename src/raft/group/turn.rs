@@ -30,7 +30,7 @@ impl<M: Machine> Group<M> {
         match M::membership(command) {
             Some(change) => self.propose_membership(token, change, encoded),
             None => {
-                self.proposals.queued.push((token, encoded));
+                self.proposals.queued.push((token, encoded, M::row_use(command)));
                 Ok(())
             }
         }
@@ -185,17 +185,23 @@ impl<M: Machine> Group<M> {
         Some(Fact::Committed { shard: self.shard, replica: self.row.replica, index, term, voters: self.voters() })
     }
 
-    /// Batches queued commands into entries of at most `batch_bytes_max`, or of one command.
+    /// Batches queued commands into entries of at most `batch_bytes_max`, or of one command. A command that may copy
+    /// a row ends its entry, so that a turn can stop after it.
     fn flush_proposals(&mut self) {
         let mut queued = std::mem::take(&mut self.proposals.queued).into_iter().peekable();
         while queued.peek().is_some() {
             let (mut tokens, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while let Some((token, command)) =
-                queued.next_if(|(_, command)| bytes == 0 || bytes + command.len() as u64 <= self.config.batch_bytes_max)
+            let mut reads = 0;
+            while let Some((token, command, row_use)) = queued
+                .next_if(|(_, command, _)| bytes == 0 || bytes + command.len() as u64 <= self.config.batch_bytes_max)
             {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
+                reads += u32::from(row_use == RowUse::Reads);
+                if row_use == RowUse::Copies || reads == ROW_READS_MAX {
+                    break;
+                }
             }
             match self.raft.propose(Vec::new(), encode(&commands)) {
                 Ok(()) => self.appended(tokens),
@@ -228,18 +234,37 @@ impl<M: Machine> Group<M> {
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
+        self.has_backlog = false;
         if entries.is_empty() {
             return Ok(());
         }
-        for entry in entries {
+        let mut entries = entries.into_iter();
+        if self.row_bytes_left == 0 {
+            self.put_off(entries.collect());
+            return Ok(());
+        }
+        while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
             self.apply_entry(&entry, batch, out)?;
+            if self.row_bytes_left == 0 {
+                self.put_off(entries.collect());
+                break;
+            }
         }
         self.row.machine = self.machine.as_ref().expect("only a machine applies").row().into();
         self.row.write(self.shard, batch);
         // On disk the commit index must not be behind the applied index.
         self.raft.store().write_hard(batch);
         Ok(())
+    }
+
+    /// Leaves committed entries to the next turn.
+    #[cold]
+    fn put_off(&mut self, entries: Vec<Entry>) {
+        probe!(!entries.is_empty(), "a turn has read its share of rows, and leaves committed entries to the next one");
+        let bytes: usize = entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum();
+        self.has_backlog = bytes as u64 > self.config.compact_bytes.min(APPLY_BYTES_MAX);
+        self.committed = entries;
     }
 
     fn apply_entry(
@@ -275,6 +300,9 @@ impl<M: Machine> Group<M> {
             }
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
+        // The entry's own bytes are free: a follower must apply plain writes as fast as it takes them.
+        let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
+        self.row_bytes_left = self.row_bytes_left.saturating_sub(beyond);
         if machine.take_is_timed() {
             out.timed = Some((entry.index, entry.term));
         }
@@ -321,7 +349,11 @@ impl<M: Machine> Group<M> {
             self.raft.mut_store().set_commit(commit);
         }
         self.raft.advance_apply_to(self.row.applied);
-        self.committed = light.take_committed_entries();
+        if self.committed.is_empty() {
+            self.committed = light.take_committed_entries();
+        } else {
+            self.committed.extend(light.take_committed_entries());
+        }
         let (mut messages, mut after) = (Vec::new(), Vec::new());
         self.collect_messages(farewell, &mut messages);
         self.collect_messages(

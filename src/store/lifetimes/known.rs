@@ -6,18 +6,26 @@ use bytes::Bytes;
 
 /// Bytes of a key in an entry beside its own, about.
 const KEY_BYTES: usize = 16;
+/// Memory of a known key, about. A longer one counts as several.
+pub(super) const KNOWN_BYTES: usize = 256;
+
+fn weight(key: &[u8]) -> usize {
+    1 + key.len() / KNOWN_BYTES
+}
 
 /// Keys with the time at which they expire.
 pub(super) struct Known {
     by_key: BTreeMap<Bytes, u64>,
     by_time: BTreeSet<(u64, Bytes)>,
+    /// The sum of the keys' weights.
+    weight: usize,
     /// All keys that expire earlier are here.
     complete_until: u64,
 }
 
 impl Default for Known {
     fn default() -> Known {
-        Known { by_key: BTreeMap::new(), by_time: BTreeSet::new(), complete_until: u64::MAX }
+        Known { by_key: BTreeMap::new(), by_time: BTreeSet::new(), weight: 0, complete_until: u64::MAX }
     }
 }
 
@@ -44,7 +52,7 @@ impl Known {
 
     /// Whether it has `keys_max` keys, all expired at `time`, so that none may be left out.
     pub fn is_jammed(&self, time: u64, keys_max: usize) -> bool {
-        self.by_time.len() >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
+        self.weight >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
     }
 
     /// Takes a key back that was not removed. It may have been written again since.
@@ -58,13 +66,20 @@ impl Known {
     pub fn insert(&mut self, key: Bytes, expiry: u64, keys_max: usize) {
         if let Some(before) = self.by_key.insert(key.clone(), expiry) {
             self.by_time.remove(&(before, key.clone()));
+        } else {
+            self.weight += weight(&key);
         }
         self.by_time.insert((expiry, key));
-        while self.by_time.len() > keys_max {
+        while self.by_time.last().is_some_and(|(_, key)| self.weight - weight(key) >= keys_max) {
             let (last, key) = self.by_time.pop_last().expect("there are some");
-            self.by_key.remove(&key);
+            self.forget(&key);
             self.complete_until = self.complete_until.min(last);
         }
+    }
+
+    fn forget(&mut self, key: &Bytes) {
+        self.by_key.remove(key);
+        self.weight -= weight(key);
     }
 
     /// The earliest expiry.
@@ -75,7 +90,7 @@ impl Known {
     /// Takes `key` out if it has expired at `time`, and gives its expiry.
     pub fn take_if_expired(&mut self, key: &Bytes, time: u64) -> Option<u64> {
         let expiry = self.by_key.get(key).copied().filter(|expiry| *expiry < time)?;
-        self.by_key.remove(key);
+        self.forget(key);
         self.by_time.remove(&(expiry, key.clone()));
         Some(expiry)
     }
@@ -85,7 +100,7 @@ impl Known {
         let (mut expired, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max && self.by_time.first().is_some_and(|(expiry, _)| *expiry < time) {
             let (expiry, key) = self.by_time.pop_first().expect("looked at just now");
-            self.by_key.remove(&key);
+            self.forget(&key);
             bytes += key.len() + KEY_BYTES;
             expired.push((key, expiry));
         }
@@ -110,6 +125,14 @@ mod tests {
         assert!(known.has_some());
         known.begin_anew();
         assert!(!known.has_some());
+    }
+
+    #[test]
+    fn fewer_long_keys_are_kept() {
+        let mut known = Known::default();
+        (0..100).for_each(|number| known.insert(vec![number; 9 * KNOWN_BYTES].into(), number.into(), 95));
+        assert!(known.is_jammed(100, 95) && known.lacks_some_at(11));
+        assert_eq!((known.take_expired(100, usize::MAX).len(), known.weight), (10, 0));
     }
 
     #[test]

@@ -13,7 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use self::{clock::Clock, known::Known};
+use self::{
+    clock::Clock,
+    known::{KNOWN_BYTES, Known},
+};
 use super::{Store, budget::Budget};
 use crate::{
     engine::{EngineError, Table, View},
@@ -28,8 +31,6 @@ use crate::{
 const SLICE_BYTES: u64 = 256 << 10;
 /// Bytes of keys that one entry removes, and one key more.
 const ENTRY_BYTES: usize = 16 << 10;
-/// Memory of a known key, about.
-const KNOWN_BYTES: usize = 256;
 /// Keys that are known of each shard at least, however many shards there are.
 const KNOWN_MIN: usize = 1024;
 /// The leader writes the time down after so many milliseconds without another entry that has one. A shard loses that
