@@ -55,7 +55,8 @@ pub const RARE_HEARTBEAT: Duration = Duration::from_secs(3);
 pub const DISK_RESERVE: u64 = 8 << 20;
 
 /// The keys of `[limits]` for [`Knobs::short_queues`].
-const SHORT_QUEUES: &str = "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\n";
+const SHORT_QUEUES: &str =
+    "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\nmemory-max = \"64MB\"\n";
 
 /// A generator for one purpose of `seed`, independent of all others.
 pub fn seeded_rng(seed: u64, purpose: &str) -> Rng {

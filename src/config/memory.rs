@@ -20,6 +20,11 @@ impl Limits {
         usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).max(self.body_bytes_max)
     }
 
+    /// Bytes of Redis pipelines that have arrived while their clients read no replies.
+    pub(crate) fn pipelines_bytes_max(&self) -> usize {
+        usize::try_from(self.memory() / 4).unwrap_or(usize::MAX)
+    }
+
     /// Bytes of requests that wait in a store until they are done.
     pub fn requests_bytes_max(&self) -> usize {
         usize::try_from(self.memory() / 8).unwrap_or(usize::MAX)

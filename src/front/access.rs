@@ -152,9 +152,25 @@ impl Caller {
         match op {
             // They concern the keys of others too.
             Op::Split { .. } | Op::Export { .. } | Op::ExportTimed { .. } | Op::Scan { .. } => self.demand(Role::Admin),
-            op if op.is_read() => self.check(|user| user.may_read(op.key()), || "this key may not be read".into()),
-            op => self.check(|user| user.may_write(op.key()), || "this key may not be written".into()),
+            op => self.demand_key(op.key(), op.is_read()),
         }
+    }
+
+    /// Whether the caller may read `key`, or else write it.
+    pub(crate) fn demand_key(&self, key: &[u8], is_read: bool) -> Result<(), Failure> {
+        match is_read {
+            true => self.check(|user| user.may_read(key), || "this key may not be read".into()),
+            false => self.check(|user| user.may_write(key), || "this key may not be written".into()),
+        }
+    }
+
+    /// This caller without its grants that only read. It is denied if it may write no key.
+    pub(crate) fn writer(&self) -> Result<Caller, Failure> {
+        let may_write = |user: &User| user.role == Role::Admin || user.grants.iter().any(|grant| grant.may_write);
+        self.check(may_write, || "no key may be written".into())?;
+        let Some(mut user) = self.user()?.cloned() else { return Ok(self.clone()) };
+        user.grants.retain(|grant| grant.may_write);
+        Ok(Caller::User(Arc::new(user)))
     }
 
     /// The parts of `range` that the caller may read, ascending.

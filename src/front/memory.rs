@@ -11,15 +11,36 @@ use crate::config::Limits;
 pub struct BodyMemory {
     requests: Arc<Semaphore>,
     answers: Arc<Semaphore>,
+    pipelines: Arc<Semaphore>,
     /// Bytes for requests, and as many for answers.
     share: usize,
+    pipelines_share: usize,
+}
+
+/// A part of [`BodyMemory`]. None takes the memory of another.
+#[derive(Clone, Copy)]
+pub(crate) enum Pool {
+    Requests,
+    Answers,
+    /// For requests that wait until their client has read earlier answers.
+    Pipelines,
+}
+
+/// Bytes of one pool that grow and shrink with a buffer, until it is dropped.
+#[derive(Default)]
+pub(crate) struct Tally(Option<OwnedSemaphorePermit>);
+
+impl Tally {
+    pub fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+    }
 }
 
 /// Bytes. Shorter answers need not be counted: their connection needs more memory.
 pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
 
 /// Bytes of memory, until it is dropped.
-pub struct Share(#[allow(dead_code, reason = "it counts as long as it is there")] OwnedSemaphorePermit);
+pub struct Share(OwnedSemaphorePermit);
 
 /// There is no memory for a body now.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +51,42 @@ impl BodyMemory {
     pub(super) fn new(limits: &Limits) -> BodyMemory {
         let share = limits.bodies_bytes_max().min(u32::MAX as usize);
         let semaphore = || Arc::new(Semaphore::new(share));
-        BodyMemory { requests: semaphore(), answers: semaphore(), share }
+        let pipelines_share = limits.pipelines_bytes_max().min(u32::MAX as usize);
+        let pipelines = Arc::new(Semaphore::new(pipelines_share));
+        BodyMemory { requests: semaphore(), answers: semaphore(), pipelines, share, pipelines_share }
+    }
+
+    fn semaphore(&self, pool: Pool) -> &Arc<Semaphore> {
+        match pool {
+            Pool::Requests => &self.requests,
+            Pool::Answers => &self.answers,
+            Pool::Pipelines => &self.pipelines,
+        }
+    }
+
+    /// All bytes of `pool`.
+    pub(crate) fn capacity(&self, pool: Pool) -> usize {
+        if matches!(pool, Pool::Pipelines) { self.pipelines_share } else { self.share }
+    }
+
+    /// Whether half of `pool` stays free without these bytes, so that they may be taken only to save time.
+    pub(crate) fn can_spare(&self, pool: Pool, bytes: usize) -> bool {
+        self.semaphore(pool).available_permits() >= bytes + self.capacity(pool) / 2
+    }
+
+    /// Lets `tally` count `bytes`, or the whole pool if that has fewer. After an error it counts as many as before.
+    pub(crate) fn resize(&self, pool: Pool, tally: &mut Tally, bytes: usize) -> Result<(), Full> {
+        let (before, after) = (tally.bytes(), bytes.min(self.capacity(pool)));
+        if after > before {
+            let Share(more) = take(self.semaphore(pool), (after - before) as u64)?;
+            match &mut tally.0 {
+                Some(permit) => permit.merge(more),
+                None => tally.0 = Some(more),
+            }
+        } else if after < before {
+            tally.0 = tally.0.take().and_then(|mut permit| permit.split(after));
+        }
+        Ok(())
     }
 
     /// Memory for a part of a request that has arrived.

@@ -12,4 +12,5 @@ mod requests;
 pub use accept::accept;
 pub use access::{Access, Caller, Token, hash_digits};
 pub use memory::{BodyMemory, COUNTED_BYTES_MIN, Full, Share};
+pub(crate) use memory::{Pool, Tally};
 pub use requests::{Front, InFlight, Overloaded};

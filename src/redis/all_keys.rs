@@ -3,18 +3,22 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::{execute::KEYS_AT_ONCE, glob, resp::Reply};
+use super::{
+    batch::{Batch, Halt, Held, KEYS_AT_ONCE},
+    glob::Pattern,
+    resp::Reply,
+};
 use crate::{
     client::{Answer, Failure},
     env::Env,
-    front::Front,
+    front::{Front, Pool, Tally},
     types::KeyRange,
     wire::Op,
 };
 
 /// Rows and bytes of a page.
 const ROWS: usize = 1000;
-const BYTES: usize = 1 << 20;
+pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// Memory of a key beside its bytes, about.
 const KEY_BYTES: usize = 64;
 /// Bytes of the keys that `KEYS` finds at most.
@@ -27,7 +31,7 @@ pub(super) async fn page<E: Env>(
     rows_max: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>), Failure> {
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-    match front.scan(range, rows_max.clamp(1, ROWS), BYTES).await? {
+    match front.scan(range, rows_max.clamp(1, ROWS), PAGE_BYTES).await? {
         Answer::Rows { rows, next } => Ok((rows.into_iter().map(|(key, _)| key).collect(), next)),
         _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
     }
@@ -44,26 +48,30 @@ pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
 }
 
 /// `KEYS`.
-pub(super) async fn keys<E: Env>(front: &Front<E>, pattern: &[u8]) -> Result<Reply, Failure> {
+pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<Held, Halt> {
     let (mut found, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
+    let mut memory = Tally::default();
     while let Some(start) = next {
-        let (keys, more) = page(front, start, ROWS).await?;
-        let matching = keys.into_iter().filter(|key| glob::matches(pattern, key));
+        let (keys, more) = page(&batch.front, start, ROWS).await?;
+        let matching = keys.into_iter().filter(|key| pattern.matches(key));
         found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
-        if bytes > KEYS_BYTES_MAX {
-            return Err(Failure::Invalid("too many keys match; SCAN finds them in parts".into()));
+        if bytes > KEYS_BYTES_MAX.min(batch.front.memory.capacity(Pool::Answers)) {
+            return Err(Failure::Invalid("too many keys match; SCAN finds them in parts".into()).into());
         }
+        batch.count(&mut memory, bytes)?;
         next = more;
     }
-    Ok(Reply::List(found))
+    Ok(Held { reply: Reply::List(found), memory })
 }
 
-/// `FLUSHDB`: removes the keys that it finds.
+/// `FLUSHDB`: removes the keys that it finds, of those that the caller may write.
 pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
+    let mut front = front.clone();
+    front.caller = front.caller.writer()?;
     let (mut next, mut is_begun) = (Some(Bytes::new()), false);
     let partly = |failure: Failure| Failure::Unknown(format!("some keys are removed: {failure}"));
     while let Some(start) = next {
-        let found = page(front, start, ROWS).await;
+        let found = page(&front, start, ROWS).await;
         let (keys, more) = if is_begun { found.map_err(partly)? } else { found? };
         is_begun |= !keys.is_empty();
         for some in keys.chunks(KEYS_AT_ONCE) {

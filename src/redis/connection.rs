@@ -2,29 +2,25 @@
 
 use std::{
     io,
-    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, AtomicUsize},
     },
-    time::Duration,
 };
 
-use bytes::BytesMut;
-use futures_util::future::{Either, select};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
 use super::{
+    batch::{Batch, FREE_BYTES},
     cursors::Cursors,
-    execute::Batch,
     parse::{Command, parse},
-    resp::{Malformed, Reader, Reply, Request},
+    resp::{Allowed, Malformed, Reader, Reply, Request},
     session::{Session, Shared},
+    socket::{SILENCE_MAX, Socket},
     together::Together,
 };
 use crate::{
+    client::Failure,
     env::{Env, within},
-    front::{BodyMemory, Caller, Front, Full, Share, accept},
+    front::{Caller, Front, Full, Pool, Tally, accept},
     planted::{Bug, planted},
     probe::probe,
     types::Role,
@@ -32,12 +28,10 @@ use crate::{
 
 /// Requests that are taken at once.
 const PIPELINE_MAX: usize = 1024;
-/// Bytes that one read takes. Less does not count as memory of requests.
-const READ_BYTES: usize = 16 << 10;
-/// Bytes of requests that are read while an answer is written.
-const READ_AHEAD_BYTES: usize = 1 << 20;
-/// A client that reads no answer for so long is gone.
-const WRITE_MAX: Duration = Duration::from_secs(60);
+/// Memory of requests up to which more of them are read, to be taken at once.
+const PIPELINE_BYTES: usize = 1 << 20;
+/// A client that is not known may not fill the memory.
+const STRANGER: Allowed = Allowed { bytes: 16 << 10, args: 64 };
 
 /// Serves the Redis protocol until the node stops.
 pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener) {
@@ -53,146 +47,129 @@ pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener) {
 enum Ended {
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    #[error(transparent)]
-    Full(#[from] Full),
+    #[error("a long request or transaction was not continued for {SILENCE_MAX:?}")]
+    Silent,
     #[error("{0}")]
     Stream(#[from] io::Error),
 }
 
-async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, mut stream: E::Stream) {
+async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E::Stream) {
     let mut session = Session::new(shared, front.clone());
-    if let Err(why) = serve_requests(&front, &mut session, &mut stream).await {
+    let mut socket = Socket::new(front, stream);
+    if let Err(why) = serve_requests(&mut session, &mut socket).await {
         if !matches!(why, Ended::Stream(_)) {
-            let mut out = BytesMut::new();
-            Reply::Error(format!("ERR {why}")).write(2, &mut out);
-            let _ = within(&front.env, WRITE_MAX, stream.write_all(&out)).await;
+            socket.put(Reply::Error(format!("ERR {why}")).into(), 2);
+            let _ = socket.flush().await;
         }
         tracing::debug!(%why, "a Redis connection ended early");
     }
-    let _ = within(&front.env, WRITE_MAX, stream.shutdown()).await;
+    socket.close().await;
 }
 
-/// The memory of requests that have arrived and are not answered.
+/// The requests that have arrived and are not answered.
 #[derive(Default)]
-struct Held(Option<Share>);
+struct Arrived {
+    reader: Reader,
+    requests: Vec<Request>,
+    /// The memory of `requests`, and of the commands that wait for `EXEC`.
+    bytes: usize,
+    /// That and the reader's, as far as they are counted.
+    memory: Tally,
+}
 
-impl Held {
-    fn resize(&mut self, bytes: usize, memory: &BodyMemory) -> Result<(), Full> {
-        self.0 = None;
-        if bytes > READ_BYTES {
-            self.0 = Some(memory.for_request(bytes)?);
+impl Arrived {
+    /// Whether there is memory for all.
+    fn count<E: Env>(&mut self, front: &Front<E>) -> bool {
+        let bytes = (self.bytes + self.reader.memory()).saturating_sub(FREE_BYTES);
+        front.memory.resize(Pool::Requests, &mut self.memory, bytes.next_multiple_of(FREE_BYTES)).is_ok()
+    }
+
+    /// Takes the requests that are there, as many as run together.
+    fn take<E: Env>(&mut self, front: &Front<E>, socket: &mut Socket<E>) -> Result<(), Malformed> {
+        let is_known = front.caller.demand(Role::Client).is_ok();
+        let allowed =
+            if is_known { Allowed { bytes: front.limits.body_bytes_max, args: usize::MAX } } else { STRANGER };
+        // The request after `AUTH` has the limits of the user.
+        let requests_max = if is_known { PIPELINE_MAX } else { 1 };
+        while self.requests.len() < requests_max {
+            let request = self.reader.next(&mut socket.input, allowed)?;
+            let bytes = request.as_ref().map_or(0, Request::memory);
+            self.bytes += bytes;
+            let fits = self.count(front);
+            match request {
+                Some(_) if !fits && bytes > FREE_BYTES => self.requests.push(Request::NoMemory),
+                Some(request) => self.requests.push(request),
+                None if self.requests.is_empty() => {
+                    if !fits && self.reader.memory() > FREE_BYTES {
+                        self.reader.skip(Request::NoMemory);
+                        self.count(front);
+                    }
+                    break;
+                }
+                None => {
+                    let is_short = self.bytes + self.reader.memory() < PIPELINE_BYTES;
+                    if !(fits && is_short && front.memory.can_spare(Pool::Requests, 0) && socket.read_now()) {
+                        break;
+                    }
+                }
+            }
+            if !fits {
+                break;
+            }
         }
         Ok(())
     }
 }
 
-async fn serve_requests<E: Env>(
-    front: &Front<E>,
-    session: &mut Session<E>,
-    stream: &mut E::Stream,
-) -> Result<(), Ended> {
-    let (mut reader, mut input, mut held) = (Reader::default(), BytesMut::new(), Held::default());
+async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>) -> Result<(), Ended> {
+    let mut arrived = Arrived::default();
     let mut is_pipeline = false;
     while !session.is_over() {
-        let (mut requests, mut malformed) = (Vec::new(), None);
-        let own = session.front();
+        let front = session.front();
         probe!(
-            session.has_token() && matches!(own.caller, Caller::Stranger(_)),
+            session.has_token() && matches!(front.caller, Caller::Stranger(_)),
             "the user of an open Redis connection is removed"
         );
-        // A client that is not known may not fill the memory.
-        let bytes_max = own.caller.demand(Role::Client).map_or(READ_BYTES, |()| front.limits.body_bytes_max);
-        while requests.len() < PIPELINE_MAX && malformed.is_none() {
-            match reader.next(&mut input, bytes_max) {
-                Ok(Some(request)) => requests.push(request),
-                Ok(None) => break,
-                Err(error) => malformed = Some(error),
-            }
-        }
-        if requests.is_empty() && malformed.is_none() {
-            probe!(reader.is_waiting(), "a Redis request arrives in parts");
-            if !read(front, stream, &mut input).await? {
+        arrived.bytes = session.queued_memory();
+        let taken = arrived.take(&front, socket);
+        let requests = std::mem::take(&mut arrived.requests);
+        if requests.is_empty() && taken.is_ok() {
+            probe!(arrived.reader.is_waiting(), "a Redis request arrives in parts");
+            let is_open = match arrived.memory.bytes() {
+                0 => socket.read().await?,
+                _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
+            };
+            if !is_open {
                 return Ok(());
             }
-            held.resize(input.len() + reader.bytes(), &front.memory)?;
             continue;
         }
-        let is_last = input.is_empty() && !reader.is_waiting();
-        let mut batch = Batch::new(own, requests.len() == 1 && is_last && !is_pipeline);
-        let mut output = BytesMut::new();
-        answer(session, requests, &mut batch, &mut output).await;
-        let Some(written) = within(&front.env, WRITE_MAX, write(stream, &output, &mut input)).await else {
-            return Ok(());
-        };
-        written?;
-        if let Some(malformed) = malformed {
-            return Err(malformed.into());
-        }
+        let is_last = !socket.has_input() && !arrived.reader.is_waiting();
+        let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
+        answer(session, requests, &mut batch, socket).await?;
+        socket.flush().await?;
+        taken?;
         // The client did not wait for the answer.
-        is_pipeline = !input.is_empty() || reader.is_waiting();
-        held.resize(input.len() + reader.bytes() + session.queued_bytes(), &front.memory)?;
+        is_pipeline = socket.has_input() || arrived.reader.is_waiting();
     }
     Ok(())
 }
 
-/// Reads more. False if the client has closed the connection, or the node stops.
-async fn read<E: Env>(front: &Front<E>, stream: &mut E::Stream, input: &mut BytesMut) -> io::Result<bool> {
-    if input.is_empty() && input.capacity() > 4 * READ_BYTES {
-        // A long request must not stay in memory.
-        *input = BytesMut::new();
-    }
-    input.reserve(READ_BYTES);
-    match select(pin!(stream.read_buf(input)), pin!(front.stop.raised())).await {
-        Either::Left((read, _)) => Ok(read? > 0),
-        Either::Right(_) => Ok(false),
-    }
-}
-
-/// Writes an answer. Many clients send a whole pipeline before they read, so what arrives meanwhile is read too.
-async fn write(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    output: &[u8],
-    input: &mut BytesMut,
-) -> io::Result<()> {
-    let (mut from, mut to) = tokio::io::split(stream);
-    let ahead = async {
-        while input.len() < READ_AHEAD_BYTES {
-            input.reserve(READ_BYTES);
-            if from.read_buf(input).await? == 0 {
-                break;
-            }
-        }
-        std::future::pending::<io::Result<()>>().await
-    };
-    let all = async {
-        to.write_all(output).await?;
-        // TLS keeps the end of a long answer back otherwise.
-        to.flush().await
-    };
-    match select(pin!(ahead), pin!(all)).await {
-        Either::Left((result, _)) | Either::Right((result, _)) => result,
-    }
-}
-
 /// Answers requests that arrived together. Commands run at once, except for those on the key of an earlier one.
-async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch: &mut Batch<E>, output: &mut BytesMut) {
-    let now = batch.front.env.unix_time().as_millis() as u64;
+async fn answer<E: Env>(
+    session: &mut Session<E>,
+    requests: Vec<Request>,
+    batch: &mut Batch<E>,
+    socket: &mut Socket<E>,
+) -> io::Result<()> {
     let mut together = Together::default();
     for request in requests {
-        let command = match request {
-            Request::Args(args) => parse(&args, now),
-            Request::TooLong => {
-                let max = batch.front.limits.body_bytes_max;
-                Err(format!("ERR the request has more than {max} bytes (limits.body-bytes-max)"))
-            }
-        };
-        match command {
+        match command_of(request, batch) {
             Ok(Command::OnKeys(name, on_keys)) if !session.is_queueing() => {
                 let waits = !together.may_take(&on_keys);
                 if waits {
                     probe!("a pipeline has two commands on one key, and the second waits");
-                    std::mem::take(&mut together).run(batch, session.protocol(), output).await;
-                    batch.go_on();
+                    std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
                 }
                 together.add(name, on_keys);
                 if waits && planted(Bug::OvertakeInPipeline) {
@@ -200,18 +177,31 @@ async fn answer<E: Env>(session: &mut Session<E>, requests: Vec<Request>, batch:
                 }
             }
             other => {
-                std::mem::take(&mut together).run(batch, session.protocol(), output).await;
-                batch.go_on();
-                let reply = match other {
+                std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
+                let held = match other {
                     Ok(command) => session.run(command, batch).await,
-                    Err(why) => session.refuse(why),
+                    Err(error) => session.refuse(error).into(),
                 };
-                reply.write(session.protocol(), output);
+                socket.put(held, session.protocol());
                 if session.is_over() {
-                    return;
+                    return Ok(());
                 }
+                socket.go_on(batch).await?;
             }
         }
     }
-    together.run(batch, session.protocol(), output).await;
+    together.run(batch, session.protocol(), socket).await
+}
+
+/// The command of a request, or the error that answers it.
+fn command_of<E: Env>(request: Request, batch: &Batch<E>) -> Result<Command, Reply> {
+    let max = batch.front.limits.body_bytes_max;
+    let failure = match request {
+        Request::Args(args) => {
+            return parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error);
+        }
+        Request::TooLong => Failure::Invalid(format!("the request has more than {max} bytes (limits.body-bytes-max)")),
+        Request::NoMemory => Failure::NotNow(Full.to_string()),
+    };
+    Err(batch.error(&batch.front.caller.demand(Role::Client).err().unwrap_or(failure)))
 }

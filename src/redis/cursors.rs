@@ -8,9 +8,12 @@ use crate::types::Rng;
 
 /// Scans that can be continued. A new one takes the place of the oldest.
 const CURSORS_MAX: usize = 16_384;
+/// Bytes of their keys.
+const BYTES_MAX: usize = 4 << 20;
 
 pub(super) struct Cursors {
     by_number: BTreeMap<u64, Bytes>,
+    bytes: usize,
     last: u64,
 }
 
@@ -18,13 +21,16 @@ impl Cursors {
     /// Cursors from a random number on, so that no node takes those of another one, or of its own before a restart.
     pub fn new(rng: &mut Rng) -> Cursors {
         // Some clients take a cursor for a floating-point number.
-        Cursors { by_number: BTreeMap::new(), last: rng.below(1 << 52) }
+        Cursors { by_number: BTreeMap::new(), bytes: 0, last: rng.below(1 << 52) }
     }
 
     /// A cursor for the scan that goes on at `key`.
     pub fn add(&mut self, key: Bytes) -> u64 {
-        if self.by_number.len() >= CURSORS_MAX {
-            self.by_number.pop_first();
+        self.bytes += key.len();
+        while (self.by_number.len() >= CURSORS_MAX || self.bytes > BYTES_MAX)
+            && let Some((_, oldest)) = self.by_number.pop_first()
+        {
+            self.bytes -= oldest.len();
         }
         self.last += 1;
         self.by_number.insert(self.last, key);
@@ -50,5 +56,9 @@ mod tests {
             cursors.add("b".into());
         }
         assert_eq!((cursors.get(first), cursors.by_number.len()), (None, CURSORS_MAX));
+        for _ in 0..5 {
+            cursors.add(vec![0; BYTES_MAX / 4].into());
+        }
+        assert_eq!((cursors.bytes, cursors.by_number.len()), (BYTES_MAX, 4));
     }
 }

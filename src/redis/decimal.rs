@@ -3,9 +3,14 @@
 /// Decimals that are kept.
 const DECIMALS: u32 = 17;
 const ONE: i128 = 10_i128.pow(DECIMALS);
+/// Bytes of a number at most, as in Redis.
+const BYTES_MAX: usize = 5 << 10;
 
 /// The sum as text. The error says which text is no number, or that there is no such sum.
 pub(super) fn add(left: &[u8], right: &[u8]) -> Result<String, &'static str> {
+    if left.len().max(right.len()) > BYTES_MAX {
+        return Err("value is not a valid float");
+    }
     if let (Some(left), Some(right)) = (exact(left), exact(right)) {
         return Ok(text(left + right));
     }
@@ -54,7 +59,7 @@ mod tests {
         ] {
             assert_eq!(add(left.as_bytes(), right.as_bytes()).as_deref(), Ok(sum));
         }
-        for wrong in ["", "abc", "1 ", "nan"] {
+        for wrong in ["", "abc", "1 ", "nan", &"0".repeat(6000)] {
             assert!(add(wrong.as_bytes(), b"1").is_err(), "{wrong}");
         }
         assert_eq!(add(b"inf", b"1"), Err("increment would produce NaN or Infinity"));

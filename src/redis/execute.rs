@@ -1,178 +1,163 @@
 //! Runs commands on keys.
 
-use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
-
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{
+    batch::{Batch, FREE_BYTES, Halt, Held, KEYS_AT_ONCE},
     on_key::{OnKey, State},
-    parse::Combine,
+    parse::{Combine, OnKeys},
     resp::Reply,
 };
 use crate::{
     client::{Answer, Failure},
-    env::{Env, within},
-    front::{COUNTED_BYTES_MIN, Front, InFlight, Share},
+    config::Limits,
+    env::Env,
+    front::{Front, Pool, Tally},
     probe::probe,
-    types::Instant,
     wire::{Edit, Fetched, Lifetime, Op, Update, Updated, When},
 };
 
-/// An answer comes within this time. Many clients give up after three seconds, and send the command again.
-const ANSWER_MAX: Duration = Duration::from_millis(2500);
-/// Keys that a connection works on at once.
-pub(super) const KEYS_AT_ONCE: usize = 64;
-/// The pause after which a node with too many requests in flight is asked again.
-const PAUSE: Duration = Duration::from_millis(5);
 /// A command that reads and then writes is tried so often, if others write to the key meanwhile.
 const TRIES: usize = 64;
-
-/// Commands that arrived together. They share the time for their answers, and the memory.
-pub(super) struct Batch<E: Env> {
-    pub front: Front<E>,
-    /// Whether it is one command, and the client waits for its answer before it sends another one.
-    is_alone: bool,
-    until: Instant,
-    /// Whether an answer did not come in time.
-    is_late: AtomicBool,
-    held: Mutex<Held>,
-}
-
-/// The memory of replies.
-#[derive(Default)]
-struct Held {
-    shares: Vec<Share>,
-    /// Bytes of replies for which no memory is taken yet.
-    bytes: usize,
-}
+/// A transaction may fill in the zeros of so many longest values. It could remove and fill its value again and again.
+const GROWTH_VALUES: usize = 4;
 
 impl<E: Env> Batch<E> {
-    pub fn new(front: Front<E>, is_alone: bool) -> Self {
-        let until = front.env.now() + ANSWER_MAX;
-        Batch { front, is_alone, until, is_late: AtomicBool::new(false), held: Mutex::default() }
-    }
-
-    /// The next commands have time of their own. After a command that got no answer in time the others are not begun:
-    /// the client may be gone.
-    pub fn go_on(&mut self) {
-        if !*self.is_late.get_mut() {
-            self.until = self.front.env.now() + ANSWER_MAX;
-        }
-    }
-
-    /// The error of a command that failed.
-    pub fn error(&self, failure: &Failure) -> Reply {
-        Reply::Error(match failure {
-            Failure::Invalid(why) => format!("ERR {why}"),
-            // Clients know these two words.
-            Failure::Unauthenticated(why) => format!("NOAUTH Authentication required: {why}"),
-            Failure::Denied(why) => format!("NOPERM {why}"),
-            // Clients take this for a broken connection, and try again. In a pipeline they would repeat all commands.
-            Failure::NotNow(why) if self.is_alone => {
-                format!("LOADING the command did not happen, and may be tried again: {why}")
-            }
-            Failure::NotNow(why) => format!("NOTDONE the command did not happen, and may be tried again: {why}"),
-            Failure::Unknown(why) => format!("UNKNOWN the command may have happened: {why}"),
-        })
-    }
-
-    /// The result of `work`, if it comes in time.
-    async fn in_time<T>(&self, is_read: bool, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let left = self.until - self.front.env.now();
-        if left.is_zero() {
-            probe!("the rest of a pipeline is not begun after a late command");
-            return Err(Failure::NotNow("the commands before it took too long".into()));
-        }
-        let late = || {
-            self.is_late.store(true, Ordering::Relaxed);
-            let why = "no answer in time".to_owned();
-            if is_read { Failure::NotNow(why) } else { Failure::Unknown(why) }
-        };
-        within(&self.front.env, left, work).await.unwrap_or_else(|| Err(late()))
-    }
-
-    /// Counts a command as in flight. If there are too many it waits.
-    async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Failure> {
-        while self.front.env.now() < self.until {
-            match self.front.try_admit() {
-                Ok(in_flight) => return Ok(in_flight),
-                Err(_) => self.front.env.sleep(PAUSE).await,
-            }
-        }
-        self.front.admit(kind).map_err(|full| Failure::NotNow(full.to_string()))
-    }
-
-    /// Counts the memory of a reply until the batch is answered. A read without memory did not happen.
-    pub fn hold(&self, reply: Reply, is_read: bool) -> Result<Reply, Failure> {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.bytes += reply.bytes();
-        if (held.bytes as u64) < COUNTED_BYTES_MIN {
-            return Ok(reply);
-        }
-        match self.front.memory.for_answer(std::mem::take(&mut held.bytes) as u64) {
-            Ok(share) => held.shares.push(share),
-            Err(full) if is_read => return Err(Failure::NotNow(full.to_string())),
-            Err(_) => {}
-        }
-        Ok(reply)
-    }
-
     /// Runs commands on keys, and combines their replies.
-    pub async fn on_keys(&self, keys: &[(Bytes, OnKey)], combine: Combine) -> Result<Reply, Failure> {
+    pub async fn on_keys(&self, (keys, combine): &OnKeys) -> Result<Held, Halt> {
+        keys.iter().try_for_each(|(key, command)| self.front.caller.demand_key(key, command.is_read()))?;
+        let mut memory = Tally::default();
+        let replies = match &keys[..] {
+            [(key, command)] => {
+                let reply = self.on_key(key, command, &mut memory).await?;
+                // A write has counted its reply before it happened, and frees the rest here.
+                self.count(&mut memory, reply.bytes())
+                    .or_else(|halt| if command.is_read() { Err(halt) } else { Ok(()) })?;
+                vec![reply]
+            }
+            keys if keys.iter().all(|(_, command)| command.is_read()) => self.read_keys(keys, &mut memory).await?,
+            keys => self.write_keys(keys).await?,
+        };
+        Ok(Held { reply: combine.replies(replies), memory })
+    }
+
+    /// Counts each value as it arrives, and ends with the first failure.
+    async fn read_keys(&self, keys: &[(Bytes, OnKey)], memory: &mut Tally) -> Result<Vec<Reply>, Halt> {
+        let (mut replies, mut bytes) = (vec![Reply::Nil; keys.len()], 0);
+        let max = self.front.memory.capacity(Pool::Answers);
+        for (keys, replies) in keys.chunks(KEYS_AT_ONCE).zip(replies.chunks_mut(KEYS_AT_ONCE)) {
+            let mut running = FuturesUnordered::new();
+            for (place, on_key) in keys.iter().enumerate() {
+                running.push(self.one_of_several(on_key).map(move |result| (place, result)));
+            }
+            while let Some((place, result)) = running.next().await {
+                replies[place] = result?;
+                bytes += replies[place].bytes();
+                if bytes > max {
+                    let why = format!("the values have more than {max} bytes (limits.memory-max); ask for fewer keys");
+                    return Err(Failure::Invalid(why).into());
+                }
+                self.count(memory, bytes)?;
+            }
+        }
+        Ok(replies)
+    }
+
+    async fn write_keys(&self, keys: &[(Bytes, OnKey)]) -> Result<Vec<Reply>, Failure> {
         let mut results = Vec::with_capacity(keys.len());
         for some in keys.chunks(KEYS_AT_ONCE) {
-            match some {
-                [(key, command)] => results.push(self.on_key(key, command).await),
-                some => results.extend(join_all(some.iter().map(|(key, command)| self.on_key(key, command))).await),
-            }
+            results.extend(join_all(some.iter().map(|on_key| self.one_of_several(on_key))).await);
         }
         let is_unknown = |failure: &Failure| matches!(failure, Failure::Unknown(_));
         let failures = || results.iter().filter_map(|result| result.as_ref().err());
         let Some(worst) = failures().find(|failure| is_unknown(failure)).or(failures().next()) else {
-            return Ok(combine.replies(results.into_iter().flatten().collect()));
+            return Ok(results.into_iter().flatten().collect());
         };
         let (failed, all) = (failures().count(), keys.len());
-        let is_partly_done = failed < all && !keys.iter().all(|(_, command)| command.is_read());
-        probe!(is_partly_done, "a Redis command on several keys fails for some of them");
-        Err(if is_partly_done && !is_unknown(worst) {
+        probe!(failed < all, "a Redis command on several keys fails for some of them");
+        Err(if failed < all && !is_unknown(worst) {
             Failure::Unknown(format!("it happened for {} of {all} keys: {worst}", all - failed))
         } else {
             worst.clone()
         })
     }
 
-    async fn on_key(&self, key: &Bytes, command: &OnKey) -> Result<Reply, Failure> {
+    async fn one_of_several(&self, (key, command): &(Bytes, OnKey)) -> Result<Reply, Failure> {
+        self.on_key(key, command, &mut Tally::default()).await.map_err(|halt| match halt {
+            Halt::Failed(failure) => failure,
+            Halt::Lacks(_) => unreachable!("commands on several keys reserve no memory for a reply"),
+        })
+    }
+
+    /// `memory` is for the reply.
+    async fn on_key(&self, key: &Bytes, command: &OnKey, memory: &mut Tally) -> Result<Reply, Halt> {
         let is_read = command.is_read();
         let _in_flight = self.admit(if is_read { "get" } else { "set" }).await?;
         let work = async {
-            match command.op(key) {
-                Some(op) => self.front.execute(op).await.map(|answer| command.reply(answer)),
-                None => {
-                    let replies = self.together(key, std::slice::from_ref(command), None).await?;
-                    Ok(replies.and_then(|mut replies| replies.pop()).expect("a command has a reply"))
-                }
+            let Some(op) = command.op(key) else {
+                let replies = self.together(key, std::slice::from_ref(command), None, memory).await?;
+                return Ok(replies.and_then(|mut replies| replies.pop()).expect("a command has a reply"));
+            };
+            if let Op::Update { update, wants_old: true, .. } = &op
+                && let Some(reply) = Box::pin(self.provide_for_old(key, update, memory)).await?
+            {
+                return Ok(reply);
             }
+            Ok(command.reply(self.front.execute(op).await?))
         };
-        self.hold(self.in_time(is_read, work).await?, is_read)
+        self.in_time(is_read, work).await
     }
 
-    /// Runs all `commands` on `key` at one moment. `None`, and nothing is changed, if the key has not the `watched`
-    /// version.
+    /// The old value of a write must find memory, since the write cannot be taken back. So memory for the longest value
+    /// is reserved. Where that is scarce the value is read and counted first, and the write depends on its version.
+    /// Gives the reply if the command is done in that way.
+    async fn provide_for_old(&self, key: &Bytes, update: &Update, memory: &mut Tally) -> Result<Option<Reply>, Halt> {
+        let (pools, longest) = (&self.front.memory, self.front.limits.value_bytes_max);
+        if pools.can_spare(Pool::Answers, longest) && pools.resize(Pool::Answers, memory, longest).is_ok() {
+            return Ok(None);
+        }
+        let (version, old) = fetch(&self.front, key).await?.map(|found| (found.version, found.value)).unzip();
+        let reply = Reply::text_or_nil(old);
+        // Commands before this one may lack memory, and would wait for a reply that cannot leave before theirs.
+        let may_take = self.running == 1;
+        if !may_take && self.is_counted(reply.bytes()) {
+            return Err(Halt::Lacks(reply.bytes()));
+        }
+        self.count(memory, reply.bytes())?;
+        if !update.when.holds(version) || self.update_if(key, version, update.clone()).await? {
+            return Ok(Some(reply));
+        }
+        // Others write to the key, and might win every race.
+        drop(reply);
+        *memory = Tally::default();
+        if !may_take {
+            return Err(Halt::Lacks(longest));
+        }
+        self.reserve(Pool::Answers, memory, longest).await?;
+        Ok(None)
+    }
+
+    /// Whether the key still had this version, so that it is updated.
+    async fn update_if(&self, key: &Bytes, version: Option<u64>, update: Update) -> Result<bool, Failure> {
+        let update = Update { when: version.map_or(When::Absent, When::Version), ..update };
+        let answer = self.front.execute(Op::Update { key: key.clone(), update, wants_old: false }).await?;
+        Ok(matches!(answer, Answer::Updated(Updated { judged, .. }) if judged.is_done))
+    }
+
+    /// Runs all `commands` on `key` at one moment, and gives the list of their replies. That is nil, and nothing is
+    /// changed, if the key has not the `watched` version.
     pub async fn all_on_key(
         &self,
         key: &Bytes,
         commands: &[OnKey],
         watched: Option<Option<u64>>,
-    ) -> Result<Option<Vec<Reply>>, Failure> {
+    ) -> Result<Held, Halt> {
+        self.front.caller.demand_key(key, commands.iter().all(OnKey::is_read))?;
         let _in_flight = self.admit("set").await?;
-        self.in_time(false, self.together(key, commands, watched)).await
+        let mut memory = Tally::default();
+        let replies = self.in_time(false, self.together(key, commands, watched, &mut memory)).await?;
+        Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
     }
 
     async fn together(
@@ -180,8 +165,9 @@ impl<E: Env> Batch<E> {
         key: &Bytes,
         commands: &[OnKey],
         watched: Option<Option<u64>>,
-    ) -> Result<Option<Vec<Reply>>, Failure> {
-        let bytes_max = self.front.limits.value_bytes_max;
+        memory: &mut Tally,
+    ) -> Result<Option<Vec<Reply>>, Halt> {
+        let mut new_value = Tally::default();
         for tries in 0..TRIES {
             probe!(tries > 0, "a Redis command that reads and then writes loses a race and begins again");
             let found = fetch(&self.front, key).await?;
@@ -191,23 +177,43 @@ impl<E: Env> Batch<E> {
                 return Ok(None);
             }
             let before = found.map(|Fetched { value, millis_left, .. }| State { value, millis_left });
-            let mut after = before.clone();
-            let replies: Vec<_> = commands.iter().map(|command| command.apply(&mut after, bytes_max)).collect();
-            if replies.iter().map(Reply::bytes).sum::<usize>() > self.front.limits.body_bytes_max {
-                return Err(Failure::Invalid("the replies would be too long (limits.body-bytes-max)".into()));
-            }
-            if after == before {
+            let (replies, update) = apply(commands, before, &self.front.limits)?;
+            self.count(memory, replies.iter().map(Reply::bytes).sum())?;
+            let Some(update) = update else { return Ok(Some(replies)) };
+            // A short command may make a long value, which counts as if the client had sent it.
+            let sent = FREE_BYTES / self.running + commands.iter().map(OnKey::bytes).sum::<usize>();
+            let made = if let Edit::Put(value) = &update.edit { value.len().saturating_sub(sent) } else { 0 };
+            if self.front.memory.resize(Pool::Requests, &mut new_value, made).is_err() {
+                drop((replies, update, std::mem::take(&mut new_value)));
+                self.reserve(Pool::Requests, &mut new_value, made).await?;
+            } else if self.update_if(key, version, update).await? {
                 return Ok(Some(replies));
             }
-            let update = Update { when: version.map_or(When::Absent, When::Version), ..update(before, after) };
-            match self.front.execute(Op::Update { key: key.clone(), update, wants_old: false }).await? {
-                Answer::Updated(Updated { judged, .. }) if judged.is_done => return Ok(Some(replies)),
-                // Another client was faster.
-                _ => {}
-            }
         }
-        Err(Failure::NotNow("other clients write to this key all the time".into()))
+        Err(Failure::NotNow("other clients write to this key all the time".into()).into())
     }
+}
+
+/// The replies of `commands` on a key, and the write that has their effect, if they have one.
+fn apply(commands: &[OnKey], before: Option<State>, limits: &Limits) -> Result<(Vec<Reply>, Option<Update>), Failure> {
+    let length = |state: &Option<State>| state.as_ref().map_or(0, |state| state.value.len());
+    let (mut after, mut replies) = (before.clone(), Vec::with_capacity(commands.len()));
+    let (mut replied, mut grown) = (0, 0);
+    for command in commands {
+        let old_length = length(&after);
+        let reply = command.apply(&mut after, limits.value_bytes_max);
+        replied += reply.bytes();
+        grown += length(&after).saturating_sub(old_length + command.bytes());
+        if replied > limits.body_bytes_max {
+            return Err(Failure::Invalid("the replies would be too long (limits.body-bytes-max)".into()));
+        }
+        if grown > GROWTH_VALUES * limits.value_bytes_max {
+            let why = format!("the commands would fill in more than {GROWTH_VALUES} times limits.value-bytes-max");
+            return Err(Failure::Invalid(why));
+        }
+        replies.push(reply);
+    }
+    Ok((replies, (after != before).then(|| update(before, after))))
 }
 
 impl Combine {
@@ -234,7 +240,8 @@ fn update(before: Option<State>, after: Option<State>) -> Update {
         Some(millis) => Lifetime::Millis(millis),
         None => Lifetime::Forever,
     };
-    Update { when: When::Always, edit: Edit::Put(after.value), lifetime }
+    let is_kept = before.is_some_and(|before| before.value == after.value);
+    Update { when: When::Always, edit: if is_kept { Edit::Keep } else { Edit::Put(after.value) }, lifetime }
 }
 
 /// The key with its version, if it is there.

@@ -1,72 +1,140 @@
 //! Patterns of `SCAN` and `KEYS`: `*`, `?`, `[a-z]`, `[^a]`, and a backslash before a letter that stands for itself.
+//!
+//! A pattern is an automaton whose states are bits (shift-and). It never goes back in a key, and takes 64 elements of the
+//! pattern in one step.
 
-/// Whether all of `text` matches `pattern`.
-pub(super) fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut from) = (pattern, text);
-    // The last star, and where its text began. Only the last one has to be tried again.
-    let mut star: Option<(&[u8], &[u8])> = None;
-    loop {
-        if let Some((b'*', rest)) = at.split_first() {
-            star = Some((rest, from));
-            at = rest;
-            continue;
+use std::ops::RangeInclusive;
+
+use crate::client::Failure;
+
+/// Bytes of a pattern.
+const BYTES_MAX: usize = 16 << 10;
+const LETTERS: usize = 256;
+
+/// In state `n` the first `n` elements have matched. An element takes one letter, so a star is none.
+pub(super) struct Pattern {
+    elements: usize,
+    /// For each letter, as many words as `stars` has: the states whose next element takes it.
+    takes: Vec<u64>,
+    /// The states with a star, which stay whatever letter comes.
+    stars: Vec<u64>,
+}
+
+impl Pattern {
+    pub fn new(mut pattern: &[u8]) -> Result<Pattern, Failure> {
+        if pattern.len() > BYTES_MAX {
+            return Err(Failure::Invalid(format!("pattern: {} bytes; 0 to {BYTES_MAX} are valid", pattern.len())));
         }
-        let Some((letter, later)) = from.split_first() else { return at.is_empty() };
-        match one(at, *letter) {
-            Some(rest) => (at, from) = (rest, later),
-            None => {
-                let Some((after, began)) = star.filter(|(_, began)| !began.is_empty()) else { return false };
-                star = Some((after, &began[1..]));
-                (at, from) = (after, &began[1..]);
+        let words = pattern.len() / 64 + 1;
+        let (mut elements, mut takes, mut stars) = (0, vec![0; LETTERS * words], vec![0; words]);
+        loop {
+            let (word, bit) = (elements / 64, 1 << (elements % 64));
+            let mut take = |letter: u8| takes[usize::from(letter) * words + word] |= bit;
+            pattern = match pattern {
+                [] => return Ok(Pattern { elements, takes, stars }),
+                [b'*', rest @ ..] => {
+                    stars[word] |= bit;
+                    pattern = rest;
+                    continue;
+                }
+                [b'?', rest @ ..] => {
+                    (0..=u8::MAX).for_each(take);
+                    rest
+                }
+                [b'[', rest @ ..] => {
+                    let (letters, rest) = class(rest);
+                    (0..=u8::MAX).filter(|letter| letters[usize::from(*letter)]).for_each(take);
+                    rest
+                }
+                [b'\\', letter, rest @ ..] | [letter, rest @ ..] => {
+                    take(*letter);
+                    rest
+                }
+            };
+            elements += 1;
+        }
+    }
+
+    /// Whether all of `text` matches.
+    pub fn matches(&self, text: &[u8]) -> bool {
+        if text.len() < self.elements {
+            return false;
+        }
+        let mut states = vec![0_u64; self.elements / 64 + 1];
+        states[0] = 1;
+        for letter in text {
+            let takes = &self.takes[usize::from(*letter) * self.stars.len()..];
+            let (mut carry, mut any) = (0, 0);
+            for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.stars) {
+                let moved = *state & takes;
+                *state = moved << 1 | carry | *state & stars;
+                carry = moved >> 63;
+                any |= *state;
+            }
+            if any == 0 {
+                return false;
             }
         }
+        states[self.elements / 64] >> (self.elements % 64) & 1 == 1
     }
 }
 
-/// The rest of `pattern` after its first element, if that matches `letter`.
-fn one(pattern: &[u8], letter: u8) -> Option<&[u8]> {
-    match pattern {
-        [b'?', rest @ ..] => Some(rest),
-        [b'[', rest @ ..] => {
-            let (matches, rest) = class(rest, letter);
-            matches.then_some(rest)
-        }
-        [b'\\', wanted, rest @ ..] | [wanted, rest @ ..] => (*wanted == letter).then_some(rest),
-        [] => None,
-    }
-}
-
-/// Whether `letter` is in the class that begins `pattern`, and the rest after it. A class without an end goes on to the
-/// end of the pattern.
-fn class(pattern: &[u8], letter: u8) -> (bool, &[u8]) {
+/// The letters of the class that begins `pattern`, and the rest after it. A class without an end goes on to the end of
+/// the pattern.
+fn class(pattern: &[u8]) -> ([bool; LETTERS], &[u8]) {
     let (is_negated, mut rest) = match pattern {
         [b'^', rest @ ..] => (true, rest),
         rest => (false, rest),
     };
-    let mut is_in = false;
+    let mut letters = [is_negated; LETTERS];
     loop {
-        rest = match rest {
-            [] => return (is_in != is_negated, rest),
-            [b']', rest @ ..] => return (is_in != is_negated, rest),
-            [b'\\', one, rest @ ..] => {
-                is_in |= *one == letter;
-                rest
-            }
-            [from, b'-', to, rest @ ..] => {
-                is_in |= (*from.min(to)..=*from.max(to)).contains(&letter);
-                rest
-            }
-            [one, rest @ ..] => {
-                is_in |= *one == letter;
-                rest
-            }
+        let range: RangeInclusive<u8>;
+        (range, rest) = match rest {
+            [] => return (letters, rest),
+            [b']', rest @ ..] => return (letters, rest),
+            [b'\\', one, rest @ ..] => (*one..=*one, rest),
+            [from, b'-', to, rest @ ..] => (*from.min(to)..=*from.max(to), rest),
+            [one, rest @ ..] => (*one..=*one, rest),
         };
+        letters[usize::from(*range.start())..=usize::from(*range.end())].fill(!is_negated);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::matches;
+    use super::*;
+    use crate::types::Rng;
+
+    fn matches(pattern: &[u8], text: &[u8]) -> bool {
+        Pattern::new(pattern).unwrap().matches(text)
+    }
+
+    /// The definition, for patterns without classes.
+    fn is_match(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern, text) {
+            ([], _) => text.is_empty(),
+            ([b'*', rest @ ..], _) => (0..=text.len()).any(|skipped| is_match(rest, &text[skipped..])),
+            ([wanted, rest @ ..], [letter, later @ ..]) => [*letter, b'?'].contains(wanted) && is_match(rest, later),
+            _ => false,
+        }
+    }
+
+    #[test]
+    fn patterns_of_several_words_match_as_defined() {
+        let (mut rng, mut matched) = (Rng::new(1), 0);
+        for _ in 0..1000 {
+            let text: Vec<u8> = (0..rng.below(200)).map(|_| b"ab"[rng.below(2) as usize]).collect();
+            let mut pattern = text.clone();
+            for _ in 0..rng.below(5) {
+                let start = rng.below(pattern.len() as u64 + 1) as usize;
+                let end = pattern.len().min(start + rng.below(3) as usize);
+                pattern.splice(start..end, [b"**?a"[rng.below(4) as usize]]);
+            }
+            assert_eq!(matches(&pattern, &text), is_match(&pattern, &text), "{}", pattern.escape_ascii());
+            matched += usize::from(is_match(&pattern, &text));
+        }
+        assert!((200..800).contains(&matched), "{matched}");
+    }
 
     #[test]
     fn patterns_are_those_of_redis() {
@@ -89,7 +157,6 @@ mod tests {
         for (pattern, text) in [("", "a"), ("h?llo", "hllo"), ("h[^e]llo", "hello"), ("a\\*b", "axb"), ("*a", "ab")] {
             assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
         }
-        // Each star is tried once, so this ends.
         assert!(!matches("a*".repeat(30).as_bytes(), "a".repeat(29).as_bytes()));
     }
 }

@@ -5,9 +5,12 @@
 //! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
 //!   a command that did not happen and came alone gets it;
 //! - commands that arrive together run at once, but those on one key run in their order;
-//! - a command on one key is atomic, and so is `MULTI` on one key. Commands on several keys are not.
+//! - a command on one key is atomic, and so is `MULTI` on one key. Commands on several keys are not;
+//! - requests and replies count as memory while they are built, except for a few kilobytes of each connection. A write
+//!   has the memory for its reply before it happens.
 
 mod all_keys;
+mod batch;
 mod connection;
 mod cursors;
 mod decimal;
@@ -15,10 +18,12 @@ mod execute;
 mod glob;
 mod name;
 mod on_key;
+mod output;
 mod parse;
 mod resp;
 mod server;
 mod session;
+mod socket;
 mod together;
 
 pub use connection::serve;

@@ -1,13 +1,16 @@
 //! Commands on one key. Most are one operation of the store. For all others the value is read, changed here, and
 //! written back if no other client has changed it meanwhile.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::{decimal, resp::Reply};
 use crate::{
     client::Answer,
     wire::{Change, Edit, Lifetime, Op, Update, When},
 };
+
+/// Bytes of the longest integer, with its sign.
+const INTEGER_BYTES_MAX: usize = 20;
 
 /// The lifetime of a key after a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,7 +137,9 @@ impl OnKey {
     /// Bytes of the value that it has.
     pub fn bytes(&self) -> usize {
         match self {
-            OnKey::Set { value, .. } | OnKey::SetRange(_, value) | OnKey::Append(value) => value.len(),
+            OnKey::Set { value, .. } | OnKey::SetRange(_, value) | OnKey::Append(value) | OnKey::AddFloat(value) => {
+                value.len()
+            }
             _ => 0,
         }
     }
@@ -215,20 +220,22 @@ impl OnKey {
                     SetReply::OldValue => Reply::text_or_nil(value),
                 }
             }
+            OnKey::SetRange(_, part) if part.is_empty() => Reply::Number(bytes().len() as i64),
             OnKey::SetRange(at, part) => {
-                let mut new = bytes().to_vec();
-                let length = if part.is_empty() { new.len() } else { new.len().max(at.saturating_add(part.len())) };
-                if length > value_bytes_max {
-                    return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid"));
-                }
-                if !part.is_empty() {
-                    new.resize(length, 0);
-                    new[*at..at + part.len()].copy_from_slice(part);
-                    *state = Expiry::Keep.state(new.into(), before);
-                }
-                Reply::Number(length as i64)
+                drop(value);
+                write_at(state, *at, part, value_bytes_max)
             }
-            OnKey::Add(by) => edit(state, Edit::Add(*by), value_bytes_max),
+            OnKey::Add(by) => {
+                // The start of a long value shows that it is no integer.
+                let digits = value.map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
+                match Edit::Add(*by).result(digits.as_ref(), value_bytes_max as u64) {
+                    Ok((value, sum)) => {
+                        *state = value.and_then(|value| Expiry::Keep.state(value, before));
+                        Reply::Number(sum)
+                    }
+                    Err(why) => error(&why),
+                }
+            }
             OnKey::AddFloat(by) => match decimal::add(value.as_deref().unwrap_or(b"0"), by) {
                 Ok(sum) => {
                     *state = Expiry::Keep.state(sum.clone().into(), before);
@@ -236,7 +243,10 @@ impl OnKey {
                 }
                 Err(why) => error(why),
             },
-            OnKey::Append(tail) => edit(state, Edit::Append(tail.clone()), value_bytes_max),
+            OnKey::Append(tail) => {
+                let end = value.map_or(0, |value| value.len());
+                write_at(state, end, tail, value_bytes_max)
+            }
             OnKey::Expire(expiry, condition) => {
                 let Some(value) = value.filter(|_| condition.holds(before, *expiry)) else { return Reply::Number(0) };
                 *state = expiry.state(value, before);
@@ -259,17 +269,19 @@ impl OnKey {
     }
 }
 
-/// Changes the value as a shard does.
-fn edit(state: &mut Option<State>, edit: Edit, value_bytes_max: usize) -> Reply {
-    let old = state.as_ref().map(|old| &old.value);
-    match edit.result(old, value_bytes_max as u64) {
-        Ok((value, number)) => {
-            let before = state.as_ref().and_then(|old| old.millis_left);
-            *state = value.and_then(|value| Expiry::Keep.state(value, before));
-            Reply::Number(number)
-        }
-        Err(why) => error(&why),
+/// Writes `part` into the value. Unless a reply has the value too, that happens in place: a transaction may have
+/// thousands of such commands.
+fn write_at(state: &mut Option<State>, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
+    let length = state.as_ref().map_or(0, |old| old.value.len()).max(at.saturating_add(part.len()));
+    if length > value_bytes_max {
+        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid"));
     }
+    let State { value, .. } = state.get_or_insert(State { value: Bytes::new(), millis_left: None });
+    let mut new = BytesMut::from(std::mem::take(value));
+    new.resize(length, 0);
+    new[at..at + part.len()].copy_from_slice(part);
+    *value = new.freeze();
+    Reply::Number(length as i64)
 }
 
 /// The bytes between two places, both included; from the end where they are negative.
@@ -277,7 +289,8 @@ fn range(value: &Bytes, from: i64, to: i64) -> Bytes {
     let length = value.len() as i64;
     let place = |at: i64| if at < 0 { (length + at).max(0) } else { at };
     let (from, to) = (place(from), place(to).min(length - 1));
-    if from > to || length == 0 { Bytes::new() } else { value.slice(from as usize..=to as usize) }
+    // A slice would keep the whole value in memory.
+    if from > to || length == 0 { Bytes::new() } else { Bytes::copy_from_slice(&value[from as usize..=to as usize]) }
 }
 
 /// As `TTL` has it: -2 for a missing key, -1 for one without a lifetime.

@@ -11,6 +11,7 @@ use super::{
 use crate::wire::{Lifetime, When, number};
 
 const MILLIS_MAX: i64 = Lifetime::MILLIS_MAX as i64;
+const WORD_BYTES_MAX: usize = 64;
 
 /// How the replies of several keys become one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +49,7 @@ struct Args<'a> {
 /// The command with these arguments, the first of which is its name. `now` is the Unix time in milliseconds.
 pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
     let (word, args) = request.split_first().ok_or("ERR empty command")?;
-    let word = String::from_utf8_lossy(word).to_ascii_uppercase();
+    let word = word_of(word);
     let name = word.parse().unwrap_or(Name::Unknown);
     let args = Args { name: &word, args, now };
     if let Some((key, on_key)) = args.on_one_key(name)? {
@@ -73,6 +74,11 @@ pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
     Ok(Command::OnKeys(name, (keys?, combine)))
 }
 
+/// A name, an option or a number in capitals. None of them is long, so a long argument is cut.
+fn word_of(arg: &Bytes) -> String {
+    String::from_utf8_lossy(&arg[..arg.len().min(WORD_BYTES_MAX)]).to_ascii_uppercase()
+}
+
 impl Args<'_> {
     fn wrong_number(&self) -> String {
         format!("ERR wrong number of arguments for '{}' command", self.name.to_ascii_lowercase())
@@ -92,7 +98,7 @@ impl Args<'_> {
     fn with_options<const N: usize>(&self) -> Result<([Bytes; N], Vec<String>), String> {
         let (args, options) = self.args.split_at_checked(N).ok_or_else(|| self.wrong_number())?;
         let args = args.to_vec().try_into().expect("cut to this length");
-        Ok((args, options.iter().map(|option| String::from_utf8_lossy(option).to_ascii_uppercase()).collect()))
+        Ok((args, options.iter().map(word_of).collect()))
     }
 
     /// Keys with their values. The last value of a key counts.
@@ -162,8 +168,7 @@ impl Args<'_> {
             }
             Name::SetEx | Name::PsetEx => {
                 let [key, length, value] = self.exactly()?;
-                let expiry =
-                    self.expiry(if name == Name::SetEx { "EX" } else { "PX" }, &String::from_utf8_lossy(&length))?;
+                let expiry = self.expiry(if name == Name::SetEx { "EX" } else { "PX" }, &word_of(&length))?;
                 Ok((key, set(&value, When::Always, expiry, SetReply::Ok)))
             }
             Name::GetEx => self.get_and_expire(),
@@ -219,10 +224,8 @@ impl Args<'_> {
             _ => return Err(format!("ERR Unsupported option {}", options[0])),
         };
         let unit = if self.name.starts_with('P') { "P" } else { "" };
-        let expiry = self.expiry(
-            &format!("{unit}{}", if self.name.ends_with("AT") { "XAT" } else { "X" }),
-            &String::from_utf8_lossy(&length),
-        )?;
+        let expiry =
+            self.expiry(&format!("{unit}{}", if self.name.ends_with("AT") { "XAT" } else { "X" }), &word_of(&length))?;
         Ok((key, OnKey::Expire(expiry, condition)))
     }
 }

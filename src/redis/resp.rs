@@ -1,7 +1,8 @@
 //! Requests and replies as bytes.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
+use super::output::Output;
 use crate::wire::number;
 
 /// Arguments of one request.
@@ -10,6 +11,17 @@ const ARGS_MAX: i64 = 65_536;
 const ARG_BYTES_MAX: i64 = 512 << 20;
 /// Bytes of a line, such as a length, or a typed request.
 const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// Memory of an argument beside its bytes, about: its place in the command, and that of its result.
+pub(super) const ARG_MEMORY: usize = 192;
+
+/// The size of a request at most.
+#[derive(Clone, Copy)]
+pub(super) struct Allowed {
+    /// Of all arguments together.
+    pub bytes: usize,
+    pub args: usize,
+}
 
 /// Bytes that are no request. The connection is closed, since the start of the next one is unknown.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +39,16 @@ pub(super) enum Request {
     Args(Vec<Bytes>),
     /// It had more bytes than are valid, and was skipped.
     TooLong,
+    /// The node had no memory for it, and it was skipped.
+    NoMemory,
+}
+
+impl Request {
+    /// The memory that it takes until it is answered.
+    pub fn memory(&self) -> usize {
+        let Request::Args(args) = self else { return ARG_MEMORY };
+        args.iter().map(|arg| ARG_MEMORY + arg.len()).sum()
+    }
 }
 
 /// A request that is arriving.
@@ -35,13 +57,16 @@ pub(super) struct Reader {
     args: Vec<Bytes>,
     /// The number of arguments to come.
     missing: usize,
-    /// The length of the next one.
-    length: Option<usize>,
-    /// Bytes of all arguments so far.
+    /// The bytes of the next one that are still to come, with its line end, once its length is known.
+    left: Option<usize>,
+    /// The bytes of the next one that have arrived.
+    part: Vec<u8>,
+    /// The sum of the lengths so far.
     bytes: usize,
-    is_too_long: bool,
-    /// Bytes of an argument that are not kept.
-    skip: usize,
+    /// The memory of `args`.
+    memory: usize,
+    /// The result, if the request is being skipped.
+    skipped: Option<Request>,
 }
 
 impl Reader {
@@ -50,14 +75,21 @@ impl Reader {
         self.missing > 0
     }
 
-    /// Bytes that have arrived of a request that is not complete.
-    pub fn bytes(&self) -> usize {
-        self.args.iter().map(Bytes::len).sum()
+    /// The memory of the request that is not complete.
+    pub fn memory(&self) -> usize {
+        self.memory + self.part.len()
     }
 
-    /// Takes the next request out of `input`; `None` until more has arrived. Its arguments have `bytes_max` bytes at
-    /// most.
-    pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Request>, Malformed> {
+    /// Drops the request that is arriving. It ends as `result`.
+    pub fn skip(&mut self, result: Request) {
+        if self.is_waiting() {
+            (self.args, self.part, self.memory) = (Vec::new(), Vec::new(), 0);
+            self.skipped.get_or_insert(result);
+        }
+    }
+
+    /// Takes the next request out of `input`; `None` until more has arrived.
+    pub fn next(&mut self, input: &mut BytesMut, allowed: Allowed) -> Result<Option<Request>, Malformed> {
         while self.missing == 0 {
             let Some(line) = line(input)? else { return Ok(None) };
             match line.strip_prefix(b"*") {
@@ -65,33 +97,34 @@ impl Reader {
                     let count = number(count).filter(|count| *count <= ARGS_MAX);
                     let count = count.ok_or_else(|| malformed("invalid multibulk length"))?;
                     (self.missing, self.bytes) = (count.max(0) as usize, 0);
+                    if self.missing > allowed.args {
+                        self.skip(Request::TooLong);
+                    }
                 }
                 None => {
                     let words = line[..].split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
                     let words: Vec<_> = words.map(Bytes::copy_from_slice).collect();
                     if !words.is_empty() {
-                        return Ok(Some(Request::Args(words)));
+                        let is_long = words.len() > allowed.args || line.len() > allowed.bytes;
+                        return Ok(Some(if is_long { Request::TooLong } else { Request::Args(words) }));
                     }
                 }
             }
         }
         while self.missing > 0 {
-            if !self.read_arg(input, bytes_max)? {
+            if !self.read_arg(input, allowed.bytes)? {
                 return Ok(None);
             }
             self.missing -= 1;
         }
-        let args = std::mem::take(&mut self.args);
-        Ok(Some(if std::mem::take(&mut self.is_too_long) { Request::TooLong } else { Request::Args(args) }))
+        self.memory = 0;
+        Ok(Some(self.skipped.take().unwrap_or_else(|| Request::Args(std::mem::take(&mut self.args)))))
     }
 
     /// Whether the next argument has arrived.
     fn read_arg(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<bool, Malformed> {
-        if self.skip > 0 {
-            return Ok(self.skip_some(input));
-        }
-        let length = match self.length {
-            Some(length) => length,
+        let left = match self.left {
+            Some(left) => left,
             None => {
                 let Some(line) = line(input)? else { return Ok(false) };
                 let digits = line.strip_prefix(b"$").ok_or_else(|| {
@@ -100,30 +133,32 @@ impl Reader {
                 let length = number(digits).filter(|length| (0..=ARG_BYTES_MAX).contains(length));
                 let length = length.ok_or_else(|| malformed("invalid bulk length"))? as usize;
                 self.bytes += length;
-                *self.length.insert(length)
+                if self.bytes > bytes_max {
+                    self.skip(Request::TooLong);
+                }
+                length + 2
             }
         };
-        if self.bytes > bytes_max {
-            self.args.clear();
-            (self.length, self.is_too_long, self.skip) = (None, true, length + 2);
-            return Ok(self.skip_some(input));
+        let there = left.min(input.len());
+        if self.skipped.is_none() {
+            let missing = left.saturating_sub(2);
+            self.keep(&input[..there.min(missing)], missing);
         }
-        if input.len() < length + 2 {
-            return Ok(false);
+        input.advance(there);
+        self.left = Some(left - there).filter(|left| *left > 0);
+        if self.left.is_none() && self.skipped.is_none() {
+            self.memory += ARG_MEMORY + self.part.len();
+            self.args.push(std::mem::take(&mut self.part).into());
         }
-        // A slice of `input` would keep all of it in memory.
-        self.args.push(Bytes::copy_from_slice(&input[..length]));
-        input.advance(length + 2);
-        self.length = None;
-        Ok(true)
+        Ok(self.left.is_none())
     }
 
-    /// Skips an argument as far as it has arrived. Whether that was all of it.
-    fn skip_some(&mut self, input: &mut BytesMut) -> bool {
-        let there = self.skip.min(input.len());
-        input.advance(there);
-        self.skip -= there;
-        self.skip == 0
+    /// Adds some of the `missing` bytes of an argument. Its memory grows as they arrive, and ends at its length.
+    fn keep(&mut self, bytes: &[u8], missing: usize) {
+        if self.part.len() + bytes.len() > self.part.capacity() {
+            self.part.reserve_exact(missing.min(bytes.len() + 3 * self.part.len()));
+        }
+        self.part.extend_from_slice(bytes);
     }
 }
 
@@ -178,38 +213,28 @@ impl Reply {
     }
 
     /// Writes the reply in version 2 or 3 of the protocol.
-    pub fn write(&self, version: u8, out: &mut BytesMut) {
+    pub fn write(self, version: u8, out: &mut Output) {
         let is_new = version == 3;
         match self {
-            Reply::Status(word) => put(out, b'+', word),
+            Reply::Status(word) => out.line(b'+', word),
             // A line end would begin another reply.
-            Reply::Error(why) => put(out, b'-', &why.replace(['\r', '\n'], " ")),
-            Reply::Number(number) => put(out, b':', &number.to_string()),
-            Reply::Text(text) => {
-                put(out, b'$', &text.len().to_string());
-                out.put_slice(text);
-                out.put_slice(b"\r\n");
-            }
-            Reply::Nil | Reply::NilList if is_new => out.put_slice(b"_\r\n"),
-            Reply::Nil => out.put_slice(b"$-1\r\n"),
-            Reply::NilList => out.put_slice(b"*-1\r\n"),
+            Reply::Error(why) => out.line(b'-', &why.replace(['\r', '\n'], " ")),
+            Reply::Number(number) => out.line(b':', &number.to_string()),
+            Reply::Text(text) => out.text(text),
+            Reply::Nil | Reply::NilList if is_new => out.line(b'_', ""),
+            Reply::Nil => out.line(b'$', "-1"),
+            Reply::NilList => out.line(b'*', "-1"),
             Reply::List(items) => {
-                put(out, b'*', &items.len().to_string());
-                items.iter().for_each(|item| item.write(version, out));
+                out.line(b'*', &items.len().to_string());
+                items.into_iter().for_each(|item| item.write(version, out));
             }
             Reply::Map(pairs) => {
                 let (kind, length) = if is_new { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
-                put(out, kind, &length.to_string());
-                pairs.iter().flat_map(|(name, value)| [name, value]).for_each(|item| item.write(version, out));
+                out.line(kind, &length.to_string());
+                pairs.into_iter().flat_map(|(name, value)| [name, value]).for_each(|item| item.write(version, out));
             }
         }
     }
-}
-
-fn put(out: &mut BytesMut, kind: u8, line: &str) {
-    out.put_u8(kind);
-    out.put_slice(line.as_bytes());
-    out.put_slice(b"\r\n");
 }
 
 #[cfg(test)]
@@ -219,7 +244,7 @@ mod tests {
     use super::*;
 
     fn read(reader: &mut Reader, input: &mut BytesMut) -> Result<Option<Request>, Malformed> {
-        reader.next(input, 100)
+        reader.next(input, Allowed { bytes: 100, args: 3 })
     }
 
     #[test]
@@ -259,6 +284,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_request_counts_as_it_arrives_and_may_be_skipped_at_any_point() {
+        let whole = b"*3\r\n$0\r\n\r\n$4\r\nabcd\r\n$1\r\ne\r\n";
+        for cut in 4..whole.len() {
+            let (mut reader, mut input) = (Reader::default(), BytesMut::from(&whole[..cut]));
+            assert_eq!(read(&mut reader, &mut input), Ok(None));
+            assert!(cut != 16 || reader.memory() == ARG_MEMORY + 2);
+            reader.skip(Request::NoMemory);
+            input.extend_from_slice(&[&whole[cut..], b"a b c d\r\nPING\r\n"].concat());
+            for expected in [Request::NoMemory, Request::TooLong, Request::Args(vec!["PING".into()])] {
+                assert_eq!((read(&mut reader, &mut input), reader.memory()), (Ok(Some(expected)), 0), "{cut}");
+            }
+        }
+    }
+
     proptest! {
         #[test]
         fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[*$0-9\r\n a-]{0,60}") {
@@ -274,9 +314,9 @@ mod tests {
         let pair = (Reply::text("a"), Reply::Nil);
         let reply = Reply::List(vec![Reply::OK, Reply::Number(-7), Reply::NilList, Reply::Map(vec![pair])]);
         let written = |version| {
-            let mut out = BytesMut::new();
-            reply.write(version, &mut out);
-            String::from_utf8(out.to_vec()).unwrap()
+            let mut out = Output::default();
+            reply.clone().write(version, &mut out);
+            String::from_utf8(out.next().to_vec()).unwrap()
         };
         assert_eq!(written(2), "*4\r\n+OK\r\n:-7\r\n*-1\r\n*2\r\n$1\r\na\r\n$-1\r\n");
         assert_eq!(written(3), "*4\r\n+OK\r\n:-7\r\n_\r\n%1\r\n$1\r\na\r\n_\r\n");

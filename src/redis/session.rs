@@ -12,18 +12,19 @@ use bytes::Bytes;
 
 use super::{
     all_keys,
+    batch::{Batch, Halt, Held},
     cursors::Cursors,
-    execute::{Batch, fetch},
-    glob,
+    execute::fetch,
+    glob::Pattern,
     name::Name,
     parse::{Command, OnKeys},
-    resp::Reply,
+    resp::{ARG_MEMORY, Reply},
     server,
 };
 use crate::{
     client::Failure,
     env::Env,
-    front::{Caller, Front, Token},
+    front::{Caller, Front, Pool, Tally, Token},
     planted::{Bug, planted},
     types::Role,
     wire::number,
@@ -31,6 +32,10 @@ use crate::{
 
 /// Commands of a transaction.
 const QUEUE_MAX: usize = 10_000;
+/// Keys in all of them.
+const QUEUE_KEYS_MAX: usize = 65_536;
+/// Bytes of the name of a client or a user. It stays in memory as long as the connection.
+const NAME_BYTES_MAX: usize = 1024;
 const ONE_KEY: &str = "a transaction takes one key, since others may be in other shards";
 const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
                            Are you sure your configuration is correct?";
@@ -46,6 +51,7 @@ pub(super) struct Shared {
 #[derive(Default)]
 struct Queue {
     commands: Vec<OnKeys>,
+    keys: usize,
     bytes: usize,
     is_refused: bool,
 }
@@ -116,62 +122,85 @@ impl<E: Env> Session<E> {
         self.queue.is_some()
     }
 
-    /// Bytes of the commands that wait for `EXEC`.
-    pub fn queued_bytes(&self) -> usize {
-        self.queue.as_ref().map_or(0, |queue| queue.bytes)
+    /// The memory of the commands that wait for `EXEC`.
+    pub fn queued_memory(&self) -> usize {
+        self.queue.as_ref().map_or(0, |queue| queue.bytes + queue.keys * ARG_MEMORY)
     }
 
     /// A request that cannot be run. `EXEC` then runs nothing.
-    pub fn refuse(&mut self, why: String) -> Reply {
+    pub fn refuse(&mut self, error: Reply) -> Reply {
         if let Some(queue) = &mut self.queue {
-            queue.is_refused = true;
+            *queue = Queue { is_refused: true, ..Queue::default() };
         }
-        Reply::Error(why)
+        error
     }
 
     /// Runs a command that is not on keys alone, or queues it.
-    pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Reply {
+    pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Held {
         let (name, word, args) = match command {
-            Command::OnKeys(_, on_keys) => return self.enqueue(on_keys),
+            Command::OnKeys(_, on_keys) => return self.enqueue(on_keys).into(),
             Command::Other(name, word, args) => (name, word, args),
         };
         if self.is_queueing()
             && !matches!(name, Name::Exec | Name::Discard | Name::Multi | Name::Watch | Name::Reset | Name::Quit)
         {
-            return self.refuse(format!("ERR {word} does not work after MULTI"));
+            return self.refuse(Reply::Error(format!("ERR {word} does not work after MULTI"))).into();
         }
         let is_greeting = matches!(name, Name::Auth | Name::Hello | Name::Quit | Name::Reset) || is_http(&word);
         if !is_greeting && let Err(failure) = batch.front.caller.demand(Role::Client) {
-            return batch.error(&failure);
+            return batch.error(&failure).into();
         }
-        let reply = match self.other(name, &word, &args, batch).await {
-            Ok(reply) => reply,
-            Err(failure) => batch.error(&failure),
+        let result = match name {
+            Name::Exec if args.is_empty() && self.is_queueing() => self.exec(batch).await,
+            Name::DbSize | Name::Keys | Name::FlushDb | Name::FlushAll | Name::Scan => {
+                self.on_all_keys(name, &word, &args, batch).await
+            }
+            _ => self.other(name, &word, &args, &batch.front).await.map(Held::from),
         };
-        name.probe(&reply);
+        let held = result.unwrap_or_else(|failure| batch.error(&failure).into());
+        name.probe(&held.reply);
         if matches!(name, Name::Auth | Name::Hello | Name::Reset) {
             batch.front = self.front();
         }
-        if matches!(&reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
+        if matches!(&held.reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
             self.front.fail_login().await;
         }
-        reply
+        held
     }
 
     fn enqueue(&mut self, command: OnKeys) -> Reply {
         let queue = self.queue.as_mut().expect("all others run together");
-        queue.bytes += command.0.iter().map(|(key, command)| key.len() + command.bytes()).sum::<usize>();
-        let is_long = queue.commands.len() >= QUEUE_MAX || queue.bytes > self.front.limits.body_bytes_max;
-        if is_long {
-            queue.commands.clear();
-            return self.refuse("ERR the transaction is too long".into());
+        // `EXEC` will run nothing, so the command is not kept.
+        if !queue.is_refused {
+            queue.keys += command.0.len();
+            queue.bytes += command.0.iter().map(|(key, command)| key.len() + command.bytes()).sum::<usize>();
+            queue.commands.push(command);
         }
-        queue.commands.push(command);
+        let is_many = queue.commands.len() > QUEUE_MAX || queue.keys > QUEUE_KEYS_MAX;
+        if is_many || queue.bytes > self.front.limits.body_bytes_max {
+            return self.refuse(Reply::Error("ERR the transaction is too long".into()));
+        }
         Reply::Status("QUEUED")
     }
 
-    async fn other(&mut self, name: Name, word: &str, args: &[Bytes], batch: &Batch<E>) -> Result<Reply, Failure> {
-        let front = &batch.front;
+    async fn on_all_keys(&self, name: Name, word: &str, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
+        let mut page = Tally::default();
+        batch.reserve(Pool::Requests, &mut page, all_keys::PAGE_BYTES).await?;
+        let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
+        match (name, args) {
+            (Name::DbSize, []) => all_keys::count(&batch.front).await.map(Held::from),
+            (Name::Keys, [pattern]) => {
+                let pattern = Pattern::new(pattern)?;
+                batch.with_memory(|| all_keys::keys(batch, &pattern)).await
+            }
+            (Name::FlushDb | Name::FlushAll, [mode]) if !is_mode(mode) => Err(Failure::Invalid("syntax error".into())),
+            (Name::FlushDb | Name::FlushAll, [] | [_]) => all_keys::flush(&batch.front).await.map(Held::from),
+            (Name::Scan, [cursor, options @ ..]) => batch.with_memory(|| self.scan(batch, cursor, options)).await,
+            _ => Ok(Reply::Error(unknown(word, args)).into()),
+        }
+    }
+
+    async fn other(&mut self, name: Name, word: &str, args: &[Bytes], front: &Front<E>) -> Result<Reply, Failure> {
         let is = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
         Ok(match (name, args) {
             (Name::Ping, []) => Reply::Status("PONG"),
@@ -202,14 +231,9 @@ impl<E: Env> Session<E> {
                 let now = front.env.unix_time();
                 Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
             }
-            (Name::DbSize, []) => all_keys::count(front).await?,
-            (Name::Keys, [pattern]) => all_keys::keys(front, pattern).await?,
-            (Name::FlushDb | Name::FlushAll, [_]) if !is(0, "SYNC") && !is(0, "ASYNC") => {
-                Reply::Error("ERR syntax error".into())
+            (Name::Multi, []) if self.is_queueing() => {
+                self.refuse(Reply::Error("ERR MULTI calls can not be nested".into()))
             }
-            (Name::FlushDb | Name::FlushAll, [] | [_]) => all_keys::flush(front).await?,
-            (Name::Scan, [cursor, options @ ..]) => self.scan(front, cursor, options).await?,
-            (Name::Multi, []) if self.is_queueing() => self.refuse("ERR MULTI calls can not be nested".into()),
             (Name::Multi, []) => {
                 self.queue = Some(Queue::default());
                 Reply::OK
@@ -218,7 +242,6 @@ impl<E: Env> Session<E> {
                 (self.queue, self.watched) = (None, None);
                 Reply::OK
             }
-            (Name::Exec, []) if self.is_queueing() => self.exec(batch).await?,
             (Name::Exec | Name::Discard, []) => Reply::Error(format!("ERR {name} without MULTI")),
             (Name::Watch, [_, ..]) if self.is_queueing() => {
                 Reply::Error("ERR WATCH inside MULTI is not allowed".into())
@@ -242,6 +265,9 @@ impl<E: Env> Session<E> {
     /// `AUTH`, or the error that answers it. Without users there is `default` alone, and any password will do for it
     /// when it comes with the name: clients that are configured with one then work all the same.
     fn login(&mut self, user: Option<&Bytes>, secret: &Bytes) -> Result<Reply, Reply> {
+        if user.is_some_and(|user| user.len() > NAME_BYTES_MAX) {
+            return Err(Reply::Error("WRONGPASS no user has such a long name".into()));
+        }
         let name = user.map(|user| String::from_utf8_lossy(user).into_owned());
         let token = Token::new(secret, name);
         let caller = self.front.access.caller(Some(&token));
@@ -274,6 +300,7 @@ impl<E: Env> Session<E> {
         }
         while let Some(option) = args.next() {
             match (&option.to_ascii_uppercase()[..], args.next()) {
+                (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return long_name(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),
                 (b"AUTH", Some(user)) => {
                     let Some(secret) = args.next() else { return Reply::Error("ERR Syntax error in HELLO".into()) };
@@ -291,6 +318,7 @@ impl<E: Env> Session<E> {
 
     fn client(&mut self, args: &[Bytes], rest: &[Bytes]) -> Reply {
         match (&args[0].to_ascii_uppercase()[..], rest) {
+            (b"SETNAME", [name]) if name.len() > NAME_BYTES_MAX => long_name(name),
             (b"SETNAME", [name]) => {
                 self.name = name.clone();
                 Reply::OK
@@ -303,7 +331,7 @@ impl<E: Env> Session<E> {
     }
 
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
-    async fn scan(&self, front: &Front<E>, cursor: &Bytes, options: &[Bytes]) -> Result<Reply, Failure> {
+    async fn scan(&self, batch: &Batch<E>, cursor: &Bytes, options: &[Bytes]) -> Result<Held, Halt> {
         let invalid = |why: &str| Failure::Invalid(why.into());
         let lock = || self.shared.cursors.lock().expect("no holder panics");
         let cursor = number(cursor).and_then(|cursor| u64::try_from(cursor).ok()).ok_or(invalid("invalid cursor"))?;
@@ -319,45 +347,55 @@ impl<E: Env> Session<E> {
                     count = usize::try_from(wanted).ok().filter(|count| *count > 0).ok_or(invalid("syntax error"))?;
                 }
                 b"TYPE" => is_string = value.eq_ignore_ascii_case(b"string"),
-                _ => return Err(invalid("syntax error")),
+                _ => return Err(invalid("syntax error").into()),
             }
         }
         if !rest.is_empty() {
-            return Err(invalid("syntax error"));
+            return Err(invalid("syntax error").into());
         }
-        let (mut keys, next) = all_keys::page(front, start, count).await?;
-        keys.retain(|key| is_string && pattern.is_none_or(|pattern| glob::matches(pattern, key)));
+        let pattern = pattern.map(|pattern| Pattern::new(pattern)).transpose()?;
+        let (mut keys, next) = all_keys::page(&batch.front, start, count).await?;
+        keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
+        let mut memory = Tally::default();
+        batch.count(&mut memory, keys.iter().map(Bytes::len).sum())?;
         let next = next.map_or(0, |next| lock().add(next));
-        Ok(Reply::List(vec![Reply::text(next.to_string()), Reply::List(keys.into_iter().map(Reply::Text).collect())]))
+        let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
+        Ok(Held { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
     }
 
-    async fn exec(&mut self, batch: &Batch<E>) -> Result<Reply, Failure> {
+    async fn exec(&mut self, batch: &Batch<E>) -> Result<Held, Failure> {
         let queue = self.queue.take().expect("the caller has looked");
         let watched = self.watched.take();
         if queue.is_refused {
-            return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()));
+            return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         }
         let on_keys = || queue.commands.iter().flat_map(|(keys, _)| keys);
         let keys = on_keys().map(|(key, _)| key).chain(watched.iter().map(|(key, _)| key));
         let key = match &Vec::from_iter(BTreeSet::from_iter(keys))[..] {
-            [] => return Ok(Reply::List(Vec::new())),
+            [] => return Ok(Reply::List(Vec::new()).into()),
             [key] => (*key).clone(),
-            _ => return Ok(Reply::Error(format!("ERR nothing is done: {ONE_KEY}"))),
+            _ => return Ok(Reply::Error(format!("ERR nothing is done: {ONE_KEY}")).into()),
         };
         let commands: Vec<_> = on_keys().map(|(_, command)| command.clone()).collect();
-        let replies = batch.all_on_key(&key, &commands, watched.map(|(_, version)| version)).await?;
-        let Some(mut replies) = replies.map(Vec::into_iter) else { return Ok(Reply::NilList) };
+        let watched = watched.map(|(_, version)| version);
+        let Held { reply, memory } = batch.with_memory(|| batch.all_on_key(&key, &commands, watched)).await?;
+        let Reply::List(replies) = reply else { return Ok(reply.into()) };
+        let mut replies = replies.into_iter();
         let combined = queue.commands.iter().map(|(keys, combine)| {
             let own = replies.by_ref().take(keys.len()).collect();
             combine.replies(own)
         });
-        Ok(Reply::List(combined.collect()))
+        Ok(Held { reply: Reply::List(combined.collect()), memory })
     }
 }
 
 /// Whether this is the first word of a line in an HTTP request.
 fn is_http(word: &str) -> bool {
     matches!(word, "POST" | "HOST:")
+}
+
+fn long_name(name: &Bytes) -> Reply {
+    Reply::Error(format!("ERR name: {} bytes; 0 to {NAME_BYTES_MAX} are valid", name.len()))
 }
 
 fn unknown(name: &str, args: &[Bytes]) -> String {

@@ -3,20 +3,29 @@
 //! Invariant: commands on one key take effect in their order. That holds for reads too: two of them could go to
 //! different replicas, and the second would miss a write that the first has seen. So a read waits for an earlier one of
 //! its key, while those of other keys go on. Equal reads get one reply.
+//!
+//! The length of a reply is not known before. A command that finds no memory for it has not happened, and runs again
+//! after the replies before it are written. So do all reads after it, to keep their order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
-use bytes::{Bytes, BytesMut};
-use futures_util::future::join_all;
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 
 use super::{
-    execute::{Batch, KEYS_AT_ONCE},
+    batch::{Batch, Halt, Held, KEYS_AT_ONCE},
     name::Name,
     on_key::OnKey,
     parse::OnKeys,
-    resp::Reply,
+    socket::Socket,
 };
-use crate::{env::Env, probe::probe};
+use crate::{env::Env, front::Tally, probe::probe};
+
+/// Bytes of replies for which commands run at once, if they are as long as those before.
+const REPLIES_BYTES: usize = 2 << 20;
 
 /// Commands of which none writes a key of another.
 #[derive(Default)]
@@ -59,45 +68,77 @@ impl Together {
     }
 
     /// Runs the commands, and writes their replies.
-    pub async fn run<E: Env>(self, batch: &Batch<E>, protocol: u8, output: &mut BytesMut) {
-        let mut rest = &self.commands[..];
-        while !rest.is_empty() {
-            let (some, later) = rest.split_at(count_at_once(rest));
+    pub async fn run<E: Env>(self, batch: &mut Batch<E>, protocol: u8, socket: &mut Socket<E>) -> io::Result<()> {
+        let mut replies: Vec<Option<Held>> = self.commands.iter().map(|_| None).collect();
+        let mut next = 0;
+        while next < replies.len() {
+            let open = self.commands[next..].iter().zip(&replies[next..]).take_while(|(_, reply)| reply.is_none());
+            let end = next + count_at_once(open.map(|((_, command), _)| command), batch.keys_max);
+            let (some, their_replies) = (&self.commands[next..end], &mut replies[next..end]);
             probe!(some.len() > 1, "commands of a pipeline run at once");
-            let replies = match some {
-                [(_, command)] => vec![run_one(command.clone(), batch).await],
-                some => run_in_waves(some, batch).await,
-            };
-            for ((name, _), reply) in some.iter().zip(&replies) {
-                name.probe(reply);
-                reply.write(protocol, output);
+            if let [(_, command)] = some {
+                let result = batch.with_memory(|| batch.on_keys(command)).await;
+                their_replies[0] = Some(result.unwrap_or_else(|failure| batch.error(&failure).into()));
+            } else {
+                batch.running = some.len();
+                run_in_waves(some, their_replies, batch).await;
+                batch.running = 1;
             }
-            rest = later;
+            let mut longest = 1;
+            while let Some(held) = replies.get_mut(next).and_then(Option::take) {
+                self.commands[next].0.probe(&held.reply);
+                longest = longest.max(held.memory.bytes());
+                socket.put(held, protocol);
+                next += 1;
+            }
+            let fitting = if next < end { 1 } else { REPLIES_BYTES / longest };
+            batch.keys_max = fitting.min(2 * batch.keys_max).clamp(1, KEYS_AT_ONCE);
+            socket.go_on(batch).await?;
         }
+        Ok(())
     }
 }
 
-async fn run_one<E: Env>((keys, combine): OnKeys, batch: &Batch<E>) -> Reply {
-    batch.on_keys(&keys, combine).await.unwrap_or_else(|failure| batch.error(&failure))
+fn is_read((keys, _): &OnKeys) -> bool {
+    keys.iter().all(|(_, command)| command.is_read())
 }
 
-async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], batch: &Batch<E>) -> Vec<Reply> {
+/// Fills in `replies`, except for the commands that have to run again.
+async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option<Held>], batch: &Batch<E>) {
     let starts = starts(commands);
-    let mut replies = vec![Reply::Nil; commands.len()];
+    let mut lacks_memory = false;
     for wave in 0.. {
-        let places: Vec<_> = (0..commands.len()).filter(|place| starts[*place] == Start::Wave(wave)).collect();
-        if places.is_empty() {
+        let (mut running, mut writes) = (FuturesUnordered::new(), 0);
+        for place in (0..commands.len()).filter(|place| starts[*place] == Start::Wave(wave)) {
+            writes += usize::from(!is_read(&commands[place].1));
+            running.push(batch.on_keys(&commands[place].1).map(move |result| (place, result)));
+        }
+        if running.is_empty() || lacks_memory {
             break;
         }
-        let running: Vec<_> = places.iter().map(|place| run_one(commands[*place].1.clone(), batch)).collect();
-        places.into_iter().zip(join_all(running).await).for_each(|(place, reply)| replies[place] = reply);
-    }
-    for (place, start) in starts.into_iter().enumerate() {
-        if let Start::Like(first) = start {
-            replies[place] = batch.hold(replies[first].clone(), true).unwrap_or_else(|failure| batch.error(&failure));
+        // Reads are given up when the memory is full. Writes are awaited, since they may happen.
+        while (writes > 0 || !lacks_memory)
+            && let Some((place, result)) = running.next().await
+        {
+            writes -= usize::from(!is_read(&commands[place].1));
+            match result {
+                Ok(held) => replies[place] = Some(held),
+                Err(Halt::Failed(failure)) => replies[place] = Some(batch.error(&failure).into()),
+                Err(Halt::Lacks(_)) => lacks_memory = true,
+            }
         }
     }
-    replies
+    let mut has_gap = false;
+    for (place, start) in starts.into_iter().enumerate() {
+        if let Start::Like(first) = start {
+            replies[place] = replies[first].as_ref().and_then(|Held { reply, .. }| {
+                let mut memory = Tally::default();
+                batch.count(&mut memory, reply.bytes()).ok().map(|()| Held { reply: reply.clone(), memory })
+            });
+        }
+        has_gap |= replies[place].is_none();
+        replies[place].take_if(|_| has_gap && is_read(&commands[place].1));
+    }
 }
 
 fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
@@ -119,14 +160,14 @@ fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
     starts
 }
 
-/// How many of the next commands run at once: at least one, and no more keys than a connection may work on.
-fn count_at_once(commands: &[(Name, OnKeys)]) -> usize {
+/// How many of the next commands run at once: at least one, and no more than have `keys_max` keys.
+fn count_at_once<'a>(commands: impl Iterator<Item = &'a OnKeys>, keys_max: usize) -> usize {
     let mut keys = 0;
-    let fits = |(_, (on_keys, _)): &&(Name, OnKeys)| {
+    let fits = |(on_keys, _): &&OnKeys| {
         keys += on_keys.len();
-        keys <= KEYS_AT_ONCE
+        keys <= keys_max
     };
-    commands.iter().take_while(fits).count().max(1)
+    commands.take_while(fits).count().max(1)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::knobs::pick;
 const LONG_KEY_BYTES: usize = 4097;
 
 /// Commands, in which `KEY` stands for a key and `LONG` for one that is too long, and how their errors begin.
-const COMMANDS: [(&str, &str); 34] = [
+const COMMANDS: [(&str, &str); 37] = [
     ("GET", "ERR wrong number"),
     ("MGET", "ERR wrong number"),
     ("SET KEY", "ERR wrong number"),
@@ -45,6 +45,9 @@ const COMMANDS: [(&str, &str); 34] = [
     ("HELLO 4", "NOPROTO"),
     ("HELLO 3 LOUDLY", "ERR Syntax error in HELLO"),
     ("CLIENT KILL", "ERR unknown subcommand"),
+    ("CLIENT SETNAME LONG", "ERR name: 4097 bytes"),
+    ("HELLO 2 SETNAME LONG", "ERR name: 4097 bytes"),
+    ("KEYS STARS", "ERR pattern: 16385 bytes"),
 ];
 
 /// The last bytes that a client sends over a connection, how the replies begin, and whether the node then closes it.
@@ -108,6 +111,7 @@ pub(super) fn command(rng: &mut Rng, key: &Bytes) -> (Vec<Bytes>, &'static str) 
     let word = |word| match word {
         "KEY" => key.clone(),
         "LONG" => "k".repeat(LONG_KEY_BYTES).into(),
+        "STARS" => "*".repeat((16 << 10) + 1).into(),
         _ => Bytes::from(word),
     };
     (text.split(' ').map(word).collect(), error)

@@ -1,0 +1,163 @@
+//! The time and the memory of commands that arrived together.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use super::resp::Reply;
+use crate::{
+    client::Failure,
+    env::{Env, within},
+    front::{Front, Full, InFlight, Pool, Tally},
+    probe::probe,
+    types::Instant,
+};
+
+/// An answer comes within this time. Many clients give up after three seconds, and send the command again.
+const ANSWER_MAX: Duration = Duration::from_millis(2500);
+/// Keys that a connection works on at once.
+pub(super) const KEYS_AT_ONCE: usize = 64;
+/// Bytes of a connection's requests, and as many of its replies, that are not counted. So short commands work while
+/// other clients fill the memory.
+pub(super) const FREE_BYTES: usize = 16 << 10;
+/// The pause after which a node with too many requests in flight, or without memory, is asked again.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// Commands that arrived together.
+pub(super) struct Batch<E: Env> {
+    pub front: Front<E>,
+    /// The number of commands that run at once now. They share [`FREE_BYTES`].
+    pub running: usize,
+    /// The keys of the next commands that run at once: fewer after long replies.
+    pub keys_max: usize,
+    /// Whether it is one command, and the client waits for its answer before it sends another one.
+    is_alone: bool,
+    until: Instant,
+    /// Whether an answer did not come in time.
+    is_late: AtomicBool,
+}
+
+/// A reply with its memory.
+pub(super) struct Held {
+    pub reply: Reply,
+    pub memory: Tally,
+}
+
+impl From<Reply> for Held {
+    /// For a reply that is short, or a part of its request.
+    fn from(reply: Reply) -> Held {
+        Held { reply, memory: Tally::default() }
+    }
+}
+
+/// The reason why a command has no reply.
+pub(super) enum Halt {
+    Failed(Failure),
+    /// It did not happen, and can run again when there are so many bytes for its reply.
+    Lacks(usize),
+}
+
+impl From<Failure> for Halt {
+    fn from(failure: Failure) -> Halt {
+        Halt::Failed(failure)
+    }
+}
+
+impl<E: Env> Batch<E> {
+    pub fn new(front: Front<E>, is_alone: bool) -> Self {
+        let until = front.env.now() + ANSWER_MAX;
+        Batch { front, running: 1, keys_max: KEYS_AT_ONCE, is_alone, until, is_late: AtomicBool::new(false) }
+    }
+
+    /// The next commands have time of their own. After a command that got no answer in time the others are not begun:
+    /// the client may be gone.
+    pub fn go_on(&mut self) {
+        if !*self.is_late.get_mut() {
+            self.until = self.front.env.now() + ANSWER_MAX;
+        }
+    }
+
+    /// The error of a command that failed.
+    pub fn error(&self, failure: &Failure) -> Reply {
+        Reply::Error(match failure {
+            Failure::Invalid(why) => format!("ERR {why}"),
+            // Clients know these two words.
+            Failure::Unauthenticated(why) => format!("NOAUTH Authentication required: {why}"),
+            Failure::Denied(why) => format!("NOPERM {why}"),
+            // Clients take this for a broken connection, and try again. In a pipeline they would repeat all commands.
+            Failure::NotNow(why) if self.is_alone => {
+                format!("LOADING the command did not happen, and may be tried again: {why}")
+            }
+            Failure::NotNow(why) => format!("NOTDONE the command did not happen, and may be tried again: {why}"),
+            Failure::Unknown(why) => format!("UNKNOWN the command may have happened: {why}"),
+        })
+    }
+
+    /// The result of `work`, if it comes in time.
+    pub async fn in_time<T>(&self, is_read: bool, work: impl Future<Output = Result<T, Halt>>) -> Result<T, Halt> {
+        let left = self.until - self.front.env.now();
+        if left.is_zero() || self.is_late.load(Ordering::Relaxed) {
+            probe!("the rest of a pipeline is not begun after a late command");
+            return Err(Failure::NotNow("the commands before it took too long".into()).into());
+        }
+        let late = || {
+            self.is_late.store(true, Ordering::Relaxed);
+            let why = "no answer in time".to_owned();
+            if is_read { Failure::NotNow(why) } else { Failure::Unknown(why) }
+        };
+        within(&self.front.env, left, work).await.unwrap_or_else(|| Err(late().into()))
+    }
+
+    /// Counts a command as in flight. If there are too many it waits.
+    pub async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Failure> {
+        while self.front.env.now() < self.until {
+            match self.front.try_admit() {
+                Ok(in_flight) => return Ok(in_flight),
+                Err(_) => self.front.env.sleep(PAUSE).await,
+            }
+        }
+        self.front.admit(kind).map_err(|full| Failure::NotNow(full.to_string()))
+    }
+
+    /// Whether a reply of so many bytes takes memory for answers.
+    pub fn is_counted(&self, bytes: usize) -> bool {
+        bytes * self.running > FREE_BYTES
+    }
+
+    /// Lets `memory` count a reply of `bytes`.
+    pub fn count(&self, memory: &mut Tally, bytes: usize) -> Result<(), Halt> {
+        let counted = if self.is_counted(bytes) { bytes } else { 0 };
+        self.front.memory.resize(Pool::Answers, memory, counted).map_err(|_| Halt::Lacks(bytes))
+    }
+
+    /// Lets `memory` count `bytes`, as soon as other commands have freed them.
+    pub async fn reserve(&self, pool: Pool, memory: &mut Tally, bytes: usize) -> Result<(), Failure> {
+        while let Err(full) = self.front.memory.resize(pool, memory, bytes) {
+            // The wait ends before the command's time does, while a write is known not to have happened.
+            if self.until - self.front.env.now() <= 2 * PAUSE {
+                self.is_late.store(true, Ordering::Relaxed);
+                return Err(Failure::NotNow(full.to_string()));
+            }
+            self.front.env.sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Repeats `work` until it has the memory for its reply. The connection must hold no other long reply.
+    pub async fn with_memory<F>(&self, work: impl Fn() -> F) -> Result<Held, Failure>
+    where
+        F: Future<Output = Result<Held, Halt>>,
+    {
+        loop {
+            match work().await {
+                Ok(held) => return Ok(held),
+                Err(Halt::Failed(failure)) => return Err(failure),
+                Err(Halt::Lacks(_)) if self.until <= self.front.env.now() => {
+                    return Err(Failure::NotNow(Full.to_string()));
+                }
+                Err(Halt::Lacks(bytes)) => self.reserve(Pool::Answers, &mut Tally::default(), bytes).await?,
+            }
+        }
+    }
+}
