@@ -25,9 +25,14 @@ impl Limits {
         usize::try_from(self.memory() / 4).unwrap_or(usize::MAX)
     }
 
-    /// Bytes of requests that wait in a store until they are done.
+    /// Bytes of requests that wait in a store until they are done. Entry, log and row each have a copy of them.
     pub fn requests_bytes_max(&self) -> usize {
-        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX)
+        usize::try_from(self.memory() / 12).unwrap_or(usize::MAX)
+    }
+
+    /// Bytes that reads may find in one turn of a store, and one value more. They do not count as answers yet.
+    pub(crate) fn turn_answers_bytes_max(&self) -> u64 {
+        self.memory() / 32
     }
 
     /// Bytes of the page cache of `store.redb`.

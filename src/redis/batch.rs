@@ -31,6 +31,8 @@ pub(super) struct Batch<E: Env> {
     pub running: usize,
     /// The keys of the next commands that run at once: fewer after long replies.
     pub keys_max: usize,
+    /// Whether the requests are short ones that found no memory. They run, but must not stay.
+    pub is_uncounted: bool,
     /// Whether it is one command, and the client waits for its answer before it sends another one.
     is_alone: bool,
     until: Instant,
@@ -67,7 +69,15 @@ impl From<Failure> for Halt {
 impl<E: Env> Batch<E> {
     pub fn new(front: Front<E>, is_alone: bool) -> Self {
         let until = front.env.now() + ANSWER_MAX;
-        Batch { front, running: 1, keys_max: KEYS_AT_ONCE, is_alone, until, is_late: AtomicBool::new(false) }
+        Batch {
+            front,
+            running: 1,
+            keys_max: KEYS_AT_ONCE,
+            is_uncounted: false,
+            is_alone,
+            until,
+            is_late: AtomicBool::new(false),
+        }
     }
 
     /// The next commands have time of their own. After a command that got no answer in time the others are not begun:

@@ -146,6 +146,7 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         }
         let is_last = !socket.has_input() && !arrived.reader.is_waiting();
         let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
+        batch.is_uncounted = !arrived.count(&batch.front);
         answer(session, requests, &mut batch, socket).await?;
         socket.flush().await?;
         taken?;

@@ -1,7 +1,7 @@
 //! Patterns of `SCAN` and `KEYS`: `*`, `?`, `[a-z]`, `[^a]`, and a backslash before a letter that stands for itself.
 //!
-//! A pattern is an automaton whose states are bits (shift-and). It never goes back in a key, and takes 64 elements of the
-//! pattern in one step.
+//! A pattern is an automaton whose states are bits (shift-and). It never goes back in a key, and takes 64 elements of
+//! the pattern in one step.
 
 use std::ops::RangeInclusive;
 
@@ -67,7 +67,7 @@ impl Pattern {
             let (mut carry, mut any) = (0, 0);
             for ((state, takes), stars) in states.iter_mut().zip(takes).zip(&self.stars) {
                 let moved = *state & takes;
-                *state = moved << 1 | carry | *state & stars;
+                *state = (moved << 1) | carry | (*state & stars);
                 carry = moved >> 63;
                 any |= *state;
             }
@@ -75,7 +75,7 @@ impl Pattern {
                 return false;
             }
         }
-        states[self.elements / 64] >> (self.elements % 64) & 1 == 1
+        (states[self.elements / 64] >> (self.elements % 64)) & 1 == 1
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::{
     all_keys,
-    batch::{Batch, Halt, Held},
+    batch::{Batch, FREE_BYTES, Halt, Held},
     cursors::Cursors,
     execute::fetch,
     glob::Pattern,
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     client::Failure,
     env::Env,
-    front::{Caller, Front, Pool, Tally, Token},
+    front::{Caller, Front, Full, Pool, Tally, Token},
     planted::{Bug, planted},
     types::Role,
     wire::number,
@@ -138,7 +138,7 @@ impl<E: Env> Session<E> {
     /// Runs a command that is not on keys alone, or queues it.
     pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Held {
         let (name, word, args) = match command {
-            Command::OnKeys(_, on_keys) => return self.enqueue(on_keys).into(),
+            Command::OnKeys(_, on_keys) => return self.enqueue(on_keys, batch).into(),
             Command::Other(name, word, args) => (name, word, args),
         };
         if self.is_queueing()
@@ -168,7 +168,10 @@ impl<E: Env> Session<E> {
         held
     }
 
-    fn enqueue(&mut self, command: OnKeys) -> Reply {
+    fn enqueue(&mut self, command: OnKeys, batch: &Batch<E>) -> Reply {
+        if batch.is_uncounted && self.queued_memory() > FREE_BYTES {
+            return self.refuse(batch.error(&Failure::NotNow(Full.to_string())));
+        }
         let queue = self.queue.as_mut().expect("all others run together");
         // `EXEC` will run nothing, so the command is not kept.
         if !queue.is_refused {

@@ -246,7 +246,7 @@ impl StoreConfig {
             value_bytes_max: config.limits.value_bytes_max,
             requests_max: config.limits.requests_in_flight_max * 8,
             requests_bytes_max: config.limits.requests_bytes_max(),
-            answers_bytes_max: config.limits.bodies_bytes_max() as u64,
+            answers_bytes_max: config.limits.turn_answers_bytes_max(),
             disk_reserve: config.limits.disk_reserve,
             snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
             snapshots_max: config.limits.snapshots_max(),
