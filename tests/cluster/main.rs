@@ -16,10 +16,12 @@ mod limits;
 mod logs;
 mod members;
 mod memory;
+mod memory_cap;
 mod metrics;
 mod operators;
 mod programs;
 mod redis;
+mod redis_limits;
 mod security;
 mod settings;
 #[path = "../support/skipped.rs"]

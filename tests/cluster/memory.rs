@@ -7,10 +7,10 @@ use std::{
 
 use crate::support::{Folder, Line, Node, Plan, next_host, single, within};
 
-const MB: usize = 1 << 20;
+pub const MB: usize = 1 << 20;
 
 /// The most memory that the process ever had, in bytes.
-fn peak(node: &Node) -> usize {
+pub fn peak(node: &Node) -> usize {
     let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().strip_suffix(" kB").unwrap().parse::<usize>().unwrap() << 10

@@ -5,8 +5,13 @@ use std::{io::Read, thread::sleep, time::Duration};
 use crate::support::{Folder, Line, Node, Plan, next_host, within};
 
 pub fn start(folder: &Folder) -> Node {
+    start_with(folder, "")
+}
+
+/// With `before` in front of the sections of its configuration.
+pub fn start_with(folder: &Folder, before: &str) -> Node {
     let host = next_host();
-    let mut node = Plan::member(&folder.0, &host, "", &format!("[redis]\naddr = \"{host}:6379\"")).start();
+    let mut node = Plan::member(&folder.0, &host, "", &format!("{before}[redis]\naddr = \"{host}:6379\"")).start();
     node.wait_until_ready();
     // A new cluster has the version of its founder, which knows lifetimes, as soon as it is ready.
     let mut line = connect(&node);
@@ -19,6 +24,17 @@ pub fn connect(node: &Node) -> Line {
     Line::open(&format!("{}:6379", node.plan.host))
 }
 
+/// A command as clients send it.
+pub fn encoded(words: &[&str]) -> String {
+    let texts: String = words.iter().map(|word| text(word)).collect();
+    format!("*{}\r\n{texts}", words.len())
+}
+
+/// An argument, or the reply with this value.
+pub fn text(value: &str) -> String {
+    format!("${}\r\n{value}\r\n", value.len())
+}
+
 impl Line {
     /// The reply to a command that is typed.
     pub fn ask(&mut self, command: &str) -> String {
@@ -27,7 +43,7 @@ impl Line {
     }
 
     /// One reply as it was sent.
-    fn reply(&mut self) -> String {
+    pub fn reply(&mut self) -> String {
         let mut head = String::new();
         while !head.ends_with("\r\n") {
             let mut byte = [0];

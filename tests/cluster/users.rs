@@ -21,7 +21,7 @@ fn by(token: &str, node: &Node, arguments: &[&str]) -> (bool, String) {
 }
 
 /// Adds a user as an administrator. Returns its token.
-fn add(admin: Option<&str>, node: &Node, arguments: &[&str]) -> String {
+pub fn add(admin: Option<&str>, node: &Node, arguments: &[&str]) -> String {
     let (is_done, output) = by(admin.unwrap_or("no-token"), node, &[&["user", "add"], arguments].concat());
     assert!(is_done, "{output}");
     output.lines().last().unwrap().to_owned()
