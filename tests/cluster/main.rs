@@ -19,6 +19,7 @@ mod limits;
 mod logs;
 mod members;
 mod memory;
+mod memory_cap;
 mod metrics;
 mod operators;
 mod preflight;
@@ -26,6 +27,7 @@ mod programs;
 mod protected;
 mod redis;
 mod releases;
+mod redis_limits;
 mod security;
 mod settings;
 #[path = "../support/skipped.rs"]

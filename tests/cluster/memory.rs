@@ -7,7 +7,7 @@ use std::{
 
 use crate::support::{Folder, Line, Node, Plan, next_host, single, within};
 
-const MB: usize = 1 << 20;
+pub const MB: usize = 1 << 20;
 
 /// The most memory that the process ever had, in bytes.
 pub fn peak(node: &Node) -> usize {
