@@ -133,16 +133,28 @@ fn a_file_that_does_not_go_with_its_journal_is_refused() {
 
 #[test]
 fn another_format_is_refused() {
+    for (format, remedy) in [(FORMAT_VERSION + 1, "A newer build"), (10, "cannot be migrated")] {
+        let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
+        let engine = Engine::open(&disk, path).unwrap();
+        let mut batch = Batch::new(engine.view());
+        batch.put(Table::Meta, b"format".to_vec(), Bytes::copy_from_slice(&format.to_be_bytes()));
+        // A batch larger than a segment goes to the file at once.
+        batch.put(Table::Data, vec![0], Bytes::from(vec![0; JOURNAL_BYTES]));
+        engine.commit(batch).unwrap();
+        drop(engine);
+        let error = Engine::open(&disk, path).err().unwrap();
+        assert!(matches!(error, EngineError::Format { found, .. } if found == format), "{error}");
+        assert!(error.to_string().contains(remedy), "{error}");
+    }
+}
+
+#[test]
+fn a_damaged_mark_of_the_layout_is_no_older_format() {
     let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
-    let engine = Engine::open(&disk, path).unwrap();
-    let mut batch = Batch::new(engine.view());
-    batch.put(Table::Meta, b"format".to_vec(), Bytes::copy_from_slice(&(FORMAT_VERSION + 1).to_be_bytes()));
-    // A batch larger than a segment goes to the file at once.
-    batch.put(Table::Data, vec![0], Bytes::from(vec![0; JOURNAL_BYTES]));
-    engine.commit(batch).unwrap();
-    drop(engine);
-    let error = Engine::open(&disk, path).err().unwrap();
-    assert!(matches!(error, EngineError::Format { found, .. } if found == FORMAT_VERSION + 1), "{error}");
+    drop(Engine::open(&disk, path).unwrap());
+    disk.open(path).unwrap().write_at(8 + 4096, b"N").unwrap();
+    let error = Engine::open(&disk, path).err().unwrap().to_string();
+    assert!(error.contains("store.redb") && error.contains("it is damaged"), "{error}");
 }
 
 #[test]

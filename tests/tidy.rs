@@ -139,7 +139,9 @@ fn the_words_are_those_of_the_field() {
     let wrong = wrong_lines(&["src", "sim", "tests"], |line| {
         // The name of a test is a sentence.
         let is_prose = comment(line).is_some() || line.contains('"') || line.ends_with("() {");
-        has(line, &BANNED) || has(line, &VAGUE) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
+        // An old file keeps the names of its tables.
+        let is_banned = has(line, &BANNED) && !line.contains("TableDefinition::new(");
+        is_banned || has(line, &VAGUE) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

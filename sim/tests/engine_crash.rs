@@ -7,6 +7,9 @@
 //! - rows that were visible after a recovery survive every later crash, since the node acts on them;
 //! - opening succeeds, even after a crash during the creation of the file or during recovery.
 
+#[path = "engine_crash/migration.rs"]
+mod migration;
+
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},

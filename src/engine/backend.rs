@@ -29,10 +29,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::env::File;
 
 /// Bytes of a block: one page of redb's, or a part of a larger one.
-const BLOCK_BYTES: usize = 4096;
+pub(super) const BLOCK_BYTES: usize = 4096;
 
 /// Bytes of a checksum.
-const SUM_BYTES: usize = 8;
+pub(super) const SUM_BYTES: usize = 8;
 
 /// Blocks whose checksums fill one block.
 const GROUP: usize = BLOCK_BYTES / SUM_BYTES;
@@ -43,14 +43,6 @@ const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
 /// Shows that the file has this layout. It follows the header.
 const MARK: [u8; 8] = *b"MKV-0010";
 const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
-
-/// The first bytes of a redb file without our checksums.
-const REDB_MAGIC: [u8; 4] = *b"redb";
-
-/// The last formats with another layout: without checksums, and with each checksum before its block. Not even the
-/// format can be read from their rows.
-const LAST_WITHOUT_CHECKSUMS: u64 = 4;
-const LAST_UNALIGNED: u64 = 9;
 
 /// The first error of a file's disk. redb swallows errors when it closes a file or writes pages early, so each commit
 /// checks this.
@@ -63,21 +55,13 @@ pub(super) struct Backend<F: File> {
     failure: Failure,
 }
 
-/// The format of a file with an older layout.
-pub(super) fn older_format<F: File>(file: &F) -> io::Result<Option<u64>> {
-    let length = file.len()?;
-    let (mut start, mut mark) = ([0; REDB_MAGIC.len()], [0; MARK.len()]);
-    if length >= REDB_MAGIC.len() as u64 {
-        file.read_at(0, &mut start)?;
-    }
+/// Whether a file lacks the mark of this layout, as those before format 10 do.
+pub(super) fn has_older_layout<F: File>(file: &F) -> io::Result<bool> {
+    let (length, mut mark) = (file.len()?, [0; MARK.len()]);
     if length >= HEAD_BYTES as u64 {
         file.read_at(MARK_AT as u64, &mut mark)?;
     }
-    Ok(match (length, start, mark) {
-        (0, ..) | (_, _, MARK) => None,
-        (_, REDB_MAGIC, _) => Some(LAST_WITHOUT_CHECKSUMS),
-        _ => Some(LAST_UNALIGNED),
-    })
+    Ok(length > 0 && mark != MARK)
 }
 
 /// Bytes on the disk for so many blocks.
@@ -128,7 +112,7 @@ fn sums(first: usize, blocks: &[u8]) -> Vec<u8> {
     blocks.flat_map(|(nth, bytes)| sum(first + nth, bytes).to_le_bytes()).collect()
 }
 
-fn check(first: usize, blocks: &[u8], sums: &[u8]) -> io::Result<()> {
+pub(super) fn check(first: usize, blocks: &[u8], sums: &[u8]) -> io::Result<()> {
     let (sums, _) = sums.as_chunks::<SUM_BYTES>();
     for (nth, (bytes, found)) in blocks.chunks_exact(BLOCK_BYTES).zip(sums).enumerate() {
         let (block, found) = (first + nth, u64::from_le_bytes(*found));
@@ -352,7 +336,7 @@ mod tests {
                 let (kept, back) = read.split_at(left * BLOCK_BYTES);
                 assert!(kept == &data[..kept.len()] && back.iter().all(|byte| *byte == 0), "{left} of {count} blocks");
             }
-            assert_eq!(older_format(&backend.file).unwrap(), None);
+            assert!(!has_older_layout(&backend.file).unwrap());
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use redb::{Database, ReadOnlyTable, ReadableDatabase as _};
+use redb::{Database, ReadOnlyTable, ReadableDatabase as _, TableDefinition};
 
 use super::{
     EngineError, Table,
@@ -21,8 +21,16 @@ pub(super) struct Tables(Vec<Rows>);
 
 impl Tables {
     pub fn open(database: &Database) -> Result<Arc<Tables>, EngineError> {
+        Self::open_as(database, Table::definition)
+    }
+
+    /// As [`Self::open`], where the tables have other names.
+    pub fn open_as(
+        database: &Database,
+        definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
+    ) -> Result<Arc<Tables>, EngineError> {
         let transaction = database.begin_read().map_err(EngineError::disk)?;
-        let open = |table: &Table| transaction.open_table(table.definition()).map_err(EngineError::disk);
+        let open = |table: &Table| transaction.open_table(definition(*table)).map_err(EngineError::disk);
         Ok(Arc::new(Tables(Table::ALL.iter().map(open).collect::<Result<_, _>>()?)))
     }
 }

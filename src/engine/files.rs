@@ -29,16 +29,33 @@ pub(super) fn make<D: Disk>(
     path: &Path,
     fill: impl FnOnce(&WriteTransaction) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
+    make_aside(disk, path, |database| {
+        let mut transaction = database.begin_write().map_err(EngineError::disk)?;
+        transaction.set_quick_repair(true);
+        fill(&transaction)?;
+        transaction.commit().map_err(EngineError::disk)
+    })?;
+    replace(disk, path)
+}
+
+/// Creates the file that will [`replace`] the one at `path`, with the content that `fill` commits. It is durable when
+/// this returns.
+pub(super) fn make_aside<D: Disk>(
+    disk: &D,
+    path: &Path,
+    fill: impl FnOnce(&Database) -> Result<(), EngineError>,
+) -> Result<(), EngineError> {
     let aside = aside(path);
     let (database, failure) = attach(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES)?;
-    let mut transaction = database.begin_write().map_err(EngineError::disk)?;
-    transaction.set_quick_repair(true);
-    fill(&transaction)?;
-    transaction.commit().map_err(EngineError::disk)?;
+    fill(&database)?;
     drop(database);
     failure.get().map_or(Ok(()), |why| Err(EngineError::Disk(why.clone())))?;
-    disk.open(&aside).and_then(|file| file.sync()).map_err(EngineError::disk)?;
-    disk.rename(&aside, path).map_err(EngineError::disk)?;
+    disk.open(&aside).and_then(|file| file.sync()).map_err(EngineError::disk)
+}
+
+/// Gives the file of [`make_aside`] the name `path`, durably.
+pub(super) fn replace<D: Disk>(disk: &D, path: &Path) -> Result<(), EngineError> {
+    disk.rename(&aside(path), path).map_err(EngineError::disk)?;
     disk.sync_dir(folder_of(path)).map_err(EngineError::disk)
 }
 

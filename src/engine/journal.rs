@@ -41,7 +41,7 @@ use crate::{
 
 /// The position of the first segment. The used part of the head lies in one sector, so a power cut leaves the old or
 /// the new head.
-const HEAD_BYTES: usize = 4096;
+pub(super) const HEAD_BYTES: usize = 4096;
 
 /// A position in the journal: after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,7 +258,7 @@ fn head(number: u64) -> Vec<u8> {
 }
 
 /// The last durable number in the head; `None` if the head is damaged.
-fn durable(mut head: &[u8]) -> Option<u64> {
+pub(super) fn durable(mut head: &[u8]) -> Option<u64> {
     let (number, found) = (head.get_u64_le(), head.get_u64_le());
     (found == sum(0, &number.to_le_bytes())).then_some(number)
 }

@@ -20,6 +20,8 @@ mod checkpoint;
 mod compact;
 mod files;
 mod flush;
+#[doc(hidden)]
+pub mod format6;
 mod journal;
 mod key;
 mod layers;
@@ -36,7 +38,7 @@ use std::{
     },
 };
 
-use redb::{Database, ReadTransaction, ReadableDatabase};
+use redb::{Database, ReadTransaction, ReadableDatabase, WriteTransaction};
 
 pub use batch::{Batch, View};
 pub use compact::Compaction;
@@ -58,7 +60,7 @@ use crate::{
     probe::probe,
 };
 
-/// The version of all rows and files. Another one is refused.
+/// The version of all rows and files. An engine refuses another one; a node migrates [`format6`] first.
 pub const FORMAT_VERSION: u64 = 11;
 
 /// Bytes of a segment of the journal, unless another number is asked for.
@@ -110,7 +112,7 @@ pub enum EngineError {
     #[error("{0}")]
     Disk(String),
     /// Another version of MatrixKV wrote the file.
-    #[error("{path}: data format {found}; this build reads format {FORMAT_VERSION}")]
+    #[error("{path}: data format {found}; this build reads format {FORMAT_VERSION}. {}", remedy(*found))]
     Format {
         /// The file.
         path: PathBuf,
@@ -120,6 +122,18 @@ pub enum EngineError {
     /// A row cannot be decoded.
     #[error("a row is damaged: {0}")]
     Damaged(String),
+}
+
+/// The advice for an administrator whose folder has the format `found`.
+fn remedy(found: u64) -> &'static str {
+    match found {
+        format6::FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
+        FORMAT_VERSION.. => "A newer build wrote the folder; use that build or a later one",
+        _ => {
+            "No release wrote this format, and it cannot be migrated. Start the build that wrote it, read the keys with \
+             its `matrixkv ctl scan`, and write them to a new cluster with `matrixkv ctl load`"
+        }
+    }
 }
 
 impl EngineError {
@@ -187,8 +201,8 @@ impl Engine {
             disk.sync_dir(folder_of(path)).map_err(EngineError::disk)?;
         }
         let file = disk.open(path).map_err(EngineError::disk)?;
-        if let Some(found) = backend::older_format(&file).map_err(EngineError::disk)? {
-            return Err(EngineError::Format { path: path.to_owned(), found });
+        if backend::has_older_layout(&file).map_err(EngineError::disk)? {
+            return Err(EngineError::Format { path: path.to_owned(), found: format6::format_of(file, path)? });
         }
         // The disk names the file in its errors; redb does not.
         let (database, failure) = attach(file, sizes.cache_bytes).map_err(|error| match error {
@@ -196,7 +210,10 @@ impl Engine {
             other => other,
         })?;
         let read = database.begin_read().map_err(EngineError::disk)?;
-        check_format(&read, path)?;
+        match format_in(&read)? {
+            FORMAT_VERSION => {}
+            found => return Err(EngineError::Format { path: path.to_owned(), found }),
+        }
         let (mut journal, batches) = Journal::open(disk, &beside(path), mark(&read)?)?;
         drop(read);
         journal.limit_segments(sizes.segment_bytes);
@@ -232,15 +249,7 @@ impl Engine {
     /// Creates the journal first, so that a redb file always has one.
     fn create<D: Disk>(disk: &D, path: &Path, segment_bytes: usize) -> Result<(), EngineError> {
         Journal::create(disk, &beside(path), segment_bytes)?;
-        make(disk, path, |transaction| {
-            for table in Table::ALL {
-                transaction.open_table(table.definition()).map_err(EngineError::disk)?;
-            }
-            put_mark(transaction, Mark::FIRST)?;
-            let mut meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
-            meta.insert(FORMAT_KEY, &FORMAT_VERSION.to_be_bytes()[..]).map_err(EngineError::disk)?;
-            Ok(())
-        })
+        make(disk, path, |transaction| initialise(transaction, Mark::FIRST))
     }
 
     /// Closes the file if no other handle uses it. Gives the disk's error, if there was one.
@@ -383,13 +392,19 @@ impl Engine {
     }
 }
 
-/// Refuses a file of another format.
-fn check_format(transaction: &ReadTransaction, path: &Path) -> Result<(), EngineError> {
+/// Gives a new file its tables, its mark and its format.
+fn initialise(transaction: &WriteTransaction, mark: Mark) -> Result<(), EngineError> {
+    for table in Table::ALL {
+        transaction.open_table(table.definition()).map_err(EngineError::disk)?;
+    }
+    put_mark(transaction, mark)?;
+    let mut meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
+    meta.insert(FORMAT_KEY, &FORMAT_VERSION.to_be_bytes()[..]).map(drop).map_err(EngineError::disk)
+}
+
+/// The format of a file; zero if it names none.
+fn format_in(transaction: &ReadTransaction) -> Result<u64, EngineError> {
     let meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
-    let found = match meta.get(FORMAT_KEY).map_err(EngineError::disk)? {
-        Some(row) if row.value() == FORMAT_VERSION.to_be_bytes() => return Ok(()),
-        Some(row) => row.value().try_into().map_or(0, u64::from_be_bytes),
-        None => 0,
-    };
-    Err(EngineError::Format { path: path.to_owned(), found })
+    let row = meta.get(FORMAT_KEY).map_err(EngineError::disk)?;
+    Ok(row.and_then(|row| row.value().try_into().ok()).map_or(0, u64::from_be_bytes))
 }

@@ -8,7 +8,10 @@ use super::{NodeError, ballast, versions::VERSIONS_MAX};
 use crate::{
     client::AddressBook,
     config::Config,
-    engine::{Batch, Compaction, Engine, EngineError, Sizes, Table, View},
+    engine::{
+        Batch, Compaction, Engine, EngineError, Sizes, Table, View,
+        format6::{self, Content, Part},
+    },
     env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
     planted::{Bug, planted},
     store,
@@ -122,8 +125,43 @@ impl Folder {
     }
 }
 
-/// Opens an engine of the folder, or creates it. Compacts it first if most of the file is free.
+/// Opens an engine of the folder, or creates it. Migrates the folder first if the file has format 6.
 async fn open_engine<E: Env>(
+    env: &E,
+    config: &Config,
+    name: &'static str,
+    lock: SharedLock,
+) -> Result<Engine, EngineError> {
+    match open_current(env, config, name, lock.clone()).await {
+        Err(EngineError::Format { found: format6::FORMAT, .. }) => migrate(env, config, lock.clone()).await?,
+        opened => return opened,
+    }
+    open_current(env, config, name, lock).await
+}
+
+async fn migrate<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
+    let parts = [(PROPHET_FILE, Content::Prophet(config.cluster.clone())), (STORE_FILE, Content::Store)];
+    let parts = parts.map(|(name, content)| Part { name, content, segment_bytes: segment_bytes(config, name) });
+    let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
+    tracing::info!("the data folder has format 6: migrating it, which copies all rows");
+    let migrate = move || {
+        // The work may outlast a node that is stopped.
+        let _lock = lock;
+        format6::migrate(&disk, &folder, &parts)
+    };
+    env.disk().offload(migrate).await?;
+    tracing::info!(took = ?env.now().since(began), "migrated the data folder; no build of format 6 opens it any more");
+    Ok(())
+}
+
+/// Bytes of a segment of the journal of the file `name`.
+fn segment_bytes(config: &Config, name: &str) -> usize {
+    let bytes = config.limits.segment_bytes();
+    if name == STORE_FILE { bytes } else { bytes.min(PROPHET_ROUND_BYTES) }
+}
+
+/// Opens an engine of today's format, or creates it. Compacts it first if most of the file is free.
+async fn open_current<E: Env>(
     env: &E,
     config: &Config,
     name: &'static str,
@@ -137,14 +175,14 @@ async fn open_engine<E: Env>(
     let sizes = match name {
         STORE_FILE => Sizes {
             cache_bytes: limits.cache_bytes(),
-            segment_bytes: limits.segment_bytes(),
+            segment_bytes: segment_bytes(config, name),
             segment_rows: ballast::segment_rows(limits.disk_reserve),
             must_checkpoint: is_disk_short,
         },
         // Prophet's file is small.
         _ => Sizes {
             cache_bytes: PROPHET_CACHE_BYTES,
-            segment_bytes: limits.segment_bytes().min(PROPHET_ROUND_BYTES),
+            segment_bytes: segment_bytes(config, name),
             must_checkpoint: is_disk_short,
             ..Sizes::default()
         },

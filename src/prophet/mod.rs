@@ -217,6 +217,7 @@ impl Prophet {
                 self.save_addresses();
                 self.judge_stores();
                 self.raise_version();
+                self.share_settings();
                 self.recover_shards();
                 self.schedule();
             }

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::{Command, MetaMachine, Prophet, Ticket};
+use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
 use crate::{
     config::HEARTBEATS_IN_DOWN_TIME,
     planted::{Bug, planted},
@@ -20,6 +20,9 @@ use crate::{
 impl Prophet {
     /// `None` if the answer follows when the change is decided.
     pub(super) fn set_setting(&mut self, ticket: Ticket, key: String, value: String) -> Option<ProphetReply> {
+        if self.meta()?.has_own_settings() {
+            return Some(ProphetReply::Later("Prophet's members have not shared their settings yet".into()));
+        }
         let settings = self.meta()?.settings();
         let mut changed = settings.clone();
         if let Err(why) = changed.set(&key, &value) {
@@ -32,6 +35,12 @@ impl Prophet {
         }
         self.decide(format!("{key} is to be {value}: an administrator asked for it"));
         self.propose_for_admin(ticket, &Command::SetSetting { key, value })
+    }
+
+    /// After a migration from data format 6, the settings of the first leader become those of the cluster.
+    pub(super) fn share_settings(&mut self) {
+        let Some(meta) = self.meta().filter(|meta| meta.has_own_settings()) else { return };
+        self.propose(Waiting::NoRequest, &Command::ShareSettings(Box::new(meta.settings().clone())));
     }
 
     /// A store that may be alive although this leader has not heard from it yet.

@@ -19,11 +19,10 @@ use raft::{
 
 use super::GroupRow;
 use crate::{
-    engine::{Batch, EngineError, Table, View, group_key, log_key},
+    engine::{Batch, EngineError, Table, View, format6, group_key, log_key},
     planted::{Bug, planted},
     probe::probe,
     types::{ReplicaId, ShardId},
-    wire::decode,
 };
 
 /// Implements raft-rs's `Storage`.
@@ -307,7 +306,7 @@ pub fn unapplied(shard: ShardId, view: &View) -> Result<Vec<Bytes>, EngineError>
     for entry in entries_from(shard, row.applied + 1, view)? {
         let entry = entry?;
         if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
-            commands.extend(decode::<Vec<Bytes>>(&entry.data)?);
+            commands.extend(format6::decode::<Vec<Bytes>>(&entry.data)?);
         }
     }
     Ok(commands)

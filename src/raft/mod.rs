@@ -52,6 +52,12 @@ pub trait Machine: Sized + Send + 'static {
     /// Applies a committed command. The result depends on nothing but the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
 
+    /// Applies an encoded command that a build of data format 6 has logged. The state afterwards is that of a replica
+    /// which applied it before its migration, see [`crate::engine::format6`].
+    fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Self::Reply, EngineError> {
+        self.apply(crate::wire::decode(command)?, batch)
+    }
+
     /// How the membership is to change, if this command changes it.
     fn membership(command: &Self::Command) -> Option<MemberChange>;
 

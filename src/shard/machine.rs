@@ -2,9 +2,9 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, KvMachine, Reply, write::Write};
+use super::{Command, Event, KvMachine, Reply, Sums, write::Write};
 use crate::{
-    engine::{Batch, EngineError, View},
+    engine::{Batch, EngineError, Table, View, format6},
     raft::{Machine, MemberChange},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
     wire::{decode, encode},
@@ -32,6 +32,22 @@ impl Machine for KvMachine {
             Command::Split { epoch, shard, replicas, left } => self.split(epoch, shard, &replicas, left),
             write => Write::of(write).apply(self, batch),
         }
+    }
+
+    fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
+        let mut command: Command = format6::decode(command)?;
+        match (&mut command, &self.preparation) {
+            (Command::Set { .. }, _) => self.revision = format6::KEY_VERSION - 1,
+            // The command's sums are those of rows without heads.
+            (Command::Split { left, .. }, Some(prepared)) => {
+                *left = Sums::count(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
+            }
+            _ => {}
+        }
+        let reply = self.apply(command, batch);
+        self.revision = format6::KEY_VERSION;
+        self.preparation.iter_mut().for_each(|prepared| prepared.changed = Sums::default());
+        reply
     }
 
     fn membership(command: &Command) -> Option<MemberChange> {

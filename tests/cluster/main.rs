@@ -11,6 +11,7 @@ mod ctl;
 mod demo;
 mod disasters;
 mod failover;
+mod format6;
 mod full_disk;
 mod limits;
 mod logs;

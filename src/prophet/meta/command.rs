@@ -5,6 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    config::ClusterSettings,
     types::{ReplicaId, Shard, StoreId, User},
     wire::{MemberInfo, Recovery, StoreInfo, StoreState},
 };
@@ -57,6 +58,8 @@ pub enum Command {
     PutUser(User),
     /// Removes the user of that name.
     RemoveUser(String),
+    /// Gives all members the same settings after a migration from data format 6. Void if they have them.
+    ShareSettings(Box<ClusterSettings>),
 }
 
 /// The result of a command.

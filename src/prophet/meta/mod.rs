@@ -32,7 +32,7 @@ pub(super) use stores::too_old;
 use super::{by_store::ByStore, places};
 use crate::{
     config::ClusterSettings,
-    engine::{Batch, EngineError, Table, View},
+    engine::{Batch, EngineError, Table, View, format6},
     raft::{Machine, MemberChange},
     types::{
         ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId, User,
@@ -67,6 +67,8 @@ pub struct MetaMachine {
     new_shards: ByStore,
     /// See [`places::count`].
     places: Vec<usize>,
+    /// Whether the settings are those of one member's file, as after a migration from data format 6.
+    has_own_settings: bool,
 }
 
 /// A member as a peer of the raft group.
@@ -102,6 +104,7 @@ impl MetaMachine {
             users: Vec::new(),
             new_shards: ByStore::default(),
             places: Vec::new(),
+            has_own_settings: false,
         }
     }
 
@@ -123,6 +126,11 @@ impl MetaMachine {
     /// The settings of the cluster.
     pub fn settings(&self) -> &ClusterSettings {
         &self.head.settings
+    }
+
+    /// Whether other members may have other settings, until [`Command::ShareSettings`] is applied.
+    pub(super) fn has_own_settings(&self) -> bool {
+        self.has_own_settings
     }
 
     /// All members.
@@ -230,6 +238,13 @@ impl Machine for MetaMachine {
                 }
                 Err(why) => Ok(Reply::Refused(why)),
             },
+            Command::ShareSettings(settings) if self.has_own_settings => {
+                self.head.settings = *settings;
+                self.has_own_settings = false;
+                self.policy_changed();
+                self.delete(format6::OWN_SETTINGS, 0, batch).map(|()| Reply::Done)
+            }
+            Command::ShareSettings(_) => Ok(Reply::Void),
             Command::RaiseVersion => {
                 self.head.version = self.next_version().unwrap_or(self.head.version);
                 Ok(Reply::Done)
@@ -249,6 +264,15 @@ impl Machine for MetaMachine {
             self.count_places();
         }
         Ok(reply)
+    }
+
+    fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
+        let command = decode(&format6::prophet_command(command)?)?;
+        // In format 6 a drain took no id.
+        let next_id = matches!(command, Command::SetStoreState { .. }).then_some(self.head.next_id);
+        let reply = self.apply(command, batch);
+        self.head.next_id = next_id.unwrap_or(self.head.next_id);
+        reply
     }
 
     fn membership(command: &Command) -> Option<MemberChange> {

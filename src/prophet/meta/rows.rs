@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::MetaMachine;
 use crate::{
-    engine::{Batch, EngineError, Table},
+    engine::{Batch, EngineError, Table, format6::OWN_SETTINGS},
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
 
@@ -72,6 +72,7 @@ impl MetaMachine {
                 let recovery: Recovery = read(value)?;
                 self.recoveries.insert(recovery.shard, recovery);
             }
+            Some(&OWN_SETTINGS) => self.has_own_settings = true,
             Some(&USERS) => self.users = read(value)?,
             _ => return Err(EngineError::Damaged(format!("metadata row {key:?}"))),
         }

@@ -38,7 +38,7 @@ use super::{
     pending::{Proposals, Reads, Token},
 };
 use crate::{
-    engine::{Batch, EngineError, Table, View, group_key},
+    engine::{Batch, EngineError, Table, View, format6, group_key},
     planted::{Bug, planted},
     types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, StoreId},
     wire::{RaftMessage, decode, encode},

@@ -252,12 +252,15 @@ impl<M: Machine> Group<M> {
         let is_change = entry.get_entry_type() != EntryType::EntryNormal;
         let commands: Vec<&[u8]> = match if is_change { &entry.context } else { &entry.data } {
             empty if empty.is_empty() => Vec::new(),
-            bytes => decode(bytes)?,
+            bytes => format6::decode(bytes)?,
         };
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
         let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
         for (command, bytes) in (0..).zip(commands) {
-            let reply = machine.apply(decode(bytes)?, batch)?;
+            let reply = match format6::wrote(bytes) {
+                false => machine.apply(decode(bytes)?, batch)?,
+                true => machine.apply_format6(bytes, batch)?,
+            };
             out.facts.extend(machine.take_changes().map(|change| Fact::Wrote {
                 shard,
                 replica,

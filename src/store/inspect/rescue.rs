@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use super::{Inspection, Owner, owners};
 use crate::{
-    engine::{EngineError, Table, View, shard_of},
+    engine::{EngineError, Table, View, format6, shard_of},
     raft,
     shard::{Command, Content, Row},
-    wire::{Change, Edit, decode},
+    wire::{Change, Edit},
 };
 
 /// A row of a stopped store.
@@ -39,7 +39,7 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
     for row in view.scan(Table::Group, &[], &[])? {
         let shard = shard_of(&row?.0)?;
         for command in raft::unapplied(shard, view)? {
-            match decode::<Command>(&command)? {
+            match format6::decode::<Command>(&command)? {
                 Command::Set { key, value, .. } => take(Rescued::Logged(key, Some(value))),
                 Command::Delete { key, .. } => take(Rescued::Logged(key, None)),
                 Command::Write { key, change, .. } | Command::WriteOnce { key, change, .. } => match change {

@@ -1,0 +1,221 @@
+//! Reads a file with an older layout, and the journal of format 6, without a write to them.
+//!
+//! ```text
+//! formats 1 to 4    the blocks of redb
+//! formats 5 to 9    checksum, block, checksum, block, ...
+//! the journal of 6  today's head, and one segment of today's records
+//! ```
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
+
+use super::FORMAT;
+use crate::{
+    engine::{
+        EngineError, Table, View,
+        backend::{BLOCK_BYTES, SUM_BYTES, check},
+        batch::Tables,
+        checkpoint::mark,
+        files::{CACHE_BYTES, beside},
+        format_in,
+        journal::{HEAD_BYTES, Mark, durable},
+        layers::{self, Layer},
+        record,
+    },
+    env::{Disk, File},
+};
+
+/// The first bytes of a file without checksums.
+const REDB_MAGIC: [u8; 4] = *b"redb";
+
+/// Bytes of the only segment of the journal.
+const SEGMENT_BYTES: usize = 1 << 20;
+const JOURNAL_BYTES: u64 = (HEAD_BYTES + SEGMENT_BYTES) as u64;
+
+/// A file of format 6, with the batches of its journal.
+pub(super) struct OldFile {
+    pub path: PathBuf,
+    pub view: View,
+    /// A mark after all its batches, which no record of the journal follows.
+    pub next_mark: Mark,
+    database: Database,
+}
+
+/// The format of a file with an older layout.
+pub(in crate::engine) fn format_of<F: File>(file: F, path: &Path) -> Result<u64, EngineError> {
+    attach(file, path).map(|(_, format)| format)
+}
+
+/// Bytes that the journal gains, so that it has two segments of `segment_bytes`.
+pub(super) fn journal_growth(segment_bytes: usize) -> u64 {
+    (2 * segment_bytes).saturating_sub(SEGMENT_BYTES) as u64
+}
+
+impl OldFile {
+    pub fn open<D: Disk>(disk: &D, path: &Path) -> Result<OldFile, EngineError> {
+        let (database, found) = attach(disk.open(path).map_err(EngineError::disk)?, path)?;
+        if found != FORMAT {
+            return Err(EngineError::Format { path: path.to_owned(), found });
+        }
+        let held = mark(&database.begin_read().map_err(EngineError::disk)?)?;
+        let (batches, last) = read_journal(disk, &beside(path), held)?;
+        let definition = |table: Table| match table {
+            Table::Tombstone => TableDefinition::new("tomb"),
+            other => other.definition(),
+        };
+        let view = View::new(Tables::open_as(&database, definition)?, vec![Arc::new(batches)]);
+        let next_mark = Mark { number: last.number + 1, sum: record::sum(last.sum, b"migrated") };
+        Ok(OldFile { path: path.to_owned(), view, next_mark, database })
+    }
+
+    /// Bytes of all keys and values, with redb's index of them. Reads all pages.
+    pub fn bytes_of_rows(&self) -> Result<u64, EngineError> {
+        let transaction = self.database.begin_write().map_err(EngineError::disk)?;
+        let stats = transaction.stats().map_err(EngineError::disk)?;
+        transaction.abort().map_err(EngineError::disk)?;
+        Ok(stats.stored_bytes() + stats.metadata_bytes())
+    }
+
+    /// Appends zeros to the journal. They are written, since a commit must need no free space.
+    pub fn grow_journal<D: Disk>(&self, disk: &D, segment_bytes: usize) -> io::Result<()> {
+        let (journal, end) = (disk.open(&beside(&self.path))?, JOURNAL_BYTES + journal_growth(segment_bytes));
+        let zeros = vec![0; SEGMENT_BYTES];
+        for at in (JOURNAL_BYTES..end).step_by(zeros.len()) {
+            journal.write_at(at, &zeros[..zeros.len().min((end - at) as usize)])?;
+        }
+        journal.sync()
+    }
+
+    /// Gives the journal the length of format 6 again.
+    pub fn shrink_journal<D: Disk>(&self, disk: &D) -> io::Result<()> {
+        disk.open(&beside(&self.path))?.set_len(JOURNAL_BYTES)
+    }
+}
+
+/// The changes of the batches after `held`, and the mark of the last batch. In format 6 a file's mark has the checksum
+/// that the segment begins with, so the segment may also have batches up to `held`.
+fn read_journal<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Layer, Mark), EngineError> {
+    let error = |why: &str| EngineError::Disk(format!("{}: {why}", path.display()));
+    let mut bytes = vec![0; JOURNAL_BYTES as usize];
+    let read = disk.open(path).and_then(|file| file.read_at(0, &mut bytes));
+    read.map_err(|why| error(&format!("it has the latest commits, and cannot be read: {why}")))?;
+    let (mut changes, mut last) = (Layer::new(), held);
+    for record in record::found(&bytes[HEAD_BYTES..], held.sum).iter().filter(|record| record.number > held.number) {
+        layers::add(&mut changes, record.decode().ok_or_else(|| error("this build cannot decode a record"))?);
+        last = Mark { number: record.number, sum: record.sum };
+    }
+    if durable(&bytes).is_none_or(|durable| last.number < durable) {
+        return Err(error("it lacks batches that were synced: the disk is damaged"));
+    }
+    Ok((changes, last))
+}
+
+/// Opens redb on the file, and reads its format.
+fn attach<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError> {
+    let open = || {
+        let blocks = Blocks::new(file).map_err(EngineError::disk)?;
+        let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(blocks);
+        let database = database.map_err(EngineError::disk)?;
+        let format = format_in(&database.begin_read().map_err(EngineError::disk)?)?;
+        Ok((database, format))
+    };
+    open().map_err(|why: EngineError| {
+        let causes = "it is damaged, or no data file of this or an older build";
+        EngineError::Disk(format!("{} cannot be opened: {causes}: {why}", path.display()))
+    })
+}
+
+/// redb's storage in an older layout. redb writes a few blocks when it opens and closes a file; they stay in memory.
+#[derive(Debug)]
+struct Blocks<F> {
+    file: F,
+    /// Bytes of the checksum before each block.
+    sum_bytes: usize,
+    changes: Mutex<Changes>,
+}
+
+#[derive(Debug)]
+struct Changes {
+    /// Blocks that redb sees.
+    count: usize,
+    /// Blocks of the file that redb has not cut off.
+    in_file: usize,
+    written: BTreeMap<usize, Vec<u8>>,
+}
+
+impl<F: File> Blocks<F> {
+    fn new(file: F) -> io::Result<Blocks<F>> {
+        let mut start = [0; REDB_MAGIC.len()];
+        file.read_at(0, &mut start)?;
+        let sum_bytes = if start == REDB_MAGIC { 0 } else { SUM_BYTES };
+        let count = file.len()? as usize / (sum_bytes + BLOCK_BYTES);
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(Blocks { file, sum_bytes, changes: Mutex::new(Changes { count, in_file: count, written: BTreeMap::new() }) })
+    }
+
+    fn changes(&self) -> MutexGuard<'_, Changes> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn block(&self, number: usize) -> io::Result<Vec<u8>> {
+        let changes = self.changes();
+        if let Some(block) = changes.written.get(&number) {
+            return Ok(block.clone());
+        }
+        let mut sum = vec![0; self.sum_bytes + BLOCK_BYTES];
+        if number >= changes.count {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        } else if number < changes.in_file {
+            self.file.read_at((number * sum.len()) as u64, &mut sum)?;
+        }
+        let block = sum.split_off(self.sum_bytes);
+        check(number, &block, &sum).map(|()| block)
+    }
+}
+
+impl<F: File> StorageBackend for Blocks<F> {
+    fn len(&self) -> io::Result<u64> {
+        Ok((self.changes().count * BLOCK_BYTES) as u64)
+    }
+
+    fn read(&self, offset: u64, mut out: &mut [u8]) -> io::Result<()> {
+        let mut at = offset as usize;
+        while !out.is_empty() {
+            at += io::Write::write(&mut out, &self.block(at / BLOCK_BYTES)?[at % BLOCK_BYTES..])?;
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let (mut changes, count) = (self.changes(), len as usize / BLOCK_BYTES);
+        changes.count = count;
+        changes.in_file = changes.in_file.min(count);
+        changes.written.retain(|number, _| *number < count);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, mut data: &[u8]) -> io::Result<()> {
+        let mut at = offset as usize;
+        while !data.is_empty() {
+            let (number, within) = (at / BLOCK_BYTES, at % BLOCK_BYTES);
+            // A free block may be torn, so one that is replaced as a whole is not read.
+            let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
+            let mut block = if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number)? };
+            at += io::Read::read(&mut data, &mut block[within..])?;
+            self.changes().written.insert(number, block);
+        }
+        Ok(())
+    }
+}

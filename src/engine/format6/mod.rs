@@ -1,0 +1,151 @@
+//! Data format 6: all that reads it, and its migration to today's format.
+//!
+//! A migration copies each file of a folder into a new one beside it ([`file`] reads, [`rows`] converts). When all
+//! copies are durable, each takes the name of its original. The old journal stays: it grows to today's length first,
+//! which an older build ignores, and none of its records follows the mark of the new file.
+//!
+//! Replicas migrate at different applied indexes, and must be equal when they have applied the same entries:
+//! - each key gets the version [`KEY_VERSION`], and each shard has that as its revision;
+//! - raft logs keep their bytes, so that the rolling hashes agree. A machine knows such an entry by its first byte
+//!   ([`wrote`]) and applies it with the result that a migration after it would have had (`Machine::apply_format6`);
+//! - format 6 had the settings of the cluster in each node's file. Each member of Prophet begins with those of its own
+//!   file, and the row [`OWN_SETTINGS`] makes the first leader propose its settings to all.
+//!
+//! Invariants:
+//! - until its rename a file and its journal have all their data in format 6, and after it in today's format;
+//! - no file is renamed before all are copied, so a full disk leaves a folder that the older build opens;
+//! - memory does not grow with the data, but for redb's map of free pages.
+
+mod file;
+mod rows;
+
+use std::path::{Path, PathBuf};
+
+use indicatif::BinaryBytes;
+use redb::Database;
+
+pub(super) use self::file::format_of;
+pub(crate) use self::rows::{KEY_VERSION, OWN_SETTINGS, decode, prophet_command, wrote};
+use self::{file::OldFile, rows::Converter};
+use super::{
+    EngineError, Table,
+    backend::has_older_layout,
+    files::{aside, make_aside, replace},
+    initialise,
+};
+use crate::{config::ClusterSettings, env::Disk};
+
+/// The format that a start migrates.
+pub const FORMAT: u64 = 6;
+
+/// Bytes of rows in one transaction of the copy. redb keeps a list of each transaction's pages in memory.
+const TRANSACTION_BYTES: usize = 64 << 20;
+
+/// The pages of a file take up to this multiple of the bytes of its rows.
+const PAGE_FACTOR: u64 = 2;
+
+/// Bytes of a new file without rows, about.
+const EMPTY_BYTES: u64 = 1 << 20;
+
+/// The content of a file.
+#[derive(Clone, Debug)]
+pub enum Content {
+    /// The replicas of a store, and the node's record.
+    Store,
+    /// The metadata of a member of Prophet, whose configuration has these settings.
+    Prophet(ClusterSettings),
+}
+
+/// A file of a data folder.
+#[derive(Clone, Debug)]
+pub struct Part {
+    /// Its name in the folder.
+    pub name: &'static str,
+    /// Its content.
+    pub content: Content,
+    /// Bytes of a segment of its journal in today's format.
+    pub segment_bytes: usize,
+}
+
+/// Migrates those `parts` of `folder` that exist and have format 6. The caller holds the folder's lock. It blocks: call
+/// it through [`Disk::offload`].
+pub fn migrate<D: Disk>(disk: &D, folder: &Path, parts: &[Part]) -> Result<(), EngineError> {
+    let names = disk.list(folder).map_err(EngineError::disk)?;
+    let mut old = Vec::new();
+    for part in parts.iter().filter(|part| names.iter().any(|name| name == part.name)) {
+        let path = folder.join(part.name);
+        if has_older_layout(&disk.open(&path).map_err(EngineError::disk)?).map_err(EngineError::disk)? {
+            old.push((OldFile::open(disk, &path)?, part));
+        }
+    }
+    // An interrupted migration may still hold space.
+    old.iter().for_each(|(file, _)| undo(disk, file));
+    let (least, most) = space_needed(&old)?;
+    let available = disk.space(folder).map_err(EngineError::disk)?.available;
+    let copied = match available < least {
+        true => Err(EngineError::disk("there is not enough space on the disk")),
+        false => old.iter().try_for_each(|(file, part)| copy(disk, file, part)),
+    };
+    if let Err(why) = copied {
+        old.iter().for_each(|(file, _)| undo(disk, file));
+        return Err(EngineError::Disk(format!(
+            "{} cannot be migrated from data format {FORMAT}: {why}. Its data are unchanged. The migration needs up to \
+             {} of free space, and the disk has {}; when that is free and the disk works, start the node again",
+            folder.display(),
+            BinaryBytes(most),
+            BinaryBytes(available)
+        )));
+    }
+    let paths: Vec<PathBuf> = old.into_iter().map(|(file, _)| file.path).collect();
+    paths.iter().try_for_each(|path| replace(disk, path))
+}
+
+/// The free bytes that the copies take: at least, and at most.
+fn space_needed(old: &[(OldFile, &Part)]) -> Result<(u64, u64), EngineError> {
+    old.iter().try_fold((0, 0), |(least, most), (file, part)| {
+        let (rows, journal) = (file.bytes_of_rows()?, file::journal_growth(part.segment_bytes));
+        Ok((least + rows + journal, most + PAGE_FACTOR * rows + journal + EMPTY_BYTES))
+    })
+}
+
+/// Frees the space of an incomplete migration. An error is ignored: both builds open the file without this step.
+fn undo<D: Disk>(disk: &D, old: &OldFile) {
+    let _ = disk.remove(&aside(&old.path));
+    let _ = old.shrink_journal(disk);
+}
+
+/// Prepares all that the file needs in today's format, but for its name.
+fn copy<D: Disk>(disk: &D, old: &OldFile, part: &Part) -> Result<(), EngineError> {
+    old.grow_journal(disk, part.segment_bytes).map_err(EngineError::disk)?;
+    let converter = Converter { old: &old.view, content: &part.content };
+    make_aside(disk, &old.path, |database| {
+        for &table in Table::ALL {
+            fill(database, table, converter.rows(table)?)?;
+        }
+        let mut transaction = database.begin_write().map_err(EngineError::disk)?;
+        transaction.set_quick_repair(true);
+        initialise(&transaction, old.next_mark)?;
+        transaction.commit().map_err(EngineError::disk)
+    })
+}
+
+fn fill(
+    database: &Database,
+    table: Table,
+    rows: impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>>,
+) -> Result<(), EngineError> {
+    let mut rows = rows.peekable();
+    while rows.peek().is_some() {
+        let transaction = database.begin_write().map_err(EngineError::disk)?;
+        let mut copy = transaction.open_table(table.definition()).map_err(EngineError::disk)?;
+        let mut bytes = 0;
+        while let Some(row) = rows.next_if(|_| bytes < TRANSACTION_BYTES) {
+            let (key, value) = row?;
+            bytes += key.len() + value.len();
+            copy.insert(&key[..], &value[..]).map_err(EngineError::disk)?;
+        }
+        drop(copy);
+        transaction.commit().map_err(EngineError::disk)?;
+    }
+    Ok(())
+}
