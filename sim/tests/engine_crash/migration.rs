@@ -96,6 +96,7 @@ fn a_power_cut_at_any_step_of_a_migration_loses_nothing() {
 }
 
 #[test]
+#[ignore = "long: run by `just soak`"]
 fn an_error_at_any_step_of_a_migration_loses_nothing() {
     survives_each(SimDisk::arm_error, SimDisk::failed);
 }
