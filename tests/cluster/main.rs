@@ -13,6 +13,7 @@ mod demo;
 mod disasters;
 mod failover;
 mod files;
+mod format6;
 mod full_disk;
 mod headers;
 mod limits;
