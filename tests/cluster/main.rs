@@ -18,6 +18,7 @@ mod members;
 mod memory;
 mod metrics;
 mod operators;
+mod outdated;
 mod programs;
 mod redis;
 mod security;
