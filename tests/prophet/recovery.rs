@@ -184,3 +184,63 @@ fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
     }
     assert_eq!(ordered.iter().map(|recovery| recovery.replica).collect::<Vec<_>>(), [longest.replica]);
 }
+
+/// Two of the four stores are given up, and the third has `last`. Returns the orders that it gets in the end.
+fn order_for_last(prophet: &mut Member, stores: &[StoreId], last: &Leaderless) -> Vec<Recovery> {
+    prophet.shard_heartbeat(&last.shard, &[]);
+    for round in 0..20 {
+        prophet.wait(10);
+        if round == 5 {
+            stores[..2].iter().for_each(|lost| assert_eq!(prophet.give_up(*lost), ProphetReply::Accepted));
+        }
+        prophet.report(stores[3], 40, &[]);
+        prophet.report(stores[2], 30, std::slice::from_ref(last));
+    }
+    prophet.report(stores[2], 30, std::slice::from_ref(last))
+}
+
+/// The leader of the middle shard reaches Prophet only after the plan. The store hears it, and refuses the order.
+#[test]
+fn an_order_with_the_keys_of_a_living_shard_is_planned_again() {
+    let mut prophet = Member::found();
+    let (stores, unsplit, middle) = four_stores(&mut prophet);
+    let last = Leaderless { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let first = order_for_last(&mut prophet, &stores, &last).remove(0);
+    assert_eq!(first.into[0].range, KeyRange::all());
+
+    let ranges = KeyRange::all().cut(&[b"m".to_vec(), b"p".to_vec()]);
+    let peers = vec![Peer { replica: ReplicaId(910), store: stores[3], role: PeerRole::Voter }];
+    let middle = Shard { id: middle, range: ranges[1].clone(), epoch: Epoch { conf_ver: 9, version: 4 }, peers };
+    let mut orders = Vec::new();
+    for _ in 0..16 {
+        prophet.wait(10);
+        prophet.shard_heartbeat(&middle, &[]);
+        prophet.report(stores[3], 40, &[]);
+        orders.push(prophet.report(stores[2], 30, std::slice::from_ref(&last)));
+    }
+    orders.dedup();
+    let [.., pause, second] = &orders[..] else { panic!("the order stays: {orders:?}") };
+    assert_eq!(*pause, [], "the first order must not be on its way any more");
+    let [Recovery { replica, into, .. }] = &second[..] else { panic!("{second:?}") };
+    assert_eq!(into.iter().map(|shard| &shard.range).collect::<Vec<_>>(), [&ranges[0], &ranges[2]]);
+    assert!(*replica == last.replica && first.into[0].epoch.is_older_than(into[0].epoch), "{second:?}");
+}
+
+#[test]
+fn an_order_that_is_not_carried_out_is_reported_once() {
+    let mut prophet = Member::found();
+    let (stores, unsplit, _) = four_stores(&mut prophet);
+    let last = Leaderless { replica: unsplit.peers[2].replica, shard: unsplit, log_end: (7, 100) };
+    let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).into.remove(0);
+    let is_named = |line: &String| line.contains("node30") && line.contains("has not carried out the recovery");
+    let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::Explain(recovered.id)) {
+        ProphetReply::Explained(lines) => lines.iter().any(is_named),
+        other => panic!("{other:?}"),
+    };
+    assert!(is_explained(&mut prophet));
+    let ProphetReply::Operators { decisions, .. } = prophet.ask(1, ProphetRequest::Operators) else { panic!() };
+    assert_eq!(decisions.iter().filter(|decision| is_named(&decision.what)).count(), 1, "{decisions:?}");
+
+    prophet.shard_heartbeat(&recovered, &[]);
+    assert!(!is_explained(&mut prophet));
+}

@@ -12,9 +12,11 @@
 //! - the new epoch is further ahead than a lost replica can have come, so whatever it says is old.
 
 mod plan;
+mod refused;
+mod search;
 
 use self::plan::Plan;
-pub(super) use self::plan::Search;
+pub(super) use self::search::Search;
 use super::{Command, Prophet, Waiting};
 use crate::{
     health::Contact,
@@ -44,7 +46,7 @@ impl Prophet {
             self.search = None;
             return;
         }
-        let search = self.search.get_or_insert(Search { since: self.now, sought: Vec::new(), gaps: Vec::new() });
+        let search = self.search.get_or_insert(Search { since: self.now, ..Search::default() });
         let since = search.since;
         // By then the stores have reported which shards they lead, and which of their replicas know no leader.
         let promised = self.view.stores.values().map(|heard| heard.info.silence_max()).max();
@@ -53,11 +55,13 @@ impl Prophet {
         }
         let is_confirmed = self.open_recoveries().next().is_none();
         let last = self.search.take().expect("it was made above");
+        self.report_overdue(&last);
         let Plan { recoveries, blocked, gaps, is_done } = self.plan(&last);
         // A store takes no vote for a sought shard that it lacks, so no leader is elected before the order arrives.
-        let ordered = recoveries.iter().chain(self.open_recoveries()).flat_map(|recovery| &recovery.into);
-        let sought = blocked.iter().map(|(shard, _)| *shard).chain(ordered.map(|shard| shard.id)).collect();
-        self.search = Some(Search { since: self.now, sought, gaps });
+        let orders = recoveries.iter().chain(self.open_recoveries());
+        let ordered: Vec<_> = orders.flat_map(|recovery| &recovery.into).cloned().collect();
+        let sought = blocked.iter().map(|(shard, _)| *shard).chain(ordered.iter().map(|shard| shard.id)).collect();
+        self.search = Some(Search { since: self.now, sought, gaps, ordered, withheld: self.withheld() });
         self.view.blocked.extend(blocked);
         for recovery in recoveries {
             let (shard, store) = (recovery.into[0].id, recovery.into[0].peers[0].store);
@@ -158,7 +162,10 @@ impl Prophet {
     /// The recoveries for `store`.
     pub(super) fn to_recover(&self, store: StoreId) -> Vec<Recovery> {
         let all = self.meta().into_iter().flat_map(|meta| meta.recoveries());
-        let is_due = |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard);
-        all.filter(|recovery| recovery.into.iter().any(is_due)).cloned().collect()
+        let is_due =
+            |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_superseded(shard);
+        let withheld = || self.search.iter().flat_map(|search| &search.withheld);
+        let due = all.filter(|recovery| recovery.into.iter().any(is_due));
+        due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()
     }
 }

@@ -5,22 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use super::search::Search;
 use crate::{
     probe::probe,
     prophet::{HeardStore, Prophet},
-    types::{ClusterVersion, Epoch, Instant, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
+    types::{ClusterVersion, Epoch, KeyRange, Layout, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{Leaderless, Recovery, StoreInfo, StoreState},
 };
-
-/// One round of the search for shards without a majority.
-pub(in crate::prophet) struct Search {
-    /// Only later reports count.
-    pub since: Instant,
-    /// Shards that may have data on a store that has not said so.
-    pub sought: Vec<ShardId>,
-    /// The gaps of the last plan.
-    pub gaps: Vec<KeyRange>,
-}
 
 /// The next recoveries, and all that must wait.
 #[derive(Default)]
@@ -54,13 +45,16 @@ impl Prophet {
         let reports: Vec<_> =
             heard.iter().flat_map(|(store, heard)| heard.leaderless.iter().map(|replica| (*store, replica))).collect();
         let led = self.view.shards.values().map(|heartbeat| &heartbeat.route.shard);
+        let refused = self.to_plan_again(search);
+        let is_refused = |shard: &Shard| refused.iter().any(|target| target.id == shard.id);
+        let known = meta.shards().values().filter(|shard| !is_refused(shard)).chain(&refused);
         let Layout { shards, gaps } =
-            Layout::new(meta.shards().values().chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
+            Layout::new(known.chain(led).chain(reports.iter().map(|(_, replica)| &replica.shard)));
         let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), Vec::new());
         // The keys of shards that may yet need the rows of an unsplit replica, and the shards without a majority.
         let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
         for shard in shards.iter().filter(|shard| !self.had_leader(shard.id, search.since)) {
-            if self.keeps_majority(shard) {
+            if self.keeps_majority(shard) && !is_refused(shard) {
                 if self.is_unconfirmed(shard.id) {
                     plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     open.push(shard.range.clone());

@@ -1,0 +1,69 @@
+//! Orders that a store does not carry out.
+//!
+//! A store refuses an order that has keys of a shard with a leader. Prophet withholds such an order once it has heard
+//! of that shard, and plans it again after a round. Any order that is open for a whole round is reported.
+
+use std::collections::BTreeSet;
+
+use super::search::{Search, Withheld};
+use crate::{
+    prophet::Prophet,
+    types::{KeyRange, Shard},
+    wire::Recovery,
+};
+
+impl Prophet {
+    /// The open orders that no store may get.
+    pub(super) fn withheld(&self) -> Vec<Withheld> {
+        let starts: BTreeSet<_> = self.view.shards.values().map(|heard| &heard.route.shard.range.start).collect();
+        let cut = |target: &Shard| {
+            let KeyRange { start, end } = &target.range;
+            let next = starts.range::<&Vec<u8>, _>(start..).copied().find(|next| *next != start);
+            let end = next.filter(|next| target.range.contains(next)).unwrap_or(end);
+            Shard { range: KeyRange { start: start.clone(), end: end.clone() }, ..target.clone() }
+        };
+        self.open_recoveries()
+            .map(|order| Withheld { order: order.clone(), cut: order.into.iter().map(cut).collect() })
+            .filter(|Withheld { order, cut }| order.into != *cut)
+            .collect()
+    }
+
+    /// The shards that need another order, without the keys that were split off them.
+    pub(super) fn to_plan_again(&self, search: &Search) -> Vec<Shard> {
+        let void = search.withheld.iter().filter(|withheld| self.is_undone(&withheld.order, search));
+        void.flat_map(|withheld| &withheld.cut).filter(|shard| !self.is_superseded(shard)).cloned().collect()
+    }
+
+    /// Whether the store has reported that it has not carried out the order. Only the second half of the round counts,
+    /// since the order may have been on its way when the round began.
+    fn is_undone(&self, order: &Recovery, search: &Search) -> bool {
+        let heard = self.view.stores.get(&order.into[0].peers[0].store);
+        heard.filter(|heard| self.now.since(heard.at) < self.now.since(search.since) / 2).is_some_and(|heard| {
+            let has_source = heard.leaderless.iter().any(|own| own.replica == order.replica);
+            has_source || order.replica.is_none() && heard.without.contains(&order.shard)
+        })
+    }
+
+    /// Whether a later order was decided for the shard.
+    pub(super) fn is_superseded(&self, target: &Shard) -> bool {
+        let known = self.meta().and_then(|meta| meta.shards().get(&target.id));
+        known.is_some_and(|known| known.epoch.losses() > target.epoch.losses())
+    }
+
+    /// Tells the administrator of the orders that were open during the whole round.
+    pub(super) fn report_overdue(&mut self, search: &Search) {
+        for target in &search.ordered {
+            let (shard, store) = (target.id, target.peers[0].store);
+            if self.is_recovered(target) || self.is_superseded(target) || self.is_gone(store) {
+                continue;
+            }
+            let why = format!(
+                "its majority is lost, and {} has not carried out the recovery; start that node, or look into its log",
+                self.name_of(store)
+            );
+            if self.view.blocked.insert(shard, why.clone()).as_ref() != Some(&why) {
+                self.decide(format!("{shard} waits: {why}"));
+            }
+        }
+    }
+}
