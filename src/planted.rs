@@ -151,6 +151,16 @@ bugs! {
     ReadDuringInstall = "read-during-install",
     /// A leader starts the round for a follower's read under the follower's own context, also for a duplicate.
     ReuseReadContext = "reuse-read-context",
+    /// The member of Prophet that goes on alone takes over nothing that the other nodes know.
+    RecoverAlone = "recover-from-own-knowledge",
+    /// The preview of a recovery goes by the routes of the node that is asked.
+    PreviewAlone = "preview-from-own-routes",
+    /// A store carries out a recovery with the keys of a shard whose leader it hears.
+    TakeLivingKeys = "recover-over-a-living-shard",
+    /// A backup leaves out the lifetimes of keys.
+    BackUpNoLifetimes = "back-up-without-ttls",
+    /// A restore sends text as JSON, whose escapes make a valid value longer than a body may be.
+    RestoreAsJson = "restore-as-json",
     /// A turn that changes term or vote, and appends no entry, is committed without a sync.
     VoteWithoutSync = "vote-without-sync",
     /// A read on a follower joins the ReadIndex that is under way, instead of waiting for the next one.

@@ -89,6 +89,11 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::LingeringLearner => &[Converged],
         Bug::DownFromSaved => &[Converged],
         Bug::IgnoreGone | Bug::KeepLeaderships => &[Converged],
+        // Stores that the member never knew are refused, users go back, and shards go on with old rows.
+        Bug::RecoverAlone => &[Stopped, Access, Ranges, Durable, Linearizable, Invariant::Administration],
+        Bug::PreviewAlone => &[Invariant::Administration],
+        Bug::TakeLivingKeys => &[Ranges],
+        Bug::BackUpNoLifetimes | Bug::RestoreAsJson => &[Invariant::Backup],
         Bug::PanicOverScan => &[Panic, Converged],
         Bug::UseVersionEarly => &[Versions],
         Bug::ForgetUsers => &[Access, Invariant::Rights],

@@ -15,6 +15,7 @@ use crate::{
     client::http::{Answer, RequestError, reason},
     env::Env,
     http::kv,
+    planted::{Bug, planted},
 };
 
 /// The first pause before a key is tried again. It doubles up to a second.
@@ -88,7 +89,10 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
     let mut pause = PAUSE;
     loop {
         nodes.rotate();
-        let answer = nodes.ask_with_key(("PUT", &path, &entry.value), in_body).await;
+        let answer = match as_json(key, entry) {
+            Some(body) => nodes.ask("POST", "/set", body.as_bytes()).await,
+            None => nodes.ask_with_key(("PUT", &path, &entry.value), in_body).await,
+        };
         let is_late = nodes.env.now() >= deadline;
         if sums.lock().expect("no holder panics").count(key, answer, is_late) {
             return;
@@ -96,6 +100,13 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
         nodes.env.sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
+}
+
+/// `None` unless that bug is planted.
+fn as_json(key: &[u8], entry: &Entry) -> Option<String> {
+    let entry = (planted(Bug::RestoreAsJson) && entry.millis.is_none()).then_some(entry)?;
+    let (key, value) = (str::from_utf8(key).ok()?, str::from_utf8(&entry.value).ok()?);
+    Some(serde_json::json!({ "key": key, "value": value }).to_string())
 }
 
 impl Sums {

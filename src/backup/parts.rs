@@ -17,6 +17,7 @@ use crate::{
         export::{Metadata, Page},
         rows::FIRST_LINE,
     },
+    planted::{Bug, planted},
 };
 
 /// The last line begins with this.
@@ -191,7 +192,8 @@ impl<F: File> Writer<F> {
     /// Adds the rows of a page.
     pub fn add(&mut self, page: &Page) -> io::Result<()> {
         self.lacks_lifetimes |= page.ttls.is_none();
-        let mut ttls = page.ttls.iter().flatten().peekable();
+        let ttls = page.ttls.iter().filter(|_| !planted(Bug::BackUpNoLifetimes));
+        let mut ttls = ttls.flatten().peekable();
         let mut text = String::with_capacity(page.rows.len());
         for (place, line) in page.rows.split_inclusive('\n').enumerate() {
             text.extend(ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| format!("{TTL}{millis}ms\n")));

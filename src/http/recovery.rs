@@ -43,16 +43,19 @@ struct ShardView {
     start: String,
     end: String,
     fate: Fate,
+    #[serde(rename = "final")]
+    is_final: bool,
 }
 
 impl From<Preview> for View {
-    fn from(Preview { left, silent, shards, keeps_prophet, users }: Preview) -> View {
+    fn from(Preview { left, silent, shards, unsettled, keeps_prophet, users }: Preview) -> View {
         let stores = |all: Vec<StoreInfo>| {
             all.into_iter().map(|store| StoreView { store_id: store.id.0, name: store.name }).collect()
         };
         let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
         let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| ShardView {
             shard_id: id.map(|id| id.0),
+            is_final: unsettled.binary_search_by(|range| range.start.cmp(&start)).is_err(),
             start: text(start),
             end: text(end),
             fate,

@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Prophet, Send, Ticket, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
+    planted::{Bug, planted},
     probe::probe,
     raft::Group,
     types::{Instant, NodeToken, ShardId, StoreId},
@@ -127,6 +128,7 @@ impl Prophet {
         let (Some(machine), Some(own)) = (self.group.machine(), self.own_info()) else { return Ok(()) };
         let own = MemberInfo { voter: true, ..own };
         let mut machine = machine.clone();
+        let knowledge = knowledge.filter(|_| !planted(Bug::RecoverAlone));
         if let Some(knowledge) = knowledge {
             machine.catch_up(*knowledge, batch)?;
         }

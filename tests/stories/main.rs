@@ -66,6 +66,7 @@ const BUGS: &[(Bug, &str)] = &[
     (Bug::ReadWithoutLeader, "a_follower_answers_reads"),
     (Bug::ReadAcrossSplit, "a_split_needs_no_election"),
     (Bug::ReadDuringInstall, "no_read_sees_a_half_installed_snapshot"),
+    (Bug::TakeLivingKeys, "a_recovery_takes_no_keys_of_a_living_shard"),
     (Bug::ReuseReadContext, "a_duplicate_read_index_confirms_no_later_read"),
 ];
 

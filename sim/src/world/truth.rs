@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
 
-use matrixkv::types::{Fact, KeyRange};
+use matrixkv::types::Fact;
 
 use super::World;
 use crate::{
@@ -31,8 +31,8 @@ pub struct Truth {
     pub procedure: Option<String>,
     /// Whether the loss of a majority has been prepared.
     pub has_disaster: bool,
-    /// The keys of the replicas with whose data shards have gone on.
-    pub recovered: Vec<KeyRange>,
+    /// The splits, snapshots and recoveries that gave replicas their rows in a run with a disaster, with time and node.
+    pub row_sources: Vec<(Duration, usize, Fact)>,
     /// Since when the cluster is fully replicated and without faults, if it is.
     pub calm_since: Option<Duration>,
     /// Until when clients begin no request.
@@ -49,7 +49,7 @@ impl Truth {
             removed_stores: Vec::new(),
             procedure: None,
             has_disaster: false,
-            recovered: Vec::new(),
+            row_sources: Vec::new(),
             calm_since: None,
             clients_wait_until: Duration::ZERO,
         }
@@ -86,10 +86,10 @@ impl World {
     pub(super) fn learn(&self, node: usize, fact: &Fact) {
         let (now, mut truth) = (self.now(), self.truth());
         truth.rivals.fact(node, now, fact);
-        truth.progress.fact(node, fact);
-        if let Fact::Recovers { range, .. } = fact {
-            truth.recovered.push(range.clone());
+        if truth.has_disaster && matches!(fact, Fact::Split { .. } | Fact::Installed { .. } | Fact::Recovers { .. }) {
+            truth.row_sources.push((now, node, fact.clone()));
         }
+        truth.progress.fact(node, fact);
         if !matches!(fact, Fact::Decision(_) | Fact::HeldDown { .. }) {
             return;
         }

@@ -11,7 +11,7 @@ use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
 
 /// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
 #[test]
-fn a_restored_cluster_equals_its_backup() {
+pub fn a_restored_cluster_equals_its_backup() {
     let knobs = Knobs { backs_up: true, has_users: true, shard_capacity: 1024, ..patient(splitting(3)) };
     let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
     let setting = Configure { key: "max-snapshot-count".into(), value: "7".into(), is_invalid: false };

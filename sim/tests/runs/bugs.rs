@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use matrixkv::planted::Bug;
 
 use crate::{
-    connections, crashes, links, liveness, machines, moves, prophet, snapshots, splits,
+    backups, connections, crashes, disasters, links, liveness, machines, moves, prophet, snapshots, splits,
     support::{breaks, share},
     upgrades, workloads,
 };
@@ -30,6 +30,9 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::KeepWrongPeer => connections::names_lead_to_the_wrong_nodes,
         Bug::WaitForSlowName => connections::the_first_name_server_is_dead,
         Bug::NeverForward => connections::one_link_is_cut,
+        Bug::RecoverAlone => disasters::the_last_member_has_missed_a_store,
+        Bug::PreviewAlone => disasters::the_last_member_has_missed_moves,
+        Bug::BackUpNoLifetimes | Bug::RestoreAsJson => backups::a_restored_cluster_equals_its_backup,
         Bug::AskTooSoon => links::reads_on_a_leader_that_has_committed_nothing,
         Bug::LoseVoteOnSplit => splits::leaders_die_while_their_shards_split,
         Bug::DropRangeCheck | Bug::EndAtEmptyPage | Bug::PanicOverScan => splits::stale_routes_everywhere,
@@ -50,7 +53,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::SnapshotIndex | Bug::KeepOldRows => snapshots::the_receiver_of_a_snapshot_crashes_at_every_step,
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
-        Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision => return None,
+        Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,

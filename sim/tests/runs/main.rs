@@ -9,6 +9,7 @@ mod bugs;
 mod causes;
 mod connections;
 mod crashes;
+mod disasters;
 mod explorer;
 mod links;
 mod liveness;

@@ -1,7 +1,7 @@
 //! `ctl recover`: gives up stores whose data are lost for good, so that their shards go on without them. Says first
 //! which shards lose what.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -13,6 +13,9 @@ use super::{
     reason,
 };
 use crate::{cli::out::print_line, client::http::Answer, env::Env};
+
+/// The time for replicas to catch up, while the preview depends on them.
+const FINAL_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The shards, by what they have without the lost stores.
 #[derive(Debug, Default, PartialEq)]
@@ -124,11 +127,18 @@ impl<E: Env> Asker<'_, E> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
         let (deadline, mut reported) = (self.env.now() + self.patience, String::new());
+        let mut first_at = None;
         loop {
             let Answer { status, body, .. } =
                 ask(self.env, self.nodes, "GET", &path, &[]).await.map_err(|error| error.to_string())?;
             match status {
-                200 => return serde_json::from_slice(&body).map_err(|error| error.to_string()),
+                200 => {
+                    let preview: Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+                    let now = self.env.now();
+                    if unsettled(&preview).next().is_none() || now >= *first_at.get_or_insert(now) + FINAL_PATIENCE {
+                        return Ok(Some(preview));
+                    }
+                }
                 404 => return Ok(None),
                 503 if self.env.now() < deadline => report_once(reason(status, &body), &mut reported),
                 _ => return Err(reason(status, &body)),
@@ -197,6 +207,11 @@ fn print_silent(store: &Value) {
     print_line!("{} does not answer either: start it first, or give it up as well", store["name"]);
 }
 
+/// The shards in the body of `/recovery` whose fate is not final.
+fn unsettled(preview: &Value) -> impl Iterator<Item = &Value> {
+    shards(preview).filter(|shard| shard["final"] == false)
+}
+
 /// Prints the body of `/recovery`.
 fn print_preview(preview: &Value) {
     let stores = |name: &str| preview[name].as_array().into_iter().flatten();
@@ -204,6 +219,9 @@ fn print_preview(preview: &Value) {
     print_line!("the nodes that are left: {}", left.join(", "));
     stores("silent").for_each(print_silent);
     Toll::of_preview(preview).print_line();
+    for shard in unsettled(preview) {
+        print_line!("the keys from {} to {} fare better if a replica catches up first", shard["start"], shard["end"]);
+    }
     if preview["prophet-keeps-majority"] != true {
         print_line!(
             "Prophet goes on with one member, and with the shards, stores, users and settings that these nodes know"

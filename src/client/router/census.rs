@@ -11,7 +11,7 @@ use futures_util::future::{join, join_all};
 use super::{Failure, Router, lock};
 use crate::{
     env::{Channel, Env},
-    types::{ClusterVersion, NodeToken, Shard, StoreId},
+    types::{ClusterVersion, NodeToken, Shard, ShardId, StoreId},
     wire::{
         Inventory, Knowledge, MemberInfo, Policy, ProphetReply, ProphetRequest, Request, Response, StoreInfo,
         StoreState,
@@ -116,6 +116,29 @@ impl<E: Env> Router<E> {
         lock(&self.address_book).learn(census.knowledge.stores.clone(), Vec::new());
         census.give_up_replaced();
         census.too_early.take().map_or(Ok(Some(census)), |why| Err(Failure::NotNow(why)))
+    }
+
+    /// Asks the stores of the `census` themselves, since a node that has just started has not heard of its replicas
+    /// yet. Returns the shards that have a leader.
+    pub(super) async fn ask_stores(&self, census: &mut Census) -> BTreeSet<ShardId> {
+        let stores = census.knowledge.stores.iter().filter(|store| census.replicas.contains_key(&store.id));
+        let answers = join_all(stores.map(async |store| {
+            (store.id, self.rpc.call(Channel::Client, &store.client_address, Request::Checkup, PATIENCE).await)
+        }));
+        let mut led = BTreeSet::new();
+        for (store, answer) in answers.await {
+            let checkup = if let Ok(Response::Checkup(checkup)) = answer { checkup.store } else { None };
+            let Some(checkup) = checkup.filter(|checkup| checkup.id == store) else {
+                census.replicas.retain(|other, replicas| *other != store || !replicas.is_empty());
+                continue;
+            };
+            led.extend(checkup.led.iter().map(|heartbeat| heartbeat.route.shard.id));
+            let own = checkup.led.into_iter().map(|heartbeat| heartbeat.route.shard).chain(checkup.leaderless);
+            let replicas = census.replicas.entry(store).or_default();
+            replicas.extend(own);
+            census.knowledge.shards.extend(replicas.iter().cloned());
+        }
+        led
     }
 
     async fn ask_nodes(&self, stores: &[String], members: &[String], census: &mut Census) {

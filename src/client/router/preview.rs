@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::{Failure, Router, census::Census};
 use crate::{
     env::Env,
+    planted::{Bug, planted},
     types::{KeyRange, Layout, Peer, Shard, ShardId, StoreId},
     wire::{MemberInfo, StoreInfo},
 };
@@ -32,6 +33,8 @@ pub struct Preview {
     pub silent: Vec<StoreInfo>,
     /// All keys, ascending, with their shard if a node knows it.
     pub shards: Vec<(KeyRange, Option<ShardId>, Fate)>,
+    /// The keys among them whose fate may get better, because a replica that lacks their rows may catch up. Ascending.
+    pub unsettled: Vec<KeyRange>,
     /// Whether most members of Prophet are left.
     pub keeps_prophet: bool,
     /// The number of users.
@@ -42,12 +45,18 @@ impl<E: Env> Router<E> {
     /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers. `None` in a
     /// cluster with older builds.
     pub async fn preview(&self, lost: &[String]) -> Result<Option<Preview>, Failure> {
-        Ok(self.census().await?.map(|census| Preview::new(&census, lost)))
+        let own = planted(Bug::PreviewAlone).then(|| self.known().0);
+        let Some(mut census) = self.census().await? else { return Ok(None) };
+        let led = self.ask_stores(&mut census).await;
+        if let Some(routes) = own {
+            census.knowledge.shards = routes.into_iter().map(|route| route.shard).collect();
+        }
+        Ok(Some(Preview::new(&census, led, lost)))
     }
 }
 
 impl Preview {
-    fn new(census: &Census, lost: &[String]) -> Preview {
+    fn new(census: &Census, led: BTreeSet<ShardId>, lost: &[String]) -> Preview {
         let stores = &census.knowledge.stores;
         let is_named = |store: &StoreInfo| {
             lost.iter().any(|word| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(word))
@@ -65,11 +74,14 @@ impl Preview {
         let held = Held {
             replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
             silent: silent.iter().map(|store| store.id).collect(),
-            is_current: keeps_prophet,
+            is_current: keeps_prophet || planted(Bug::PreviewAlone),
+            led,
         };
         let shards = held.fates(Layout::new(&census.knowledge.shards));
+        let unsettled = shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
+        let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();
         let users = census.knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
-        Preview { left, silent, shards, keeps_prophet, users }
+        Preview { left, silent, shards, unsettled, keeps_prophet, users }
     }
 }
 
@@ -80,22 +92,34 @@ struct Held<'a> {
     silent: BTreeSet<StoreId>,
     /// Whether the descriptors have every move. Otherwise a voter may have left its store long ago.
     is_current: bool,
+    /// The shards with a leader, whose descriptors have every move.
+    led: BTreeSet<ShardId>,
+}
+
+/// The future of some keys.
+struct Outlook {
+    range: KeyRange,
+    id: Option<ShardId>,
+    fate: Fate,
+    /// Whether no replica can change the fate by catching up.
+    is_final: bool,
 }
 
 impl Held<'_> {
-    fn fates(&self, Layout { shards, gaps }: Layout) -> Vec<(KeyRange, Option<ShardId>, Fate)> {
+    fn fates(&self, Layout { shards, gaps }: Layout) -> Vec<Outlook> {
         // A shard has a higher id than the one that it was split off, whose fate is known by then.
         let by_id: BTreeMap<_, _> = shards.into_iter().map(|shard| (shard.id, shard)).collect();
         let (mut kept, mut fates) = (BTreeSet::new(), Vec::new());
         for shard in by_id.into_values() {
-            let is_kept =
-                2 * shard.voters().filter(|peer| self.votes(&shard, peer, &kept)).count() > shard.voters().count();
-            kept.extend(is_kept.then_some(shard.id));
-            let fate = if is_kept { Fate::Kept } else { self.fate_of_rows(&shard.range, Some(&shard), &kept) };
-            fates.push((shard.range, Some(shard.id), fate));
+            if has_majority(&shard, |peer| self.votes(&shard, peer, &kept)) {
+                kept.insert(shard.id);
+                fates.push(Outlook { range: shard.range, id: Some(shard.id), fate: Fate::Kept, is_final: true });
+            } else {
+                fates.push(self.without_majority(&shard.range, Some(&shard), &kept));
+            }
         }
-        fates.extend(gaps.iter().map(|range| (range.clone(), None, self.fate_of_rows(range, None, &kept))));
-        fates.sort_by(|a, b| a.0.start.cmp(&b.0.start));
+        fates.extend(gaps.iter().map(|range| self.without_majority(range, None, &kept)));
+        fates.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         fates
     }
 
@@ -103,19 +127,71 @@ impl Held<'_> {
     fn votes(&self, shard: &Shard, peer: &Peer, kept: &BTreeSet<ShardId>) -> bool {
         let Some(replicas) = self.replicas.get(&peer.store) else { return self.silent.contains(&peer.store) };
         let catches_up = |other: &&Shard| kept.contains(&other.id) && other.range.covers(&shard.range);
-        self.is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
+        let is_current = self.is_current || self.led.contains(&shard.id);
+        is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
     }
 
-    /// The fate of keys without a majority.
-    fn fate_of_rows(&self, range: &KeyRange, shard: Option<&Shard>, kept: &BTreeSet<ShardId>) -> Fate {
+    /// The future of keys without a majority.
+    fn without_majority(&self, range: &KeyRange, shard: Option<&Shard>, kept: &BTreeSet<ShardId>) -> Outlook {
         let has_replica = shard.is_some_and(|shard| {
             self.replicas.values().any(|replicas| replicas.contains_key(&shard.id))
                 || shard.peers.iter().any(|peer| self.silent.contains(&peer.store))
         });
-        let has_rows = |other: &&Shard| !kept.contains(&other.id) && other.range.covers(range);
-        match has_replica || self.replicas.values().flat_map(BTreeMap::values).any(has_rows) {
-            true => Fate::OneReplica,
-            false => Fate::Empty,
-        }
+        let unsplit = || self.replicas.values().flat_map(BTreeMap::values).filter(|other| other.range.covers(range));
+        let is_left = |peer: &Peer| self.replicas.contains_key(&peer.store);
+        let (fate, may_improve) = if has_replica || unsplit().any(|other| !kept.contains(&other.id)) {
+            // A voter without data may have been removed long ago, or may get its data yet.
+            (Fate::OneReplica, shard.is_some_and(|shard| has_majority(shard, is_left)))
+        } else {
+            // A replica of a shard that is kept applies the split, or skips it with a snapshot and drops these rows.
+            (Fate::Empty, unsplit().next().is_some() || shard.is_some_and(|shard| shard.peers.iter().any(is_left)))
+        };
+        Outlook { range: range.clone(), id: shard.map(|shard| shard.id), fate, is_final: !may_improve }
+    }
+}
+
+fn has_majority(shard: &Shard, votes: impl Fn(&Peer) -> bool) -> bool {
+    2 * shard.voters().filter(|peer| votes(peer)).count() > shard.voters().count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, PeerRole, ReplicaId};
+
+    fn shard(id: u64, [start, end]: [&str; 2], version: u64, stores: [u64; 3]) -> Shard {
+        let peer = |store| Peer { replica: ReplicaId(id * 10 + store), store: StoreId(store), role: PeerRole::Voter };
+        let range = KeyRange { start: start.into(), end: end.into() };
+        Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: stores.map(peer).into() }
+    }
+
+    /// The outlook of the last of the `known` shards. The stores 1 and 2 are left with these `replicas`, and Prophet is
+    /// lost.
+    fn outlook(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
+        let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
+        let held = Held {
+            replicas: [StoreId(1), StoreId(2)].into_iter().zip(replicas).collect(),
+            silent: BTreeSet::new(),
+            is_current: false,
+            led: led.iter().copied().collect(),
+        };
+        held.fates(Layout::new(known)).pop().map(|last| (last.fate, last.is_final)).unwrap()
+    }
+
+    #[test]
+    fn a_fate_is_final_when_the_replica_that_missed_the_split_has_caught_up() {
+        let (unsplit, left) = (shard(1, ["", ""], 1, [1, 2, 7]), shard(1, ["", "m"], 2, [1, 2, 7]));
+        let right = shard(2, ["m", ""], 2, [2, 7, 8]);
+        assert_eq!(outlook([&left, &right], [&[&left], &[&unsplit]], &[]), (Fate::Empty, false));
+        assert_eq!(outlook([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
+        let moved = shard(2, ["m", ""], 2, [7, 8, 9]);
+        assert_eq!(outlook([&left, &moved], [&[&left], &[&left]], &[]), (Fate::Empty, true));
+    }
+
+    #[test]
+    fn a_leader_confirms_a_voter_without_data() {
+        let (left, right) = (shard(1, ["", "m"], 2, [7, 8, 9]), shard(2, ["m", ""], 2, [1, 2, 7]));
+        assert_eq!(outlook([&left, &right], [&[&right], &[]], &[]), (Fate::OneReplica, false));
+        assert_eq!(outlook([&left, &right], [&[&right], &[]], &[right.id]), (Fate::Kept, true));
     }
 }

@@ -69,11 +69,17 @@ impl Store {
 
     /// Prophet's order. Repeating it changes nothing.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
-        if let Some(living) = self.living_shard(&recovery) {
+        let living = self.living_shard(&recovery);
+        let living = living.filter(|_| !planted(Bug::TakeLivingKeys));
+        if let Some(living) = living {
             tracing::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
             return;
         }
         if recovery.replica.is_none() {
+            let mut holders = recovery.into.iter().flat_map(|target| self.keys.shards_in(&target.range));
+            if let Some(holder) = holders.find(|holder| *holder != recovery.shard) {
+                tracing::warn!(shard = %recovery.shard, %holder, "a recovery waits: another replica here has its keys");
+            }
             return recovery.into.into_iter().for_each(|shard| self.create_first(shard));
         }
         let mut sources = vec![recovery.shard];
@@ -81,6 +87,9 @@ impl Store {
         sources.retain(|shard| self.is_source(*shard, &recovery));
         sources.dedup();
         if sources.is_empty() {
+            if self.replicas.active(recovery.shard).is_some_and(|group| group.replica() == recovery.replica) {
+                tracing::warn!(shard = %recovery.shard, "a recovery is refused: its replica has a leader");
+            }
             return;
         }
         for shard in sources {

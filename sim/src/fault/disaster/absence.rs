@@ -77,7 +77,13 @@ impl Disaster {
     }
 
     /// The changes, the disaster if a moment is found for it, and the recovery.
-    pub(super) async fn play_absence(&mut self, procedure: &mut Procedure, absence: &Absence, down: Duration) {
+    pub(super) async fn play_absence(
+        &mut self,
+        procedure: &mut Procedure,
+        absence: &Absence,
+        down: Duration,
+        pick: usize,
+    ) {
         let world = self.world.clone();
         if absence.is_renewed {
             world.sleep(GLANCE).await;
@@ -98,12 +104,9 @@ impl Disaster {
         world.truth().clients_wait_until = Duration::ZERO;
         world.sleep(down).await;
         absence.away.iter().for_each(|node| world.bring_back(*node));
-        while !self.find_store(absence.other).await {
-            procedure.wait(format!("waits for the store of node{}", absence.other)).await;
-        }
-        if !self.lost_stores.is_empty() {
-            // An absent member knows least, and an administrator may well ask its node.
-            self.recover(procedure, &lost, absence.away[0]).await;
+        let renewed = absence.is_renewed.then_some(absence.other);
+        if !lost.is_empty() || renewed.is_some() {
+            self.recover(procedure, &lost, renewed, pick).await;
         }
         let until = world.now() + USERS_WITHIN;
         while has_refused && world.now() < until {

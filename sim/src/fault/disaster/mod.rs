@@ -6,6 +6,7 @@
 //! shard of the fault's own keys.
 
 mod absence;
+mod administrator;
 mod preview;
 
 use std::time::Duration;
@@ -14,11 +15,15 @@ use matrixkv::types::{Rng, Shard, ShardId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::{absence::AWAY, preview::Preview};
+use self::{
+    absence::AWAY,
+    administrator::Administrator,
+    preview::{Before, Preview},
+};
 use super::{
     Drawn, FaultType, Injected, Site,
     admin::store_of,
-    procedure::{LASTS, Procedure, state_of},
+    procedure::{LASTS, Procedure},
 };
 use crate::{
     check::{
@@ -51,9 +56,6 @@ const AGAIN: Duration = Duration::from_millis(300);
 
 /// The time for which a special kind of loss is tried, before it is a plain one.
 const PATIENCE: Duration = Duration::from_secs(3);
-
-/// The time for which `matrixkv ctl` waits for an answer.
-const CTL_PATIENCE: Duration = Duration::from_secs(8);
 
 /// The replicas of the witness that are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +134,7 @@ impl FaultType for LoseMajority {
             return Injected::Skipped;
         }
         let mut disaster = Disaster::prepare(world).await;
-        let down = self.down;
+        let LoseMajority { pick, down, .. } = *self;
         if self.loss == Loss::Forgotten
             && let Some(absence) = disaster.plan_absence(self.pick).await
         {
@@ -140,7 +142,7 @@ impl FaultType for LoseMajority {
             let (away, other) = (show::nodes(&absence.away), absence.other);
             site.report(AWAY * 2 + down, &format!("{away} stay away from Prophet, while node{other} keeps up"));
             Procedure::begin(world, async move |mut procedure| {
-                disaster.play_absence(&mut procedure, &absence, down).await;
+                disaster.play_absence(&mut procedure, &absence, down, pick).await;
                 disaster.read_witness(&procedure).await;
                 disaster.write_witness(&mut procedure).await;
             });
@@ -156,9 +158,7 @@ impl FaultType for LoseMajority {
         Procedure::begin(world, async move |mut procedure| {
             procedure.world.sleep(down).await;
             behind.inspect(|node| procedure.world.restart(*node));
-            // The administrator may ask any node, and stays with it.
-            let asked = (0..disaster.stores.len()).rev().find(|node| !lost.contains(node)).expect("a node is left");
-            disaster.recover(&mut procedure, &lost, asked).await;
+            disaster.recover(&mut procedure, &lost, None, pick).await;
             disaster.read_witness(&procedure).await;
             disaster.write_witness(&mut procedure).await;
         });
@@ -370,45 +370,46 @@ impl Disaster {
         shards.iter().for_each(|shard| world.record().observer.lost_shard(shard.id));
     }
 
-    /// The steps of `matrixkv ctl recover` at the node `asked`. The `lost` nodes return with empty folders.
-    async fn recover(&self, procedure: &mut Procedure, lost: &[usize], asked: usize) {
+    /// An administrator recovers the cluster, and the preview is judged. The `lost` nodes return with empty folders;
+    /// the `renewed` one has done so.
+    async fn recover(&self, procedure: &mut Procedure, lost: &[usize], renewed: Option<usize>, pick: usize) {
+        let world = &self.world;
+        // The pick has chosen the lost nodes by its remainders.
+        let mut administrator = Administrator::new(self.stores.len(), lost, renewed, pick / 7);
+        let preview = administrator.preview(procedure, || Before::now(world)).await;
+        let preview = preview.map(|(before, answer)| Preview::new(world, before, answer, &self.lost_stores));
+        let left = self.judge_announcement(preview.as_ref(), lost);
+        let may_start_at_once = preview.as_ref().is_some_and(Preview::keeps_prophet);
+        if may_start_at_once {
+            administrator.start_lost(procedure);
+        }
+        administrator.reach_prophet(procedure).await;
+        if let Some(left) = left {
+            world.record().count("majorities of Prophet lost", 1);
+            let survivor = world.resolve(Target::ProphetLeader);
+            world.truth().members.retain(|node| !left.contains(node) || Some(*node) == survivor);
+        }
+        if !may_start_at_once {
+            administrator.start_lost(procedure);
+        }
+        administrator.give_up_stores(procedure).await;
+        preview.inspect(|preview| preview.judge(world));
+    }
+
+    /// The preview must be there, and be right about Prophet. Returns the members that are left, if they are too few.
+    fn judge_announcement(&self, preview: Option<&Preview>, lost: &[usize]) -> Option<Vec<usize>> {
         let world = &self.world;
         let members = world.truth().members.clone();
         let left: Vec<_> = members.iter().copied().filter(|node| !lost.contains(node)).collect();
         let has_majority = 2 * left.len() > members.len();
-        let in_use: Vec<_> = self.stores.iter().copied().filter(|store| !self.lost_stores.contains(store)).collect();
-        let preview = Preview::take(procedure, asked, &self.lost_stores, &in_use).await;
-        if preview.as_ref().is_some_and(|preview| preview.keeps_prophet() != has_majority) {
-            world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
-        }
-        if has_majority {
-            lost.iter().for_each(|node| world.bring_back(*node));
-        }
-        let names: Vec<_> = lost.iter().copied().map(Knobs::host).collect();
-        let give_up = |store: u64| Call::post("/operators", json!({ "command": "give-up", "store": store }));
-        // Prophet's leader may lose its majority at any time, so only a decision shows that Prophet works.
-        loop {
-            let recover = Call::post("/prophet", json!({ "lost": names, "stores": self.lost_stores }));
-            let recovered = recover.at(world, world.client_address(asked), CTL_PATIENCE).await;
-            let given_up = procedure.send(&give_up(*self.lost_stores.last().expect("a store is lost"))).await;
-            if given_up.status() == Some(200) {
-                break;
+        match preview {
+            None if !world.knobs().old_builds => world.misleads("a cluster of this build gives no preview".into()),
+            Some(preview) if preview.keeps_prophet() != has_majority => {
+                world.misleads(format!("the preview is wrong about Prophet, of whose members {left:?} are left"));
             }
-            procedure.wait(format!("gets {recovered} for Prophet's recovery, and {given_up} for a lost store")).await;
+            _ => {}
         }
-        if !has_majority {
-            world.record().count("majorities of Prophet lost", 1);
-            let survivor = world.resolve(Target::ProphetLeader);
-            world.truth().members.retain(|node| !left.contains(node) || Some(*node) == survivor);
-            lost.iter().for_each(|node| world.bring_back(*node));
-        }
-        for store in &self.lost_stores {
-            procedure.insist(&give_up(*store), |called| called.status() == Some(200)).await;
-            world.record().count("stores given up", 1);
-        }
-        let is_removed = |stores: &_, store: &u64| state_of(stores, *store) == Some("removed");
-        procedure.watch("/stores", |stores| self.lost_stores.iter().all(|store| is_removed(stores, store))).await;
-        preview.inspect(|preview| preview.judge(world));
+        (!has_majority).then_some(left)
     }
 
     /// The witness has lost at most the writes that no replica which is left had, and all nodes agree on the rest.

@@ -1,52 +1,56 @@
-//! The preview of a recovery equals its result.
+//! The preview of a recovery equals its result. They may differ only where the replicas have reported one of two events
+//! after the preview, and that event explains the difference:
+//! - a replica got the rows of a shard whose fate the preview had not called final;
+//! - a change of a shard's members that was under way was applied.
 
-use matrixkv::types::{Epoch, Shard};
+use std::time::Duration;
+
+use matrixkv::types::{Epoch, Fact, Shard};
 use serde_json::Value;
 
-use crate::{
-    cluster::{Cluster, call::Call, views::elements},
-    fault::procedure::Procedure,
-    show,
-    world::World,
-};
+use crate::{cluster::views::elements, show, world::World};
 
-const KEPT: &str = "kept";
-const ONE_REPLICA: &str = "one-replica";
-const EMPTY: &str = "empty";
+/// The fate of a shard, the worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case")]
+enum Fate {
+    Empty,
+    OneReplica,
+    Kept,
+}
+
+/// The cluster just before a preview is asked for.
+pub(super) struct Before {
+    at: Duration,
+    shards: Vec<Shard>,
+}
+
+impl Before {
+    pub fn now(world: &World) -> Before {
+        Before { at: world.now(), shards: world.record().observer.descriptors() }
+    }
+}
 
 /// The answer to `GET /recovery`.
 pub(super) struct Preview {
     answer: Value,
-    /// The stores that are to be given up.
+    /// The time of the request.
+    asked_at: Duration,
+    /// The stores whose folders are lost.
     lost: Vec<u64>,
     /// The shards that did not change while the node asked the others.
     shards: Vec<Shard>,
 }
 
 impl Preview {
-    /// Asks `node` until it has heard of all stores that are `left`. `None` in a cluster with older builds.
-    pub async fn take(procedure: &Procedure, node: usize, lost: &[u64], left: &[u64]) -> Option<Preview> {
-        let world = &procedure.world;
-        let query: Vec<_> = lost.iter().map(|store| format!("lost={store}")).collect();
-        let call = Call::get(format!("/recovery?{}", query.join("&")));
-        loop {
-            let mut shards = world.record().observer.descriptors();
-            let called = call.at(world, world.client_address(node), super::CTL_PATIENCE).await;
-            let answer = called.json();
-            let has_answered = |store: &u64| elements(&answer["left"]).iter().any(|view| view["store-id"] == *store);
-            match called.status() {
-                Some(404) if world.knobs().old_builds => return None,
-                Some(200) if left.iter().all(has_answered) => {
-                    let after = world.record().observer.descriptors();
-                    shards.retain(|shard| after.contains(shard));
-                    return Some(Preview { answer, lost: lost.to_vec(), shards });
-                }
-                _ => procedure.wait(format!("gets {called} for {call}")).await,
-            }
-        }
+    /// The `answer` has just come.
+    pub fn new(world: &World, Before { at, mut shards }: Before, answer: Value, lost: &[u64]) -> Preview {
+        let after = world.record().observer.descriptors();
+        shards.retain(|shard| after.contains(shard));
+        Preview { answer, asked_at: at, lost: lost.to_vec(), shards }
     }
 
-    /// Whether most members of Prophet are left.
+    /// Whether it says that most members of Prophet are left.
     pub fn keeps_prophet(&self) -> bool {
         self.answer["prophet-keeps-majority"] == true
     }
@@ -56,45 +60,77 @@ impl Preview {
         let after = world.record().observer.descriptors();
         for shard in &self.shards {
             let is_recovered = after.iter().any(|now| now.id == shard.id && now.epoch.losses() > shard.epoch.losses());
-            let has_data = world.truth().recovered.iter().any(|range| range.overlaps(&shard.range));
-            let result = match (is_recovered, has_data) {
-                (false, _) => KEPT,
-                (true, true) => ONE_REPLICA,
-                (true, false) => EMPTY,
+            let source = source_of(world, shard);
+            let result = match (is_recovered, source) {
+                (false, _) => Fate::Kept,
+                (true, Some(_)) => Fate::OneReplica,
+                (true, None) => Fate::Empty,
             };
-            let announced = self.fate(shard);
-            world.record().count(&format!("shards in previews: {result}"), 1);
-            // A replica that has missed a split may catch up meanwhile, and bring rows or a vote.
-            let has_caught_up = match (announced, result) {
-                (EMPTY, ONE_REPLICA) => true,
-                (ONE_REPLICA, KEPT) => !self.keeps_prophet() && self.has_majority(shard),
-                _ => false,
+            let view = self.view(shard);
+            let announced = view["fate"].as_str().and_then(|fate| fate.parse::<Fate>().ok());
+            let counter = match announced {
+                Some(fate) if fate == result => result.to_string(),
+                Some(fate) if fate < result && view["final"] == false && self.has_caught_up(world, shard, result) => {
+                    "a replica caught up".into()
+                }
+                Some(fate) if self.was_overtaken(world, shard, fate, result) => "the members changed".into(),
+                _ => {
+                    let shard = show::shard(shard);
+                    world.misleads(format!("the preview of the recovery says {view}, and {result} came true: {shard}"));
+                    continue;
+                }
             };
-            if announced != result && !has_caught_up && !self.was_overtaken(world, shard) {
-                let shard = show::shard(shard);
-                world.misleads(format!(
-                    "the preview of the recovery says {announced:?}, and {result:?} came true: {shard}"
-                ));
-            }
+            world.record().count(&format!("shards in previews: {counter}"), 1);
         }
     }
 
-    /// The fate of the shard, or of its first key if no node knew the shard.
-    fn fate(&self, shard: &Shard) -> &str {
+    /// The entry of the shard, or that of its first key if no node knew the shard.
+    fn view(&self, shard: &Shard) -> &Value {
         let (all, start) = (elements(&self.answer["shards"]), String::from_utf8_lossy(&shard.range.start));
         let named = all.iter().find(|view| view["shard-id"] == shard.id.0);
-        let view = named.or_else(|| all.iter().rfind(|view| view["start"].as_str() <= Some(&*start)));
-        view.and_then(|view| view["fate"].as_str()).unwrap_or_default()
+        named.or_else(|| all.iter().rfind(|view| view["start"].as_str() <= Some(&*start))).unwrap_or(&Value::Null)
     }
 
-    fn has_majority(&self, shard: &Shard) -> bool {
-        2 * shard.voters().filter(|peer| !self.lost.contains(&peer.store.0)).count() > shard.voters().count()
+    /// Whether a replica that the `result` needs got its rows after the preview, by a split or by a snapshot. That is
+    /// the replica that the shard went on with, or one of its voters.
+    fn has_caught_up(&self, world: &World, shard: &Shard, result: Fate) -> bool {
+        let source = source_of(world, shard).filter(|_| result == Fate::OneReplica);
+        let truth = world.truth();
+        let mut since = truth.row_sources.iter().filter(|(at, ..)| *at >= self.asked_at);
+        since.any(|(at, node, fact)| match (fact, source) {
+            (_, Some((used_at, used))) if *node != used || *at > used_at => false,
+            (Fact::Split { right, .. }, Some(_)) => right.range.covers(&shard.range),
+            (Fact::Split { right, .. }, None) => right.id == shard.id,
+            (Fact::Installed { shard: id, replica, .. }, _) => *id == shard.id && shard.peer(*replica).is_some(),
+            _ => false,
+        })
     }
 
-    /// Whether the preview was right for the voters of its time, and a change that was under way has made others.
-    fn was_overtaken(&self, world: &World, shard: &Shard) -> bool {
-        let next = Epoch { conf_ver: shard.epoch.conf_ver + 1, ..shard.epoch };
-        let is_right = (self.fate(shard) == KEPT) == self.has_majority(shard);
-        is_right && world.record().observer.descriptor(shard.id, next).is_some()
+    /// Whether the preview was right for the members of its time, and the result is right for later ones.
+    fn was_overtaken(&self, world: &World, shard: &Shard, announced: Fate, result: Fate) -> bool {
+        let next = |Shard { id, epoch, .. }: &Shard| {
+            let epochs =
+                [Epoch { conf_ver: epoch.conf_ver + 1, ..*epoch }, Epoch { version: epoch.version + 1, ..*epoch }];
+            epochs.into_iter().find_map(|epoch| world.record().observer.descriptor(*id, epoch))
+        };
+        self.fate_by_members(shard) == announced
+            && std::iter::successors(next(shard), next).any(|later| self.fate_by_members(&later) == result)
     }
+
+    fn fate_by_members(&self, shard: &Shard) -> Fate {
+        let voters_left = shard.voters().filter(|peer| !self.lost.contains(&peer.store.0)).count();
+        if 2 * voters_left > shard.voters().count() {
+            Fate::Kept
+        } else if shard.peers.iter().any(|peer| !self.lost.contains(&peer.store.0)) {
+            Fate::OneReplica
+        } else {
+            Fate::Empty
+        }
+    }
+}
+
+/// The time and the node of the last recovery from a replica with rows of the shard.
+fn source_of(world: &World, shard: &Shard) -> Option<(Duration, usize)> {
+    let has_rows = |fact: &Fact| matches!(fact, Fact::Recovers { range, .. } if range.overlaps(&shard.range));
+    world.truth().row_sources.iter().rfind(|(.., fact)| has_rows(fact)).map(|(at, node, _)| (*at, *node))
 }

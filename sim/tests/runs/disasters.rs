@@ -1,0 +1,32 @@
+//! Most members of Prophet lose their disks, after the other one has been away. The administrator asks its node.
+
+use matrixkv_sim::{
+    fault::{LoseMajority, Loss},
+    knobs::Knobs,
+    plan::Plan,
+};
+
+use crate::support::{at_least, millis, moving, must_hold, patient, secs, splitting};
+
+/// Aims at `stopped` and `access`. Seen to fail: `recover-from-own-knowledge`.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn the_last_member_has_missed_a_store() {
+    let knobs = Knobs { shard_capacity: 64 << 20, ..patient(splitting(1)) };
+    recover(Knobs { nodes: 4, starts: vec![millis(0); 4], ..knobs }, 4);
+}
+
+/// Aims at `administration`. Seen to fail: `preview-from-own-routes`.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn the_last_member_has_missed_moves() {
+    recover(moving(1), 0);
+}
+
+fn recover(knobs: Knobs, pick: usize) {
+    let knobs = Knobs { has_users: true, clients: 2, think_max: millis(400), ..knobs };
+    let disaster = LoseMajority { pick, loss: Loss::Forgotten, down: secs(1) };
+    let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(10), disaster));
+    at_least(&report, "majorities lost: forgotten", 1);
+    at_least(&report, "shards in previews: one-replica", 1);
+}
