@@ -97,6 +97,8 @@ struct Disaster {
     values: [Register<Option<String>>; 2],
     /// The witness has every write that was acknowledged by this time.
     kept_until: Duration,
+    /// Whether the only rows of the second key may be gone before the administrator begins.
+    may_lose_half: bool,
     /// The highest version that a read of the first key has shown.
     version: Option<u64>,
 }
@@ -176,6 +178,7 @@ impl Disaster {
             lost_stores: Vec::new(),
             values,
             kept_until: Duration::ZERO,
+            may_lose_half: false,
             version: None,
         };
         while disaster.stores.len() < world.knobs().nodes {
@@ -353,7 +356,23 @@ impl Disaster {
         if self.is_survivable(lost, is_witness) {
             self.kept_until = world.now();
         }
+        if let Some(half) = self.half_at_risk(lost) {
+            world.record().observer.lost_shard(half);
+            self.may_lose_half = true;
+        }
         true
+    }
+
+    /// The second half of the witness, if no node that is left has a replica of it, and the first half has moved and
+    /// keeps its majority. Then a snapshot of the first half may replace the rows of the node that is behind.
+    fn half_at_risk(&self, lost: &[usize]) -> Option<ShardId> {
+        let shards = self.world.record().observer.descriptors();
+        let [first, second] = KEYS.map(|key| shards.iter().find(|shard| shard.range.contains(key.as_bytes())));
+        let (voters, second) = (self.voters(first?), second?.id);
+        let is_left = |node: &usize| !lost.contains(node);
+        let has_majority = 2 * voters.iter().copied().filter(is_left).count() > voters.len();
+        let has_replica = |node| self.world.truth().progress.has_data(node, second);
+        (has_majority && !(0..self.stores.len()).filter(is_left).any(has_replica)).then_some(second)
     }
 
     /// The `lost` nodes lose power and their disks, and stay silent until the administrator starts them.
@@ -417,6 +436,7 @@ impl Disaster {
         let world = &self.world;
         for (key, register) in KEYS.iter().zip(&self.values) {
             let mut possible: Vec<_> = register.since(self.kept_until).cloned().collect();
+            possible.extend((self.may_lose_half && *key == KEYS[1]).then_some(None));
             for node in 0..world.knobs().nodes {
                 let found = loop {
                     let called = Call::get(format!("/get?key={}", encoded(key))).to(world, node).await;
