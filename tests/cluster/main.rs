@@ -24,6 +24,7 @@ mod memory_cap;
 mod metrics;
 mod operators;
 mod preflight;
+mod outdated;
 mod programs;
 mod protected;
 mod redis;
