@@ -23,13 +23,13 @@ mod memory;
 mod memory_cap;
 mod metrics;
 mod operators;
-mod preflight;
 mod outdated;
+mod preflight;
 mod programs;
 mod protected;
 mod redis;
-mod releases;
 mod redis_limits;
+mod releases;
 mod security;
 mod settings;
 #[path = "../support/skipped.rs"]
