@@ -22,6 +22,10 @@ use crate::{
 /// Words of which header rows are made.
 const COLUMN_NAMES: [&str; 8] = ["key", "keys", "id", "name", "value", "values", "val", "data"];
 
+/// A header row may stand below a title, down to this line.
+const HEADER_LINE_MAX: usize = 10;
+
+const TITLE: &str = "this looks like a header row below a title; it and the rows above it count as keys";
 const HEADER_LOADED: &str =
     "this looks like a header row, and counts as a key; --header skips it, --no-header keeps it";
 const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
@@ -213,16 +217,18 @@ impl<'a> Rows<'a> {
 
     /// Whether this row is the header. In CSV, `key` and `value` are one without an option.
     fn skips(&mut self, key: &str, value: &str, is_csv: bool) -> bool {
-        if std::mem::replace(&mut self.has_rows, true) || self.options.no_header {
+        let is_first = !std::mem::replace(&mut self.has_rows, true);
+        if is_first && self.options.header {
+            return true;
+        }
+        if self.options.no_header || self.reader.is_escaped || self.row_line > HEADER_LINE_MAX {
             return false;
         }
-        if self.options.header || self.reader.is_escaped {
-            return self.options.header;
-        }
         let names = [key, value].map(|name| name.trim().trim_matches('"').to_lowercase());
-        let is_skipped = is_csv && names == ["key", "value"];
+        let is_skipped = is_first && is_csv && names == ["key", "value"];
         let is_header = names.iter().all(|name| COLUMN_NAMES.contains(&name.as_str()));
-        self.doubt(is_header, if is_skipped { HEADER_SKIPPED } else { HEADER_LOADED });
+        self.doubt(is_header && is_first, if is_skipped { HEADER_SKIPPED } else { HEADER_LOADED });
+        self.doubt(is_header && !is_first, TITLE);
         is_skipped
     }
 
@@ -316,6 +322,7 @@ mod tests {
     #[test]
     fn the_usual_header_of_csv_is_skipped_with_a_warning() {
         assert_eq!(parse("", "Key;Value\na;1,5\n"), Ok(("a=1,5".into(), vec![HEADER_SKIPPED])));
+        assert_eq!(parse("", "title,\nkey,value\n"), Ok(("key=value|title=".into(), vec![TITLE])));
         assert_eq!(parse("--no-header", "key,value\n"), Ok(("key=value".into(), vec![])));
         assert_eq!(parse("", "id,name\na, 1\n"), Ok(("a= 1|id=name".into(), vec![SPACES, HEADER_LOADED])));
     }
