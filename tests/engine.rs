@@ -2,6 +2,8 @@
 
 #[path = "../sim/src/story/memory.rs"]
 mod memory;
+#[path = "engine/old_commands.rs"]
+mod old_commands;
 
 use std::{collections::BTreeMap, path::Path};
 
