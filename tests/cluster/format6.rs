@@ -31,8 +31,8 @@ fn fixture(file: &str) -> PathBuf {
 
 /// The four nodes of a fixture, whose addresses begin with `net`. Their files differ in a setting of the cluster.
 fn unpack(folder: &Folder, name: &str, net: &str) -> Vec<Plan> {
-    let archive = fixture(&format!("{name}.tar.xz"));
-    assert!(Command::new("tar").arg("-xJf").arg(archive).current_dir(&folder.0).status().unwrap().success());
+    let archive = fixture(&format!("{name}.tar.gz"));
+    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&folder.0).status().unwrap().success());
     let hosts = [1, 2, 3, 4].map(|node| format!("{net}.{node}"));
     let mut plans: Vec<_> = hosts[..3].iter().map(|host| Plan::member(&folder.0, host, "", "")).collect();
     plans.push(Plan::store(&folder.0, &hosts[3], &[&hosts[0], &hosts[1], &hosts[2]]));

@@ -17,7 +17,7 @@ use matrixkv_sim::env::{SimDisk, Trace};
 
 use super::{FOLDER, powered};
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases/format6/killed.tar.xz");
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases/format6/killed.tar.gz");
 
 /// A member of Prophet that was killed, with batches in its journals only.
 const NODE: &str = "127.46.2.3";
@@ -31,7 +31,7 @@ type Files = [Vec<u8>; 4];
 
 fn old_files() -> Files {
     NAMES.map(|name| {
-        let output = Command::new("tar").args(["-xJOf", ARCHIVE, &format!("{NODE}/data/{name}")]).output().unwrap();
+        let output = Command::new("tar").args(["-xzOf", ARCHIVE, &format!("{NODE}/data/{name}")]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         output.stdout
     })

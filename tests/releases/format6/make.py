@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """make.py BINARY clean|killed [KEYS]: makes a fixture in the current folder with a build of commit abd7be7.
 
-NAME.tar.xz has the data folders of four nodes; the first three are members of Prophet. NAME.json lists for each key
+NAME.tar.gz has the data folders of four nodes; the first three are members of Prophet. NAME.json lists for each key
 the values that it may have: one, unless a write to it got no answer. Null is a missing key.
 
 `clean` stops a settled cluster. `killed` kills the third node, and goes on with a drain, writes, splits and new
@@ -138,7 +138,7 @@ def main(folder: Path) -> None:
             node.wait()
     time.sleep(1)
     Path(f"{NAME}.json").write_text(json.dumps(values, sort_keys=True, ensure_ascii=False) + "\n", encoding="utf-8")
-    pack = ["tar", "--owner=0", "--group=0", "--sort=name", "-I", "xz -9e", "-cf", f"{NAME}.tar.xz"]
+    pack = ["tar", "--owner=0", "--group=0", "--sort=name", "-I", "gzip -9n", "-cf", f"{NAME}.tar.gz"]
     subprocess.run([*pack, "-C", folder, *HOSTS], check=True)
 
 
