@@ -19,7 +19,7 @@ mod rpc;
 pub use address_book::AddressBook;
 pub use discovery::Discovery;
 pub use program::{Client, KEY_PATH, Page, key_path};
-pub(crate) use program::{Row, Scanned, page};
+pub(crate) use program::{Scanned, page};
 pub use prophet::ProphetClient;
 pub use router::{Answer, Check, ClusterStatus, Failure, Fate, Preview, Router};
 pub use routes::RouteCache;

@@ -241,7 +241,7 @@ pub(crate) fn is_own_file(name: &str) -> bool {
 pub(crate) fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<(), NodeError> {
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A start migrates such a file.
-        Err(EngineError::Format { found: 6, .. }) => Ok(None),
+        Err(EngineError::Format { found: format6::FORMAT, .. }) => Ok(None),
         opened => opened.map(Some),
     };
     let Some(engine) = open(STORE_FILE)? else { return Ok(()) };
