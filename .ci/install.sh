@@ -9,6 +9,8 @@ command -v cc >/dev/null || missing+=(gcc libc6-dev)
 command -v openssl >/dev/null || missing+=(openssl)
 # Counts instructions.
 command -v valgrind >/dev/null || missing+=(valgrind)
+# Holds the linters of scripts.
+python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 if [ "${1:-}" = soak ]; then
     command -v curl >/dev/null || missing+=(curl)
     [ -r /usr/share/unicode/UnicodeData.txt ] || missing+=(unicode-data)
@@ -19,7 +21,6 @@ if [ "${1:-}" = soak ]; then
     command -v redis-server >/dev/null || missing+=(redis-server redis-tools)
     # Stores that the simulator finds stale, or not.
     command -v etcd >/dev/null || missing+=(etcd-server)
-    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     for package in libhiredis-dev libredis-perl php-cli php-redis ruby-redis node-redis; do
         dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package")
     done
