@@ -23,6 +23,7 @@ use crate::{
 struct View {
     left: Vec<StoreView>,
     silent: Vec<StoreView>,
+    running: Vec<StoreView>,
     shards: Vec<ShardView>,
     prophet_keeps_majority: bool,
     users: usize,
@@ -48,7 +49,7 @@ struct ShardView {
 }
 
 impl From<Preview> for View {
-    fn from(Preview { left, silent, shards, unsettled, keeps_prophet, users }: Preview) -> View {
+    fn from(Preview { left, silent, running, shards, unsettled, keeps_prophet, users }: Preview) -> View {
         let stores = |all: Vec<StoreInfo>| {
             all.into_iter().map(|store| StoreView { store_id: store.id.0, name: store.name }).collect()
         };
@@ -63,6 +64,7 @@ impl From<Preview> for View {
         View {
             left: stores(left),
             silent: stores(silent),
+            running: stores(running),
             shards: shards.collect(),
             prophet_keeps_majority: keeps_prophet,
             users,

@@ -170,7 +170,11 @@ fn shards_have_lost_their_majority() {
     };
     assert_output(ask_for(&nodes[0], recover), 1, "drain it if it lives");
     within("it has written down where the others are", || knows(&lost[0], &nodes[0]) && knows(&lost[0], &nodes[1]));
-    let [old, empty] = lost.map(Node::kill);
+    let [old, empty] = lost;
+    let old = old.kill();
+    assert_output(ask_for(&nodes[0], recover), 1, "still answers");
+    assert!(!done(&nodes[0], &["stores"]).contains("lost"), "the dead store is not given up either");
+    let empty = empty.kill();
     assert_output(ask_for(&nodes[0], ask), 1, "go on with the data of one replica");
     within("they count as silent", || crate::stores::silent(&nodes[0]) == 2);
     assert_output(ask_for(&nodes[0], recover), 0, "every shard can be read and written");

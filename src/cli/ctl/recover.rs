@@ -93,6 +93,8 @@ impl<E: Env> Asker<'_, E> {
                 Err(end) => return end,
             }
         }
+        let running = || preview.iter().flat_map(|preview| preview["running"].as_array()).flatten();
+        let running = lost.iter().find(|store| running().any(|other| other["store-id"] == store.id));
         lost.iter().for_each(|store| print_line!("to be given up: {store}"));
         let gone = stores.iter().filter(|store| is_gone(store)).filter_map(|store| store["store-id"].as_u64());
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
@@ -110,6 +112,10 @@ impl<E: Env> Asker<'_, E> {
         };
         if let Err(why) = printed {
             return refused(&why);
+        }
+        // Prophet would refuse such a store only after it has given up the ones before it.
+        if let Some(store) = running {
+            return refused(&format!("{store} still answers, so no store is given up; drain it if it lives"));
         }
         if !is_sure {
             let why = "nothing is changed yet; with --yes the stores are given up for good, so make sure that their nodes \
