@@ -201,15 +201,28 @@ impl Observed {
             self.shards.all,
             self.names(missing)
         );
+        // Without Prophet a node may not have heard of a store that is new.
+        let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
+        let (under_way, remedy) = if missing.iter().any(is_given_up) {
+            (
+                "Prophet lets them go on without the stores that were given up, once it has heard from all others",
+                "never start a store that was given up; start each other node, and if it lasts, `matrixkv ctl operators` \
+                 names the shards that wait",
+            )
+        } else {
+            (
+                "they are served again as soon as most of their replicas are back",
+                "start these nodes again, or repair their connections; if they run, ask one of them, since this node may \
+                 be cut off. docs/disasters.md has what to do if their disks are lost",
+            )
+        };
         (*count > 0).then(|| Problem {
             severity: Severity::Outage,
             what,
             // The last store that went took the majority along.
             since_ms: self.silences(missing).min(),
-            under_way: "they are served again as soon as most of their replicas are back".into(),
-            remedy: "start these nodes again, or repair their connections; if they run, ask one of them, since this \
-                     node may be cut off. docs/disasters.md has what to do if their disks are lost"
-                .into(),
+            under_way: under_way.into(),
+            remedy: remedy.into(),
         })
     }
 
@@ -524,6 +537,14 @@ mod tests {
         assert_eq!(health.problems[0].since_ms, Some(3000));
         let what = "Prophet does not answer: 2 of its 3 members do not answer: node0 and node1";
         assert_eq!(findings(&health)[1], (Severity::Risk, what));
+    }
+
+    #[test]
+    fn stores_that_were_given_up_are_not_to_be_started() {
+        let mut cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], acts());
+        assert!(cluster.health().problems[0].remedy.starts_with("start these nodes again"));
+        cluster.stores.retain(|_, store| store.contact == Contact::Answers);
+        assert!(cluster.health().problems[0].remedy.starts_with("never start a store that was given up"));
     }
 
     #[test]

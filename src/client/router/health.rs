@@ -110,12 +110,15 @@ impl<E: Env> Router<E> {
 
     /// A member that knows no leader has lost touch, or its data folder.
     async fn call_member(&self, member: &MemberInfo, is_missed: bool) -> MemberAnswer {
-        let request = Request::Prophet(ProphetRequest::Settings);
+        let (request, store) = (Request::Prophet(ProphetRequest::Settings), self.store());
+        let own = lock(&self.address_book).stores.get(&store).map(|store| store.node);
         match self.rpc.call(Channel::Prophet, &member.rpc_address, request, PEER_PATIENCE).await {
             Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {
                 MemberAnswer::TakesPart
             }
             Ok(_) => MemberAnswer::Apart,
+            // A leader without a majority holds its answer back, also from its own node.
+            Err(_) if own == Some(member.node) => MemberAnswer::Apart,
             Err(_) => MemberAnswer::Missing,
         }
     }
