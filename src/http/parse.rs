@@ -77,10 +77,14 @@ pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Change), A
     Ok((key_field(&mut fields(body, &["key"])?, limits)?, Change::Remove))
 }
 
-/// The parameter `ttl`, if the request `takes_ttl`. Any other parameter is refused with `hint`.
+/// The parameter `ttl`, if the request `takes_ttl`. Any other parameter but a cache buster is refused with `hint`.
 pub(super) fn lifetime(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Lifetime, ApiError> {
     let mut lifetime = Lifetime::Forever;
     for (name, value) in parameters(uri)? {
+        // After a key in the path, it may be the rest of that key.
+        if CACHE_BUSTERS.contains(&name.as_str()) && matches!(uri.path(), "/set" | "/delete") {
+            continue;
+        }
         if name != "ttl" || !takes_ttl {
             return Err(ApiError::bad("", format!("?{name}: {hint}")));
         }
@@ -273,6 +277,12 @@ mod tests {
     fn error_of(result: Result<(String, Change), ApiError>) -> (u16, String, String) {
         let error = result.unwrap_err();
         (error.status.as_u16(), error.key, error.error)
+    }
+
+    #[test]
+    fn a_cache_buster_passes_unless_it_may_be_part_of_a_key() {
+        let passes = |uri: &str| lifetime(&uri.parse().unwrap(), true, "").is_ok();
+        assert_eq!(["/set?_=1", "/delete?t=1", "/set?tll=1s", "/kv/a?t=1"].map(passes), [true, true, false, false]);
     }
 
     #[test]
