@@ -226,6 +226,7 @@ fn an_ignored_key_is_named_in_a_warning() {
 fn a_misspelt_or_misplaced_key_is_named_with_the_right_one() {
     for (text, meant) in [
         ("Dir_Data = \"d\"", "dir-data"),
+        ("data-dir = \"d\"", "dir-data"),
         ("prophet.dir-data = \"d\"", "dir-data"),
         ("limits.memroy-max = 1", "limits.memory-max"),
         ("[limit]\nmemory-max = 1", "limits"),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::keys::KEYS;
 
-/// The key or section that an unknown `path` was likely meant to be: the same name in another spelling or another
+/// The key or section that an unknown `path` was likely meant to be: the same name in another spelling, order or
 /// section, or one with a typing error.
 pub(super) fn likely_meant(path: &str) -> Option<&'static str> {
     let path = path.trim().to_lowercase().replace(['_', ' '], "-");
@@ -13,7 +13,9 @@ pub(super) fn likely_meant(path: &str) -> Option<&'static str> {
     let errors_max = (name.len() / 4).min(2);
     let sections = KEYS.iter().map(|key| key.section()).filter(|section| !section.is_empty());
     let known = KEYS.iter().map(|key| key.path).chain(sections);
-    let near = known.filter(|known| strsim::osa_distance(name, last_part(known)) <= errors_max);
+    let is_near =
+        |known: &str| strsim::osa_distance(name, known) <= errors_max || name.rsplit('-').eq(known.split('-'));
+    let near = known.filter(|known| is_near(last_part(known)));
     near.min_by_key(|known| strsim::osa_distance(&path, known))
 }
 
