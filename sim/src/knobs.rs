@@ -239,6 +239,9 @@ pub struct Knobs {
     /// Whether an administrator backs the cluster up during the faults, and restores it into a new one in the end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backs_up: bool,
+    /// Whether a cluster of data format 6 is migrated under power cuts in the end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub migrates: bool,
     /// Whether those clients stop pausing for a moment at splits, snapshots and elections.
     #[serde(default)]
     pub bursts: bool,
@@ -469,6 +472,7 @@ impl Knobs {
             mix: Mix::Both,
             exports: false,
             backs_up: false,
+            migrates: false,
             bursts: false,
             ages: false,
             old_builds,

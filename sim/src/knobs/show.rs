@@ -63,6 +63,7 @@ impl Knobs {
             }
         }
         f.write_str(if self.backs_up { "; a backup" } else { "" })?;
+        f.write_str(if self.migrates { "; a migration" } else { "" })?;
         writeln!(f)
     }
 

@@ -97,6 +97,7 @@ impl Knobs {
         // A restore is cheap where values are short, and few keys get a shard of their own.
         let is_cheap = self.large_value_bytes == 0 && self.shard_capacity >= TINY;
         self.backs_up = is_cheap && seeded_rng(self.seed, "backs up").chance(0.4);
+        self.migrates = seeded_rng(self.seed, "migrates").chance(0.1);
         self
     }
 }

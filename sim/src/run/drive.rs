@@ -8,6 +8,7 @@ use super::{
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults, watch_locks},
     diagnosis::shorten_down_time,
     last_faults::lose_leaders,
+    migration::demand_whole_migration,
     restore::demand_equal_restore,
 };
 use crate::{
@@ -95,6 +96,9 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     }
     if let Some(backup) = backup {
         demand_equal_restore(world, backup).await;
+    }
+    if converged && knobs.migrates {
+        demand_whole_migration(world).await;
     }
     if let Some(message) = world.record().observer.needless_election() {
         world.record().violation(Invariant::Converged, world.now(), message);

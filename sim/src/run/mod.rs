@@ -5,6 +5,7 @@
 //! - a run ends with a report whatever happens in it, a panic of a node included;
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
+mod annex;
 mod course;
 mod diagnosis;
 mod drive;
@@ -12,6 +13,7 @@ mod early;
 mod healing;
 mod last_faults;
 mod liveness;
+mod migration;
 pub(crate) mod panic;
 mod report;
 mod restore;

@@ -1,7 +1,7 @@
 //! The backup of a run is restored into a new cluster with the product's code. That cluster has a network of its own
 //! and no faults, and it lives for some seconds after the first one has stopped.
 
-use std::{path::Path, pin::pin, sync::Arc, time::Duration};
+use std::{path::Path, pin::pin, time::Duration};
 
 use futures_util::future::{Either, select};
 use madsim::{runtime::Handle, time::sleep};
@@ -16,13 +16,14 @@ use matrixkv::{
 };
 use serde_json::{Value, json};
 
+use super::annex::Annex;
 use crate::{
     check::{
         Invariant,
         backup::{Content, Rows},
     },
     cluster::users::with_token,
-    env::{KillKind, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace, run_node},
+    env::{KillKind, SimDisk, SimEnv, run_node},
     knobs::{HTTP_PORT, Knobs, Place, seeded_rng},
     workload::{BACKUP_FOLDER, BACKUP_PACE, BackedUp},
     world::{FIRST_CLIENT, World, client_machine},
@@ -41,15 +42,14 @@ const OWNER: &str = "owner";
 #[derive(Clone)]
 struct Site {
     knobs: Knobs,
-    net: Net,
-    trace: Trace,
+    annex: Annex,
 }
 
 /// Restores the backup, and reports how the new cluster differs from it.
 pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, content }: BackedUp) {
     let mut rng = seeded_rng(world.knobs().seed, "restore");
     // With the same seed the new cluster would get the same id.
-    let (seed, trace) = (!world.knobs().seed, Trace::new());
+    let seed = !world.knobs().seed;
     // A second node hears of the users later than the first.
     let nodes = if content.users().is_empty() { 1 } else { 2 };
     let knobs = Knobs { seed, nodes, prophet_nodes: 1, replicas: 1, shards: 1, ..Knobs::draw_plain(seed) };
@@ -60,21 +60,19 @@ pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, content
         request_deadline: PATIENCE / 6,
         ..knobs
     };
-    let site = Site { knobs, net: Net::new(seed, trace.clone()), trace };
+    let site = Site { knobs, annex: Annex::new(seed) };
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
     let stop = Raise::new();
     let machines: Vec<_> = (0..nodes).map(|node| site.start(node, longest, &stop)).collect();
 
     let (client, has_owner) = (site.clone(), rng.chance(0.3));
-    let judging = async move { client.restore(&client.env(FIRST_CLIENT, disk), &content, has_owner).await };
+    let judging = async move { client.restore(&client.annex.env(FIRST_CLIENT, disk), &content, has_owner).await };
     match client_machine(0).spawn(judging).await.expect("clients do not die") {
         Ok(()) => world.record().count("backups restored", 1),
         Err(why) => world.record().violation(Invariant::Backup, world.now(), why),
     }
     for (node, (machine, disk)) in machines.into_iter().enumerate() {
-        disk.fence();
-        site.net.kill_node(node, KillKind::Process);
-        Handle::current().kill(machine);
+        site.annex.end(node, machine, &disk, KillKind::Process);
     }
     // The destructors of the nodes run meanwhile.
     sleep(GLANCE).await;
@@ -85,23 +83,17 @@ fn address(node: usize) -> String {
 }
 
 impl Site {
-    /// To be made on the machine of `node`.
-    fn env(&self, node: usize, disk: SimDisk) -> SimEnv {
-        let (seed, net, trace) = (self.knobs.seed, self.net.clone(), self.trace.clone());
-        SimEnv::new(SimEnvSetup { node, seed, disk, net, trace, facts: Arc::new(|_| {}), kind: NetworkKind::Datagrams })
-    }
-
     /// Starts a node that takes values of `longest` bytes and no longer ones, as if the backup had one at the limit.
     fn start(&self, node: usize, longest: usize, stop: &Raise) -> (madsim::task::NodeId, SimDisk) {
         let mut config = self.knobs.config(node, &Place::simulated);
         config.limits.body_bytes_max -= config.limits.value_bytes_max - longest;
         config.limits.value_bytes_max = longest;
         let options = NodeOptions { config, http_address: address(node), build: ClusterVersion::BUILD };
-        let disk = SimDisk::new(self.knobs.seed, node, self.trace.clone());
-        let (site, own, stop) = (self.clone(), disk.clone(), stop.signal());
+        let disk = self.annex.disk(node);
+        let (annex, own, stop) = (self.annex.clone(), disk.clone(), stop.signal());
         let machine = Handle::current().create_node().name(format!("restored{node}")).build();
         machine
-            .spawn(async move { run_node(site.env(node, own), options, stop).await.expect("its disk has no faults") });
+            .spawn(async move { run_node(annex.env(node, own), options, stop).await.expect("its disk has no faults") });
         (machine.id(), disk)
     }
 

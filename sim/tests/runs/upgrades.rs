@@ -8,7 +8,7 @@ use matrixkv_sim::{
     target::Target,
 };
 
-use crate::support::{busy, fair, millis, must_hold_recorded, patient, requests, secs};
+use crate::support::{at_least, busy, fair, millis, moving, must_hold, must_hold_recorded, patient, requests, secs};
 
 /// Every node restarts with the newer build, twice while a leader is cut off. The last one goes back to the older build
 /// as soon as Prophet has heard of the newer one. Writes with a condition are refused until all nodes have the newer
@@ -32,4 +32,12 @@ pub fn nodes_get_a_newer_build_one_after_the_other() {
     let (_, too_soon) = requests(&report, Function::Cas, secs(0), secs(33));
     let (_, done) = requests(&report, Function::Cas, secs(38), secs(50));
     assert!(too_soon == 0 && done > 20, "{too_soon} before all nodes had the build, {done} after:\n{report}");
+}
+
+/// Aims at durability and identical replicas, in the cluster that is migrated after the run.
+#[test]
+fn folders_of_format_6_are_migrated_under_power_cuts() {
+    let report = must_hold(Knobs { migrates: true, clients: 1, ..patient(moving(6)) }, Plan::empty(secs(6)));
+    at_least(&report, "clusters migrated", 1);
+    at_least(&report, "power cuts around a migration", 2);
 }
