@@ -3,13 +3,13 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# marked FOLDER: the names of such tests in it.
-marked() { grep -rhA1 '^#\[ignore = ".*run by .\.ci/run."\]' "$1" | sed -nE 's/.*fn ([a-z0-9_]+)\(.*/\1/p'; }
-mapfile -t simulated < <(marked sim/tests/runs)
+# marked PATH...: the names of such tests there.
+marked() { grep -rhA1 '^#\[ignore = ".*run by .\.ci/run."\]' "$@" | sed -nE 's/.*fn ([a-z0-9_]+)\(.*/\1/p'; }
+mapfile -t simulated < <(marked sim/tests/runs sim/tests/engine_crash*)
 mapfile -t real < <(marked tests/cluster)
 
 # The tests on real processes mostly wait, and the simulations use the time in between.
-nice cargo test --test runs -- --ignored "${simulated[@]}" &
+nice cargo test --no-fail-fast --test runs --test engine_crash -- --ignored "${simulated[@]}" &
 status=0
 cargo test --test cluster -- --ignored "${real[@]}" || status=$?
 wait $!

@@ -261,14 +261,15 @@ fn files_import_each_other_in_no_circle() {
     }
 }
 
-/// A test that `cargo test` skips names the command that runs it. `.ci/longer.sh` looks for that mark in two folders,
+/// A test that `cargo test` skips names the command that runs it. `.ci/longer.sh` looks for that mark in three places,
 /// on the line above the function; `just soak` runs all.
 #[test]
 fn each_skipped_test_runs_elsewhere() {
     for path in files("sim/tests", "rs").into_iter().chain(files("tests", "rs")) {
         let text = fs::read_to_string(&path).unwrap();
-        let is_searched =
-            ["sim/tests/runs", "tests/cluster"].iter().any(|folder| path.starts_with(Path::new(ROOT).join(folder)));
+        let is_searched = ["sim/tests/runs", "sim/tests/engine_crash.rs", "tests/cluster"]
+            .iter()
+            .any(|folder| path.starts_with(Path::new(ROOT).join(folder)));
         for rest in text.split("\n#[ignore").skip(1) {
             let (reason, code) = rest.split_once('\n').unwrap();
             let head = code.lines().next().unwrap();

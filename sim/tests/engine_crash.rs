@@ -358,6 +358,7 @@ fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> boo
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_power_cut_inside_a_compaction_loses_nothing() {
     let (mut cuts, mut lost) = (0, 0);
     for seed in 0..8 {
@@ -389,6 +390,7 @@ fn commit_much(engine: &Engine) -> Result<(), EngineError> {
 /// Its commits must survive a later power cut. Seen to fail when a start trusts a compaction's rename that was never
 /// synced.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
     let mut errors = 0;
     for seed in 0..4 {

@@ -76,6 +76,7 @@ fn a_member_is_removed_and_its_store_goes_on() {
 
 /// All were down, and the first node has lost its disk and starts long before the others.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_second_cluster_ends_and_its_founder_returns_to_the_first() {
     let folder = Folder::new();
     let nodes = three(&folder);

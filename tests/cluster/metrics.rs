@@ -18,6 +18,7 @@ fn value(node: &Node, name: &str) -> Option<f64> {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn metrics_show_what_a_node_does() {
     let folder = Folder::new();
     let node = single(&folder, "replication.store-heartbeat-duration = \"200ms\"\n");

@@ -51,6 +51,7 @@ fn refused_post(node: &Node, path: &str, body: &str, status: u16, why: &str) {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn ctl_waits_until_each_command_has_taken_effect() {
     let folder = Folder::new();
     let nodes = cluster(&folder, 4, 3);
@@ -113,6 +114,7 @@ fn ctl_waits_until_each_command_has_taken_effect() {
 
 /// The only store that could take what the drained one holds is gone.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_drain_that_cannot_end_says_why() {
     let folder = Folder::new();
     let mut nodes = cluster(&folder, 4, 3);

@@ -45,6 +45,7 @@ advertise-peer-urls = "http://10.1.2.3:7004"
 const REASON: &str = "protected mode: it takes connections from loopback and private addresses only";
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn every_port_refuses_public_addresses_with_the_reason() {
     if env::var_os("IN_NAMESPACE").is_none() {
         return run_in_namespace();

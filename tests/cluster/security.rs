@@ -270,6 +270,7 @@ fn a_file_that_is_no_certificate_is_named() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_node_does_not_trust_the_certificate_of_another_host() {
     let folder = Folder::new();
     let (first, second, dir) = (next_host(), next_host(), folder.0.join("certs"));

@@ -74,6 +74,7 @@ fn keys_of_any_characters() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn one_huge_value_at_either_end_or_in_the_middle() {
     for huge in [0, 2, 4] {
         let mut pairs: Vec<_> = (0..5).map(|n| small(format!("key{n}"))).collect();

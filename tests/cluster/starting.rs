@@ -80,6 +80,7 @@ fn a_folder_of_another_node_is_refused() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_store_of_another_cluster_is_refused() {
     let folder = Folder::new();
     let (ours, theirs) = (single(&folder, ""), single(&folder, ""));

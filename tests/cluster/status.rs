@@ -68,6 +68,7 @@ fn a_node_that_came_back_empty_can_be_asked() {
 
 /// Heartbeats and down-times are the default ones, so neither can show the loss in time.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn disks_are_replaced_as_fast_as_the_status_allows() {
     let folder = Folder::new();
     let mut nodes = three_with_heartbeats(&folder, "");

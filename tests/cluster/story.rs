@@ -43,6 +43,7 @@ fn all_read(nodes: &[Node], pairs: &[(&str, &str)]) {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn nodes_are_stopped_and_killed_and_nothing_is_lost() {
     let folder = Folder::new();
     let mut nodes: Vec<Node> = plans(&folder).iter().map(Plan::start).collect();

@@ -148,6 +148,7 @@ fn the_console_of_a_removed_user_ends() {
 }
 
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn every_node_knows_the_users_and_remembers_them() {
     let folder = Folder::new();
     let first = single(&folder, "");

@@ -34,6 +34,7 @@ fn few_keys(seed: u64) -> Knobs {
 /// Nothing applies twice, nothing acknowledged is lost. Aims at linearizability and identical replicas. Seen to fail
 /// with the planted bugs `acknowledge-before-commit` and `apply-twice-after-restart`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn leader_killed_with_proposals_in_flight() {
     let kill = |n| Kill { node: Target::Leader(n as u64), down: millis(300) };
     must_hold(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
@@ -88,6 +89,7 @@ fn power_lost_inside_the_commit_of_a_vote() {
 /// durability. Seen to fail with the planted bug `skip-sync`, and when the journal begins anew before the checkpoint is
 /// durable.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn power_lost_inside_a_checkpoint() {
     for seed in [302, 402] {
         let crash = |n: u32| {
@@ -103,6 +105,7 @@ fn power_lost_inside_a_checkpoint() {
 /// goes on; then that node, or every node, loses power. Aims at durability and election safety. Seen to fail when a
 /// sync that failed is tried again and believed.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn power_lost_after_a_sync_that_failed_and_a_restart() {
     // Slow enough that a start has not got to its disk yet when the error is armed.
     let disk_latency = (millis(6), millis(12));
@@ -213,6 +216,7 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
 /// A leader stops receiving as it begins a leadership transfer, so it does not learn of the new leader; its clients go
 /// on asking it. Aims at linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_leader_that_hands_over_is_deaf() {
     for seed in [311, 411] {
         let deaf = |n| {
@@ -260,6 +264,7 @@ pub fn a_storm_of_duplicate_and_late_envelopes() {
 /// linearizability. Seen to fail with the planted bug `acknowledge-before-commit`; `read-without-quorum` alone does no
 /// harm here, since a leader that wakes gives up first.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_paused_leader_goes_on() {
     for seed in [22, 122] {
         let knobs = few_keys(seed);
@@ -272,6 +277,7 @@ pub fn a_paused_leader_goes_on() {
 /// The process of a leader dies. The others see that nothing listens at its address, and each key is read and written
 /// long before an election time-out is over. Aims at liveness. Seen to fail when followers wait for their time-out.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_dead_leader_is_replaced_before_the_time_out() {
     let (tick, heartbeat_ticks, election_ticks) = (millis(50), 2, 100);
     let knobs = Knobs { tick, heartbeat_ticks, election_ticks, transport: Transport::Streams, ..everywhere(26) };
@@ -299,6 +305,7 @@ pub fn a_leaders_disk_stands_still() {
 /// A disk stalls for longer than `disk-stall-max`: the node acknowledges nothing meanwhile and exits, other nodes lead
 /// at once, and it rejoins after a restart. Seen to fail without the watchdog on the driver's commits.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_disk_that_hangs_ends_its_node() {
     for seed in [124, 125] {
         let knobs = Knobs { disk_stall_max: secs(2), ..busy(seed) };

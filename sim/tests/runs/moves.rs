@@ -117,6 +117,7 @@ pub fn a_learner_is_removed_while_it_is_away() {
 /// is still read and written. Aims at liveness and linearizability. Seen to fail when stores are held to be equally far
 /// apart.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_zone_dies() {
     for seed in [401, 402] {
         let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], zones: 3, ..fair(patient(moving(seed))) };
@@ -132,6 +133,7 @@ pub fn a_zone_dies() {
 /// election, and the store is used again. The same with its power cut. Aims at liveness, consistent ranges and members.
 /// Seen to fail when neither peers nor Prophet notify a removed replica.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn a_store_returns_after_it_was_replaced() {
     for (seed, node) in [(45, 4), (46, 3), (47, 0)] {
         let down = secs(12);
@@ -149,6 +151,7 @@ pub fn a_store_returns_after_it_was_replaced() {
 /// alone. (In `a_learner_is_removed_while_it_is_away` it learns from Prophet alone.) Aims at liveness, consistent
 /// ranges and members. Seen to fail when peers do not report the removal.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn peers_notify_a_replica_that_was_replaced() {
     for (seed, node) in [(245, 4), (246, 3)] {
         let knobs = Knobs { membership_check: LONG_DOWN_TIME, ..moving(seed) };

@@ -14,6 +14,7 @@ use matrixkv_sim::{
 /// liveness. Seen to fail with the planted bug `give-id-twice`. (The story `a_stale_order_is_void` checks that an order
 /// for an older membership is ignored. Obeying one would do no lasting harm here, since ids are never reused.)
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn the_orders_of_an_old_prophet_come_late() {
     let mut void = 0;
     for seed in [46, 146, 246, 346] {
@@ -101,6 +102,7 @@ pub fn a_member_whose_file_says_one_replica_leads_prophet() {
 /// fewer again, while Prophet's leader is cut off or dies again and again: no store is marked Down. Aims at liveness.
 /// Seen to fail when a down-time counts before the stores have heard of it.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 pub fn settings_change_while_prophet_changes_hands() {
     for seed in [62, 162] {
         let knobs = Knobs { store_heartbeat: secs(4), ..patient(moving(seed)) };
