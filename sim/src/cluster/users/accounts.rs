@@ -34,6 +34,8 @@ pub enum Need {
     Role(Role),
     Read(Vec<&'static str>),
     Write(Vec<&'static str>),
+    /// The right to write any key at all.
+    WriteSome,
 }
 
 /// The judgement of a node on a request.
@@ -78,6 +80,7 @@ impl Login {
             Need::Role(Role::Client) => true,
             Need::Role(Role::Viewer) => account.role != Role::Client,
             Need::Role(Role::Admin) => account.role == Role::Admin,
+            Need::WriteSome => account.role == Role::Admin || !account.write.is_empty(),
             Need::Read(keys) => keys.iter().all(|key| account.may_read(key)),
             Need::Write(keys) => keys.iter().all(|key| account.may_write(key)),
         };

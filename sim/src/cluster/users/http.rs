@@ -87,7 +87,9 @@ impl Http {
             6..8 => self.scan(tenant, &asking).await,
             _ => {
                 let (method, path, role) = pick(&mut tenant.rng, &ROUTES);
-                self.judged(tenant, &asking, &Call::new(method, path, ""), &Need::Role(role)).await;
+                // The key of these writes is in the body, which is read only for a user who may write some key.
+                let need = if matches!(path, "/set" | "/import") { Need::WriteSome } else { Need::Role(role) };
+                self.judged(tenant, &asking, &Call::new(method, path, ""), &need).await;
             }
         }
     }

@@ -213,7 +213,7 @@ impl Session {
         if was_admin || !tenant.world().truth().is_calm_since(tenant.world().now()) {
             return Some(());
         }
-        let reply = self.judged(tenant, &asking, &["FLUSHDB"], &Need::Role(Role::Client)).await;
+        let reply = self.judged(tenant, &asking, &["FLUSHDB"], &Need::WriteSome).await;
         for key in KEYS {
             if tenant.may_have_written(&asking, key) {
                 tenant.note_write(&asking, key, None, Fate::Over(tenant.world().now()));
