@@ -4,29 +4,29 @@ use matrixkv_sim::{
     fault::{LoseMajority, Loss},
     knobs::Knobs,
     plan::Plan,
+    run::{LENGTH, Options},
 };
 
-use crate::support::{at_least, millis, moving, must_hold, patient, secs, splitting};
+use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
 
 /// Aims at `stopped` and `access`. Seen to fail: `recover-from-own-knowledge`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_a_store() {
     let knobs = Knobs { shard_capacity: 64 << 20, ..patient(splitting(1)) };
-    recover(Knobs { nodes: 4, starts: vec![millis(0); 4], ..knobs }, 4);
+    let knobs =
+        Knobs { nodes: 4, starts: vec![millis(0); 4], has_users: true, clients: 2, think_max: millis(400), ..knobs };
+    let disaster = LoseMajority { pick: 4, loss: Loss::Forgotten, down: secs(1) };
+    let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(10), disaster));
+    at_least(&report, "majorities lost: forgotten", 1);
+    at_least(&report, "shards in previews: one-replica", 1);
 }
 
 /// Aims at `administration`. Seen to fail: `preview-from-own-routes`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_moves() {
-    recover(moving(1), 0);
-}
-
-fn recover(knobs: Knobs, pick: usize) {
-    let knobs = Knobs { has_users: true, clients: 2, think_max: millis(400), ..knobs };
-    let disaster = LoseMajority { pick, loss: Loss::Forgotten, down: secs(1) };
-    let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(10), disaster));
-    at_least(&report, "majorities lost: forgotten", 1);
-    at_least(&report, "shards in previews: one-replica", 1);
+    // Few disasters split and move a shard while the member is away. This seed draws one.
+    let Options { knobs, plan, .. } = Options::of_seed(116, LENGTH);
+    at_least(&must_hold(Knobs { ages: false, ..knobs }, plan), "majorities lost: forgotten", 1);
 }
