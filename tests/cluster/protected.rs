@@ -91,7 +91,7 @@ fn run_in_namespace() {
     if !unshare(NETWORK).output().is_ok_and(|output| output.status.success()) {
         return skipped("this user cannot make a network namespace with addresses of IPv4 and IPv6");
     }
-    let mut test = unshare(&format!("{NETWORK} && exec \"$0\" --exact \"$1\""));
+    let mut test = unshare(&format!("{NETWORK} && exec \"$0\" --include-ignored --exact \"$1\""));
     let output = test.arg(env::current_exe().unwrap()).arg(std::thread::current().name().unwrap()).output().unwrap();
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && printed.contains(" 1 passed"), "{printed}");

@@ -385,7 +385,7 @@ pub fn the_first_prophet_node_returns_empty() {
 /// configuration says that its cluster exists. A founder that did not wait would answer that all keys are missing, and
 /// acknowledge writes that exist nowhere else. Aims at linearizability, durability, consistent ranges and members.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn the_first_prophet_node_returns_empty_and_alone() {
     for (seed, founding_wait, ahead) in [(356, secs(5), secs(2)), (456, secs(1), secs(5))] {
         let knobs = Knobs { founding_wait, ..patient(moving(seed)) };

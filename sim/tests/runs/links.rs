@@ -25,7 +25,7 @@ fn served_without(pairs: &[(usize, usize)], from: Duration) -> Plan {
 /// Two nodes on either side do not hear the other side, and both hear the one in the middle. Aims at liveness. Seen to
 /// fail without pre-vote and check-quorum; without one of them leaders change hands, and keys are served in between.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_bridge_between_two_sides() {
     let across = [(0, 3), (0, 4), (1, 3), (1, 4)];
     for seed in [13, 113] {
@@ -37,7 +37,7 @@ pub fn a_bridge_between_two_sides() {
 /// Five nodes in a ring, each hears its two neighbours alone: every three in a row are a majority, and no other three.
 /// Aims at liveness. Seen to fail without pre-vote.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_ring_of_overlapping_majorities() {
     let chords = [(0, 2), (0, 3), (1, 3), (1, 4), (2, 4)];
     for seed in [14, 114] {

@@ -60,7 +60,7 @@ fn must_heal(knobs: Knobs, plan: Plan) -> Report {
 /// Another store takes the place of a replica that is damaged, whatever is damaged of it. Seen to fail when Prophet's
 /// checker does not count a quarantined replica as one in trouble.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn a_damaged_replica_is_replaced_on_another_store() {
     for (seed, node, what) in [(81, 0, Broken::Entry), (82, 3, Broken::Contradiction), (83, 1, Broken::Row)] {
         must_heal(calm(seed, 5), damage_at(15, node, seed, what));

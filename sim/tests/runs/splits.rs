@@ -30,7 +30,7 @@ pub fn a_follower_that_the_log_has_left_behind() {
 /// again, under load. Aims at consistent ranges and members, linearizability, durability. Seen to fail with the planted
 /// bug `drop-epoch-check`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn leaders_die_while_their_shards_split() {
     let moments = [Moment::Proposed, Moment::Applied];
     let kill =
@@ -68,7 +68,7 @@ fn shards_split_while_a_follower_is_away() {
 /// old routes name the leader of the old shard, which sees none of the writes to the new one. Aims at linearizability.
 /// Seen to fail with the planted bug `drop-range-check-of-reads`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn stale_routes_everywhere() {
     for seed in [37, 137] {
         let transfer = |n: u32| Move { what: MoveKind::Leader, group: 3 * n as u64, node: n as usize % 5 };
@@ -109,7 +109,7 @@ pub fn splits_in_quick_succession_while_replicas_move() {
 /// leads the new shard meanwhile and writes to it, while the old one has no new leader yet; then the reads are due.
 /// Aims at linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_read_waits_while_its_shard_is_split() {
     for seed in 390..392 {
         let quick = crowd(splitting(seed));
@@ -129,7 +129,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
 /// real processes, in `tests/cluster/splits.rs`.) Aims at consistent ranges and members, identical replicas,
 /// linearizability. Seen to fail with the planted bug `drop-epoch-check`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn shards_of_sixteen_bytes_with_keys_and_values_of_any_kind() {
     for key_shape in [KeyShape::Alike, KeyShape::Odd] {
         let knobs = Knobs { shard_capacity: 16, value_bytes_max: 60_000, key_shape, ..splitting(16) };
