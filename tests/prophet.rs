@@ -469,6 +469,16 @@ fn each_kind_of_operator_has_its_limit() {
 }
 
 #[test]
+fn a_store_is_not_removed_while_a_replica_is_on_its_way_there() {
+    let mut prophet = Member::found_with(settings());
+    let ([_, _, third], left, right) = three_stores(&mut prophet);
+    prophet.shard_heartbeat(&left, &[]);
+    assert_eq!(prophet.shard_heartbeat(&right, &[]).len(), 1, "a learner is ordered");
+    let reply = prophet.ask(10, ProphetRequest::Admin(AdminRequest::RemoveStore(third)));
+    assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("drain it first")), "{reply:?}");
+}
+
+#[test]
 fn no_leadership_and_no_replica_moves_where_its_limit_is_zero() {
     for (leader_limit, shard_limit, kinds) in [(0, 0, vec![]), (1, 0, vec!["balance-leaders"])] {
         let settings = ClusterSettings { leader_limit, shard_limit, max_replicas: 2, ..settings() };

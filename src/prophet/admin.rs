@@ -177,7 +177,8 @@ impl Prophet {
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
         let heard = self.view.load(store).replicas;
-        match known.max(heard) {
+        // A replica that an operator adds may be there before a heartbeat shows it.
+        match known.max(heard).max(self.view.operators.coming(store)) {
             0 => Ok(()),
             held => Err(format!("{store} holds {held} replicas; drain it first")),
         }

@@ -55,7 +55,14 @@ impl Prophet {
             self.check(shard);
         }
         self.unsent.remove(&shard);
-        self.view.operators.get(shard).map(|operator| operator.order(shard))
+        self.order(shard)
+    }
+
+    /// The next order of the shard's operator. A voter on a store that is gone could cost the shard its majority, and
+    /// such an operator ends only at the next tick.
+    fn order(&self, shard: ShardId) -> Option<ShardOrder> {
+        let operator = self.view.operators.get(shard)?;
+        operator.puts().is_none_or(|peer| !self.is_gone(peer.store)).then(|| operator.order(shard))
     }
 
     /// Lets the checkers look at a shard without an operator.
@@ -162,7 +169,7 @@ impl Prophet {
         };
         let fetched: Vec<_> = self.unsent.iter().copied().filter(leads).collect();
         self.unsent.retain(|shard| fetched.binary_search(shard).is_err());
-        fetched.into_iter().filter_map(|shard| Some(self.view.operators.get(shard)?.order(shard))).collect()
+        fetched.into_iter().filter_map(|shard| self.order(shard)).collect()
     }
 
     /// Ends operators that take too long, and starts those that balance the cluster.
