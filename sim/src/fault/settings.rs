@@ -40,7 +40,7 @@ const SETTINGS: [(&str, &[&str], &[&str]); 12] = [
     ("prophet.schedule.max-pending-peer-count", &["2", "4", "32"], &["0"]),
     ("prophet.schedule.low-space-ratio", &["0.75", "0.9", "0.95"], &["0.5", "0", "1.5"]),
     ("prophet.schedule.high-space-ratio", &["0.5", "0.6", "0.65"], &["0.95", "0", "1.5"]),
-    ("shard-capacity", &["512B", "2KB", "8KB", "1GB"], &["15", "1.5GB", "1XB"]),
+    ("shard-capacity", &["512B", "2KB", "8KB", "1GB"], &["15", "1,5GB", "1XB"]),
 ];
 
 /// Keys that name no setting of the cluster.
