@@ -469,13 +469,18 @@ fn each_kind_of_operator_has_its_limit() {
 }
 
 #[test]
-fn a_store_is_not_removed_while_a_replica_is_on_its_way_there() {
+fn a_learner_on_a_store_that_was_removed_meanwhile_gets_no_vote() {
     let mut prophet = Member::found_with(settings());
-    let ([_, _, third], left, right) = three_stores(&mut prophet);
+    let ([_, _, third], left, mut right) = three_stores(&mut prophet);
     prophet.shard_heartbeat(&left, &[]);
-    assert_eq!(prophet.shard_heartbeat(&right, &[]).len(), 1, "a learner is ordered");
-    let reply = prophet.ask(10, ProphetRequest::Admin(AdminRequest::RemoveStore(third)));
-    assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("drain it first")), "{reply:?}");
+    let ShardStep::Put(learner) = prophet.shard_heartbeat(&right, &[])[0].step else { panic!("no learner is ordered") };
+    assert_eq!(learner.store, third);
+    assert_eq!(prophet.ask(10, ProphetRequest::Admin(AdminRequest::RemoveStore(third))), ProphetReply::Accepted);
+    right.peers.push(learner);
+    right.epoch.conf_ver += 1;
+    let all: Vec<_> = right.peers.iter().map(|peer| peer.replica).collect();
+    let orders = prophet.shard_heartbeat(&right, &all);
+    assert!(orders.iter().all(|order| !matches!(order.step, ShardStep::Put(_))), "{orders:?}");
 }
 
 #[test]

@@ -49,6 +49,13 @@ impl Prophet {
             Ok(None) => Some(ProphetReply::Accepted),
             Ok(Some((store, state))) => {
                 self.decide(format!("an administrator sets {} to {}", self.name_of(store), state.name()));
+                if state == StoreState::Removed {
+                    // Their learners may be there already, and must not become voters before the removal is applied.
+                    let shards: Vec<_> = self.view.operators.on(store).map(|(shard, _)| shard).collect();
+                    for shard in shards {
+                        self.view.operators.end(shard, "cancelled: its store is being removed", self.now);
+                    }
+                }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
             Err(why) => Some(ProphetReply::Refused(why)),
@@ -177,8 +184,7 @@ impl Prophet {
         let meta = self.meta().ok_or("Prophet has no data yet")?;
         let known = meta.shards().values().filter(|shard| shard.peer_on(store).is_some()).count() as u64;
         let heard = self.view.load(store).replicas;
-        // A replica that an operator adds may be there before a heartbeat shows it.
-        match known.max(heard).max(self.view.operators.coming(store)) {
+        match known.max(heard) {
             0 => Ok(()),
             held => Err(format!("{store} holds {held} replicas; drain it first")),
         }
