@@ -7,7 +7,7 @@ ARG RUNTIME_IMAGE=debian:bookworm-slim
 FROM scratch AS prebuilt
 COPY docker/prebuilt/ /usr/local/bin/
 # With /tmp, the default place of the data.
-COPY --chown=10001:10001 docker/root/ /
+COPY --chown=10001:10001 docker/rootfs/ /
 # A named volume takes over owner and mode of the folder that it hides: this is why the user can write there.
 COPY --chown=10001:10001 docker/data/ /data/matrixkv/
 # Root only gives the data folder to this user, since Docker creates the folder of a bind mount for root.

@@ -25,7 +25,7 @@ echo "docker: building a static binary here, and $image around it without a base
 trap 'rm -f docker/prebuilt/matrixkv' EXIT
 stripped docker/prebuilt/matrixkv
 # git keeps no mode of a folder.
-chmod 1777 docker/root/tmp
+chmod 1777 docker/rootfs/tmp
 echo "docker: what a debugger wants is in $static.debug"
 # Without BuildKit, which would want to look base images up that this stage does not use.
 DOCKER_BUILDKIT=0 docker build --target prebuilt -t "$image" -f docker/Dockerfile .
