@@ -296,6 +296,11 @@ fn a_new_leader_orders_nothing_before_it_heard_of_the_cluster() {
     let drain = ProphetRequest::Admin(AdminRequest::Drain(first));
     let ProphetReply::Later(why) = prophet.ask(10, drain.clone()) else { panic!() };
     assert!(why.contains("new and waits for heartbeats"), "missing heartbeats only postpone a command: {why}");
+    let missing = matrixkv::types::ShardId(1 << 40);
+    for mistake in [AdminRequest::Undrain(StoreId(1 << 40)), AdminRequest::AddReplica(missing, first)] {
+        let reply = prophet.ask(10, ProphetRequest::Admin(mistake));
+        assert!(matches!(&reply, ProphetReply::Refused(why) if why.contains("there is no")), "{reply:?}");
+    }
     prophet.wait(31);
     let ProphetReply::Refused(why) = prophet.ask(10, drain) else { panic!() };
     assert!(why.contains("stores would be left in use"), "{why}");

@@ -16,7 +16,8 @@ impl Prophet {
         }
         if !self.has_heard_enough() {
             // A new leader lacks heartbeats, so it would refuse commands that are right.
-            return Some(ProphetReply::Later("Prophet's leader is new and waits for heartbeats".into()));
+            let later = || ProphetReply::Later("Prophet's leader is new and waits for heartbeats".into());
+            return Some(self.never_given(request).map_or_else(later, ProphetReply::Refused));
         }
         if let AdminRequest::GiveUp(store) = request
             && let Some(why) = self.may_live(store)
@@ -59,6 +60,25 @@ impl Prophet {
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
             Err(why) => Some(ProphetReply::Refused(why)),
+        }
+    }
+
+    /// The refusal of a command with an id that Prophet has not given yet, which no heartbeat can change.
+    fn never_given(&self, request: AdminRequest) -> Option<String> {
+        use AdminRequest::*;
+        let next_id = self.meta().filter(|_| self.group.has_applied_own_term())?.next_id();
+        match request {
+            TransferLeader(shard, _) | AddReplica(shard, _) | RemoveReplica(shard, _) if shard.0 >= next_id => {
+                Some(format!("there is no {shard}"))
+            }
+            TransferLeader(_, store)
+            | AddReplica(_, store)
+            | RemoveReplica(_, store)
+            | Drain(store)
+            | Undrain(store)
+            | RemoveStore(store)
+            | GiveUp(store) => (store.0 >= next_id).then(|| format!("there is no {store}")),
+            RemoveMember(_) => None,
         }
     }
 

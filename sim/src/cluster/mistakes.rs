@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::call::Call;
 use crate::world::World;
 
-/// No shard, store or member has this id.
-const UNKNOWN: u64 = 999_999_999;
+/// No shard, store or member has this id. It is above the ids that a recovery of Prophet skips.
+const UNKNOWN: u64 = 999_999_999_999_999;
 
 /// Sends the request that `number` picks to `node`, and judges the answer.
 pub async fn make(world: &World, node: usize, number: u64) {
