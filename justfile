@@ -34,7 +34,7 @@ sweep seeds *more:
 
 # The lines of src/ that ordinary seeds never run: just coverage 0..50 4
 coverage *more:
-    bash .ci/coverage.sh {{more}}
+    bash tests/bench/coverage.sh {{more}}
 
 # Seeds in two processes each, traces compared: just twice 0..20
 twice seeds *more:
@@ -47,7 +47,7 @@ mutants *more:
 # The tables of docs/evidence.md, measured here and written there
 evidence:
     cargo build -p matrixkv-sim --features planted
-    bash .ci/evidence.sh target/debug/matrixkv-sim
+    bash tests/bench/evidence.sh target/debug/matrixkv-sim
 
 # Accept what the stories say now; read the diff before it is committed
 bless:
@@ -60,48 +60,48 @@ demo:
 # Debian's UnicodeData.txt through a cluster whose leader is killed meanwhile
 unicode:
     cargo build --release
-    bash .ci/unicode.sh
+    bash tests/soak/unicode.sh
 
 # The same file into some thousand shards, a node killed meanwhile; CALM=60 is shorter
 shards:
     cargo build --release
-    bash .ci/shards.sh
+    bash tests/soak/shards.sh
 
 # What docs/benchmarks.md says of many shards, measured here
 figures:
     cargo build --release
-    bash .ci/figures.sh
+    bash tests/bench/figures.sh
 
-# Three nodes of MatrixKV beside three of etcd, with the same requests; .ci/bench.sh names its options and the packages it needs
+# Three nodes of MatrixKV beside three of etcd, with the same requests; tests/bench/bench.sh names its options and the packages it needs
 bench:
     cargo build --release
-    bash .ci/bench.sh
+    bash tests/bench/bench.sh
 
 # What docs/benchmarks.md says of slow disks, a thousand shards and Prophet alone, measured here and written there
 tables:
     cargo build --release --workspace
-    bash .ci/tables.sh
+    bash tests/bench/tables.sh
 
 # Two million keys on nodes with 512 MB each
 large:
     cargo build --release
-    bash -o pipefail -c 'bash .ci/large.sh | tee target/large.txt'
-    sed -n '/all keys are in/,$ { /^around\|^otherwise/d; s/^ *[0-9]* s  //; s/^/    /p }' target/large.txt | bash .ci/insert.sh large
+    bash -o pipefail -c 'bash tests/bench/large.sh | tee target/large.txt'
+    sed -n '/all keys are in/,$ { /^around\|^otherwise/d; s/^ *[0-9]* s  //; s/^/    /p }' target/large.txt | bash tests/bench/insert.sh large
 
 # redis-benchmark on four nodes and on a Redis server
 redis-bench:
     cargo build --release --bin matrixkv
-    bash .ci/redis-bench.sh
+    bash tests/bench/redis-bench.sh
 
 # A backup of 1 GB while clients write, and its restore
 backup:
     cargo build --release
-    bash .ci/backup.sh
+    bash tests/bench/backup.sh
 
 # Alerts and dashboard of docker/monitoring, in Prometheus beside a cluster
 monitoring:
     cargo build --release
-    bash .ci/monitoring.sh
+    bash tests/soak/monitoring.sh
 
 # An archive to install from, with its checksum, in target/dist
 release:

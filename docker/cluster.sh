@@ -28,7 +28,7 @@ fail() {
     exit 1
 }
 say() { echo "ok: $*"; }
-. .ci/within.sh
+. tests/support/within.sh
 
 ask() { curl -s -m 8 "http://127.0.0.1:$1$2" "${@:3}"; }
 is_ready() { ask "$1" /ready -f; }

@@ -1,4 +1,4 @@
-//! The Redis protocol, byte by byte. `.ci/redis.sh` runs clients that others have written.
+//! The Redis protocol, byte by byte. `tests/soak/redis.sh` runs clients that others have written.
 
 use std::{io::Read, thread::sleep, time::Duration};
 

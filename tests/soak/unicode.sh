@@ -3,8 +3,8 @@
 # -9 and started again; then every key is read back through every node, byte for byte. Needs the release binary, curl
 # and the package `unicode-data`.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 start_all
 
 say "loading $records records through $all"

@@ -82,7 +82,7 @@ ask_by_wrk() {
     rm -f "$work/start"
     BENCH_THREADS=$threads BENCH_START_FILE=$work/start \
         BENCH_STORE=$1 BENCH_OP=$2 BENCH_KEYS=20000 BENCH_NODES=$(at 0 0),$(at 1 0),$(at 2 0) \
-        wrk -t"$threads" -c$(($3 / threads * threads)) -d"$4" --timeout 10 -s .ci/bench.lua "http://$(at 0 0)" \
+        wrk -t"$threads" -c$(($3 / threads * threads)) -d"$4" --timeout 10 -s tests/bench/bench.lua "http://$(at 0 0)" \
         | sed -n 's/^RESULT //p'
 }
 
@@ -144,4 +144,4 @@ start_zookeeper() {
     for n in 0 1 2; do within 60 "ZooKeeper serves" zookeeper_serves $n; done
 }
 zookeeper_serves() (exec 3<>"/dev/tcp/127.0.0.1/$((base + 10 * $1))" && echo srvr >&3 && grep Mode: <&3)
-ask_zookeeper() { java -cp $zookeeper_jar .ci/ZooKeeperBench.java "$@" "$(at 0 0)" "$(at 1 0)" "$(at 2 0)" 2>"$work/client.log"; }
+ask_zookeeper() { java -cp $zookeeper_jar tests/bench/ZooKeeperBench.java "$@" "$(at 0 0)" "$(at 1 0)" "$(at 2 0)" 2>"$work/client.log"; }

@@ -2,8 +2,8 @@
 # Tests docker/monitoring: promtool checks the alerts; then Prometheus watches four nodes, each query of the dashboard has a
 # result, and a killed node raises its alert. Needs a built `matrixkv`, and from Debian `prometheus` and `jq`.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 folder=docker/monitoring
 promtool check config $folder/prometheus.yml
 (cd $folder && promtool test rules alerts_test.yml)

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # A failing seed from end to end: the hunt finds it, shrinking leaves a handful of faults, the page shows where it went wrong,
 # and the file that is left fails with the bug and passes without. Needs a simulator with planted bugs.
-#   .ci/failing.sh [SIMULATOR [BUG]]
+#   tests/soak/failing.sh [SIMULATOR [BUG]]
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
 bug=${2:-forget-vote}
-# shellcheck source=.ci/browser.sh
-. .ci/browser.sh
+# shellcheck source=tests/support/browser.sh
+. tests/support/browser.sh
 
 "$sim" mutants --bug "$bug" --shrink-to "$folder"
 plan=$folder/$bug.toml

@@ -3,8 +3,8 @@
 # replies of a Redis server, redis-py's own tests pass, and no client gets a wrong answer while nodes are killed with -9. Needs the release
 # binary, curl, and the packages redis-server, redis-tools, python3-venv and unicode-data.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 node_arguments=(--shard-capacity=1024)
 start_all
 
@@ -13,7 +13,7 @@ redis-server --port $((base + 8)) --bind 127.0.0.1 --save "" --dir "$work" >"$wo
 pids[8]=$!
 within 20 "the Redis server answers" redis-cli -p $((base + 8)) ping
 for seed in 1 2 3; do
-    .ci/redis-compare.py "127.0.0.1:$(redis $seed)" "127.0.0.1:$((base + 8))" "${COMMANDS:-5000}" $seed || fail "other replies than Redis"
+    tests/soak/redis-compare.py "127.0.0.1:$(redis $seed)" "127.0.0.1:$((base + 8))" "${COMMANDS:-5000}" $seed || fail "other replies than Redis"
 done
 
 version=5.2.1
@@ -45,7 +45,7 @@ tail -n 1 "$work/pytest.out"
 sed -n '/^```python$/,/^```$/p' docs/redis.md | sed -e '/^```/d' -e "s/6379/$(redis 0)/" >"$work/example.py"
 "$work/venv/bin/python" "$work/example.py" || fail "the example of docs/redis.md"
 
-"$work/venv/bin/python" .ci/redis-kill.py 12 "$(redis 0)" "$(redis 1)" "$(redis 2)" "$(redis 3)" >"$work/kill.out" 2>&1 &
+"$work/venv/bin/python" tests/soak/redis-kill.py 12 "$(redis 0)" "$(redis 1)" "$(redis 2)" "$(redis 3)" >"$work/kill.out" 2>&1 &
 load=$!
 for node in 3 1; do
     sleep 3

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Installs the last commit as a user would, outside the checkout: from a git URL, and from what `cargo package` makes.
 # Each time `demo` must serve, and the simulator's `run`, `check` and `chaos` must pass.
-#   .ci/cargo-install.sh [OPTIONS OF CARGO INSTALL]   --debug is quicker
-#   CARGO_TARGET_DIR=FOLDER                           keeps what was built for the next run
+#   tests/soak/cargo-install.sh [OPTIONS OF CARGO INSTALL]   --debug is quicker
+#   CARGO_TARGET_DIR=FOLDER                                  keeps what was built for the next run
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 say() { echo "ok: $*"; }
 fail() {
     echo "FAILED: $*"
     exit 1
 }
-. .ci/within.sh
+. tests/support/within.sh
 
 work=$(mktemp -d)
 demo=

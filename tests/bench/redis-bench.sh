@@ -2,8 +2,8 @@
 # redis-benchmark on four nodes, and on one Redis server that syncs its log for each write: requests a second, with one command at a time
 # and with 16 in a pipeline. WRITE=redis-benchmark puts the table into docs/benchmarks.md. Needs the release binary and redis-server.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 start_all
 redis=$((base + 8))
 redis-server --port $redis --bind 127.0.0.1 --save "" --appendonly yes --appendfsync always --dir "$work" >"$work/redis.out" 2>&1 </dev/null &
@@ -26,6 +26,6 @@ ask() {
     ask matrixkv $((base + 16)) 64 16
     ask redis $redis 64 16
 } | tee "$work/table"
-[ -z "${WRITE:-}" ] || bash .ci/insert.sh "$WRITE" <"$work/table"
+[ -z "${WRITE:-}" ] || bash tests/bench/insert.sh "$WRITE" <"$work/table"
 kill "${pids[8]}" && wait "${pids[8]}" && unset "pids[8]"
 stop_all

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # insert.sh NAME [FILE] <TEXT: puts TEXT between the marks `NAME` and `end of NAME` of FILE (docs/benchmarks.md), in place of what is there.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 file=${2:-docs/benchmarks.md} text=$(mktemp)
 trap 'rm -f "$text"' EXIT
 cat >"$text"

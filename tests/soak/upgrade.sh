@@ -2,9 +2,9 @@
 # A rolling upgrade of real processes: four nodes begin with the last release. Each restarts with this build, while clients read and
 # write. The history must be linearizable, and have writes with a condition. If this build has a higher cluster version, all nodes
 # reach it, and the release opens no data folder any more.
-#   .ci/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]
+#   tests/soak/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 release=28b82ad
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}

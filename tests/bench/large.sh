@@ -5,8 +5,8 @@
 # within 2 s. Needs the release binary and 20 GB of disk. The page cache of the system is not limited.
 #   KEYS=N LASTS=N   keys, and seconds of the paced part (default 2000000 and 180)
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 keys=${KEYS:-2000000} lasts=${LASTS:-180}
 node_limits=$'[limits]\nmemory-max = "512MB"'
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Chaos on real processes: a seed's plan of kills, pauses and cuts, plans that the simulator printed or that come with
 # it, and a page of each that is looked at; with a bug planted in every node, the same command must say so.
-#   .ci/chaos.sh [SIMULATOR SERVER [BUG]]
+#   tests/soak/chaos.sh [SIMULATOR SERVER [BUG]]
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 bug=${3:-}
@@ -29,8 +29,8 @@ if [ -n "$bug" ]; then
     exit 1
 fi
 
-# shellcheck source=.ci/browser.sh
-. .ci/browser.sh
+# shellcheck source=tests/support/browser.sh
+. tests/support/browser.sh
 
 # passes NAME ARGUMENTS: such a run passes, was harmed, and its page and its history say the same as it does.
 passes() {

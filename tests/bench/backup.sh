@@ -4,8 +4,8 @@
 #   KEYS=N RATE=N   keys with values of 1,000 bytes, and writes a second (default 1000000 and 1000)
 #   WRITE=NAME      puts the times into docs/benchmarks.md at the mark NAME
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 keys=${KEYS:-1000000} rate=${RATE:-1000}
 
 write_for() { ctl "$all" bench --clients 64 --keys 10000 --rate "$rate" --seconds "$1"; }
@@ -40,4 +40,4 @@ start_all
 ctl "$all" restore "$work/backup" || fail "the restore"
 ctl "$(http 0)" verify "$work/pairs" || fail "keys differ"
 say "a new cluster has all of it"
-[ -z "${WRITE:-}" ] || { echo '```' && cat "$work/notes" && echo '```'; } | bash .ci/insert.sh "$WRITE"
+[ -z "${WRITE:-}" ] || { echo '```' && cat "$work/notes" && echo '```'; } | bash tests/bench/insert.sh "$WRITE"

@@ -3,9 +3,9 @@
 # certificate. Needs the release binary, curl, jq, openssl and the package libnss3-tools. Status 77 where there is no
 # `chromedriver`.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/webdriver.sh
-. .ci/secure-node.sh
+cd "$(dirname "$0")/../.."
+. tests/support/webdriver.sh
+. tests/support/secure-node.sh
 
 certificates=$work/.pki/nssdb
 mkdir -p "$certificates"

@@ -14,7 +14,7 @@ fail() {
     exit 1
 }
 say() { echo "$*"; }
-. .ci/within.sh
+. tests/support/within.sh
 cd "$work"
 
 "$binary" cert ca

@@ -6,8 +6,8 @@
 # release binary, curl and the package `unicode-data`.
 #   CALM=SECONDS   how long nothing may move at the end (default 300)
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 calm=${CALM:-300}
 node_arguments=(--shard-capacity=1024)
 start_all

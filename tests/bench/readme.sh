@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Copies three figures from docs/benchmarks.md into README.md. The scripts that measure them call this.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 awk -F ' *[|] *' '
     NF == 9 && $4 == 256 { ratio[$2, $3] = $5 }
     sub(/^kill -9 .*ascending: /, "") { kills = split($0, ms, " ") }
@@ -11,4 +11,4 @@ awk -F ' *[|] *' '
         printf row, "writes", ratio["etcd-grpc", "set"], ratio["etcd", "set"]
         printf row, "linearizable reads", ratio["etcd-grpc", "get"], ratio["etcd", "get"]
         printf "| `kill -9` of a leader to the next write, median | %.0f ms |\n", (ms[kills / 2] + ms[kills / 2 + 1]) / 2
-    }' docs/benchmarks.md | bash .ci/insert.sh figures README.md
+    }' docs/benchmarks.md | bash tests/bench/insert.sh figures README.md

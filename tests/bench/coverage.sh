@@ -2,9 +2,9 @@
 # Prints the lines of src/ that ordinary seeds never run, by file, and fails if they run less than 95 % of the lines outside
 # cli and env/real. Planted bugs and tests do not count. It needs llvm-cov and llvm-profdata of rustc's LLVM version:
 # `rustup component add llvm-tools`, or conda-forge's package llvm-tools.
-#   .ci/coverage.sh [SEEDS [JOBS]]   by default 0..200, and one process for each core
-#   LLVM_BIN=DIR                     the folder of the two programs, if it is neither rustup's nor in PATH
-#   SIMULATOR=FILE                   an instrumented simulator, such as target/coverage/matrixkv-sim, instead of a build
+#   tests/bench/coverage.sh [SEEDS [JOBS]]   by default 0..200, and one process for each core
+#   LLVM_BIN=DIR                              the folder of the two programs, if it is neither rustup's nor in PATH
+#   SIMULATOR=FILE                            an instrumented simulator, such as target/coverage/matrixkv-sim, instead of a build
 set -euo pipefail
 
 # Cargo runs this file in place of rustc for the crates of the workspace alone, so no dependency is built again or slowed.
@@ -14,7 +14,7 @@ if [ -n "${COVERAGE_WRAPS_RUSTC:-}" ]; then
     exec "$@" -C instrument-coverage
 fi
 
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 seeds=${1:-0..200}
 jobs=${2:-$(nproc)}
 [[ $seeds =~ ^([0-9]+)\.\.([0-9]+)$ ]] || { echo "$seeds: seeds are A..B, as 0..200"; exit 2; }
@@ -35,7 +35,7 @@ llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 mkdir -p "$out"
 sim=${SIMULATOR:-$out/matrixkv-sim}
 if [ -z "${SIMULATOR:-}" ]; then
-    COVERAGE_WRAPS_RUSTC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/coverage.sh CARGO_INCREMENTAL=0 cargo build -p matrixkv-sim
+    COVERAGE_WRAPS_RUSTC=1 RUSTC_WORKSPACE_WRAPPER=$PWD/tests/bench/coverage.sh CARGO_INCREMENTAL=0 cargo build -p matrixkv-sim
     # Other scripts must not find an instrumented simulator in the usual place.
     mv "${CARGO_TARGET_DIR:-target}/debug/matrixkv-sim" "$sim"
 fi
@@ -52,4 +52,4 @@ grep -H 'seeds failed' "$out"/*.log || true
 
 llvm-profdata merge --sparse "$out"/*.profraw -o "$out/seeds.profdata"
 llvm-cov export --format=lcov --skip-functions --instr-profile "$out/seeds.profdata" "$sim" >"$out/seeds.lcov"
-awk -v root="$PWD/" -v seeds="$seeds" -f .ci/coverage.awk "$out/seeds.lcov"
+awk -v root="$PWD/" -v seeds="$seeds" -f tests/bench/coverage.awk "$out/seeds.lcov"

@@ -2,8 +2,8 @@
 # What clients notice of changes in a cluster of four nodes: the memory after 100,000 writes, how long writes take while other shards
 # split and move, and the time from `kill -9` of a leader to the next write. Needs the release binary, curl and jq.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 say() { :; }
 # shard START: the shard that begins at this key.
 shard() { curl -s "$(http 0)/shards" | jq --arg start "$1" '.shards[] | select(.range.start == $start)'; }

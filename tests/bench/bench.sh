@@ -13,7 +13,7 @@
 #                     only MatrixKV is measured
 #   WRITE=NAME        puts the tables into docs/benchmarks.md at the mark NAME; for `bench` also a plot into docs/bench.svg
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 packages="wrk etcd-server nghttp2-client redis-server zookeeper default-jdk-headless"
 binary=${MATRIXKV:-target/release/matrixkv}
 work=$(mktemp -d)
@@ -28,8 +28,8 @@ trap 'stop_all; rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
 fail() { echo "FAILED: $*" >&2; tail -n 5 "$work"/*.log >&2 2>/dev/null || true; exit 1; }
 say() { :; }
-. .ci/within.sh
-. .ci/stores.sh
+. tests/support/within.sh
+. tests/bench/stores.sh
 
 # CPU of all nodes, in hundredths of a second.
 cpu() { cat $(printf '/proc/%s/stat ' "${pids[@]}") | awk '{ sum += $14 + $15 } END { print sum }'; }
@@ -44,7 +44,7 @@ run() {
 slow=()
 if [ -n "${SYNC_MS:-}" ]; then
     STORES=${STORES:-matrixkv}
-    cc -shared -fPIC -o "$work/slow-sync.so" .ci/slow-sync.c
+    cc -shared -fPIC -o "$work/slow-sync.so" tests/bench/slow-sync.c
     slow=(env "SYNC_MS=$SYNC_MS" "LD_PRELOAD=$work/slow-sync.so")
 fi
 stores=()
@@ -78,7 +78,7 @@ for _ in $(seq "${ROUNDS:-2}"); do
         stop_all
     done
 done
-awk -f .ci/bench.awk "$table" | tee "$work/ratios"
-[ "${WRITE:-}" != bench ] || awk -v plot=1 -f .ci/bench.awk "$table" >docs/bench.svg
-[ -z "${WRITE:-}" ] || cat "$table" "$work/ratios" | bash .ci/insert.sh "$WRITE"
-[ "${WRITE:-}" != bench ] || bash .ci/readme.sh
+awk -f tests/bench/bench.awk "$table" | tee "$work/ratios"
+[ "${WRITE:-}" != bench ] || awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/bench.svg
+[ -z "${WRITE:-}" ] || cat "$table" "$work/ratios" | bash tests/bench/insert.sh "$WRITE"
+[ "${WRITE:-}" != bench ] || bash tests/bench/readme.sh

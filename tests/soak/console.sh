@@ -3,9 +3,9 @@
 # node that was killed, without an error in the browser. Needs a built `matrixkv`. Status 77 where there is no `chromedriver`.
 #   PICTURE=FILE   keeps a picture of the last page
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/webdriver.sh
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/webdriver.sh
+. tests/support/nodes.sh
 start_all
 start_driver
 open_browser "http://$(http 0)/ui/"

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Hunts planted bugs with seeds, and writes the tables of docs/evidence.md. Takes about half an hour.
-#   .ci/evidence.sh [SIMULATOR [TABLE]]   a build with --features planted; `steering` or `unplanned`
+#   tests/bench/evidence.sh [SIMULATOR [TABLE]]   a build with --features planted; `steering` or `unplanned`
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
 SEEDS=120
 
@@ -13,7 +13,7 @@ hunt() {
 }
 # about BUG: its comment in the list of bugs.
 about() { awk -v name="\"$1\"," '$1 == "///" { $1 = ""; text = text $0; next } $3 == name { print text } { text = "" }' src/planted.rs; }
-write() { tee -a /dev/stderr | bash .ci/insert.sh "$1" docs/evidence.md; }
+write() { tee -a /dev/stderr | bash tests/bench/insert.sh "$1" docs/evidence.md; }
 
 steering() {
     echo "| bug | seeds until found (invariant), from seed 10000, 20000 and 30000 |"

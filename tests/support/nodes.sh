@@ -1,4 +1,4 @@
-# Sourced by the scripts beside it: four nodes of one's own, as processes on free ports, with the demo's down-times. They
+# Sourced by the scripts of tests/bench and tests/soak: four nodes of one's own, as processes on free ports, with the demo's down-times. They
 # and the folder $work are gone when the script ends.
 binary=${MATRIXKV:-target/release/matrixkv}
 source=${UNICODE_DATA:-/usr/share/unicode/UnicodeData.txt}
@@ -24,7 +24,7 @@ fail() {
     tail -n 8 "$work"/*.log "$work"/*.out 2>/dev/null || true
     exit 1
 }
-. .ci/within.sh
+. tests/support/within.sh
 
 # Ten ports a node, from a base below the ports that the system hands out by itself.
 is_taken() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }

@@ -3,8 +3,8 @@
 # site of Django, whose visitors do not notice that a node is killed with -9. Needs the release binary, jq, and the
 # packages redis-tools, python3-venv and unicode-data. A program whose client is not installed is skipped.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 nodes=(0 1 2)
 start_all
 
@@ -26,17 +26,17 @@ smoke() {
     say "$client $(dpkg-query -W -f '${Version}' "$package") works"
 }
 
-cc -o "$work/smoke" .ci/clients/smoke.c -lhiredis || say "there is no program in C"
+cc -o "$work/smoke" tests/soak/clients/smoke.c -lhiredis || say "there is no program in C"
 smoke hiredis libhiredis-dev "$work/smoke"
-smoke Redis.pm libredis-perl perl .ci/clients/smoke.pl
-smoke phpredis php-redis php .ci/clients/smoke.php
-smoke redis-rb ruby-redis ruby .ci/clients/smoke.rb
+smoke Redis.pm libredis-perl perl tests/soak/clients/smoke.pl
+smoke phpredis php-redis php tests/soak/clients/smoke.php
+smoke redis-rb ruby-redis ruby tests/soak/clients/smoke.rb
 # A Node that is not Debian's does not look there by itself.
-smoke node-redis node-redis env NODE_PATH=/usr/share/nodejs node .ci/clients/smoke.js
+smoke node-redis node-redis env NODE_PATH=/usr/share/nodejs node tests/soak/clients/smoke.js
 
 python3 -m venv "$work/venv"
 "$work/venv/bin/pip" -q install "django==5.2.*" redis==5.2.1
-"$work/venv/bin/python" .ci/clients/django_site.py 15 "$token" "$(redis 0)" "$(redis 1)" "$(redis 2)" \
+"$work/venv/bin/python" tests/soak/clients/django_site.py 15 "$token" "$(redis 0)" "$(redis 1)" "$(redis 2)" \
     >"$work/django.out" 2>&1 &
 load=$!
 within 30 "the cache of Django works" grep "the cache works" "$work/django.out"

@@ -4,8 +4,8 @@
 # store was killed with -9, and how soon its replicas are rebuilt elsewhere. Needs the release binary, curl and the package
 # `unicode-data`. Whatever else runs on the machine shows in the figures.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 
 cpu() { for pid in "${pids[@]}"; do cat "/proc/$pid/stat"; done | awk '{ sum += $14 + $15 } END { print sum }'; }
 rss() { for pid in "${pids[@]}"; do grep VmRSS "/proc/$pid/status"; done | awk '{ sum += $2 } END { print sum }'; }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # systemd understands every line of cfg/matrixkv.service, and keeps a node running. Exit status 77: there is no systemd to ask.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 # With the defaults systemd gives up on a node that exits often, and does not start one that has exited with status 0.
 for line in StartLimitIntervalSec=0 Restart=always StateDirectoryMode=0700; do
     grep -qx "$line" cfg/matrixkv.service || { echo "cfg/matrixkv.service lacks $line"; exit 1; }

@@ -2,8 +2,8 @@
 # curl and redis-cli reach a node with certificates and a user, and not without. Needs the release binary, curl, jq and the package
 # redis-tools.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/secure-node.sh
+cd "$(dirname "$0")/../.."
+. tests/support/secure-node.sh
 
 redis() { redis-cli --tls "${tls[@]}" -h "$host" "$@" 2>/dev/null; }
 [ "$(redis set k v)" = OK ] || fail "redis-cli with a certificate"

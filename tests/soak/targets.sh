@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Other stores under the simulator's faults. Reads of a replica alone are stale, and that must be found; reads of the leader are not.
-#   .ci/targets.sh [SIMULATOR]
+#   tests/soak/targets.sh [SIMULATOR]
 #   WRITE=1   keeps the card of etcd as docs/card.svg
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
 options=(--seconds 30) wrapper=()
 for program in etcd redis-server; do

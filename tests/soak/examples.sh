@@ -2,8 +2,8 @@
 # Runs the programs of docs/api.md against a node. Needs the release binary, curl, and the packages python3, nodejs, default-jdk-headless
 # and golang-go.
 set -euo pipefail
-cd "$(dirname "$0")/.."
-. .ci/nodes.sh
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
 start_all
 
 # run LANGUAGE FILE COMMAND...: the first program in that language, which must print 200 and leave its second value.

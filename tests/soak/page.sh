@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Looks at the page of a run in a real browser: everything that the run had is on it, a click shows what was clicked, it needs
 # nothing beside itself, and 100,000 events are drawn. Status 77 where there is no browser.
-#   .ci/page.sh [SIMULATOR]
+#   tests/soak/page.sh [SIMULATOR]
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
-# shellcheck source=.ci/browser.sh
-. .ci/browser.sh
+# shellcheck source=tests/support/browser.sh
+. tests/support/browser.sh
 
 page=$folder/run.html
 "$sim" replay --seed 7 --html "$page"
@@ -38,8 +38,8 @@ work=$folder
 say() { :; }
 fail() { echo "FAILED: $*"; exit 1; }
 cleanup() { kill "$load"; rm -rf "$folder"; }
-. .ci/within.sh
-. .ci/webdriver.sh
+. tests/support/within.sh
+. tests/support/webdriver.sh
 start_driver
 open_browser "file://$page"
 value() { driver POST "$session/execute/sync" "$(jq -n --arg code "return $1" '{script: $code, args: []}')"; }
