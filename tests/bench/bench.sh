@@ -6,15 +6,14 @@
 #   LASTS=N           seconds of each measurement (default 8)
 #   CONNECTIONS=...   numbers of connections (default "1 64 256")
 #   OPS=...           some of "set get"
-#   STORES=...        some of "matrixkv etcd etcd-grpc redis zookeeper" (default: the first three); the first is compared with each other.
-#                     `matrixkv=PATH` is a binary of its own, `matrixkv-split` has a thousand shards. `etcd-grpc` has one key,
-#                     `redis` one process without replicas
+#   STORES=...        some of "matrixkv etcd etcd-grpc" (default: all); the first is compared with each other.
+#                     `matrixkv=PATH` is a binary of its own, `matrixkv-split` has a thousand shards. `etcd-grpc` has one key
 #   SYNC_MS=N         each sync takes N ms longer, as on a slow disk. etcd makes its own system calls and does not notice, so
 #                     only MatrixKV is measured
 #   WRITE=NAME        puts the tables into docs/benchmarks.md at the mark NAME; for `bench` also a plot into docs/bench.svg
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages="wrk etcd-server nghttp2-client redis-server zookeeper default-jdk-headless"
+packages="wrk etcd-server nghttp2-client"
 binary=${MATRIXKV:-target/release/matrixkv}
 work=$(mktemp -d)
 pids=()
@@ -72,7 +71,7 @@ for _ in $(seq "${ROUNDS:-2}"); do
         for op in ${OPS:-set get}; do
             for connections in ${CONNECTIONS:-1 64 256}; do
                 read -r rate p50 p99 p999 wrong cpu < <(run "$kind" $op "$connections" "${LASTS:-8}")
-                row "${store/#redis/redis (1 node)}" $op "$connections" "$rate" "$p50" "$p99" "$p999" "$wrong" "$cpu"
+                row "$store" $op "$connections" "$rate" "$p50" "$p99" "$p999" "$wrong" "$cpu"
             done
         done
         stop_all

@@ -11,8 +11,6 @@ tools() {
         matrixkv-split) echo wrk curl ;;
         etcd) echo wrk curl etcd ;;
         etcd-grpc) echo wrk curl etcd h2load ;;
-        redis) echo redis-server redis-benchmark redis-cli ;;
-        zookeeper) echo java /usr/share/zookeeper/bin/zkServer.sh ;;
         *) fail "there is no store \"$1\"" ;;
     esac
 }
@@ -67,12 +65,6 @@ start_etcd() {
         curl -s "http://$(at $n 0)/v3/maintenance/transfer-leadership" -d "{\"targetID\":\"$id\"}" >/dev/null
     done
 }
-start_redis() {
-    mkdir "$work/node0"
-    redis-server --port "$base" --dir "$work/node0" --appendonly yes --appendfsync always >"$work/node0.log" 2>&1 </dev/null &
-    pids[0]=$!
-    within 10 "redis answers" redis-cli -p "$base" ping
-}
 
 ask_matrixkv() { ask_by_wrk matrixkv "$@"; }
 ask_etcd() { ask_by_wrk etcd "$@"; }
@@ -121,27 +113,3 @@ ask_etcd-grpc() {
             printf "%d %d %.3f %.3f %.3f %d\n", NR, NR / seconds, part(.5), part(.99), part(.999), wrong
         }'
 }
-
-ask_redis() {
-    local rate count=$((500 + 20 * $2)) run=(redis-benchmark -p "$base" -t "$1" -r 20000 -d 544 -c "$2" --csv)
-    # redis-benchmark takes a number of requests, not a time: a short run shows how many fit.
-    rate=$("${run[@]}" -n "$count" | awk -F '"' 'END { print int($4) }')
-    "${run[@]}" -n $((rate * $3)) | awk -F '"' -v count=$((count + rate * $3)) 'END { print count, int($4), $10, $14, "-", "-" }'
-}
-
-zookeeper_jar=/usr/share/java/zookeeper.jar
-start_zookeeper() {
-    local n peer
-    for n in 0 1 2; do
-        mkdir "$work/node$n" && echo $((n + 1)) >"$work/node$n/myid"
-        {
-            printf '%s\n' "dataDir=$work/node$n" tickTime=2000 initLimit=10 syncLimit=5 maxClientCnxns=0 admin.enableServer=false
-            for peer in 0 1 2; do echo "server.$((peer + 1))=$(at $peer 1):$((base + 10 * peer + 2));$(at $peer 0)"; done
-        } >"$work/node$n.cfg"
-        java -cp $zookeeper_jar org.apache.zookeeper.server.quorum.QuorumPeerMain "$work/node$n.cfg" >"$work/node$n.log" 2>&1 </dev/null &
-        pids[n]=$!
-    done
-    for n in 0 1 2; do within 60 "ZooKeeper serves" zookeeper_serves $n; done
-}
-zookeeper_serves() (exec 3<>"/dev/tcp/127.0.0.1/$((base + 10 * $1))" && echo srvr >&3 && grep Mode: <&3)
-ask_zookeeper() { java -cp $zookeeper_jar tests/bench/ZooKeeperBench.java "$@" "$(at 0 0)" "$(at 1 0)" "$(at 2 0)" 2>"$work/client.log"; }
