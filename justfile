@@ -67,17 +67,17 @@ shards:
     cargo build --release
     bash tests/soak/shards.sh
 
-# What docs/benchmarks.md says of many shards, measured here
+# What docs/benchmarks.md says of many shards, measured here and written there
 figures:
     cargo build --release
-    bash tests/bench/figures.sh
+    bash tests/bench/record.sh figures "just figures"
 
 # Three nodes of MatrixKV beside three of etcd, with the same requests; tests/bench/bench.sh names its options and the packages it needs
 bench:
     cargo build --release
     bash tests/bench/bench.sh
 
-# What docs/benchmarks.md says of slow disks, a thousand shards and Prophet alone, measured here and written there
+# What docs/benchmarks.md says of slow disks, failover, a thousand shards and Prophet alone, measured here and written there
 tables:
     cargo build --release --workspace
     bash tests/bench/tables.sh
@@ -85,18 +85,17 @@ tables:
 # Two million keys on nodes with 512 MB each
 large:
     cargo build --release
-    bash -o pipefail -c 'bash tests/bench/large.sh | tee target/large.txt'
-    sed -n '/all keys are in/,$ { /^around\|^otherwise/d; s/^ *[0-9]* s  //; s/^/    /p }' target/large.txt | bash tests/bench/insert.sh large
+    bash tests/bench/record.sh large "just large"
 
 # redis-benchmark on four nodes and on a Redis server
 redis-bench:
     cargo build --release --bin matrixkv
-    bash tests/bench/redis-bench.sh
+    bash tests/bench/record.sh redis-bench "just redis-bench" redis
 
 # A backup of 1 GB while clients write, and its restore
 backup:
     cargo build --release
-    bash tests/bench/backup.sh
+    bash tests/bench/record.sh backup "just backup"
 
 # Alerts and dashboard of docker/monitoring, in Prometheus beside a cluster
 monitoring:

@@ -2,7 +2,6 @@
 # A backup of 1 GB while clients write: how long their writes take before and meanwhile. Then the cluster is deleted, and a new one
 # must get every key from the backup. Needs the release binary and 15 GB of disk.
 #   KEYS=N RATE=N   keys with values of 1,000 bytes, and writes a second (default 1000000 and 1000)
-#   WRITE=NAME      puts the times into docs/benchmarks.md at the mark NAME
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
@@ -40,4 +39,4 @@ start_all
 ctl "$all" restore "$work/backup" || fail "the restore"
 ctl "$(http 0)" verify "$work/pairs" || fail "keys differ"
 say "a new cluster has all of it"
-[ -z "${WRITE:-}" ] || { echo '```' && cat "$work/notes" && echo '```'; } | bash tests/bench/insert.sh "$WRITE"
+figures <"$work/notes" >/dev/null

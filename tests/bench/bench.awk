@@ -1,5 +1,5 @@
-# Reads the rows of bench.sh, from its table or from docs/benchmarks.md. Prints the first store's figures over each other's: a
-# ratio for each round, and the median of these. With `-v plot=1` it prints an SVG plot of the requests a second instead.
+# Reads the rows of bench.sh. Prints the median of each figure over the rounds, and the sum of wrong answers. Then it prints the first
+# store's figures over each other's: the median of the rounds' ratios. With `-v plot=1` it prints an SVG plot of the requests a second.
 BEGIN { FS = " *[|] *" }
 NF == 11 && $3 ~ /^[sg]et$/ {
     if (!($2 in rounds)) stores[++store_count] = $2
@@ -10,7 +10,13 @@ NF == 11 && $3 ~ /^[sg]et$/ {
     round = ++rounds[$2, test]
     for (column = 5; column <= 10; column++) figures[$2, test, round, column] = $column
 }
-END { if (plot) draw(); else if (store_count > 1) compare() }
+END {
+    if (plot) draw()
+    else {
+        summarize()
+        if (store_count > 1) compare()
+    }
+}
 
 function median(numbers, count,    at, before, number) {
     for (at = 2; at <= count; at++) {
@@ -19,6 +25,23 @@ function median(numbers, count,    at, before, number) {
         numbers[before + 1] = number
     }
     return (numbers[int((count + 1) / 2)] + numbers[int(count / 2) + 1]) / 2
+}
+function typical(store, test, column,    round, numbers) {
+    for (round = 1; round <= rounds[store, test]; round++) numbers[round] = figures[store, test, round, column] + 0
+    return median(numbers, round - 1)
+}
+function summarize(    at, number, store, test, parts, round, wrong) {
+    print "| store          |     | conns | a second |  p50 ms |  p99 ms | 99.9 ms | wrong | CPU µs |"
+    print "| ---            | --- |  ---: |     ---: |    ---: |    ---: |    ---: |  ---: |   ---: |"
+    for (at = 1; at <= store_count; at++) for (number = 1; number <= test_count; number++) {
+        store = stores[at]
+        test = tests[number]
+        split(test, parts, " ")
+        wrong = 0
+        for (round = 1; round <= rounds[store, test]; round++) wrong += figures[store, test, round, 9]
+        printf "| %-14s | %-3s | %5d | %8.0f | %7.2f | %7.2f | %7.2f | %5d | %6.0f |\n", store, parts[1], parts[2], typical(store, test, 5),
+            typical(store, test, 6), typical(store, test, 7), typical(store, test, 8), wrong, typical(store, test, 10)
+    }
 }
 function ratio(store, test, column,    round, count, ours, other, numbers) {
     for (round = 1; round <= rounds[stores[1], test]; round++) {
@@ -40,11 +63,9 @@ function compare(    at, test, parts) {
 }
 
 # A group of bars for each operation and number of connections, a bar for each store: the median of the rounds.
-function draw(    test, at, round, numbers, rates, most, y, parts, width, bar) {
+function draw(    test, at, rates, most, y, parts, width, bar) {
     for (test = 1; test <= test_count; test++) for (at = 1; at <= store_count; at++) {
-        for (round = 1; round <= rounds[stores[at], tests[test]]; round++)
-            numbers[round] = figures[stores[at], tests[test], round, 5] + 0
-        rates[at, test] = median(numbers, round - 1)
+        rates[at, test] = typical(stores[at], tests[test], 5)
         if (rates[at, test] > most) most = rates[at, test]
     }
     y = 34 + test_count * (store_count * 18 + 14)

@@ -2,7 +2,7 @@
 # Three nodes of MatrixKV and three of etcd in turn, on this machine, with the same requests: random keys of 20,000, values
 # of 64 to 1,024 bytes, linearizable reads, every answer checked. Needs the release binary and the Debian packages below.
 # Other work on the machine shows in the figures, so compare only what one run measured.
-#   ROUNDS=N          how often each store has its turn (default 2)
+#   ROUNDS=N          how often each store has its turn (default 3)
 #   LASTS=N           seconds of each measurement (default 8)
 #   CONNECTIONS=...   numbers of connections (default "1 64 256")
 #   OPS=...           some of "set get"
@@ -10,11 +10,19 @@
 #                     `matrixkv=PATH` is a binary of its own, `matrixkv-split` has a thousand shards. `etcd-grpc` has one key
 #   SYNC_MS=N         each sync takes N ms longer, as on a slow disk. etcd makes its own system calls and does not notice, so
 #                     only MatrixKV is measured
-#   WRITE=NAME        puts the tables into docs/benchmarks.md at the mark NAME; for `bench` also a plot into docs/bench.svg
+#   WRITE=NAME        puts the medians into docs/benchmarks.md at the mark NAME; for `bench` also a plot into docs/bench.svg
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 packages="wrk etcd-server nghttp2-client"
 binary=${MATRIXKV:-target/release/matrixkv}
+rounds=${ROUNDS:-3}
+# The command as the page shows it.
+command="just bench"
+for name in WRITE LASTS CONNECTIONS OPS STORES SYNC_MS; do
+    value=${!name:-}
+    [[ $value != *' '* ]] || value="\"$value\""
+    [ -z "$value" ] || command="$name=$value $command"
+done
 work=$(mktemp -d)
 pids=()
 stop_all() {
@@ -62,7 +70,7 @@ table=$work/table
 row() { printf '| %-14s | %-3s | %5s | %8s | %7s | %7s | %7s | %5s | %6s |\n' "$@" | tee -a "$table"; }
 row store "" conns "a second" "p50 ms" "p99 ms" "99.9 ms" wrong "CPU µs"
 row --- --- ---: ---: ---: ---: ---: ---: ---:
-for _ in $(seq "${ROUNDS:-2}"); do
+for _ in $(seq "$rounds"); do
     for store in "${stores[@]}"; do
         kind=${store%%=*} program=$binary
         [ "$kind" = "$store" ] || program=${store#*=}
@@ -77,7 +85,14 @@ for _ in $(seq "${ROUNDS:-2}"); do
         stop_all
     done
 done
-awk -f tests/bench/bench.awk "$table" | tee "$work/ratios"
+peers=()
+[[ " ${stores[*]}" != *" etcd"* ]] || peers=(etcd)
+echo
+{
+    bash tests/bench/conditions.sh "$command" "$rounds" ${peers[@]+"${peers[@]}"}
+    echo
+    awk -f tests/bench/bench.awk "$table"
+} | tee "$work/medians"
 [ "${WRITE:-}" != bench ] || awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/bench.svg
-[ -z "${WRITE:-}" ] || cat "$table" "$work/ratios" | bash tests/bench/insert.sh "$WRITE"
+[ -z "${WRITE:-}" ] || bash tests/bench/insert.sh "$WRITE" <"$work/medians"
 [ "${WRITE:-}" != bench ] || bash tests/bench/readme.sh

@@ -17,7 +17,7 @@ settle() { ctl "$all" settled --even 1000 --calm 2 >"$work/settled.out" 2>&1 || 
 start_all
 
 for _ in 1 2 3 4 5; do load bench; done
-echo "memory of the largest node after 100,000 writes of 20,000 keys: $(memory) MB"
+echo "memory of the largest node after 100,000 writes of 20,000 keys: $(memory) MB" | figures
 
 times=()
 for _ in $(seq 10); do
@@ -31,7 +31,9 @@ for _ in $(seq 10); do
     start "$leader"
     within 60 "the node is back" is_ready "$leader"
 done
-echo "kill -9 of the leader to the next write, ms, ascending: $(printf '%s\n' "${times[@]}" | sort -n | xargs)"
+printf '%s\n' "${times[@]}" | sort -n | awk '{ ms[NR] = $1 } END {
+    printf "kill -9 of the leader to the next write, %d times: median %.0f ms, the longest %d ms\n", NR, (ms[5] + ms[6]) / 2, ms[NR]
+}' | figures
 
 # Splits 2 MB off the other keys, and has one replica of that part rebuilt on the fourth node.
 split_and_move() {
@@ -41,15 +43,13 @@ split_and_move() {
     sleep 1
     ctl "$all" remove-replica $(shard "$key" | jq '."shard-id", first(.replicas[] | select(.role == "F"))."store-id"')
 }
-writes() { ctl "$all" bench --clients 16 --keys 10000 --rate 1000 --seconds 15 | sed -n "s/^all writes */$1 /p"; }
+writes() { ctl "$all" bench --clients 16 --keys 10000 --rate 1000 --seconds 15 | sed -n "s/^all writes */$1 /p" | figures; }
 ctl "$all" split other >/dev/null
 load other
-for parts in "6 5 4" "3 2 1"; do
-    settle
-    writes "writes to one shard, the others calm     "
-    for part in $parts; do sleep 1 && split_and_move "$part"; done >"$work/moves.out" 2>&1 &
-    load=$!
-    writes "the same, while 3 others split and move  "
-    wait "$load" || fail "a split or a move"
-    load=
-done
+settle
+writes "writes to one shard, the others calm     "
+for part in 6 5 4; do sleep 1 && split_and_move "$part"; done >"$work/moves.out" 2>&1 &
+load=$!
+writes "the same, while 3 others split and move  "
+wait "$load" || fail "a split or a move"
+load=

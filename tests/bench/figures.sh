@@ -23,7 +23,7 @@ restarted_rss() {
 say "shards of 1 MiB under writes of 16 clients, split meanwhile"
 node_arguments=(--shard-capacity=1048576)
 start_all
-ctl "$all" bench --clients 16 --keys 20000 --value-bytes 1000 --seconds 30 || fail "the bench"
+ctl "$all" bench --clients 16 --keys 20000 --value-bytes 1000 --seconds 30 | figures || fail "the bench"
 stop_all
 empty_folders
 
@@ -47,9 +47,9 @@ many=$(count) many_rss=$(rss)
 before=$(cpu)
 sleep 30
 used=$(($(cpu) - before))
-echo "idle: $((used / 30)).$((used % 30 / 3)) hundredths of a core, all four nodes together, at $many shards"
+echo "idle: $((used / 30)).$((used % 30 / 3)) hundredths of a core, all four nodes together, at $many shards" | figures
 echo "memory of all four: $few_rss KiB at $few shards, $many_rss KiB at $many ($loaded_rss KiB before they were restarted):" \
-    "$(((many_rss - few_rss) * 100 / (3 * (many - few)) / 100)) KiB a replica"
+    "$(((many_rss - few_rss) * 100 / (3 * (many - few)) / 100)) KiB a replica" | figures
 
 # A key of every shard: the one that it begins with.
 shards | grep -o '"start":"[^"]*"' | cut -d '"' -f 4 >"$work/starts"
@@ -59,6 +59,6 @@ ctl "$(http 0)" verify "$work/firsts" || fail "keys differ"
 kill_hard 3
 killed=$(millis)
 ctl "$(http 0)" verify "$work/firsts" || fail "keys differ"
-echo "every shard answers $(($(millis) - killed)) ms after the kill -9 of node3, the reading included"
+echo "every shard answers $(($(millis) - killed)) ms after the kill -9 of node3, the reading included" | figures
 ctl "$without3" settled --stores 3 --even 1000 --calm 0 --wait 300 || fail "not rebuilt"
-echo "every shard has three voters again $(($(millis) - killed)) ms after the kill; 10 s of these until it is held for Down"
+echo "every shard has three voters again $(($(millis) - killed)) ms after the kill; 10 s of these until it is held for Down" | figures

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # redis-benchmark on four nodes, and on one Redis server that syncs its log for each write: requests a second, with one command at a time
-# and with 16 in a pipeline. WRITE=redis-benchmark puts the table into docs/benchmarks.md. Needs the release binary and redis-server.
+# and with 16 in a pipeline. Needs the release binary and redis-server.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
@@ -25,7 +25,6 @@ ask() {
     done
     ask matrixkv $((base + 16)) 64 16
     ask redis $redis 64 16
-} | tee "$work/table"
-[ -z "${WRITE:-}" ] || bash tests/bench/insert.sh "$WRITE" <"$work/table"
+} | figures
 kill "${pids[8]}" && wait "${pids[8]}" && unset "pids[8]"
 stop_all

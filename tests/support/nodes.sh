@@ -19,6 +19,8 @@ trap 'exit 1' INT TERM
 
 script_began=$SECONDS
 say() { printf '%4d s  %s\n' $((SECONDS - script_began)) "$*"; }
+# Prints its input, and keeps it for tests/bench/record.sh.
+figures() { tee -a "${FIGURES:-/dev/null}"; }
 fail() {
     echo "FAILED: $*"
     tail -n 8 "$work"/*.log "$work"/*.out 2>/dev/null || true

@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Runs tests/bench/NAME.sh several times, and writes the medians of its figures into docs/benchmarks.md at the mark NAME.
+# That script appends its figures to the file $FIGURES. If a round fails, nothing is written.
+#   tests/bench/record.sh NAME COMMAND [PEER...]   the page names COMMAND, and the version of each PEER
+#   ROUNDS=N                                       how often it runs (default 3)
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+name=$1 command=$2 rounds=${ROUNDS:-3}
+shift 2
+work=$(mktemp -d)
+trap 'rm -r "$work"' EXIT
+
+conditions=$(bash tests/bench/conditions.sh "$command" "$rounds" "$@")
+for round in $(seq "$rounds"); do
+    FIGURES=$work/$round bash "tests/bench/$name.sh"
+    [ -s "$work/$round" ] || { echo "tests/bench/$name.sh has measured nothing" >&2 && exit 1; }
+done
+medians=$(awk -f tests/bench/medians.awk "$work"/*)
+[[ $medians == '|'* ]] || medians=$'```text\n'$medians$'\n```'
+printf '%s\n\n%s\n' "$conditions" "$medians" | bash tests/bench/insert.sh "$name"
+bash tests/bench/readme.sh
