@@ -28,6 +28,9 @@ if [ "${1:-}" = soak ]; then
     command -v node >/dev/null || missing+=(nodejs)
     command -v java >/dev/null || missing+=(default-jdk-headless)
     command -v go >/dev/null || missing+=(golang-go)
+    # Make the machines of a deployment.
+    command -v ip >/dev/null || missing+=(iproute2)
+    command -v nft >/dev/null || missing+=(nftables)
     # Looks at the pages that the simulator draws.
     command -v chromium >/dev/null || missing+=(chromium)
     command -v chromedriver >/dev/null || missing+=(chromium-driver)

@@ -1,0 +1,145 @@
+#!/usr/bin/env bash
+# Follows docs/deployment.md on three machines and a workstation, which are namespaces without a route to any other network. The files,
+# the commands, the addresses and the firewall come from the page. Functions stand in for scp and systemctl; systemd itself only
+# verifies the unit. Needs the release binary and root. Exit status 77: namespaces or a program are missing.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+if [ "${1:-}" != inside ]; then
+    for program in ip ss nft nsenter setpriv useradd curl jq redis-cli systemd-analyze; do
+        command -v $program >/dev/null || { echo "skipped: there is no $program" && exit 77; }
+    done
+    # All processes of a pid namespace end with its first one.
+    isolated=(unshare --net --mount --pid --fork --kill-child --mount-proc)
+    "${isolated[@]}" true || { echo "skipped: this user may make no namespaces" && exit 77; }
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    "${isolated[@]}" bash tests/soak/deployment.sh inside "$work"
+    exit
+fi
+
+work=$2 page=$PWD/docs/deployment.md
+say() { echo "ok: $*"; }
+fail() {
+    echo "FAILED: $*"
+    tail -n 8 "$work"/*/log
+    exit 1
+}
+# shellcheck source=tests/support/within.sh
+. tests/support/within.sh
+
+mapfile -t nodes < <(awk '/^\| node[0-9] \|/ { print $2 }' "$page")
+awk '/^\| node[0-9] \|/ { print $4, $2 }' "$page" >"$work/hosts"
+ports_open_to() { awk -v callers="^($1)$" '/^\| [0-9]+ \|/ && $4 ~ callers { print $2 }' "$page" | sort -n | paste -sd ,; }
+
+# This namespace is the workstation, and has the switch.
+mkdir "$work/archive"
+cp "${MATRIXKV:-target/release/matrixkv}" "$work/archive/matrixkv"
+cp cfg/matrixkv.service "$work/archive/"
+unset "${!MATRIXKV_@}"
+export no_proxy='*'
+mount --bind "$work/hosts" /etc/hosts
+ip link add switch up type bridge
+ip address add 10.0.0.2/24 dev switch
+
+# on NODE COMMAND...: runs the command in the home folder of that machine's root.
+on() {
+    local home=$work/$1
+    shift
+    nsenter --target "$(cat "$home/machine")" --net --mount env -C "$home" PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"
+}
+is_asleep() { [ "$(cat "/proc/$1/comm")" = sleep ]; }
+
+# machine ADDRESS NODE: has its own users, programs, data and firewall.
+machine() {
+    local home=$work/$2 pid
+    mkdir -p "$home"/{etc/systemd/system,bin,var/lib}
+    echo 'root:x:0:0::/root:/bin/sh' >"$home/etc/passwd"
+    echo 'root:x:0:' >"$home/etc/group"
+    unshare --net --mount sleep infinity &
+    pid=$!
+    echo $pid >"$home/machine"
+    within 10 "$2 has its namespaces" is_asleep $pid
+    ip link add "$2" up master switch type veth peer name eth0 netns $pid
+    on "$2" ip address add "$1/24" dev eth0
+    on "$2" ip link set eth0 up
+    on "$2" ip link set lo up
+    on "$2" nft -f - <<END
+table inet firewall {
+    chain input {
+        type filter hook input priority 0; policy drop;
+        ct state established accept
+        tcp dport { $(ports_open_to clients) } accept
+        ip saddr { $(cut -d ' ' -f 1 "$work/hosts" | paste -sd ,) } tcp dport { $(ports_open_to nodes) } accept
+    }
+}
+END
+    on "$2" sh -ec 'mount --bind bin /usr/local/bin; mount --bind var /var; mount --bind etc /etc'
+}
+while read -r address node; do machine "$address" "$node"; done <"$work/hosts"
+
+# scp FILE... root@NODE:[NAME]
+scp() {
+    local target=${!#}
+    target=${target#root@}
+    cp "${@:1:$#-1}" "$work/${target/://}"
+}
+# setting NAME: its last value in the unit and the drop-ins.
+setting() { cat /etc/systemd/system/matrixkv.service{,.d/*.conf} | sed -n "s/^$1=//p" | tail -n 1; }
+systemctl() {
+    local user command
+    case $* in
+        "enable --now matrixkv" | "start matrixkv")
+            systemd-analyze verify --recursive-errors=no /etc/systemd/system/matrixkv.service
+            user=$(setting User)
+            read -ra command <<<"$(setting ExecStart)"
+            install -d -o "$user" -m "$(setting StateDirectoryMode)" "/var/lib/$(setting StateDirectory)"
+            env -C / setpriv --reuid "$user" --regid "$(id -g "$user")" --clear-groups "${command[@]}" >>log 2>&1 </dev/null &
+            echo $! >service
+            ;;
+        "stop matrixkv")
+            kill "$(cat service)"
+            timeout "$(setting TimeoutStopSec)" tail --pid="$(cat service)" -s 0.1 -f /dev/null
+            ;;
+        *) echo "this test does not know systemctl $*" && return 1 ;;
+    esac
+}
+export -f setting systemctl
+
+# The first line of each block says where it runs, or names its file.
+awk -v blocks="$work/block" '/^```/ { file = file ? "" : sprintf("%s%02d", blocks, ++count); next } file { print >file }' "$page"
+cd "$work/archive"
+PATH=$PWD:$PATH
+exec 3>&1
+trap '{ cat "$block.out" "$block.err" || true; fail "a command of the last block"; } >&3 2>/dev/null' ERR
+for block in "$work"/block*; do
+    head=$(head -n 1 "$block")
+    cat "$block"
+    case $head in
+        "# On the workstation")
+            # shellcheck source=/dev/null
+            . "$block" >"$block.out" 2>"$block.err"
+            awk 1 "$block.out" "$block.err"
+            ! grep -q 'AUTH failed' "$block.err" || fail "redis-cli went on without its user"
+            ;;
+        "# On each node, as root") for node in "${nodes[@]}"; do on "$node" bash -euo pipefail "$block"; done ;;
+        "# On node"?", as root") on "${head:5:5}" bash -euo pipefail "$block" ;;
+        "# "*.toml | "# "*.conf) cp "$block" "${head#\# }" ;;
+        *) fail "a block begins with \"$head\"" ;;
+    esac
+done
+trap - ERR
+
+[ "$(tail -n 1 "$block.out")" = "hello again" ] || fail "node0 lacks the write that it missed"
+grep -q 'node0 .*does not answer' "$work"/block*.out || fail "the status did not name the stopped node"
+grep -qx 'exit status 5' "$work"/block*.out || fail "the status was healthy without node0"
+grep -qx 'initial-cluster-state = "existing"' "$work/node0/etc/matrixkv.toml" || fail "node0 may found another cluster"
+for node in "${nodes[@]}"; do
+    bound=$(on "$node" ss -Hltn | awk '{ sub(/.*:/, "", $4); print $4 }' | sort -n | paste -sd ,)
+    [ "$bound" = "$(ports_open_to 'clients|nodes')" ] || fail "$node listens on $bound, which is not the table of ports"
+    ! curl -s --cacert certs/ca.crt "https://$node:8080/health" || fail "$node answers a client without a certificate"
+    status=$(curl -s -o /dev/null -w '%{http_code}' --cacert certs/ca.crt --cert certs/app.crt --key certs/app.key \
+        "https://$node:8080/kv/app/greeting")
+    [ "$status" = 401 ] || fail "$node answers a client without a token with $status"
+done
+say "the cluster of the page serves, survives the stop of a node, and refuses clients without a certificate or a token"
