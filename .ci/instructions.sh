@@ -11,7 +11,7 @@ binary=${1:-}
 if [ -z "$binary" ]; then
     # The profile of steps.sh, which has built it already when `run` calls.
     unset RUSTFLAGS
-    export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_LTO=off CARGO_PROFILE_DEV_DEBUG=0
+    export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_LTO=off CARGO_PROFILE_DEV_DEBUG=0 RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/rustc.sh
     built=$(cargo test --no-run --test instructions 2>&1) || { echo "$built"; exit 1; }
     binary=$(sed -n 's/^ *Executable .*(\(.*\))$/\1/p' <<<"$built")
 fi

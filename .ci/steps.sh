@@ -9,6 +9,7 @@ export CARGO_TERM_COLOR=never
 # that comes with the other kind.
 # A panic names its line without debug information.
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_LTO=off CARGO_PROFILE_DEV_DEBUG=0
+export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/rustc.sh
 # Histories of other stores, where they lie beside this clone; the tests say aloud when they do not.
 if [ -d ../shared/histories ]; then
     MATRIXKV_HISTORIES=$(realpath ../shared/histories)
@@ -19,17 +20,30 @@ passed=0 failed=0 skipped=0 tests_skipped=0
 summary=() failures=()
 # The end of what a failed step printed is shown once more at the end of the log.
 TAIL_LINES=40
-output=$(mktemp)
-trap 'rm -f "$output"' EXIT
+outputs=$(mktemp -d)
+trap 'rm -rf "$outputs"' EXIT
+declare -A pids limits beginnings commands
 
 # step NAME MINUTES COMMAND...: status 77 counts as skipped, anything else but 0 as failed.
 step() {
-    local name=$1 minutes=$2 began=$SECONDS status=0
+    begin "$@"
+    judge "$1"
+}
+
+# begin NAME MINUTES COMMAND...: starts a step, which runs beside the next ones until `judge NAME`.
+begin() {
+    local name=$1 minutes=$2
     shift 2
-    printf '\n=== %s: %s\n' "$name" "$*"
+    : >"$outputs/$name"
     # Into a file that is shown as it grows, not through a pipe: a process that is left behind may hold that for ever.
-    timeout --kill-after=20s "${minutes}m" "$@" >"$output" 2>&1 &
-    local pid=$!
+    timeout --kill-after=20s "${minutes}m" "$@" >"$outputs/$name" 2>&1 &
+    pids[$name]=$! limits[$name]=$minutes beginnings[$name]=$SECONDS commands[$name]=$*
+}
+
+judge() {
+    local name=$1 status=0
+    local pid=${pids[$name]} minutes=${limits[$name]} began=${beginnings[$name]} output=$outputs/$name
+    printf '\n=== %s: %s\n' "$name" "${commands[$name]}"
     tail --follow --lines=+1 --pid="$pid" "$output"
     wait "$pid" || status=$?
     local verdict=FAILED note="" tests
