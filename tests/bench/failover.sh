@@ -41,8 +41,10 @@ split_and_move() {
     key=$(printf 'other%09d' $(($1 * 3000)))
     ctl "$all" split "$key"
     sleep 1
-    ctl "$all" remove-replica $(shard "$key" | jq '."shard-id", first(.replicas[] | select(.role == "F"))."store-id"')
+    # Prophet may move the same replica meanwhile.
+    within 20 "a replica is removed" remove_follower "$key"
 }
+remove_follower() { ctl "$all" remove-replica $(shard "$1" | jq '."shard-id", first(.replicas[] | select(.role == "F"))."store-id"'); }
 writes() { ctl "$all" bench --clients 16 --keys 10000 --rate 1000 --seconds 15 | sed -n "s/^all writes */$1 /p" | figures; }
 ctl "$all" split other >/dev/null
 load other
