@@ -27,7 +27,7 @@ END {
     }
 }
 
-# The median has as many decimals as the figures.
+# The median has as many decimals as the figures. A number that never differs stays as it is written, like the zeros of "20,000".
 function median(key, place,    count, round, before, figure, sorted, point) {
     count = rounds[key]
     for (round = 1; round <= count; round++) {
@@ -35,6 +35,7 @@ function median(key, place,    count, round, before, figure, sorted, point) {
         for (before = round - 1; before > 0 && sorted[before] + 0 > figure + 0; before--) sorted[before + 1] = sorted[before]
         sorted[before + 1] = figure
     }
+    if (sorted[1] == sorted[count]) return figure
     point = index(figure, ".")
     return sprintf("%." (point ? length(figure) - point : 0) "f", (sorted[int((count + 1) / 2)] + sorted[int(count / 2) + 1]) / 2)
 }
