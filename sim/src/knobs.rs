@@ -8,6 +8,7 @@
 //!   they were.
 
 mod last_fault;
+mod mistaken;
 mod saved;
 mod show;
 mod workload;

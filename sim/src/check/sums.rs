@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, path::Path};
 use matrixkv::{
     engine::{Engine, EngineError, Table, View, group_key},
     raft::GroupRow,
-    shard::{KvMachine, Sums},
-    store::inspect,
-    types::{ReplicaId, Shard},
+    shard::{KvMachine, Row, Sums},
+    store::{Rescued, inspect, rescue},
+    types::{KeyRange, ReplicaId, Shard},
     wire::decode,
 };
 
@@ -72,11 +72,37 @@ fn look(node: usize, disk: &SimDisk, kept: &mut Kept, replicas: &mut Vec<Rows>) 
 fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Invariant, String)>, EngineError> {
     let own = read(node, view)?;
     let miscounted: Vec<_> = own.iter().filter_map(Rows::miscount).map(|why| (Invariant::Applied, why)).collect();
+    let ranges: Vec<_> = own.iter().map(|rows| rows.machine.shard().range.clone()).collect();
     replicas.extend(own);
     if !miscounted.is_empty() {
         return Ok(miscounted);
     }
-    Ok(inspect(view)?.faults.into_iter().map(|why| (Invariant::Ranges, why)).collect())
+    let mut faults = inspect(view)?.faults;
+    if faults.is_empty() {
+        faults.extend(judge_rescue(view, &ranges)?);
+    }
+    Ok(faults.into_iter().map(|why| (Invariant::Ranges, why)).collect())
+}
+
+/// `matrixkv inspect` rescues each value in these ranges of replicas, and calls every other row doubtful.
+fn judge_rescue(view: &View, ranges: &[KeyRange]) -> Result<Option<String>, EngineError> {
+    let mut left = BTreeMap::new();
+    for range in ranges {
+        for row in view.scan(Table::Data, &range.start, &range.end)? {
+            let (key, row) = row?;
+            left.extend(Row::decode(&row)?.content.map(|content| (key, content.value)));
+        }
+    }
+    let mut wrong = None;
+    rescue(view, |rescued| {
+        if let Rescued::Row(key, value) = rescued
+            && left.remove(&key) != Some(value)
+        {
+            wrong = Some(key);
+        }
+    })?;
+    let wrong = wrong.map(|key| format!("a rescue gives a value of {} that no replica has", show::bytes(&key)));
+    Ok(wrong.or_else(|| left.keys().next().map(|key| format!("a rescue lacks the value of {}", show::bytes(key)))))
 }
 
 /// The replicas with data, except for those whose rows are being replaced.

@@ -7,6 +7,8 @@ use matrixkv::{
     types::Rng,
 };
 
+use super::mistaken;
+
 const MISSPELT: &str = "dir_data = \"/elsewhere\"\n";
 
 /// Saves `text` in a form that `rng` draws, and reads it as a node reads its file.
@@ -19,6 +21,9 @@ pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Conf
         1 => saved.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         _ => saved.into_bytes(),
     };
+    if rng.chance(0.2) {
+        mistaken::demand_refusal(file, &mut rng);
+    }
     let read = text::decode(&bytes[..]).expect("it is UTF-8 or UTF-16");
     assert_eq!(read, format!("{misspelt}{text}"), "{file} is misread");
     let (config, warnings) = Config::parse(&read, file)?;

@@ -1,0 +1,67 @@
+//! An administrator edits the output of `matrixkv config default`, and makes one mistake. The node must refuse the
+//! file, and name the key.
+
+use matrixkv::{
+    config::{Config, KEYS, KeyInfo, Kind, default_toml},
+    types::Rng,
+};
+use toml::{Table, Value};
+
+/// Values that are valid alone but do not fit the other defaults, each with the key that the error names.
+const CONTRADICTIONS: [(&str, &str, &str); 7] = [
+    ("raft.heartbeat-ticks", "100", "raft.election-timeout-ticks"),
+    ("prophet.schedule.low-space-ratio", "0.01", "prophet.schedule.high-space-ratio"),
+    ("prophet.prophet-node", "false", "prophet.external-etcd"),
+    ("security.ca-path", "'ca.pem'", "security.cert-path"),
+    ("addr-advertise-raft", "'0.0.0.0:10000'", "addr-advertise-raft"),
+    ("addr-raft", "'0.0.0.0:2379'", "addr-raft"),
+    ("raft.max-entry-bytes", "'1GB'", "raft.max-entry-bytes"),
+];
+
+/// Makes the mistake that `rng` draws.
+pub(super) fn demand_refusal(file: &str, rng: &mut Rng) {
+    let (path, value, named) = if rng.chance(0.3) {
+        let (path, value, named) = CONTRADICTIONS[rng.below(CONTRADICTIONS.len() as u64) as usize];
+        (path, value.parse().expect("it is TOML"), named)
+    } else {
+        let key = &KEYS[rng.below(KEYS.len() as u64) as usize];
+        (key.path, invalid(key, rng), key.path)
+    };
+    let mut all: Table = default_toml().parse().expect("the default file is TOML");
+    let (sections, name) = path.rsplit_once('.').unwrap_or(("", path));
+    let section = sections
+        .split_terminator('.')
+        .fold(&mut all, |table, section| table[section].as_table_mut().expect("the default file has each section"));
+    section.insert(name.to_owned(), value.clone());
+    match Config::parse(&all.to_string(), file).map_err(|error| error.to_string()) {
+        Ok(_) => panic!("{file} is accepted with {path} = {value}"),
+        Err(error) => assert!(error.starts_with(file) && error.contains(named), "{path} = {value} gives: {error}"),
+    }
+}
+
+/// A value just outside of the key's range, or one of another type.
+fn invalid(key: &KeyInfo, rng: &mut Rng) -> Value {
+    let is_outside = rng.chance(0.7);
+    match key.kind {
+        Kind::Duration(_, max) if is_outside => format!("{}ms", u128::from(max) + 1).into(),
+        Kind::Size(_, max) | Kind::Count(_, max) if is_outside => {
+            i64::try_from(max).map_or(-1, |max| max.wrapping_add(1)).into()
+        }
+        Kind::Ratio if is_outside => 1.01.into(),
+        Kind::Address | Kind::Url | Kind::UrlsWithCommas if is_outside => "node0:65536".into(),
+        Kind::OneOf(_) | Kind::Flag | Kind::Duration(..) | Kind::Size(..) => "yes".into(),
+        _ => vec![true].into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::knobs::seeded_rng;
+
+    #[test]
+    fn mistakes_of_each_kind_are_named() {
+        let mut rng = seeded_rng(1, "mistakes");
+        (0..400).for_each(|_| demand_refusal("node0.toml", &mut rng));
+    }
+}
