@@ -21,12 +21,15 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// Whether the shard has no voter on `stores`, or most of its voters are in service and connected without these.
+    /// Whether most voters are in service without `stores`. If it loses one, the others must be connected too.
     pub fn can_spare(&self, stores: &[StoreId], call: &RollCall) -> bool {
         let others = || self.shard.voters().map(|peer| peer.store).filter(|store| !stores.contains(store));
         let left: Vec<StoreId> = others().filter(|store| !self.missing.contains(store)).collect();
         let voters = self.shard.voters().count();
-        others().count() == voters || self.has_leader && 2 * call.most_connected(&left) > voters
+        if others().count() == voters {
+            return 2 * left.len() > voters;
+        }
+        self.has_leader && 2 * call.most_connected(&left) > voters
     }
 }
 
@@ -88,5 +91,36 @@ impl RollCall {
             missing: missing.map(|peer| peer.store).collect(),
             lost: shard.voters().filter(|peer| is_lost(peer)).map(|peer| peer.store).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        health::Leader,
+        types::{Epoch, KeyRange, PeerRole, ReplicaId},
+    };
+
+    #[test]
+    fn a_shard_without_a_majority_spares_no_store() {
+        let voter = |id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter };
+        let peers = [1, 2, 3].map(voter).into();
+        let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
+        let call = RollCall {
+            leader: Leader::Acts { repairs: 0, blocked: None },
+            prophet_cause: None,
+            settings: None,
+            stores: BTreeMap::new(),
+            members: Vec::new(),
+            routes: Vec::new(),
+            unreachable: Vec::new(),
+        };
+        let spares_a_fourth = |missing: &[StoreId]| {
+            let seen = Seen { shard: shard.clone(), has_leader: true, missing: missing.into(), lost: Vec::new() };
+            seen.can_spare(&[StoreId(4)], &call)
+        };
+        assert!(spares_a_fourth(&[StoreId(1)]));
+        assert!(!spares_a_fourth(&[StoreId(1), StoreId(2)]));
     }
 }
