@@ -5,7 +5,7 @@
 //!
 //! Modules depend on each other in one direction:
 //! `types <- wire <- raft, engine <- shard <- store <- node`, `raft <- prophet <- node`, `env <- node, client`,
-//! `wire <- client <- front <- http, redis`, `http <- backup`.
+//! `wire <- client <- router <- front <- http, redis`, `http <- backup`.
 //! Store and Prophet exchange messages, and never import each other.
 
 #[doc(hidden)]
@@ -37,6 +37,8 @@ pub mod prophet;
 pub mod raft;
 #[doc(hidden)]
 pub mod redis;
+#[doc(hidden)]
+pub mod router;
 #[doc(hidden)]
 pub mod shard;
 #[doc(hidden)]

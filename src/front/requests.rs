@@ -15,12 +15,13 @@ use super::{
     clients::{Client, Clients, LOGIN_PERIOD},
 };
 use crate::{
-    client::{Answer, Failure, Router},
+    client::Failure,
     config::Limits,
     env::{Env, Signal},
     metrics::{Metrics, Scrape},
     planted::{Bug, planted},
     probe::probe,
+    router::{Answer, Router},
     types::{Instant, KeyRange},
     wire::Op,
 };

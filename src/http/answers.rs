@@ -12,8 +12,9 @@ use serde::Serialize;
 
 use super::parse::ApiError;
 use crate::{
-    client::{Answer, Check, ClusterStatus, Failure},
+    client::Failure,
     health::Diagnosis,
+    router::{Answer, Check, ClusterStatus},
     types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
     wire::Health,
 };

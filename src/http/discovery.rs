@@ -7,7 +7,7 @@ use super::{
     answers::{HealthBody, json},
     routing::{routes, unknown_path},
 };
-use crate::client::Discovery;
+use crate::router::Discovery;
 
 /// `GET /members` and `GET /health`.
 pub fn discovery(source: watch::Receiver<Discovery>) -> App {

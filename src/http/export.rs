@@ -21,9 +21,10 @@ use super::{
     users::View,
 };
 use crate::{
-    client::{Answer, Failure},
+    client::Failure,
     env::{Env, within},
     front::{Front, Full},
+    router::Answer,
     types::{ClusterVersion, Incarnation, Role, StoreId, User},
     wire::{Exported, HeldView, Op, ProphetReply, ProphetRequest},
 };

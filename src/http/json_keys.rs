@@ -17,10 +17,10 @@ use super::{
     write::Write,
 };
 use crate::{
-    client::Answer,
     config::Limits,
     env::Env,
     front::{Front, Full},
+    router::Answer,
     types::ClusterVersion,
     wire::{Change, Lifetime, Op},
 };

@@ -18,10 +18,10 @@ use super::{
     write::Write,
 };
 use crate::{
-    client::Answer,
     env::Env,
     front::Front,
     probe::probe_each,
+    router::Answer,
     types::ClusterVersion,
     wire::{Change, Fetched, Lifetime, Op, Versioned},
 };

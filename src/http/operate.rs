@@ -18,10 +18,11 @@ use super::{
     parse::{self, ApiError},
 };
 use crate::{
-    client::{Answer, Failure, Scanned},
+    client::{Failure, Scanned},
     env::Env,
     front::{Front, Full},
     probe::probe_each,
+    router::Answer,
     types::{KeyRange, ReplicaId, ShardId, StoreId},
     wire::{AdminRequest, Decision, OperatorInfo, ProphetReply, ProphetRequest},
 };

@@ -12,8 +12,8 @@ use super::{
     parse::{self, ApiError},
 };
 use crate::{
-    client::{Fate, Preview},
     env::Env,
+    router::{Fate, Preview},
     types::KeyRange,
     wire::StoreInfo,
 };

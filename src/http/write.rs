@@ -12,11 +12,12 @@ use super::{
     request::conditions::Conditions,
 };
 use crate::{
-    client::{Answer, Failure},
+    client::Failure,
     env::{Env, within},
     front::Front,
     planted::{Bug, planted},
     probe::probe,
+    router::Answer,
     wire::{Change, Edit, Judged, Lifetime, Op, Update, Updated, When, WriteId},
 };
 

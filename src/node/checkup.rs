@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use super::{parts::Parts, tickets::ReplyTo};
 use crate::{
-    client::Discovery,
     env::{Env, Network},
+    router::Discovery,
     store,
     wire::{Checkup, Response, StoreCheckup},
 };

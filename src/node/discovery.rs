@@ -3,8 +3,8 @@
 use tokio::sync::watch;
 
 use crate::{
-    client::Discovery,
     prophet::{Prophet, ProphetStatus},
+    router::Discovery,
 };
 
 /// Publishes Prophet's state if it has changed.

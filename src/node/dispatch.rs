@@ -14,11 +14,11 @@ use super::{
     tickets::ReplyTo,
 };
 use crate::{
-    client::LocalCall,
     env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
     planted::{Bug, planted},
     probe::probe,
     prophet,
+    router::LocalCall,
     store::{self, Send, StoreStats},
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     wire::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    client::AddressBook,
+    router::AddressBook,
     store::StatusChange,
     types::{ShardId, StoreId},
 };

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeError, ballast, versions::VERSIONS_MAX};
 use crate::{
-    client::AddressBook,
     config::Config,
     engine::{
         Batch, Compaction, Engine, EngineError, Sizes, Table, View,
@@ -14,6 +13,7 @@ use crate::{
     },
     env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
     planted::{Bug, planted},
+    router::AddressBook,
     store,
     types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
     wire::{Policy, decode, encode},

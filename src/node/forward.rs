@@ -10,8 +10,8 @@ use tokio::sync::Semaphore;
 
 use super::parts::Parts;
 use crate::{
-    client::CallError,
     env::{Channel, Env, Network, Via},
+    router::CallError,
     types::{CallId, NodeToken},
     wire::{Body, Forward, Forwarded, Request, Response},
 };

@@ -13,12 +13,12 @@ use super::{
     prophet::{ProphetTask, check_cluster},
 };
 use crate::{
-    client::{CallError, Rpc},
     engine::{Batch, Engine, EngineError},
     env::{Channel, Disk, Env, Identity, within},
     planted::{Bug, planted},
     probe::probe,
     prophet::{Input, Prophet},
+    router::{CallError, Rpc},
     types::{ClusterId, Fact, ReplicaId},
     wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
 };

@@ -17,12 +17,12 @@ use super::{
     watchdog::Watch,
 };
 use crate::{
-    client::{AddressBook, ProphetClient, Router, Rpc},
     config::{ClusterSettings, Config},
     engine::Engine,
     env::{Env, SharedIdentity, Signal},
     front::Access,
     metrics::Metrics,
+    router::{AddressBook, ProphetClient, Router, Rpc},
     types::ClusterVersion,
     wire::{Policy, StoreOrders},
 };

@@ -11,10 +11,10 @@ use std::{
 };
 
 use crate::{
-    client::AddressBook,
     env::{Channel, Env, Network, PeerVerdict},
     planted::{Bug, planted},
     probe::probe,
+    router::AddressBook,
     types::{Instant, NodeToken},
 };
 

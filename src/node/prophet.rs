@@ -16,10 +16,10 @@ use super::{
     watchdog::Watch,
 };
 use crate::{
-    client::Discovery,
     engine::{Batch, EngineError},
     env::{Channel, Env, Identity, Network},
     prophet::{Ended, Input, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
+    router::Discovery,
     types::{ClusterId, Instant, ReplicaId},
     wire::{Body, Response},
 };

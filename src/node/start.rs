@@ -14,13 +14,14 @@ use super::{
     tickets::Tickets, versions::LastVersions,
 };
 use crate::{
-    client::{Discovery, ProphetClient, Router, Rpc},
     config::Config,
     env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, SharedIdentity, within},
     front::{Access, Front},
     http,
     probe::probe,
-    prophet, redis, store,
+    prophet, redis,
+    router::{Discovery, ProphetClient, Router, Rpc},
+    store,
     types::{Fact, User},
 };
 

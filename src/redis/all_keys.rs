@@ -9,9 +9,10 @@ use super::{
     resp::Reply,
 };
 use crate::{
-    client::{Answer, Failure},
+    client::Failure,
     env::Env,
     front::{Front, Pool, Tally},
+    router::Answer,
     types::KeyRange,
     wire::Op,
 };

@@ -10,11 +10,12 @@ use super::{
     resp::Reply,
 };
 use crate::{
-    client::{Answer, Failure},
+    client::Failure,
     config::Limits,
     env::Env,
     front::{Front, Pool, Tally},
     probe::probe,
+    router::Answer,
     wire::{Edit, Fetched, Lifetime, Op, Update, Updated, When},
 };
 

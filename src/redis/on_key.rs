@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::{decimal, resp::Reply};
 use crate::{
-    client::Answer,
+    router::Answer,
     wire::{Change, Edit, Lifetime, Op, Update, When},
 };
 

@@ -1,12 +1,25 @@
-//! Sends each request to its shard's leader, or a read to a voter on this node. Learns routes from the answers.
+//! The router: any node takes any request, and finds the leader of the key's shard. It sends each request to that
+//! leader, or a read to a voter on this node, and learns routes from the answers.
+//!
+//! Invariants:
+//! - a write is sent again only if an answer or the network says that it did not happen, or if it has an id;
+//! - a read may be sent again at any time;
+//! - refusals carry routes, so that a node learns them without Prophet;
+//! - a request that goes through a third node has the same three outcomes as a direct one.
 
+mod address_book;
 mod census;
 mod cluster;
+mod detours;
+mod discovery;
 mod health;
 mod preview;
+mod prophet;
 mod ready;
 mod recover;
 mod rotation;
+mod routes;
+mod rpc;
 mod silence;
 mod slow;
 
@@ -18,15 +31,21 @@ use std::{
 
 use bytes::Bytes;
 
+pub use address_book::AddressBook;
 pub use cluster::ClusterStatus;
+use detours::Detours;
+pub use discovery::Discovery;
 pub use preview::{Fate, Preview};
+pub use prophet::ProphetClient;
 pub use ready::Check;
 use rotation::Rotation;
+pub use routes::RouteCache;
+pub use rpc::{CallError, LocalCall, Rpc};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 
-use super::{AddressBook, CallError, ProphetClient, RouteCache, Rpc, detours::Detours};
 use crate::{
+    client::Failure,
     env::{Channel, Env},
     planted::{self, Bug, planted},
     probe::probe,
@@ -51,26 +70,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_DOUBLINGS: u32 = 5;
 /// Even with a new route, one try in this many is followed by a pause: two stores may each name the other as leader.
 const TRIES_PER_PAUSE: u32 = 4;
-
-/// The reason why a request was not done.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
-    /// The request is wrong. It did not happen.
-    #[error("{0}")]
-    Invalid(String),
-    /// The caller is not known. It did not happen.
-    #[error("{0}")]
-    Unauthenticated(String),
-    /// The caller may not do it. It did not happen.
-    #[error("{0}")]
-    Denied(String),
-    /// It did not happen now, and may be tried again.
-    #[error("{0}")]
-    NotNow(String),
-    /// A write or a command that may or may not have happened.
-    #[error("{0}")]
-    Unknown(String),
-}
 
 /// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]

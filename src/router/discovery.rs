@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::http::{Connection, reason};
 use crate::{
+    client::http::{Connection, reason},
     config::host_port,
     env::{Env, within},
     types::{ClusterId, NodeToken, ReplicaId},
