@@ -9,6 +9,8 @@
 //! Store and Prophet exchange messages, and never import each other.
 
 #[doc(hidden)]
+pub mod api;
+#[doc(hidden)]
 pub mod backup;
 #[doc(hidden)]
 pub mod cli;

@@ -33,7 +33,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
     (
         "src",
         &[
-            "planted", "probe", "types", "text", "config", "wire", "health", "metrics", "env", "engine", "raft",
+            "api", "planted", "probe", "types", "text", "config", "wire", "health", "metrics", "env", "engine", "raft",
             "shard", "store", "prophet", "client", "router", "front", "http", "redis", "backup", "node", "cli",
         ],
     ),

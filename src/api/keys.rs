@@ -1,0 +1,83 @@
+//! Requests for keys, and their answers.
+//!
+//! The server reads and writes the bodies that carry values piece by piece, to bound their memory. They have the same
+//! fields as these types.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+/// A key with its new value.
+#[derive(Clone, Debug, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pair<'a> {
+    /// The key.
+    pub key: &'a str,
+    /// The value.
+    pub value: &'a str,
+}
+
+/// A key.
+#[derive(Clone, Debug, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Key<'a> {
+    /// The key.
+    pub key: &'a str,
+}
+
+/// The answer to a write, and the body of most errors.
+#[derive(Clone, Debug, Serialize)]
+pub struct Written<'a> {
+    /// The key of the request; empty if it has none.
+    pub key: &'a str,
+    /// The reason why the request has failed; empty if it has not.
+    pub error: &'a str,
+}
+
+/// The answer to a read of one key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Read<'a> {
+    /// The key of the request.
+    pub key: Cow<'a, str>,
+    /// The value. Bytes that are not UTF-8 are shown as replacement characters.
+    pub value: Cow<'a, str>,
+    /// The reason why the request has failed; empty if it has not.
+    pub error: Cow<'a, str>,
+    /// Whether the key is there.
+    pub found: bool,
+    /// The value in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value_base64: Option<String>,
+}
+
+/// A page of a scan.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Scanned<R = Row> {
+    /// The rows, ascending by key.
+    pub rows: Vec<R>,
+    /// The `start` of the next page. After the last key it is null, and `next-base64` is left out.
+    pub next: Option<String>,
+    /// The `start-base64` of the next page, if that key is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_base64: Option<String>,
+    /// Empty.
+    pub error: String,
+}
+
+/// A row of a scan.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Row {
+    /// The key. Bytes that are not UTF-8 are shown as replacement characters.
+    pub key: String,
+    /// The value, likewise.
+    pub value: String,
+    /// The key in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+    /// The value in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value_base64: Option<String>,
+}

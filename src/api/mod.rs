@@ -1,0 +1,17 @@
+//! The JSON bodies of the HTTP API, for the server, the client and `ctl`.
+//!
+//! Invariants:
+//! - these types need serde and no other module, so the client builds without the server;
+//! - fields are written in the order in which they stand here;
+//! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes.
+
+pub mod keys;
+
+use serde::{Deserialize, Serialize};
+
+/// The answer to a command. The body of every error has this field too.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The reason why the request has failed; empty if it has not.
+    pub error: String,
+}
