@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// A key with its new value.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Pair<'a> {
     /// The key.
@@ -19,6 +20,7 @@ pub struct Pair<'a> {
 
 /// A key.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Key<'a> {
     /// The key.
@@ -27,6 +29,7 @@ pub struct Key<'a> {
 
 /// The answer to a write, and the body of most errors.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Written<'a> {
     /// The key of the request; empty if it has none.
     pub key: &'a str,
@@ -36,6 +39,7 @@ pub struct Written<'a> {
 
 /// The answer to a read of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Read<'a> {
     /// The key of the request.
@@ -53,6 +57,7 @@ pub struct Read<'a> {
 
 /// A page of a scan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Scanned<R = Row> {
     /// The rows, ascending by key.
@@ -68,6 +73,7 @@ pub struct Scanned<R = Row> {
 
 /// A row of a scan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Row {
     /// The key. Bytes that are not UTF-8 are shown as replacement characters.

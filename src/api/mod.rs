@@ -2,15 +2,24 @@
 //!
 //! Invariants:
 //! - these types need serde and no other module, so the client builds without the server;
+//! - none of them travels between nodes, where a type may not get a field;
 //! - fields are written in the order in which they stand here;
 //! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes.
 
+pub mod cluster;
+pub mod export;
 pub mod keys;
+pub mod operators;
+pub mod recovery;
+pub mod settings;
+pub mod status;
+pub mod users;
 
 use serde::{Deserialize, Serialize};
 
 /// The answer to a command. The body of every error has this field too.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Outcome {
     /// The reason why the request has failed; empty if it has not.
     pub error: String,

@@ -6,16 +6,17 @@
 use std::{io, path::Path, time::Duration};
 
 use super::{
-    nodes::{Identity, Nodes, parse},
+    nodes::{Nodes, parse},
     parts::{self, Backup, Exported, Writer},
 };
 use crate::{
+    api::{
+        cluster::Prophet,
+        export::{ExportedMetadata, Next, Page},
+    },
     client::http::RequestError,
     env::{Disk, Env},
-    http::{
-        export::{self, Metadata, Next, Page},
-        rows::unescape,
-    },
+    http::{export, rows::unescape},
     probe::probe,
     types::{ClusterId, Instant},
 };
@@ -168,7 +169,7 @@ impl<E: Env> Copier<'_, E> {
             let stranger = self.nodes.with_token(None).ask("GET", "/version", &[]).await?;
             return Ok(Exported::Nothing { has_users: stranger.status == 401 });
         }
-        let metadata: Metadata = parse(&answer).map_err(Trouble::Nodes)?;
+        let ExportedMetadata { metadata, .. } = parse(&answer).map_err(Trouble::Nodes)?;
         self.check_cluster(Some(metadata.cluster_id)).await?;
         if must_be_fresh && !metadata.fresh {
             return Err(Trouble::Nodes("Prophet does not answer".into()));
@@ -180,7 +181,7 @@ impl<E: Env> Copier<'_, E> {
     async fn check_cluster(&mut self, named: Option<u64>) -> Result<u64, Trouble> {
         let cluster = match named {
             Some(cluster) => cluster,
-            None => self.nodes.get::<Identity>("/prophet", Duration::ZERO).await.map_err(Trouble::Nodes)?.cluster_id,
+            None => self.nodes.get::<Prophet>("/prophet", Duration::ZERO).await.map_err(Trouble::Nodes)?.cluster_id,
         };
         if ClusterId(cluster).is_none() {
             return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.nodes.host())));

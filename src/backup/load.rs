@@ -12,6 +12,7 @@ use super::{
     pairs::{Entry, Pairs},
 };
 use crate::{
+    api::keys::Pair,
     client::http::{Answer, RequestError, reason},
     env::Env,
     http::kv,
@@ -106,7 +107,7 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
 fn as_json(key: &[u8], entry: &Entry) -> Option<String> {
     let entry = (planted(Bug::RestoreAsJson) && entry.millis.is_none()).then_some(entry)?;
     let (key, value) = (str::from_utf8(key).ok()?, str::from_utf8(&entry.value).ok()?);
-    Some(serde_json::json!({ "key": key, "value": value }).to_string())
+    Some(serde_json::json!(Pair { key, value }).to_string())
 }
 
 impl Sums {

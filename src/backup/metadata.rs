@@ -2,11 +2,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::nodes::{Nodes, parse};
-use crate::{env::Env, front::hash_digits, http::export::ExportedUser, types::Role};
+use crate::{
+    api::{
+        Outcome,
+        cluster::Stores,
+        export::ExportedUser,
+        settings::{self, Setting, Settings},
+        users::{Change, Role, User},
+    },
+    env::Env,
+    front::hash_digits,
+};
 
 /// The user with whose token a restore writes into a cluster that it has protected. The backup has only hashes of the
 /// tokens of its own users.
@@ -26,48 +35,37 @@ pub(super) struct Administrator<E: Env> {
     pub refused: Vec<String>,
 }
 
-#[derive(Deserialize)]
-struct Settings {
-    settings: Vec<Setting>,
-}
-
-#[derive(Deserialize)]
-struct Setting {
-    key: String,
-    value: String,
-}
-
 impl<E: Env> Administrator<E> {
-    /// The elements of the list `name` in the answer to `GET path`.
-    pub async fn list(&mut self, path: &str, name: &str) -> Result<Vec<Value>, String> {
-        let mut answer: Value = self.nodes.get(path, self.patience).await?;
-        serde_json::from_value(answer[name].take()).map_err(|error| format!("not an answer: {error}"))
+    /// The answer to `GET path`.
+    pub async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, String> {
+        self.nodes.get(path, self.patience).await
     }
 
     /// The inner error is the reason for which the cluster refuses the command.
-    async fn command(&mut self, path: &str, body: Value) -> Result<Result<(), String>, String> {
-        let answer = self.nodes.insist("POST", path, body.to_string().as_bytes(), self.patience).await?;
-        Ok(parse::<Value>(&answer).map(drop))
+    async fn command(&mut self, path: &str, body: impl Serialize) -> Result<Result<(), String>, String> {
+        let body = serde_json::to_vec(&body).expect("a command is JSON");
+        let answer = self.nodes.insist("POST", path, &body, self.patience).await?;
+        Ok(parse::<Outcome>(&answer).map(drop))
     }
 
     /// Makes this administrator the first user of the cluster. A cluster without users takes any token, so the command
     /// can be repeated whether or not it was done.
     pub async fn protect(&mut self, token: &str) -> Result<(), String> {
         self.nodes = self.nodes.with_token(Some(token));
-        let hash = hash_digits(token.as_bytes());
-        let put = json!({ "command": "put", "name": RESTORER, "role": Role::Admin, "token-sha256": hash });
+        let token_hash = hash_digits(token.as_bytes());
+        let put = Change::Put { name: RESTORER.into(), token_hash, role: Role::Admin, read: vec![], write: vec![] };
         self.command("/users", put).await?
     }
 
     /// Removes the user that [`Self::protect`] has added, in this restore or in an earlier one. A refusal means that
     /// the user is gone.
     pub async fn remove_restorer(&mut self) -> Result<(), String> {
-        self.command("/users", json!({ "command": "remove", "name": RESTORER })).await.map(drop)
+        self.command("/users", Change::Remove { name: RESTORER.into() }).await.map(drop)
     }
 
     /// Adds the `users` whose names are not among those that the cluster has, and waits until all nodes know them.
-    pub async fn add_users(&mut self, users: &[ExportedUser], present: &[Value]) -> Result<(), String> {
-        let is_present = |name: &str| present.iter().any(|user| user["name"] == name);
+    pub async fn add_users(&mut self, users: &[ExportedUser], present: &[User]) -> Result<(), String> {
+        let is_present = |name: &str| present.iter().any(|user| user.name == name);
         if is_present(RESTORER) {
             self.remove_restorer().await?;
         }
@@ -79,15 +77,14 @@ impl<E: Env> Administrator<E> {
         missing.sort_by_key(|user| user.role != Role::Admin);
         let mut added = 0;
         for user in missing {
-            let mut put = json!(user);
-            put["command"] = "put".into();
-            let outcome = self.command("/users", put).await?;
+            let ExportedUser { name, token_hash, role, read, write } = user.clone();
+            let outcome = self.command("/users", Change::Put { name, token_hash, role, read, write }).await?;
             added += usize::from(outcome.is_ok());
             self.refused.extend(outcome.err().map(|why| format!("the user {} is not restored: {why}", user.name)));
         }
         if added > 0 {
             self.notes.push(format!("users restored: {added}. Clients need the tokens that they had before"));
-            if self.list("/stores", "stores").await?.len() > 1 {
+            if self.get::<Stores>("/stores").await?.stores.len() > 1 {
                 self.nodes.env.sleep(USERS_SPREAD_WITHIN).await;
             }
         }
@@ -96,14 +93,14 @@ impl<E: Env> Administrator<E> {
 
     /// Changes each setting that has another value than in `wanted`.
     pub async fn set_settings(&mut self, wanted: &BTreeMap<String, String>) -> Result<(), String> {
-        let Settings { settings } = self.nodes.get("/config", self.patience).await?;
-        let present: BTreeMap<_, _> = settings.into_iter().map(|Setting { key, value }| (key, value)).collect();
+        let Settings { settings, .. } = self.get("/config").await?;
+        let present: BTreeMap<_, _> = settings.into_iter().map(|Setting { key, value, .. }| (key, value)).collect();
         let mut left: Vec<_> = wanted.iter().filter(|(key, value)| present.get(*key) != Some(value)).collect();
         // One setting limits another one, so a value may be valid only in the second round.
         for is_last_round in [false, true] {
             for (key, value) in std::mem::take(&mut left) {
                 let old = present.get(key).map_or("", String::as_str);
-                match self.command("/config", json!({ "key": key, "value": value })).await? {
+                match self.command("/config", settings::Change { key: key.clone(), value: value.clone() }).await? {
                     Ok(()) => self.notes.push(format!("the setting {key} is {value} now, and was {old}")),
                     Err(why) if is_last_round => self.refused.push(format!("the setting {key} is not restored: {why}")),
                     Err(_) => left.push((key, value)),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 
 use crate::{
     client::http::{Answer, Connection, RequestError, ask_one, host_of, reason},
@@ -23,13 +23,6 @@ pub(super) struct Nodes<E: Env> {
     /// The number of the node that is asked.
     turn: usize,
     has_answered: bool,
-}
-
-/// The part of the answer to `GET /prophet` that names the cluster.
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) struct Identity {
-    pub cluster_id: u64,
 }
 
 impl<E: Env> Nodes<E> {

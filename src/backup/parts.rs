@@ -12,11 +12,9 @@ use std::{
 
 use super::pairs::TTL;
 use crate::{
+    api::export::{Metadata, Page},
     env::{Disk, File, Lock},
-    http::{
-        export::{Metadata, Page},
-        rows::FIRST_LINE,
-    },
+    http::rows::FIRST_LINE,
     planted::{Bug, planted},
 };
 

@@ -7,11 +7,14 @@
 use super::{
     load::{Sums, Tries, load},
     metadata::Administrator,
-    nodes::{Identity, Nodes},
+    nodes::Nodes,
     pairs::parse_pairs,
     parts::{self, Backup},
 };
-use crate::env::Env;
+use crate::{
+    api::{cluster::Prophet, keys::Scanned, users::Users},
+    env::Env,
+};
 
 /// The options of a restore.
 pub struct RestoreOptions {
@@ -43,17 +46,17 @@ pub async fn restore<E: Env>(
 ) -> Result<Restored, String> {
     let nodes = Nodes::new(env, nodes, 0);
     let mut admin = Administrator { nodes, patience: tries.give_up, notes: Vec::new(), refused: Vec::new() };
-    let has_keys = !admin.list("/scan?limit=1", "rows").await?.is_empty();
+    let has_keys = !admin.get::<Scanned>("/scan?limit=1").await?.rows.is_empty();
     if has_keys && !overwrite {
         let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
                    replace those of the same keys";
         return Err(why.into());
     }
-    let Identity { cluster_id } = admin.nodes.get("/prophet", tries.give_up).await?;
+    let Prophet { cluster_id, .. } = admin.get("/prophet").await?;
     let is_new = backup.cluster != Some(cluster_id);
     let metadata = backup.metadata.as_ref().filter(|_| is_new);
     let has_users = backup.lacks_users || metadata.is_some_and(|metadata| !metadata.users.is_empty());
-    let present = if is_new && has_users { admin.list("/users", "users").await? } else { Vec::new() };
+    let present = if is_new && has_users { admin.get::<Users>("/users").await?.users } else { Vec::new() };
     let must_protect = is_new && has_users && present.is_empty();
     if must_protect && backup.lacks_users {
         let why = "the backup is of a cluster with users, which an older build did not export. Its keys would be open \

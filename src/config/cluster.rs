@@ -66,7 +66,7 @@ pub struct ClusterSettings {
 }
 
 /// A setting as administrators see it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingInfo {
     /// Its name.
     pub key: &'static str,

@@ -9,7 +9,7 @@ use axum::{
 };
 
 use super::{
-    answers::{self, get_error, json, plain_error},
+    answers::{get_error, json, plain_error},
     authorized::{Authorized, authorize, unauthorized},
     console, export, json_keys, kv, operate, parse,
     places::Places,
@@ -18,7 +18,15 @@ use super::{
     serve::Handler,
     settings, users,
 };
-use crate::{env::Env, front::Front, probe::probe_each};
+use crate::{
+    api::{
+        cluster::{Prophet, Shards, Stores},
+        status::{Alive, Ready, Status, Version},
+    },
+    env::Env,
+    front::Front,
+    probe::probe_each,
+};
 
 /// The API of a node. Cheap to clone.
 #[derive(Clone)]
@@ -143,11 +151,11 @@ async fn shards<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
         Ok(true) => {
             let store = front.router.store();
             let (routes, quarantined) = front.router.local().await;
-            json(StatusCode::OK, &answers::Shards::new(store, routes, &quarantined))
+            json(StatusCode::OK, &Shards::new(store, routes, &quarantined))
         }
         Ok(false) => {
             let status = front.router.status().await;
-            json(StatusCode::OK, &answers::Shards::new(status.store, status.routes, &status.quarantined))
+            json(StatusCode::OK, &Shards::new(status.store, status.routes, &status.quarantined))
         }
     }
 }
@@ -157,22 +165,22 @@ async fn status<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
         Ok(node) => node,
         Err(error) => return plain_error(&error),
     };
-    match answers::Status::new(&front.router.diagnose().await, to_stop) {
+    match Status::new(&front.router.diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
         Err(error) => plain_error(&error),
     }
 }
 
 async fn stores<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &answers::Stores::new(&front.router.status().await))
+    json(StatusCode::OK, &Stores::new(&front.router.status().await))
 }
 
 async fn prophet<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &answers::Prophet::new(&front.router.status().await))
+    json(StatusCode::OK, &Prophet::new(&front.router.status().await))
 }
 
 async fn health() -> Response {
-    json(StatusCode::OK, &answers::HealthBody { status: "ok", error: "" })
+    json(StatusCode::OK, &Alive { status: "ok", error: "" })
 }
 
 async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
@@ -184,7 +192,7 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
     if checks.iter().all(|check| !check.is_needed || check.trouble.is_none()) {
         checks.push(front.router.check_service().await);
     }
-    let (status, ready) = answers::Ready::new(&checks, is_verbose);
+    let (status, ready) = Ready::new(&checks, is_verbose);
     json(status, &ready)
 }
 
@@ -194,5 +202,5 @@ async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {
 }
 
 async fn version() -> Response {
-    json(StatusCode::OK, &answers::Version::here())
+    json(StatusCode::OK, &Version::here())
 }

@@ -13,12 +13,12 @@ use futures_util::{future::join3, stream};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    answers::{Shards, Status, Stores},
-    authorized::Authorized,
-    operate, routing,
-};
+use super::{authorized::Authorized, operate, routing};
 use crate::{
+    api::{
+        cluster::{Shards, Stores},
+        status::Status,
+    },
     env::{Env, within},
     front::Front,
     types::Role,

@@ -4,10 +4,10 @@ use axum::{Router as App, extract::State, http::StatusCode, response::Response};
 use tokio::sync::watch;
 
 use super::{
-    answers::{HealthBody, json},
+    answers::json,
     routing::{routes, unknown_path},
 };
-use crate::router::Discovery;
+use crate::{api::status::Alive, router::Discovery};
 
 /// `GET /members` and `GET /health`.
 pub fn discovery(source: watch::Receiver<Discovery>) -> App {
@@ -26,8 +26,8 @@ async fn members(State(source): State<watch::Receiver<Discovery>>) -> Response {
 /// A member is healthy if it knows a leader.
 async fn health(State(source): State<watch::Receiver<Discovery>>) -> Response {
     if source.borrow().leader.is_none() {
-        let why = HealthBody { status: "unhealthy", error: "no leader of Prophet is known" };
+        let why = Alive { status: "unhealthy", error: "no leader of Prophet is known" };
         return json(StatusCode::SERVICE_UNAVAILABLE, &why);
     }
-    json(StatusCode::OK, &HealthBody { status: "healthy", error: "" })
+    json(StatusCode::OK, &Alive { status: "healthy", error: "" })
 }

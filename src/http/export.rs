@@ -1,6 +1,6 @@
 //! Exports, for backups: the rows of a shard as text, page by page, and the users and settings of the cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use axum::{
     body::Body,
@@ -9,7 +9,6 @@ use axum::{
 };
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
 
 use super::{
     answers::{json, plain_error, refused},
@@ -18,14 +17,15 @@ use super::{
     escaped::{Escaped, Form},
     parse::{self, ApiError},
     rows::{escape, unescape},
-    users::View,
 };
+pub use crate::api::export::{ExportedUser, Metadata, Next, Page};
 use crate::{
+    api::{export::ExportedMetadata, users},
     client::Failure,
     env::{Env, within},
     front::{Front, Full},
     router::Answer,
-    types::{ClusterVersion, Incarnation, Role, StoreId, User},
+    types::{ClusterVersion, Incarnation, StoreId, User},
     wire::{Exported, HeldView, Op, ProphetReply, ProphetRequest},
 };
 
@@ -35,69 +35,12 @@ pub const BYTES_MAX: u32 = 1 << 20;
 /// The time for Prophet's answers, after which a node exports the users and settings that it heard last.
 const PROPHET_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A page of an export. Its keys are escaped.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub struct Page {
-    /// Lines as [`super::rows`] has them.
-    pub rows: String,
-    /// The end of the shard's keys; empty if no other shard follows.
-    pub end: String,
-    /// The parameters of the next page; `None` at the end of the shard.
-    pub next: Option<Next>,
-    /// For each row with a lifetime: its place among the lines, and the milliseconds that it has left. `None` while
-    /// the cluster has a version that exports none.
-    pub ttls: Option<Vec<(usize, u64)>>,
-    /// The cluster that has these rows. Older builds leave it out.
-    pub cluster_id: Option<u64>,
-    error: String,
-}
-
-/// The users and settings of a cluster.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub struct Metadata {
-    /// The cluster.
-    pub cluster_id: u64,
-    /// True if Prophet's leader has just sent them; otherwise the node heard them last.
-    pub fresh: bool,
-    /// All users.
-    pub users: Vec<ExportedUser>,
-    /// All settings, with values as `POST /config` takes them.
-    pub settings: BTreeMap<String, String>,
-}
-
-/// A user, with the fields of the command `put` of `POST /users`.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct ExportedUser {
-    /// The name.
-    pub name: String,
-    /// The hash of its token, in hexadecimal digits.
-    #[serde(rename = "token-sha256")]
-    pub token_hash: String,
-    /// The role.
-    pub role: Role,
-    /// Prefixes of the keys that it may read.
-    pub read: Vec<String>,
-    /// Prefixes of the keys that it may read and write.
-    pub write: Vec<String>,
-}
-
 impl From<&User> for ExportedUser {
     fn from(user: &User) -> ExportedUser {
-        let View { name, role, read, write } = View::from(user);
+        let users::User { name, role, read, write } = user.into();
         let token_hash = user.token_hash.iter().map(|byte| format!("{byte:02x}")).collect();
         ExportedUser { name, token_hash, role, read, write }
     }
-}
-
-/// The parameters of a later page.
-#[derive(Serialize, Deserialize)]
-pub struct Next {
-    /// Its first key.
-    pub from: String,
-    /// The view that all pages of the export come from.
-    pub view: String,
 }
 
 /// The path of the page that begins at the escaped key `from`. Only the first page names no `view`.
@@ -178,9 +121,9 @@ pub(super) async fn metadata<E: Env>(Authorized(front): Authorized<E>) -> Respon
     };
     let users = users.iter().map(ExportedUser::from).collect();
     let settings = settings.describe().into_iter().map(|setting| (setting.key.to_owned(), setting.value)).collect();
-    let mut answer = serde_json::json!(Metadata { cluster_id: front.router.cluster().0, fresh, users, settings });
-    answer["error"] = "".into();
-    json(StatusCode::OK, &answer)
+    let metadata = Metadata { cluster_id: front.router.cluster().0, fresh, users, settings };
+    // This answer has its fields in the order of the alphabet.
+    json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() }))
 }
 
 fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, ApiError> {

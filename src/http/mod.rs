@@ -28,6 +28,7 @@ mod serve;
 mod settings;
 mod timer;
 mod users;
+mod views;
 mod write;
 
 pub use api::Api;

@@ -7,24 +7,29 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
 use super::{
-    answers::{Done, answer_data, exact, json, plain_error, refused},
+    answers::{answer_data, exact, json, plain_error, refused},
     authorized::Authorized,
     bodies::{read_body, read_command},
     escaped::{Escaped, Form},
     parse::{self, ApiError},
 };
 use crate::{
-    client::{Failure, Scanned},
+    api::{
+        Outcome,
+        keys::Scanned,
+        operators::{Admin, Decision, Explained, Operator, Operators},
+        recovery::Lost,
+    },
+    client::Failure,
     env::Env,
     front::{Front, Full},
     probe::probe_each,
     router::Answer,
     types::{KeyRange, ReplicaId, ShardId, StoreId},
-    wire::{AdminRequest, Decision, OperatorInfo, ProphetReply, ProphetRequest},
+    wire::{self, AdminRequest, OperatorInfo, ProphetReply, ProphetRequest},
 };
 
 /// Rows in a page of a scan by default.
@@ -65,7 +70,8 @@ fn page<E: Env>(front: &Front<E>, rows: &[(Bytes, Bytes)], next: Option<Bytes>) 
     }
     let next_base64 = next.as_deref().and_then(exact);
     let next = next.and_then(|next| next_text(next.into(), rows.last().map(|(key, _)| &key[..])));
-    json.rest_of(START, &Scanned { rows: Vec::new(), next, next_base64, error: String::new() });
+    let rest: Scanned = Scanned { rows: Vec::new(), next, next_base64, error: String::new() };
+    json.rest_of(START, &rest);
     json.finish()
 }
 
@@ -121,20 +127,6 @@ fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize), 
     Ok((range, rows_max))
 }
 
-#[derive(Clone, Copy, Deserialize, strum::Display, VariantNames)]
-#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
-#[strum(serialize_all = "kebab-case")]
-enum Admin {
-    TransferLeader { shard: u64, store: u64 },
-    AddReplica { shard: u64, store: u64 },
-    RemoveReplica { shard: u64, store: u64 },
-    Drain { store: u64 },
-    Undrain { store: u64 },
-    RemoveStore { store: u64 },
-    GiveUp { store: u64 },
-    RemoveMember { member: u64 },
-}
-
 impl From<Admin> for AdminRequest {
     fn from(admin: Admin) -> AdminRequest {
         match admin {
@@ -165,18 +157,11 @@ pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
     match front.router.ask_prophet_for(ProphetRequest::Admin(request)).await {
         Ok(ProphetReply::Accepted) => {
             probe_each!(true, "POST /operators accepts", admin, Admin::VARIANTS);
-            json(StatusCode::OK, &Done::default())
+            json(StatusCode::OK, &Outcome::default())
         }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Lost {
-    lost: Vec<String>,
-    stores: Option<Vec<StoreId>>,
 }
 
 /// `POST /prophet {"lost": [...]}`: if Prophet has lost its majority with the nodes of these names, a member that is
@@ -192,21 +177,16 @@ pub(super) async fn recover_prophet<E: Env>(Authorized(front): Authorized<E>, bo
     };
     front.audit(&format!("recover Prophet without {lost:?}"));
     let recovered = match stores {
-        Some(stores) => front.router.recover_prophet_without(&lost, Some(&stores)).await,
+        Some(stores) => {
+            let stores: Vec<_> = stores.into_iter().map(StoreId).collect();
+            front.router.recover_prophet_without(&lost, Some(&stores)).await
+        }
         None => front.router.recover_prophet(&lost).await,
     };
     match recovered {
-        Ok(()) => json(StatusCode::OK, &Done::default()),
+        Ok(()) => json(StatusCode::OK, &Outcome::default()),
         Err(failure) => refused(&failure),
     }
-}
-
-#[derive(Serialize)]
-pub(super) struct Operators {
-    running: Vec<OperatorInfo>,
-    recent: Vec<OperatorInfo>,
-    decisions: Vec<Decision>,
-    total: u64,
 }
 
 /// `GET /operators`: operators under way and recent ones, and decisions about stores.
@@ -220,17 +200,18 @@ pub(super) async fn operators<E: Env>(Authorized(front): Authorized<E>) -> Respo
 /// The operators that Prophet's leader knows.
 pub(super) async fn known_operators<E: Env>(front: &Front<E>) -> Result<Operators, Failure> {
     match front.router.ask_prophet_for(ProphetRequest::Operators).await? {
-        ProphetReply::Operators { running, recent, decisions, total } => {
-            Ok(Operators { running, recent, decisions, total })
-        }
+        ProphetReply::Operators { running, recent, decisions, total } => Ok(Operators {
+            running: running.into_iter().map(operator).collect(),
+            recent: recent.into_iter().map(operator).collect(),
+            decisions: decisions.into_iter().map(|wire::Decision { what, age_ms }| Decision { what, age_ms }).collect(),
+            total,
+        }),
         _ => Err(Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
     }
 }
 
-#[derive(Serialize)]
-struct Explained {
-    explanation: Vec<String>,
-    error: String,
+fn operator(OperatorInfo { shard, kind, steps, done, reason, outcome, age_ms }: OperatorInfo) -> Operator {
+    Operator { shard: shard.0, kind, steps, done, reason, outcome, age_ms }
 }
 
 /// `GET /explain?shard=ID`: the reasons for the shard's present state.

@@ -4,7 +4,6 @@ use axum::{
     http::{StatusCode, Uri},
     response::Response,
 };
-use serde::Serialize;
 
 use super::{
     answers::{json, plain_error, refused},
@@ -12,56 +11,27 @@ use super::{
     parse::{self, ApiError},
 };
 use crate::{
+    api::recovery::{NamedStore, Outlook, Recovery},
     env::Env,
-    router::{Fate, Preview},
+    router::Preview,
     types::KeyRange,
     wire::StoreInfo,
 };
 
-#[derive(Serialize)]
-#[serde(rename_all = "kebab-case")]
-struct View {
-    left: Vec<StoreView>,
-    silent: Vec<StoreView>,
-    running: Vec<StoreView>,
-    shards: Vec<ShardView>,
-    prophet_keeps_majority: bool,
-    users: usize,
-    error: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "kebab-case")]
-struct StoreView {
-    store_id: u64,
-    name: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "kebab-case")]
-struct ShardView {
-    shard_id: Option<u64>,
-    start: String,
-    end: String,
-    fate: Fate,
-    #[serde(rename = "final")]
-    is_final: bool,
-}
-
-impl From<Preview> for View {
-    fn from(Preview { left, silent, running, shards, unsettled, keeps_prophet, users }: Preview) -> View {
+impl From<Preview> for Recovery {
+    fn from(Preview { left, silent, running, shards, unsettled, keeps_prophet, users }: Preview) -> Recovery {
         let stores = |all: Vec<StoreInfo>| {
-            all.into_iter().map(|store| StoreView { store_id: store.id.0, name: store.name }).collect()
+            all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
         };
         let text = |key: Vec<u8>| String::from_utf8_lossy(&key).into_owned();
-        let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| ShardView {
+        let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| Outlook {
             shard_id: id.map(|id| id.0),
             is_final: unsettled.binary_search_by(|range| range.start.cmp(&start)).is_err(),
             start: text(start),
             end: text(end),
             fate,
         });
-        View {
+        Recovery {
             left: stores(left),
             silent: stores(silent),
             running: stores(running),
@@ -80,7 +50,7 @@ pub(super) async fn preview<E: Env>(Authorized(front): Authorized<E>, uri: Uri) 
         Err(error) => return plain_error(&error),
     };
     match front.router.preview(&lost).await {
-        Ok(Some(preview)) => json(StatusCode::OK, &View::from(preview)),
+        Ok(Some(preview)) => json(StatusCode::OK, &Recovery::from(preview)),
         Ok(None) => plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without /recovery")),
         Err(failure) => refused(&failure),
     }

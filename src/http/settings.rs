@@ -1,15 +1,18 @@
 //! `/config`: the settings of the cluster, which Prophet's group holds.
 
 use axum::{body::Body, http::StatusCode, response::Response};
-use serde::{Deserialize, Serialize};
 
 use super::{
-    answers::{Done, json, plain_error, refused},
+    answers::{json, plain_error, refused},
     authorized::Authorized,
     bodies::read_command,
     parse::ApiError,
 };
 use crate::{
+    api::{
+        Outcome,
+        settings::{Change, Setting, Settings},
+    },
     client::Failure,
     config::{Config, SettingInfo},
     env::Env,
@@ -17,28 +20,20 @@ use crate::{
     wire::{ProphetReply, ProphetRequest},
 };
 
-#[derive(Serialize)]
-struct Shown {
-    settings: Vec<SettingInfo>,
-    error: String,
-}
-
 /// `GET /config`.
 pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
     match front.router.ask_prophet_for(ProphetRequest::Settings).await {
         Ok(ProphetReply::Settings(settings)) => {
-            json(StatusCode::OK, &Shown { settings: settings.describe(), error: String::new() })
+            let settings = settings.describe().into_iter().map(setting).collect();
+            json(StatusCode::OK, &Settings { settings, error: String::new() })
         }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Change {
-    key: String,
-    value: String,
+fn setting(SettingInfo { key, value, valid, meaning }: SettingInfo) -> Setting {
+    Setting { key: key.into(), value, valid, meaning: meaning.into() }
 }
 
 /// `POST /config {"key": ..., "value": ...}`: 200 says that the cluster has the new value.
@@ -58,7 +53,7 @@ pub(super) async fn set<E: Env>(Authorized(front): Authorized<E>, body: Body) ->
             front.access.stale.notify_one();
             let name = key.rsplit('.').next().unwrap_or_default();
             probe_each!(true, "POST /config sets", name, names());
-            json(StatusCode::OK, &Done::default())
+            json(StatusCode::OK, &Outcome::default())
         }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),

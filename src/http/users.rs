@@ -3,16 +3,19 @@
 use std::time::Duration;
 
 use axum::{body::Body, http::StatusCode, response::Response};
-use serde::{Deserialize, Serialize};
 use strum::VariantNames;
 
 use super::{
-    answers::{Done, json, plain_error, refused},
+    answers::{json, plain_error, refused},
     authorized::Authorized,
     bodies::read_command,
     parse::ApiError,
 };
 use crate::{
+    api::{
+        Outcome,
+        users::{self, Change, Users},
+    },
     client::Failure,
     env::{Env, within},
     probe::probe_each,
@@ -23,55 +26,25 @@ use crate::{
 /// The interval at which this node is asked whether it knows of a change.
 const POLL: Duration = Duration::from_millis(10);
 
-#[derive(Serialize)]
-struct Users {
-    users: Vec<View>,
-    error: String,
-}
-
-/// A user without the hash of its token.
-#[derive(Serialize)]
-pub(super) struct View {
-    pub name: String,
-    pub role: Role,
-    pub read: Vec<String>,
-    pub write: Vec<String>,
-}
-
-impl From<&User> for View {
-    fn from(user: &User) -> View {
+impl From<&User> for users::User {
+    fn from(user: &User) -> users::User {
         let prefixes = |may_write| {
             let grants = user.grants.iter().filter(move |grant| grant.may_write == may_write);
             grants.map(|grant| String::from_utf8_lossy(&grant.prefix).into_owned()).collect()
         };
-        View { name: user.name.clone(), role: user.role, read: prefixes(false), write: prefixes(true) }
+        let role = match user.role {
+            Role::Client => users::Role::Client,
+            Role::Viewer => users::Role::Viewer,
+            Role::Admin => users::Role::Admin,
+        };
+        users::User { name: user.name.clone(), role, read: prefixes(false), write: prefixes(true) }
     }
-}
-
-#[derive(Deserialize, strum::IntoStaticStr, VariantNames)]
-#[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
-#[strum(serialize_all = "kebab-case")]
-enum Change {
-    Put {
-        name: String,
-        /// In hexadecimal digits.
-        #[serde(rename = "token-sha256")]
-        token_hash: String,
-        role: Role,
-        #[serde(default)]
-        read: Vec<String>,
-        #[serde(default)]
-        write: Vec<String>,
-    },
-    Remove {
-        name: String,
-    },
 }
 
 pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
     match front.router.ask_prophet_for(ProphetRequest::Users { known: None }).await {
         Ok(ProphetReply::Users(users)) => {
-            let users = users.unwrap_or_default().iter().map(View::from).collect();
+            let users = users.unwrap_or_default().iter().map(users::User::from).collect();
             json(StatusCode::OK, &Users { users, error: String::new() })
         }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
@@ -102,7 +75,7 @@ pub(super) async fn change<E: Env>(Authorized(front): Authorized<E>, body: Body)
                 }
             };
             within(&front.env, front.limits.request_deadline, known).await;
-            json(StatusCode::OK, &Done::default())
+            json(StatusCode::OK, &Outcome::default())
         }
         Ok(_) => refused(&Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
@@ -115,6 +88,11 @@ fn asked(change: Change) -> Result<(String, Option<User>), String> {
         Change::Remove { name } => Ok((name, None)),
         Change::Put { name, token_hash, role, read, write } => {
             let token_hash = hash(&token_hash).ok_or("token-sha256: 64 hexadecimal digits are valid")?;
+            let role = match role {
+                users::Role::Client => Role::Client,
+                users::Role::Viewer => Role::Viewer,
+                users::Role::Admin => Role::Admin,
+            };
             let grant = |may_write| move |prefix: String| Grant { prefix: prefix.into(), may_write };
             let grants = read.into_iter().map(grant(false)).chain(write.into_iter().map(grant(true))).collect();
             Ok((name.clone(), Some(User { name, token_hash, role, grants })))

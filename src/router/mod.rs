@@ -35,7 +35,7 @@ pub use address_book::AddressBook;
 pub use cluster::ClusterStatus;
 use detours::Detours;
 pub use discovery::Discovery;
-pub use preview::{Fate, Preview};
+pub use preview::Preview;
 pub use prophet::ProphetClient;
 pub use ready::Check;
 use rotation::Rotation;
@@ -44,6 +44,7 @@ pub use rpc::{CallError, LocalCall, Rpc};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 
+pub use crate::api::recovery::Fate;
 use crate::{
     client::Failure,
     env::{Channel, Env},

@@ -2,27 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
-
 use super::{Failure, Router, census::Census};
 use crate::{
+    api::recovery::Fate,
     env::Env,
     planted::{Bug, planted},
     types::{KeyRange, Layout, Peer, Shard, ShardId, StoreId},
     wire::{MemberInfo, StoreInfo},
 };
-
-/// The future of a shard without the lost stores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Fate {
-    /// It keeps a majority, and loses nothing.
-    Kept,
-    /// It goes on with the data of one replica.
-    OneReplica,
-    /// No replica has its rows.
-    Empty,
-}
 
 /// The result that a recovery would have.
 #[derive(Debug)]

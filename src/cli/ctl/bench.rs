@@ -13,10 +13,11 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use serde::de::IgnoredAny;
 
-use super::{End, ask};
+use super::{End, ask, decode, show::json};
 use crate::{
+    api::{cluster::Shards, keys::Pair},
     cli::out::print_line,
     client::http::{Answer, Connection, ask_one, reason},
     env::Env,
@@ -113,15 +114,9 @@ async fn watch<E: Env>(
 }
 
 async fn shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
-    #[derive(Deserialize)]
-    struct Shards {
-        shards: Option<Vec<serde::de::IgnoredAny>>,
-    }
     match ask(env, nodes, "GET", "/shards", &[]).await {
-        Ok(Answer { status: 200, body, .. }) => {
-            let shards: Shards = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
-            Ok(shards.shards.map_or(0, |shards| shards.len()))
-        }
+        // The shards are only counted, and this runs beside the clients that are timed.
+        Ok(Answer { status: 200, body, .. }) => Ok(decode::<Shards<IgnoredAny>>(&body)?.all().len()),
         Ok(Answer { status, .. }) => Err(format!("/shards is answered with {status}")),
         Err(error) => Err(error.to_string()),
     }
@@ -149,7 +144,7 @@ impl<E: Env> Writer<E> {
             let (method, path, body) = if is_read {
                 ("GET", format!("/get?key={key}"), String::new())
             } else {
-                ("POST", "/set".into(), serde_json::json!({ "key": key, "value": value }).to_string())
+                ("POST", "/set".into(), json(Pair { key: &key, value: &value }))
             };
             loop {
                 match self.try_once(method, &path, body.as_bytes()).await {

@@ -2,10 +2,21 @@
 
 use std::{fmt, time::Duration};
 
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
-use super::{ask, reason};
-use crate::{client::http::Answer, env::Env};
+use super::{
+    ask, decode, reason,
+    show::{json, word},
+};
+use crate::{
+    api::{
+        cluster::{self, Prophet, Replica, ReplicaRole, Shard, Shards, StoreState, Stores},
+        operators::Explained,
+        status::Status,
+    },
+    client::http::Answer,
+    env::Env,
+};
 
 /// A store with the name of its node.
 #[derive(Clone)]
@@ -36,7 +47,7 @@ pub(super) enum Goal {
     /// A shard begins at that key, and Prophet knows it.
     Begins { key: String },
     /// The store is in that state.
-    State { store: Store, state: &'static str },
+    State { store: Store, state: StoreState },
     /// Each shard has a leader and a majority.
     Served,
     /// Prophet has no such member.
@@ -51,7 +62,7 @@ impl fmt::Display for Goal {
             Goal::HasNot { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
             Goal::Empty { store } => write!(f, "{store} is empty, and gets nothing new"),
             Goal::Begins { key } => write!(f, "a shard begins at {key:?}"),
-            Goal::State { store, state } => write!(f, "{store} is {state}"),
+            Goal::State { store, state } => write!(f, "{store} is {}", word(state)),
             Goal::Served => write!(f, "every shard can be read and written"),
             Goal::NoMember { name, .. } => write!(f, "{name} is no member of Prophet"),
         }
@@ -69,17 +80,12 @@ impl Goal {
     }
 }
 
-/// The shards in the body of `/shards`.
-pub(super) fn shards(body: &Value) -> impl Iterator<Item = &Value> {
-    body["shards"].as_array().into_iter().flatten()
-}
-
 /// Whether the shards leave out some keys.
-fn has_gap(known: &Value) -> bool {
-    let mut ranges: Vec<_> = shards(known).map(|shard| [&shard["range"]["start"], &shard["range"]["end"]]).collect();
-    ranges.sort_by_key(|[start, _]| start.as_str());
-    let starts = ranges.iter().map(|[start, _]| start.as_str()).chain([Some("")]);
-    let ends = [Some("")].into_iter().chain(ranges.iter().map(|[_, end]| end.as_str()));
+fn has_gap(known: &Shards) -> bool {
+    let mut ranges: Vec<_> = known.all().iter().map(|shard| &shard.range).collect();
+    ranges.sort_by_key(|range| &range.start);
+    let starts = ranges.iter().map(|range| range.start.as_str()).chain([""]);
+    let ends = [""].into_iter().chain(ranges.iter().map(|range| range.end.as_str()));
     !starts.eq(ends)
 }
 
@@ -91,9 +97,9 @@ pub(super) struct Asker<'a, E: Env> {
 }
 
 impl<E: Env> Asker<'_, E> {
-    pub async fn get(&self, path: &str) -> Result<Value, String> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
         match ask(self.env, self.nodes, "GET", path, &[]).await {
-            Ok(Answer { status: 200, body, .. }) => serde_json::from_slice(&body).map_err(|error| error.to_string()),
+            Ok(Answer { status: 200, body, .. }) => decode(&body),
             Ok(Answer { status, body, .. }) => Err(reason(status, &body)),
             Err(error) => Err(error.to_string()),
         }
@@ -103,23 +109,22 @@ impl<E: Env> Asker<'_, E> {
     pub async fn reached(&self, goal: &Goal) -> Result<Option<String>, String> {
         match goal {
             Goal::Begins { key } => {
-                let known = self.get("/shards").await?;
-                let mut all = shards(&known);
-                let Some(shard) = all.find(|shard| shard["range"]["start"] == **key) else {
+                let known: Shards = self.get("/shards").await?;
+                let Some(shard) = known.all().iter().find(|shard| shard.range.start == *key) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
                 };
                 // Prophet explains a shard once its leader has reported it.
-                let explanation = self.get(&format!("/explain?shard={}", shard["shard-id"])).await;
+                let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
                 Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
             }
             Goal::Leads { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
-                let leads = replica.as_ref().is_some_and(|replica| replica["role"] == "L");
+                let leads = replica.is_some_and(|replica| replica.role == ReplicaRole::Leader);
                 Ok((!leads).then(|| format!("{store} does not lead shard {shard}")))
             }
             Goal::Has { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
-                let votes = replica.as_ref().is_some_and(|replica| replica["learner"] == false);
+                let votes = replica.is_some_and(|replica| !replica.learner);
                 Ok((!votes).then(|| format!("shard {shard} has no voter on {store}")))
             }
             Goal::HasNot { shard, store } => {
@@ -128,23 +133,24 @@ impl<E: Env> Asker<'_, E> {
             }
             Goal::Empty { store } => self.emptied(store).await,
             Goal::NoMember { member, name } => {
-                let known = self.get("/prophet").await?;
-                let mut all = known["members"].as_array().into_iter().flatten();
-                Ok(all.any(|known| known["id"] == *member).then(|| format!("{name} is still a member of Prophet")))
+                let Prophet { members, .. } = self.get("/prophet").await?;
+                Ok(members
+                    .iter()
+                    .any(|known| known.id == *member)
+                    .then(|| format!("{name} is still a member of Prophet")))
             }
             Goal::Served => {
                 if has_gap(&self.get("/shards").await?) {
                     return Ok(Some("some keys are in no shard yet".into()));
                 }
-                let status = self.get("/status").await?;
-                let [unavailable, leaderless] =
-                    ["shards-unavailable", "shards-leaderless"].map(|name| status[name].as_u64().unwrap_or(u64::MAX));
+                let Status { shards_unavailable: unavailable, shards_leaderless: leaderless, .. } =
+                    self.get("/status").await?;
                 let is_served = (unavailable, leaderless) == (0, 0);
                 Ok((!is_served).then(|| format!("{unavailable} shards lack a majority, {leaderless} others a leader")))
             }
             Goal::State { store, state } => {
-                let is = self.info(store).await?["state"].clone();
-                Ok((is != *state).then(|| format!("{store} is {is}, not {state}")))
+                let is = self.info(store).await?.map(|info| info.state);
+                Ok((is != Some(*state)).then(|| format!("{store} is {}, not {}", json(is), word(state))))
             }
         }
     }
@@ -155,42 +161,34 @@ impl<E: Env> Asker<'_, E> {
             return Ok(Some(format!("{store} holds {held} replicas")));
         }
         // No shard has a replica there any more. The store's heartbeats show replicas that it has not destroyed yet.
-        let info = self.info(store).await?;
-        let is_heard = !info["last-heartbeat-ms-ago"].is_null() && info["state"] != "down";
-        let own = if is_heard { info["shard-count"].as_u64().unwrap_or_default() } else { 0 };
+        let is_heard = |info: &cluster::Store| info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down;
+        let own = self.info(store).await?.filter(is_heard).map_or(0, |info| info.shard_count);
         Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
     }
 
     /// The first shard without a leader.
     pub async fn leaderless(&self) -> Result<Option<u64>, String> {
-        let known = self.get("/shards").await?;
-        let is_led =
-            |shard: &Value| shard["replicas"].as_array().is_some_and(|all| all.iter().any(|one| one["role"] == "L"));
-        Ok(shards(&known).find(|shard| !is_led(shard)).and_then(|shard| shard["shard-id"].as_u64()))
+        let known: Shards = self.get("/shards").await?;
+        let is_led = |shard: &Shard| shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Leader);
+        Ok(known.all().iter().find(|shard| !is_led(shard)).map(|shard| shard.shard_id))
     }
 
     /// The shards with a replica on that store.
     pub async fn shards_on(&self, store: &Store) -> Result<Vec<u64>, String> {
-        let known = self.get("/shards").await?;
-        let held = shards(&known).filter(|shard| {
-            let mut replicas = shard["replicas"].as_array().into_iter().flatten();
-            replicas.any(|replica| replica["store-id"] == store.id)
-        });
-        Ok(held.filter_map(|shard| shard["shard-id"].as_u64()).collect())
+        let known: Shards = self.get("/shards").await?;
+        let is_held = |shard: &&Shard| shard.replicas.iter().any(|replica| replica.store_id == store.id);
+        Ok(known.all().iter().filter(is_held).map(|shard| shard.shard_id).collect())
     }
 
-    /// The store in `/stores`; `null` if it is not there.
-    async fn info(&self, store: &Store) -> Result<Value, String> {
-        let stores = self.get("/stores").await?;
-        let mut all = stores["stores"].as_array().into_iter().flatten();
-        Ok(all.find(|info| info["store-id"] == store.id).cloned().unwrap_or_default())
+    /// The store in `/stores`.
+    async fn info(&self, store: &Store) -> Result<Option<cluster::Store>, String> {
+        let Stores { stores, .. } = self.get("/stores").await?;
+        Ok(stores.into_iter().find(|info| info.store_id == store.id))
     }
 
-    async fn replica(&self, shard: u64, store: &Store) -> Result<Option<Value>, String> {
-        let known = self.get("/shards").await?;
-        let mut all = shards(&known);
-        let found = all.find(|known| known["shard-id"] == shard).ok_or(format!("there is no shard {shard}"))?;
-        let mut replicas = found["replicas"].as_array().into_iter().flatten();
-        Ok(replicas.find(|replica| replica["store-id"] == store.id).cloned())
+    async fn replica(&self, shard: u64, store: &Store) -> Result<Option<Replica>, String> {
+        let known: Shards = self.get("/shards").await?;
+        let found = known.find(shard).ok_or(format!("there is no shard {shard}"))?;
+        Ok(found.replicas.iter().find(|replica| replica.store_id == store.id).cloned())
     }
 }

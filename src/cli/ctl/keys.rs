@@ -10,17 +10,18 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
 use futures_util::{StreamExt, stream};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
-    End, accepted, get_path, load,
+    End, accepted, decode, get_path, load,
     operate::refused,
-    print_answer,
+    print_done,
     rows::RowsFile,
     scan::{self, PAGE_ROWS, Pages, Scan},
-    tries, usage, verify,
+    show, tries, usage, verify,
 };
 use crate::{
+    api::keys::{self, Key, Pair},
     cli::{
         out::{self, print_line},
         values,
@@ -185,9 +186,7 @@ async fn set<E: Env>(
     let header = condition.header();
     // Every build knows `/set`. Its JSON could make a long value too long for a body.
     if let Some(value) = out::plain(value).filter(|value| ttl.is_none() && header.is_none() && value.len() < 1 << 16) {
-        return client
-            .request("POST", "/set", None, json!({ "key": key, "value": value }).to_string().as_bytes())
-            .await;
+        return client.request("POST", "/set", None, show::json(Pair { key, value }).as_bytes()).await;
     }
     let ttl = ttl.map_or_else(String::new, |ttl| format!("?ttl={}s{}ms", ttl.as_secs(), ttl.subsec_millis()));
     let header = header.as_ref().map(|(name, tag)| (*name, tag.as_str()));
@@ -197,23 +196,26 @@ async fn set<E: Env>(
 async fn delete<E: Env>(client: &Client<E>, key: &str, condition: Condition) -> Result<Answer, RequestError> {
     match condition.header() {
         Some((name, tag)) => client.request("DELETE", &key_path(key.as_bytes()), Some((name, &tag)), &[]).await,
-        None => client.request("POST", "/delete", None, json!({ "key": key }).to_string().as_bytes()).await,
+        None => client.request("POST", "/delete", None, show::json(Key { key }).as_bytes()).await,
     }
 }
 
 fn report(answer: Result<Answer, RequestError>, key: &str, done: &str) -> End {
-    print_answer(answer, |_| format!("{} is {done}", printable(key)).into())
+    print_done(answer, format!("{} is {done}", printable(key)))
 }
 
 /// Prints the answer of `/get`.
 fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
-    let read: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    if read["found"] != true {
+    let read: keys::Read = match decode(&answer.body) {
+        Ok(read) => read,
+        Err(why) => return refused(&why),
+    };
+    if !read.found {
         eprintln!("matrixkv: {key:?} is missing");
         return End::Missing;
     }
-    let exact = read["value-base64"].as_str().and_then(|base64| BASE64_STANDARD.decode(base64).ok());
-    let value = exact.as_deref().unwrap_or_else(|| read["value"].as_str().unwrap_or_default().as_bytes());
+    let exact = read.value_base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok());
+    let value = exact.as_deref().unwrap_or(read.value.as_bytes());
     match (prints_version, answer.version()) {
         (true, None) => return refused("values have no versions while a node runs an older build"),
         // Readers of JSON would round a long number.

@@ -25,10 +25,12 @@ mod verify;
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 
 pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, Wait};
 use self::{
-    goal::{Asker, Goal},
+    goal::{Asker, Goal, Store},
     show::{Names, Shown},
 };
 pub use self::{
@@ -41,6 +43,10 @@ use super::{
     values::{self, PORT},
 };
 use crate::{
+    api::{
+        cluster::{Shards, StoreState},
+        operators::Admin,
+    },
     backup::Tries,
     client::{
         Client,
@@ -129,7 +135,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Diagnose { can_stop: Some(node) } => {
             let answer = get(&format!("/status?can-stop={}", utf8_percent_encode(&node, NON_ALPHANUMERIC))).await;
             let is_missing = matches!(answer, Ok(Answer { status: 404, .. }));
-            let end = print_answer(answer, |body| show::can_stop(body, &node));
+            let end = print_answer(answer, |status| show::can_stop(status, &node));
             if is_missing { End::Missing } else { end }
         }
         CtlCommand::Keys(command) => on_keys(command).await,
@@ -142,15 +148,15 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Get { key } => on_keys(KeyCommand::Get { key, print_version: false }).await,
         CtlCommand::Shards { local } => {
             let (path, names) = (if local { "/shards?local=true" } else { "/shards" }, names(env, nodes).await);
-            print_answer(get(path).await, |body| show::shards(body, &names))
+            print_answer(get(path).await, |shards| show::shards(shards, &names))
         }
         CtlCommand::Where { key } => {
             let names = names(env, nodes).await;
-            print_answer(get("/shards").await, |body| show::place(body, &key, &names))
+            print_answer(get("/shards").await, |shards| show::place(shards, &key, &names))
         }
         CtlCommand::Shard { id, explain } => {
             let names = names(env, nodes).await;
-            match print_answer(get("/shards").await, |body| show::shard(body, id, &names)) {
+            match print_answer(get("/shards").await, |shards| show::shard(shards, id, &names)) {
                 End::Done if explain => print_answer(get(&format!("/explain?shard={id}")).await, show::explanation),
                 end => end,
             }
@@ -160,26 +166,30 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
-            let goal = |shard, store| Goal::Leads { shard, store };
-            wait.asker(env, nodes).about_replica("transfer-leader", shard, &store, goal).await
+            let order = |store: Store| (Admin::TransferLeader { shard, store: store.id }, Goal::Leads { shard, store });
+            wait.asker(env, nodes).about_replica(shard, &store, order).await
         }
         CtlCommand::AddReplica { shard, store, wait } => {
-            let goal = |shard, store| Goal::Has { shard, store };
-            wait.asker(env, nodes).about_replica("add-replica", shard, &store, goal).await
+            let order = |store: Store| (Admin::AddReplica { shard, store: store.id }, Goal::Has { shard, store });
+            wait.asker(env, nodes).about_replica(shard, &store, order).await
         }
         CtlCommand::RemoveReplica { shard, store, wait } => {
-            let goal = |shard, store| Goal::HasNot { shard, store };
-            wait.asker(env, nodes).about_replica("remove-replica", shard, &store, goal).await
+            let order = |store: Store| (Admin::RemoveReplica { shard, store: store.id }, Goal::HasNot { shard, store });
+            wait.asker(env, nodes).about_replica(shard, &store, order).await
         }
         CtlCommand::Drain { store, wait } => {
-            wait.asker(env, nodes).about_store("drain", &store, |store| Goal::Empty { store }).await
+            let order = |store: Store| (Admin::Drain { store: store.id }, Goal::Empty { store });
+            wait.asker(env, nodes).about_store(&store, order).await
         }
         CtlCommand::Undrain { store, wait } => {
-            wait.asker(env, nodes).about_store("undrain", &store, |store| Goal::State { store, state: "up" }).await
+            let state = StoreState::Up;
+            let order = |store: Store| (Admin::Undrain { store: store.id }, Goal::State { store, state });
+            wait.asker(env, nodes).about_store(&store, order).await
         }
         CtlCommand::RemoveStore { store, wait } => {
-            let goal = |store| Goal::State { store, state: "removed" };
-            wait.asker(env, nodes).about_store("remove-store", &store, goal).await
+            let state = StoreState::Removed;
+            let order = |store: Store| (Admin::RemoveStore { store: store.id }, Goal::State { store, state });
+            wait.asker(env, nodes).about_store(&store, order).await
         }
         CtlCommand::Recover { stores, yes, wait } => wait.asker(env, nodes).recover(&stores, yes).await,
         CtlCommand::Bench { clients, keys, value_bytes, seconds, rate, reads } => {
@@ -207,7 +217,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Prophet { change: None } => print_answer(get("/prophet").await, show::prophet),
         CtlCommand::Health { ready } => {
             let (path, output) = if ready { ("/ready", "ready") } else { ("/health", "alive") };
-            print_answer(get(path).await, |_| format!("the node is {output}").into())
+            print_done(get(path).await, format!("the node is {output}"))
         }
         CtlCommand::Load { file, in_flight, give_up } => {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
@@ -235,18 +245,27 @@ impl Wait {
 /// The names of all nodes, as far as they are known.
 async fn names<E: Env>(env: &E, nodes: &[String]) -> Names {
     let answer = ask(env, nodes, "GET", "/stores", &[]).await;
-    Names::new(&answer.map(|answer| answer.body).unwrap_or_default())
+    Names::new(answer.ok().and_then(|answer| decode(&answer.body).ok()).unwrap_or_default())
 }
 
-/// Prints the answer of a request, or the reason why there is none.
-fn print_answer(answer: Result<Answer, RequestError>, show: impl FnOnce(&[u8]) -> Shown) -> End {
+/// Prints the answer of a request, or the reason why there is none. JSON is passed on as the node has sent it, with
+/// the fields that this build does not know.
+fn print_answer<T: DeserializeOwned>(answer: Result<Answer, RequestError>, show: impl FnOnce(T) -> Shown) -> End {
     let body = match accepted(answer) {
         Ok(answer) => answer.body,
         Err(end) => return end,
     };
-    let Shown { lines, end, part } = show(&body);
-    if let Some(part) = part.filter(|_| out::is_json()) {
-        out::print(part);
+    let Shown { lines, end, shard } = match decode(&body) {
+        Ok(answer) => show(answer),
+        Err(why) => {
+            if out::is_json() && decode::<Value>(&body).is_ok() {
+                out::print(String::from_utf8_lossy(&body));
+            }
+            return operate::refused(&why);
+        }
+    };
+    if let Some(place) = shard.filter(|_| out::is_json()) {
+        out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[place]);
     } else if out::is_json() && end != End::Missing {
         out::print(String::from_utf8_lossy(&body));
     } else if end == End::Missing {
@@ -255,6 +274,15 @@ fn print_answer(answer: Result<Answer, RequestError>, show: impl FnOnce(&[u8]) -
         lines.iter().for_each(out::print);
     }
     end
+}
+
+/// As [`print_answer`], for an answer whose status says all.
+fn print_done(answer: Result<Answer, RequestError>, lines: impl Into<Shown>) -> End {
+    print_answer(answer, |_: IgnoredAny| lines.into())
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(body).map_err(|error| format!("this build cannot read the answer: {error}"))
 }
 
 /// The answer, if its status is 200. Otherwise the reason is printed.

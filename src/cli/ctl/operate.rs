@@ -3,14 +3,25 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
 use super::{
     End, ask,
-    goal::{Asker, Goal, Store, shards},
-    print_answer, reason,
+    goal::{Asker, Goal, Store},
+    print_done, reason,
+    show::json,
 };
-use crate::{cli::out::print_line, client::http::Answer, env::Env, text::printable, types::Instant};
+use crate::{
+    api::{
+        cluster::{self, Prophet, Shards, StoreState, Stores},
+        keys::Key,
+        operators::{Admin, Explained, Operators},
+        settings,
+    },
+    cli::out::print_line,
+    client::http::Answer,
+    env::Env,
+    text::printable,
+    types::Instant,
+};
 
 /// The interval at which the cluster is looked at.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
@@ -33,51 +44,37 @@ enum Looked {
 }
 
 impl<E: Env> Asker<'_, E> {
-    /// A command about the shard's replica on a store.
-    pub async fn about_replica(
-        &self,
-        command: &str,
-        shard: u64,
-        store: &str,
-        goal: impl FnOnce(u64, Store) -> Goal,
-    ) -> End {
+    /// A command about the shard's replica on a store. `order` gives the command for that store, and its effect.
+    pub async fn about_replica(&self, shard: u64, store: &str, order: impl FnOnce(Store) -> (Admin, Goal)) -> End {
         let store = match self.find(store).await {
             Ok(store) => store,
             Err(end) => return end,
         };
-        match self.get("/shards").await {
-            Ok(known) if !shards(&known).any(|known| known["shard-id"] == shard) => {
-                missing(&format!("there is no shard {shard}"))
-            }
-            _ => {
-                let body = json!({ "command": command, "shard": shard, "store": store.id });
-                self.command(body, goal(shard, store)).await
-            }
+        if self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none()) {
+            return missing(&format!("there is no shard {shard}"));
         }
+        let (command, goal) = order(store);
+        self.command(command, goal).await
     }
 
-    /// A command about a store.
-    pub async fn about_store(&self, command: &str, store: &str, goal: impl FnOnce(Store) -> Goal) -> End {
-        match self.find(store).await {
-            Ok(store) => self.command(json!({ "command": command, "store": store.id }), goal(store)).await,
+    /// A command about a store, likewise.
+    pub async fn about_store(&self, store: &str, order: impl FnOnce(Store) -> (Admin, Goal)) -> End {
+        match self.find(store).await.map(order) {
+            Ok((command, goal)) => self.command(command, goal).await,
             Err(end) => end,
         }
     }
 
     /// The store that `wanted` means: the name of its node, or its number.
     pub async fn find(&self, wanted: &str) -> Result<Store, End> {
-        let known = self.get("/stores").await.map_err(|why| refused(&why))?;
-        let all = known["stores"].as_array().into_iter().flatten();
-        let store = |info: &Value| Store {
-            id: info["store-id"].as_u64().unwrap_or_default(),
-            name: info["name"].as_str().unwrap_or_default().to_owned(),
-        };
+        let Stores { stores, .. } = self.get("/stores").await.map_err(|why| refused(&why))?;
+        let store = |info: &cluster::Store| Store { id: info.store_id, name: info.name.clone() };
         let named: Vec<Store> =
-            all.clone().filter(|info| info["name"] == wanted && info["state"] != "removed").map(store).collect();
+            stores.iter().filter(|info| info.name == wanted && info.state != StoreState::Removed).map(store).collect();
         let number = wanted.strip_prefix("store-").unwrap_or(wanted).parse::<u64>().ok();
         match &named[..] {
             [one] => Ok(one.clone()),
-            [] => all.map(store).find(|store| Some(store.id) == number).ok_or_else(|| {
+            [] => stores.iter().map(store).find(|store| Some(store.id) == number).ok_or_else(|| {
                 missing(&format!("there is no store {wanted}; `matrixkv ctl stores` shows their names and numbers"))
             }),
             several => {
@@ -88,8 +85,8 @@ impl<E: Env> Asker<'_, E> {
     }
 
     /// `POST /operators`, then waits until `goal` is reached.
-    async fn command(&self, body: Value, goal: Goal) -> End {
-        let (body, deadline) = (body.to_string(), self.env.now() + self.patience);
+    async fn command(&self, command: Admin, goal: Goal) -> End {
+        let (body, deadline) = (json(command), self.env.now() + self.patience);
         loop {
             let began = self.env.now();
             let asked = ask(self.env, self.nodes, "POST", "/operators", body.as_bytes()).await;
@@ -128,11 +125,12 @@ impl<E: Env> Asker<'_, E> {
 
     /// `POST /config`, repeated while Prophet has no leader that can decide it.
     pub async fn set_setting(&self, key: &str, value: &str) -> End {
-        let (body, deadline) = (json!({ "key": key, "value": value }).to_string(), self.env.now() + self.patience);
+        let body = json(settings::Change { key: key.into(), value: value.into() });
+        let deadline = self.env.now() + self.patience;
         loop {
             match ask(self.env, self.nodes, "POST", "/config", body.as_bytes()).await {
                 Ok(Answer { status: 503, .. }) if self.env.now() < deadline => self.env.sleep(PAUSE).await,
-                answer => return print_answer(answer, |_| format!("{key} is {value}").into()),
+                answer => return print_done(answer, format!("{key} is {value}")),
             }
         }
     }
@@ -140,25 +138,24 @@ impl<E: Env> Asker<'_, E> {
     /// Removes a member from Prophet's group; `member` is its name or its number.
     pub async fn remove_member(&self, member: &str) -> End {
         let members = match self.get("/prophet").await {
-            Ok(known) => known["members"].as_array().cloned().unwrap_or_default(),
+            Ok(Prophet { members, .. }) => members,
             Err(why) => return refused(&why),
         };
-        let named = members.iter().find(|known| known["name"] == member);
-        let numbered = || members.iter().find(|known| known["id"].as_u64() == member.parse().ok());
+        let named = members.iter().find(|known| known.name == member);
+        let numbered = || members.iter().find(|known| member.parse() == Ok(known.id));
         let Some(found) = named.or_else(numbered) else {
             return missing(&format!("Prophet has no member {member:?}"));
         };
-        let id = found["id"].as_u64().unwrap_or_default();
-        let goal = Goal::NoMember { member: id, name: found["name"].as_str().unwrap_or_default().to_owned() };
-        self.command(json!({ "command": "remove-member", "member": id }), goal).await
+        let goal = Goal::NoMember { member: found.id, name: found.name.clone() };
+        self.command(Admin::RemoveMember { member: found.id }, goal).await
     }
 
     /// `POST /split`, then waits until Prophet knows the new shard. Only then can it be moved.
     pub async fn split(&self, key: &str) -> End {
-        let body = json!({ "key": key }).to_string();
+        let body = json(Key { key });
         let asked = ask(self.env, self.nodes, "POST", "/split", body.as_bytes()).await;
         if !matches!(asked, Ok(Answer { status: 200, .. })) {
-            return print_answer(asked, |_| Vec::new().into());
+            return print_done(asked, Vec::new());
         }
         self.wait_for(Goal::Begins { key: key.to_owned() }).await
     }
@@ -215,26 +212,24 @@ impl<E: Env> Asker<'_, E> {
     /// if the shard has a replica too many or too few, Prophet corrects that at once.
     async fn outcome(&self, goal: &Goal, began: Instant) -> Option<String> {
         let shard = goal.shard()?;
-        let operators = self.get("/operators").await.ok()?;
-        if operators["running"].as_array()?.iter().any(|operator| operator["shard"] == shard) {
+        let Operators { running, recent, .. } = self.get("/operators").await.ok()?;
+        if running.iter().any(|operator| operator.shard == shard) {
             return None;
         }
         let age_max = self.env.now().since(began).as_millis() as u64;
-        let mut recent = operators["recent"].as_array()?.iter();
-        let ours = recent.find(|operator| {
-            let is_new = operator["age_ms"].as_u64().is_some_and(|age| age <= age_max);
+        let ours = recent.into_iter().find(|operator| {
             // The present command replaced an operator of an earlier one.
-            let is_earlier = operator["outcome"] == REPLACED;
-            is_new && !is_earlier && operator["kind"] == "admin" && operator["shard"] == shard
+            let is_earlier = operator.outcome == REPLACED;
+            operator.age_ms <= age_max && !is_earlier && operator.kind == "admin" && operator.shard == shard
         });
-        Some(ours.map_or(NONE, |operator| operator["outcome"].as_str().unwrap_or(NONE)).to_owned())
+        Some(ours.map_or(NONE.into(), |operator| operator.outcome))
     }
 
     /// Whether the command was decided although its answer did not come.
     async fn is_under_way(&self, goal: &Goal) -> bool {
         match goal {
             Goal::Empty { store } => {
-                let goal = Goal::State { store: store.clone(), state: "draining" };
+                let goal = Goal::State { store: store.clone(), state: StoreState::Draining };
                 matches!(self.reached(&goal).await, Ok(None))
             }
             // Their operators show it.
@@ -251,10 +246,8 @@ impl<E: Env> Asker<'_, E> {
             _ => goal.shard(),
         };
         let Some(shard) = shard else { return };
-        if let Ok(output) = self.get(&format!("/explain?shard={shard}")).await {
-            output["explanation"].as_array().into_iter().flatten().filter_map(Value::as_str).for_each(|line| {
-                eprintln!("  {}", printable(line));
-            });
+        if let Ok(Explained { explanation, .. }) = self.get(&format!("/explain?shard={shard}")).await {
+            explanation.iter().for_each(|line| eprintln!("  {}", printable(line)));
         }
     }
 }

@@ -4,15 +4,25 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::{Value, json};
 
 use super::{
-    End, ask,
-    goal::{Asker, Goal, Store, shards},
+    End, ask, decode,
+    goal::{Asker, Goal, Store},
     operate::{PAUSE, refused},
     reason,
+    show::json,
 };
-use crate::{cli::out::print_line, client::http::Answer, env::Env};
+use crate::{
+    api::{
+        cluster::{self, Prophet, Replica, Shard, Shards, StoreState, Stores},
+        operators::Admin,
+        recovery::{Fate, Lost, Outlook, Recovery},
+        status::Status,
+    },
+    cli::out::print_line,
+    client::http::Answer,
+    env::Env,
+};
 
 /// The time for replicas to catch up, while the preview depends on them.
 const FINAL_PATIENCE: Duration = Duration::from_secs(5);
@@ -29,28 +39,26 @@ struct Toll {
 }
 
 impl Toll {
-    fn new(known: &Value, lost: &BTreeSet<u64>) -> Toll {
+    fn new(shards: &[Shard], lost: &BTreeSet<u64>) -> Toll {
         let mut toll = Toll::default();
-        for shard in shards(known) {
-            let replicas = || shard["replicas"].as_array().into_iter().flatten();
-            let is_left = |replica: &&Value| replica["store-id"].as_u64().is_some_and(|store| !lost.contains(&store));
-            let voters = || replicas().filter(|replica| replica["learner"] != true);
+        for Shard { replicas, range, .. } in shards {
+            let is_left = |replica: &&Replica| !lost.contains(&replica.store_id);
+            let voters = || replicas.iter().filter(|replica| !replica.learner);
             if 2 * voters().filter(is_left).count() > voters().count() {
                 toll.replicated += 1;
-            } else if replicas().any(|replica| is_left(&replica)) {
+            } else if replicas.iter().any(|replica| is_left(&replica)) {
                 toll.outvoted += 1;
             } else {
-                toll.gone.push(format!("from {} to {}", shard["range"]["start"], shard["range"]["end"]));
+                toll.gone.push(span(&range.start, &range.end));
             }
         }
         toll
     }
 
-    /// By the body of `/recovery`.
-    fn of_preview(preview: &Value) -> Toll {
-        let with = |fate: &'static str| shards(preview).filter(move |shard| shard["fate"] == fate);
-        let gone = with("empty").map(|shard| format!("from {} to {}", shard["start"], shard["end"]));
-        Toll { replicated: with("kept").count(), outvoted: with("one-replica").count(), gone: gone.collect() }
+    fn of_preview(preview: &Recovery) -> Toll {
+        let with = |fate| preview.shards.iter().filter(move |shard| shard.fate == fate);
+        let gone = with(Fate::Empty).map(|shard| span(&shard.start, &shard.end));
+        Toll { replicated: with(Fate::Kept).count(), outvoted: with(Fate::OneReplica).count(), gone: gone.collect() }
     }
 
     fn print_line(&self) {
@@ -73,13 +81,13 @@ impl<E: Env> Asker<'_, E> {
             Err(why) => return refused(&why),
         };
         let stores = match self.get("/stores").await {
-            Ok(known) => known["stores"].as_array().cloned().unwrap_or_default(),
+            Ok(Stores { stores, .. }) => stores,
             Err(why) => return refused(&why),
         };
-        let is_gone = |store: &Value| store["state"] == "lost" || store["state"] == "removed";
+        let is_gone = |store: &cluster::Store| matches!(store.state, StoreState::Lost | StoreState::Removed);
         let (mut lost, mut names): (Vec<Store>, Vec<String>) = Default::default();
         for name in wanted {
-            let mut named = stores.iter().filter(|store| store["name"] == **name).peekable();
+            let mut named = stores.iter().filter(|store| store.name == *name).peekable();
             if named.peek().is_some() && named.all(is_gone) {
                 print_line!("{name} is given up already");
                 names.push(name.clone());
@@ -93,22 +101,19 @@ impl<E: Env> Asker<'_, E> {
                 Err(end) => return end,
             }
         }
-        let running = || preview.iter().flat_map(|preview| preview["running"].as_array()).flatten();
-        let running = lost.iter().find(|store| running().any(|other| other["store-id"] == store.id));
+        let running = || preview.iter().flat_map(|preview| &preview.running);
+        let running = lost.iter().find(|store| running().any(|other| other.store_id == store.id));
         lost.iter().for_each(|store| print_line!("to be given up: {store}"));
-        let gone = stores.iter().filter(|store| is_gone(store)).filter_map(|store| store["store-id"].as_u64());
+        let gone = stores.iter().filter(|store| is_gone(store)).map(|store| store.store_id);
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
         // A node of an older build gives no preview, and takes no stores.
-        let mut to_prophet = json!({ "lost": names });
-        if preview.is_some() {
-            to_prophet["stores"] = json!(gone);
-        }
+        let to_prophet = Lost { lost: names, stores: preview.is_some().then(|| gone.iter().copied().collect()) };
         let printed = match preview {
             Some(preview) => {
                 print_preview(&preview);
                 Ok(())
             }
-            None => self.print_last_known(&stores, &gone, &names).await,
+            None => self.print_last_known(&stores, &gone, &to_prophet.lost).await,
         };
         if let Err(why) = printed {
             return refused(&why);
@@ -129,7 +134,7 @@ impl<E: Env> Asker<'_, E> {
     }
 
     /// The result of giving up `wanted`, by all nodes that are left. `None` in a cluster with older builds.
-    async fn preview(&self, wanted: &[String]) -> Result<Option<Value>, String> {
+    async fn preview(&self, wanted: &[String]) -> Result<Option<Recovery>, String> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
         let (deadline, mut reported) = (self.env.now() + self.patience, String::new());
@@ -139,7 +144,7 @@ impl<E: Env> Asker<'_, E> {
                 ask(self.env, self.nodes, "GET", &path, &[]).await.map_err(|error| error.to_string())?;
             match status {
                 200 => {
-                    let preview: Value = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+                    let preview = decode(&body)?;
                     let now = self.env.now();
                     if unsettled(&preview).next().is_none() || now >= *first_at.get_or_insert(now) + FINAL_PATIENCE {
                         return Ok(Some(preview));
@@ -154,10 +159,15 @@ impl<E: Env> Asker<'_, E> {
     }
 
     /// Prints the toll by the routes of one node, which may be old.
-    async fn print_last_known(&self, stores: &[Value], gone: &BTreeSet<u64>, names: &[String]) -> Result<(), String> {
-        let is_gone = |store: &Value| store["store-id"].as_u64().is_some_and(|id| gone.contains(&id));
-        stores.iter().filter(|store| store["silent"] == true && !is_gone(store)).for_each(print_silent);
-        Toll::new(&self.get("/shards").await?, gone).print_line();
+    async fn print_last_known(
+        &self,
+        stores: &[cluster::Store],
+        gone: &BTreeSet<u64>,
+        names: &[String],
+    ) -> Result<(), String> {
+        let silent = stores.iter().filter(|store| store.silent && !gone.contains(&store.store_id));
+        silent.for_each(|store| print_silent(&store.name));
+        Toll::new(self.get::<Shards>("/shards").await?.all(), gone).print_line();
         if !keeps_majority(&self.get("/prophet").await?, names) {
             print_line!("Prophet goes on with one member, which may lack its last decisions");
         }
@@ -166,20 +176,20 @@ impl<E: Env> Asker<'_, E> {
 
     /// Waits until Prophet has decided it. If its group has lost the majority with the nodes that `to_prophet`
     /// names, a member that is left goes on alone.
-    async fn give_up(&self, lost: &[Store], to_prophet: Value) -> Result<(), String> {
-        let mut commands = vec![("/prophet", to_prophet)];
-        commands.extend(lost.iter().map(|store| ("/operators", json!({ "command": "give-up", "store": store.id }))));
+    async fn give_up(&self, lost: &[Store], to_prophet: Lost) -> Result<(), String> {
+        let mut commands = vec![("/prophet", json(to_prophet), None)];
+        commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
         let deadline = self.env.now() + self.patience;
         let (mut next, mut reported) = (0, String::new());
-        while let Some((path, body)) = commands.get(next) {
-            let why = match ask(self.env, self.nodes, "POST", path, body.to_string().as_bytes()).await {
+        while let Some((path, body, store)) = commands.get(next) {
+            let why = match ask(self.env, self.nodes, "POST", path, body.as_bytes()).await {
                 Ok(Answer { status: 200, .. }) => {
                     next += 1;
                     continue;
                 }
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => reason(status, &body),
                 // Prophet misses a dead store some heartbeats later than `ctl status` does.
-                Ok(Answer { status: 400, body: why, .. }) if self.is_silent(&body["store"]).await => reason(400, &why),
+                Ok(Answer { status: 400, body, .. }) if self.is_silent(*store).await => reason(400, &body),
                 Ok(Answer { status, body, .. }) => return Err(reason(status, &body)),
                 Err(error) => error.to_string(),
             };
@@ -195,10 +205,10 @@ impl<E: Env> Asker<'_, E> {
         Ok(())
     }
 
-    /// Whether the store with this number does not answer now.
-    async fn is_silent(&self, store: &Value) -> bool {
-        let status = self.get("/status").await.unwrap_or_default();
-        status["silent-store-ids"].as_array().is_some_and(|silent| silent.contains(store))
+    /// Whether there is a store, and it does not answer now.
+    async fn is_silent(&self, store: Option<&Store>) -> bool {
+        let Some(store) = store else { return false };
+        self.get::<Status>("/status").await.is_ok_and(|status| status.silent_store_ids.contains(&store.id))
     }
 }
 
@@ -209,39 +219,41 @@ fn report_once(why: String, reported: &mut String) {
     }
 }
 
-fn print_silent(store: &Value) {
-    print_line!("{} does not answer either: start it first, or give it up as well", store["name"]);
+fn span(start: &str, end: &str) -> String {
+    format!("from {} to {}", json(start), json(end))
 }
 
-/// The shards in the body of `/recovery` whose fate is not final.
-fn unsettled(preview: &Value) -> impl Iterator<Item = &Value> {
-    shards(preview).filter(|shard| shard["final"] == false)
+fn print_silent(name: &str) {
+    print_line!("{} does not answer either: start it first, or give it up as well", json(name));
 }
 
-/// Prints the body of `/recovery`.
-fn print_preview(preview: &Value) {
-    let stores = |name: &str| preview[name].as_array().into_iter().flatten();
-    let left: Vec<_> = stores("left").filter_map(|store| store["name"].as_str()).collect();
+/// The shards whose fate is not final.
+fn unsettled(preview: &Recovery) -> impl Iterator<Item = &Outlook> {
+    preview.shards.iter().filter(|shard| !shard.is_final)
+}
+
+fn print_preview(preview: &Recovery) {
+    let left: Vec<_> = preview.left.iter().map(|store| store.name.as_str()).collect();
     print_line!("the nodes that are left: {}", left.join(", "));
-    stores("silent").for_each(print_silent);
+    preview.silent.iter().for_each(|store| print_silent(&store.name));
     Toll::of_preview(preview).print_line();
     for shard in unsettled(preview) {
-        print_line!("the keys from {} to {} fare better if a replica catches up first", shard["start"], shard["end"]);
+        print_line!("the keys {} fare better if a replica catches up first", span(&shard.start, &shard.end));
     }
-    if preview["prophet-keeps-majority"] != true {
+    if !preview.prophet_keeps_majority {
         print_line!(
             "Prophet goes on with one member, and with the shards, stores, users and settings that these nodes know"
         );
-        if preview["users"] == 0 {
+        if preview.users == 0 {
             print_line!("they know no users, so no request will need a token");
         }
     }
 }
 
 /// Whether most of Prophet's members are on other nodes.
-fn keeps_majority(known: &Value, lost: &[String]) -> bool {
-    let members = known["members"].as_array().into_iter().flatten().filter(|member| member["voter"] == true);
-    let (gone, left): (Vec<_>, Vec<_>) = members.partition(|member| lost.iter().any(|name| member["name"] == **name));
+fn keeps_majority(known: &Prophet, lost: &[String]) -> bool {
+    let members = known.members.iter().filter(|member| member.voter);
+    let (gone, left): (Vec<_>, Vec<_>) = members.partition(|member| lost.contains(&member.name));
     left.len() > gone.len()
 }
 
@@ -252,8 +264,9 @@ mod tests {
     #[test]
     fn a_majority_counts_voters() {
         let shard = |start: &str, replicas: &[(u64, bool)]| {
-            let replicas = replicas.iter().map(|(store, learner)| json!({ "store-id": store, "learner": learner }));
-            json!({ "range": { "start": start, "end": "z" }, "replicas": replicas.collect::<Vec<_>>() })
+            let replica = |&(store_id, learner)| Replica { store_id, learner, ..Replica::default() };
+            let range = cluster::Range { start: start.into(), end: "z".into() };
+            Shard { range, replicas: replicas.iter().map(replica).collect(), ..Shard::default() }
         };
         let voters = |stores: &[u64]| stores.iter().map(|store| (*store, false)).collect::<Vec<_>>();
         let shards = [
@@ -262,7 +275,7 @@ mod tests {
             shard("c", &[(1, false), (2, false), (3, false), (4, true)]),
             shard("d", &voters(&[1, 2])),
         ];
-        let toll = Toll::new(&json!({ "shards": shards }), &BTreeSet::from([1, 2]));
+        let toll = Toll::new(&shards, &BTreeSet::from([1, 2]));
         assert_eq!(toll, Toll { replicated: 1, outvoted: 2, gone: vec!["from \"d\" to \"z\"".into()] });
     }
 }

@@ -6,8 +6,9 @@ use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::Value;
 
-use super::{End, accepted, operate::refused, usage};
+use super::{End, accepted, decode, operate::refused, usage};
 use crate::{
+    api::keys::Scanned,
     backup::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader},
     cli::out,
     client::{Client, Page, page},
@@ -78,7 +79,7 @@ impl Pages {
         if rows < page.rows.len() || page.next.as_ref().is_some_and(|next| !within.contains(next)) {
             page.rows.truncate(rows);
             page.next = None;
-            body = last_page(&body, rows);
+            body = last_page(&body, rows).map_err(|why| refused(&why))?;
         }
         self.next.clone_from(&page.next);
         Ok((page, body))
@@ -94,10 +95,10 @@ fn text_behind(prefix: &str) -> String {
 }
 
 /// The answer in `body` with its first `rows` rows, and without a next page.
-fn last_page(body: &[u8], rows: usize) -> Bytes {
-    let answer: Value = serde_json::from_slice(body).unwrap_or_default();
-    let rows: Vec<_> = answer["rows"].as_array().into_iter().flatten().take(rows).collect();
-    serde_json::json!({ "rows": rows, "next": null, "error": "" }).to_string().into()
+fn last_page(body: &[u8], rows: usize) -> Result<Bytes, String> {
+    let mut page: Scanned<Value> = decode(body)?;
+    page.rows.truncate(rows);
+    Ok(serde_json::json!(Scanned { next: None, next_base64: None, ..page }).to_string().into())
 }
 
 pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, limit, all }: Scan) -> End {

@@ -6,16 +6,20 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::{End, ask};
 use crate::{
+    api::{
+        cluster::{ReplicaRole, Shard, Shards, StoreState, Stores},
+        operators::Operators,
+        status::{Severity, Status},
+    },
     cli::out::print_line,
     client::http::Answer,
     env::Env,
     health::REDUNDANT,
     types::Instant,
-    wire::{Health, Severity},
 };
 
 /// The interval at which the cluster is looked at.
@@ -34,44 +38,6 @@ pub(super) struct Demand {
     pub calm: Duration,
     /// The time within which the calm must begin.
     pub patience: Duration,
-}
-
-#[derive(Deserialize)]
-struct Shards {
-    shards: Option<Vec<Shard>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Shard {
-    shard_id: u64,
-    replicas: Vec<Replica>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Replica {
-    store_id: u64,
-    role: String,
-    learner: bool,
-}
-
-#[derive(Deserialize)]
-struct Stores {
-    stores: Vec<Store>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Store {
-    store_id: u64,
-    state: String,
-}
-
-#[derive(Deserialize)]
-struct Operators {
-    running: Vec<serde_json::Value>,
-    total: u64,
 }
 
 /// The state of the cluster at one moment.
@@ -125,8 +91,8 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let operators: Operators = get(env, nodes, "/operators").await?;
     let shards = shards.shards.unwrap_or_default();
     let up: BTreeSet<u64> =
-        stores.stores.iter().filter(|store| store.state == "up").map(|store| store.store_id).collect();
-    let health: Health = get(env, nodes, "/status").await?;
+        stores.stores.iter().filter(|store| store.state == StoreState::Up).map(|store| store.store_id).collect();
+    let health: Status = get(env, nodes, "/status").await?;
     let replicas = demand.replicas.unwrap_or_else(|| attainable(health.replicas, up.len()));
     let replicated = judge_shards(&shards, &up, replicas);
     let running = operators.running.len();
@@ -143,7 +109,7 @@ fn attainable(wanted: usize, stores: usize) -> usize {
     wanted.min(stores.max(REDUNDANT))
 }
 
-async fn get<E: Env, T: for<'a> Deserialize<'a>>(env: &E, nodes: &[String], path: &str) -> Result<T, String> {
+async fn get<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], path: &str) -> Result<T, String> {
     match ask(env, nodes, "GET", path, &[]).await {
         Ok(Answer { status: 200, body, .. }) => {
             serde_json::from_slice(&body).map_err(|error| format!("{path}: {error}"))
@@ -154,7 +120,7 @@ async fn get<E: Env, T: for<'a> Deserialize<'a>>(env: &E, nodes: &[String], path
 }
 
 /// An administrator who waits for fewer replicas than the cluster wants knows of that risk.
-fn judge_health(health: Health, replicas: usize) -> Option<String> {
+fn judge_health(health: Status, replicas: usize) -> Option<String> {
     let is_known = |what: &str| replicas < health.replicas && what.ends_with("replicas in service");
     let mut problems = health.problems.iter().filter(|problem| problem.severity != Severity::Notice);
     problems.find(|problem| !is_known(&problem.what)).map(|problem| problem.what.clone())
@@ -168,7 +134,7 @@ fn judge_shards(shards: &[Shard], up: &BTreeSet<u64>, replicas: usize) -> Option
 
 fn judge_shard(shard: &Shard, up: &BTreeSet<u64>, replicas: usize) -> Option<String> {
     let id = shard.shard_id;
-    let leaders = shard.replicas.iter().filter(|replica| replica.role == "L").count();
+    let leaders = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader).count();
     let stores: BTreeSet<u64> = shard.replicas.iter().map(|replica| replica.store_id).collect();
     if shard.replicas.iter().any(|replica| replica.learner) {
         return Some(format!("shard {id} has a learner"));
@@ -184,7 +150,7 @@ fn judge_shares(shards: &[Shard], up: &BTreeSet<u64>, even: f64) -> Option<Strin
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {
         let (held, led) = counts.get_mut(&replica.store_id)?;
         *held += 1.0;
-        *led += f64::from(u8::from(replica.role == "L"));
+        *led += f64::from(u8::from(replica.role == ReplicaRole::Leader));
     }
     let stores = counts.len().max(1) as f64;
     let (held, led) = counts.values().fold((0.0, 0.0), |sum, count| (sum.0 + count.0, sum.1 + count.1));
@@ -204,13 +170,14 @@ fn judge_shares(shards: &[Shard], up: &BTreeSet<u64>, even: f64) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::cluster::Replica;
 
     #[test]
     fn fewer_replicas_than_wanted_excuse_no_other_risk() {
         let judge = |what: &str, replicas| {
             let problem = serde_json::json!({ "severity": "risk", "what": what, "under-way": "", "remedy": "" });
             let health = serde_json::json!({
-                "stores": 3, "stores-silent": 0, "shards": 1, "shards-unavailable": 0, "shards-leaderless": 0,
+                "healthy": false, "stores": 3, "stores-silent": 0, "shards": 1, "shards-unavailable": 0, "shards-leaderless": 0,
                 "shards-short": 1, "replicas": 5, "problems": [problem],
             });
             judge_health(serde_json::from_value(health).unwrap(), replicas).is_some()
@@ -221,9 +188,9 @@ mod tests {
 
     #[test]
     fn a_cluster_without_shards_is_not_whole() {
-        let replica =
-            |store_id| Replica { store_id, role: if store_id == 1 { "L" } else { "F" }.into(), learner: false };
-        let shard = Shard { shard_id: 1, replicas: [1, 2, 3].map(replica).into() };
+        let role = |store| if store == 1 { ReplicaRole::Leader } else { ReplicaRole::Follower };
+        let replica = |store_id| Replica { store_id, role: role(store_id), ..Replica::default() };
+        let shard = Shard { shard_id: 1, replicas: [1, 2, 3].map(replica).into(), ..Shard::default() };
         let up = BTreeSet::from([1, 2, 3]);
         assert_eq!(judge_shards(&[shard], &up, 3), None);
         assert_eq!(judge_shards(&[], &up, 3), Some("no shard is known yet".into()));

@@ -5,8 +5,13 @@ use clap::{Subcommand, ValueEnum};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 
-use super::{End, ask, print_answer, show};
-use crate::{cli::out, env::Env, front::hash_digits};
+use super::{End, ask, print_answer, print_done, show};
+use crate::{
+    api::users::{Change, Role},
+    cli::out,
+    env::Env,
+    front::hash_digits,
+};
 
 /// Bytes of a token.
 const TOKEN_BYTES: usize = 32;
@@ -53,30 +58,28 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: UserCommand)
     match command {
         UserCommand::List => print_answer(ask(env, nodes, "GET", "/users", &[]).await, show::users),
         UserCommand::Remove { name } => {
-            let body = json!({ "command": "remove", "name": name }).to_string();
-            print_answer(ask(env, nodes, "POST", "/users", body.as_bytes()).await, |_| {
-                format!("{name} is removed").into()
-            })
+            let done = format!("{name} is removed");
+            print_done(ask(env, nodes, "POST", "/users", show::json(Change::Remove { name }).as_bytes()).await, done)
         }
         UserCommand::Add { name, read, write, role } => {
             let Some(token) = new_token() else {
                 eprintln!("matrixkv: the system gives no random numbers");
                 return End::NotDone;
             };
-            let digits = hash_digits(token.as_bytes());
-            let role = format!("{role:?}").to_lowercase();
-            let body = json!({
-                "command": "put", "name": name, "token-sha256": digits, "role": role, "read": read, "write": write
-            });
-            let answer = ask(env, nodes, "POST", "/users", body.to_string().as_bytes()).await;
+            let role = match role {
+                RoleArg::Client => Role::Client,
+                RoleArg::Viewer => Role::Viewer,
+                RoleArg::Admin => Role::Admin,
+            };
+            let put = Change::Put { name: name.clone(), token_hash: hash_digits(token.as_bytes()), role, read, write };
+            let answer = ask(env, nodes, "POST", "/users", show::json(put).as_bytes()).await;
             let status = answer.as_ref().ok().map(|answer| answer.status);
             if status == Some(200) && out::is_json() {
                 out::print(json!({ "name": name, "token": token }));
                 return End::Done;
             }
-            let end = print_answer(answer, |_| {
-                vec![format!("The token of {name}, which is shown this once:"), token.clone()].into()
-            });
+            let end =
+                print_done(answer, vec![format!("The token of {name}, which is shown this once:"), token.clone()]);
             if end == End::Unknown {
                 eprintln!("matrixkv: if `ctl user list` shows {name}, its token is {token}");
             }

@@ -5,10 +5,9 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
-
 use super::{End, file, get_path};
 use crate::{
+    api::keys::Read,
     backup::{Pairs, Tries},
     cli::out::print_line,
     client::http::{Answer, ask_one, host_of, reason},
@@ -20,12 +19,6 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(100);
 /// Differences that are shown.
 const SHOWN: usize = 20;
-
-#[derive(Deserialize)]
-struct Read {
-    value: String,
-    found: bool,
-}
 
 pub(super) async fn verify<E: Env>(
     env: &E,

@@ -8,10 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{HTTP_PORT, NODES, Node, wait_until_served};
 use crate::{
+    api::keys::{Pair, Read},
     cli::ctl::get_path,
     client::http::{Answer, Connection, RequestError, ask_one},
     env::{Env, real::RealEnv},
@@ -111,7 +112,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
     let mut connections: Vec<Option<Connection>> = (0..NODES).map(|_| None).collect();
     for value in 1.. {
         let (key, node) = (rng.below(KEYS as u64) as usize, rng.below(u64::from(NODES)) as usize);
-        let body = json!({ "key": name(key), "value": value.to_string() }).to_string();
+        let body = json!(Pair { key: &name(key), value: &value.to_string() }).to_string();
         let began = Instant::now();
         let written = ask(env, &mut connections, node, "POST", "/set", &body).await;
         match written {
@@ -129,8 +130,7 @@ async fn write_and_read(env: &RealEnv, tally: &Mutex<Tally>) {
         if let Ok(Answer { status: 200, body, .. }) =
             ask(env, &mut connections, node, "GET", &get_path(&name(key)), "").await
         {
-            let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
-            let found = answer["value"].as_str().and_then(|value| value.parse().ok());
+            let found = serde_json::from_slice::<Read>(&body).ok().and_then(|read| read.value.parse().ok());
             lock(tally).read += 1;
             if !keys[key].allows(found) {
                 println!("LOST: {} is {found:?}, and should be {:?}", name(key), keys[key]);

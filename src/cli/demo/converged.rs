@@ -1,15 +1,16 @@
 //! Checks before the demo says that a node may be killed.
 
-use serde_json::Value;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::{
+    api::cluster::{Prophet, Shards},
     client::http::{Connection, RequestError},
     env::real::RealEnv,
 };
 
 /// Whether the node at `address` serves, or why not.
 pub(super) async fn serves(env: &RealEnv, address: &str) -> Result<(), String> {
-    ask(env, address, "/ready").await.map(drop)
+    ask::<IgnoredAny>(env, address, "/ready").await.map(drop)
 }
 
 /// Whether each shard has `replicas` voters and Prophet has `members`, as the node at `address` knows it. `/ready` does
@@ -20,26 +21,26 @@ pub(super) async fn survives_a_loss(
     replicas: usize,
     members: usize,
 ) -> Result<(), String> {
-    let shards = ask(env, address, "/shards").await?;
-    let shards = list(&shards["shards"]);
+    let shards: Shards = ask(env, address, "/shards").await?;
+    let shards = shards.all();
     if shards.is_empty() {
         return Err("no shard is known yet".into());
     }
     for shard in shards {
-        let voters = list(&shard["replicas"]).iter().filter(|replica| replica["learner"] == false).count();
+        let voters = shard.replicas.iter().filter(|replica| !replica.learner).count();
         if voters != replicas {
-            return Err(format!("shard {} has {voters} voters of {replicas}", shard["shard-id"]));
+            return Err(format!("shard {} has {voters} voters of {replicas}", shard.shard_id));
         }
     }
-    let prophet = ask(env, address, "/prophet").await?;
-    let voters = list(&prophet["members"]).iter().filter(|member| member["voter"] == true).count();
+    let prophet: Prophet = ask(env, address, "/prophet").await?;
+    let voters = prophet.members.iter().filter(|member| member.voter).count();
     if voters != members {
         return Err(format!("Prophet has {voters} voters of {members}"));
     }
     Ok(())
 }
 
-async fn ask(env: &RealEnv, address: &str, path: &str) -> Result<Value, String> {
+async fn ask<T: DeserializeOwned>(env: &RealEnv, address: &str, path: &str) -> Result<T, String> {
     let describe = |error: RequestError| format!("{address}: {error}");
     let mut connection = Connection::open(env, address).await.map_err(describe)?;
     let answer = connection.request("GET", path, &[]).await.map_err(describe)?;
@@ -47,8 +48,4 @@ async fn ask(env: &RealEnv, address: &str, path: &str) -> Result<Value, String> 
         200 => serde_json::from_slice(&answer.body).map_err(|error| format!("{address}{path}: {error}")),
         _ => Err(format!("{address}: {}", String::from_utf8_lossy(&answer.body))),
     }
-}
-
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -1,0 +1,80 @@
+//! Exports, of which backups are made.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::users::Role;
+
+/// A page of the rows of one shard. Its keys and values are escaped as in the files of a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Page {
+    /// The rows, as lines of a key, a TAB and a value.
+    pub rows: String,
+    /// The key at which the next shard begins; empty if no other shard follows.
+    pub end: String,
+    /// The parameters of the next page, which shows the same moment; null at the end of the shard.
+    pub next: Option<Next>,
+    /// For each row with a lifetime its line, counted from 0, and the milliseconds that it has left. It is null before
+    /// cluster version 7.
+    pub ttls: Option<Vec<(usize, u64)>>,
+    /// The number of the cluster.
+    pub cluster_id: Option<u64>,
+    /// Empty.
+    pub error: String,
+}
+
+/// The parameters of a later page.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Next {
+    /// Its first key.
+    pub from: String,
+    /// The view that all pages of the export come from.
+    pub view: String,
+}
+
+/// The users and settings of a cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ExportedMetadata {
+    /// The part that a backup keeps.
+    #[serde(flatten)]
+    pub metadata: Metadata,
+    /// Empty.
+    pub error: String,
+}
+
+/// The users and settings of a cluster. The last file of a backup has this JSON too.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Metadata {
+    /// The number of the cluster.
+    pub cluster_id: u64,
+    /// False if Prophet does not answer. Then this is what the node heard last.
+    pub fresh: bool,
+    /// All users.
+    pub users: Vec<ExportedUser>,
+    /// All settings by their names, with values as `POST /config` takes them.
+    pub settings: BTreeMap<String, String>,
+}
+
+/// A user, with the fields of the command `put` of `POST /users`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ExportedUser {
+    /// The name of the user.
+    pub name: String,
+    /// The SHA-256 of its token, in hexadecimal digits.
+    #[serde(rename = "token-sha256")]
+    pub token_hash: String,
+    /// Its rights beside those to keys.
+    pub role: Role,
+    /// Prefixes of the keys that it may read.
+    pub read: Vec<String>,
+    /// Prefixes of the keys that it may read and write.
+    pub write: Vec<String>,
+}

@@ -1,0 +1,78 @@
+//! The recovery of a cluster that has lost nodes for good.
+
+use serde::{Deserialize, Serialize};
+
+/// The result that giving up some stores would have.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Recovery {
+    /// The stores that are left and have answered.
+    pub left: Vec<NamedStore>,
+    /// The stores that are neither named as lost nor have answered. No recovery begins without them.
+    pub silent: Vec<NamedStore>,
+    /// The stores that are named as lost and have answered. They cannot be given up.
+    pub running: Vec<NamedStore>,
+    /// All keys, ascending.
+    pub shards: Vec<Outlook>,
+    /// Whether most members of Prophet are left.
+    pub prophet_keeps_majority: bool,
+    /// The number of users that the nodes know.
+    pub users: usize,
+    /// Empty.
+    pub error: String,
+}
+
+/// A store with the name of its node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct NamedStore {
+    /// The number of the store.
+    pub store_id: u64,
+    /// The name of its node.
+    pub name: String,
+}
+
+/// The future of a range of keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Outlook {
+    /// The number of their shard; null if no node knows it.
+    pub shard_id: Option<u64>,
+    /// The first key.
+    pub start: String,
+    /// The first key beyond the range; empty at the end of all keys.
+    pub end: String,
+    /// The future of the shard.
+    pub fate: Fate,
+    /// False if the fate may get better while a replica catches up.
+    #[serde(rename = "final")]
+    pub is_final: bool,
+}
+
+/// The future of a shard without the lost stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum Fate {
+    /// It keeps a majority, and loses nothing.
+    Kept,
+    /// It goes on with the data of one replica.
+    OneReplica,
+    /// No replica has its rows.
+    Empty,
+}
+
+/// The nodes that are lost for good.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Lost {
+    /// The names of the nodes.
+    pub lost: Vec<String>,
+    /// The numbers of their stores. With them a retry is safe after these nodes have returned with empty folders.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stores: Option<Vec<u64>>,
+}

@@ -1,0 +1,39 @@
+//! The settings of a cluster.
+
+use serde::{Deserialize, Serialize};
+
+/// The settings of a cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Settings {
+    /// All settings.
+    pub settings: Vec<Setting>,
+    /// Empty.
+    pub error: String,
+}
+
+/// A setting of a cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Setting {
+    /// The name of the setting.
+    pub key: String,
+    /// Its value, as in a configuration file.
+    pub value: String,
+    /// The valid values, in words.
+    pub valid: String,
+    /// A sentence about it.
+    pub meaning: String,
+}
+
+/// A new value of a setting.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, schemars(rename = "SettingChange"))]
+#[serde(deny_unknown_fields)]
+pub struct Change {
+    /// The name of the setting.
+    pub key: String,
+    /// Its value, as in a configuration file. The quotes around a duration or a size may be left out.
+    pub value: String,
+}

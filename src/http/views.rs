@@ -1,0 +1,143 @@
+//! Turns the state of the cluster, as the router knows it, into the answers for administrators.
+
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
+
+use super::parse::ApiError;
+use crate::{
+    api::{
+        cluster::{Epoch, Member, Prophet, Range, Replica, ReplicaRole, Shard, Shards, Store, StoreState, Stores},
+        status::{CanStop, Check, Problem, Ready, Severity, Status, Version},
+    },
+    health::Diagnosis,
+    router::{self, ClusterStatus},
+    types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
+    wire::{self, MemberInfo, StoreInfo},
+};
+
+impl Ready<'_> {
+    /// The answer has the checks if it is `verbose`.
+    pub(super) fn new(checks: &[router::Check], verbose: bool) -> (StatusCode, Ready<'_>) {
+        let views = verbose.then(|| checks.iter().map(check).collect());
+        let missing = checks.iter().filter(|check| check.is_needed).find_map(|check| check.trouble.as_deref());
+        match missing {
+            None => (StatusCode::OK, Ready { status: "ready", error: "", checks: views }),
+            Some(error) => (StatusCode::SERVICE_UNAVAILABLE, Ready { status: "not ready", error, checks: views }),
+        }
+    }
+}
+
+fn check(router::Check { name, is_needed, trouble }: &router::Check) -> Check<'_> {
+    Check { name, ok: trouble.is_none(), needed: *is_needed, error: trouble.as_deref().unwrap_or_default() }
+}
+
+impl Version<'_> {
+    pub(super) fn here() -> Version<'static> {
+        Version { version: env!("CARGO_PKG_VERSION"), wire: wire::VERSION, data_format: crate::engine::FORMAT_VERSION }
+    }
+}
+
+impl Shards {
+    pub(super) fn new(store: StoreId, routes: Vec<ShardRoute>, quarantined: &BTreeSet<ReplicaId>) -> Shards {
+        let shards: Vec<_> = routes.iter().map(|route| shard(route, quarantined)).collect();
+        Shards { store_id: store.0, shards: (!shards.is_empty()).then_some(shards) }
+    }
+}
+
+fn shard(ShardRoute { shard, leader, term }: &ShardRoute, quarantined: &BTreeSet<ReplicaId>) -> Shard {
+    let leads = |peer: &Peer| leader.is_some_and(|leader| leader.replica == peer.replica);
+    let replica = |peer: &Peer| Replica {
+        replica_id: peer.replica.0,
+        store_id: peer.store.0,
+        role: if leads(peer) { ReplicaRole::Leader } else { ReplicaRole::Follower },
+        learner: peer.role == PeerRole::Learner,
+        quarantined: quarantined.contains(&peer.replica),
+    };
+    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+    Shard {
+        shard_id: shard.id.0,
+        replicas: shard.peers.iter().map(replica).collect(),
+        range: Range { start: text(&shard.range.start), end: text(&shard.range.end) },
+        epoch: Epoch { conf_ver: shard.epoch.conf_ver, version: shard.epoch.version },
+        term: *term,
+    }
+}
+
+impl Status {
+    /// It is an error if the cluster has no node `to_stop`.
+    pub(super) fn new(diagnosis: &Diagnosis, to_stop: Option<String>) -> Result<Status, ApiError> {
+        let can_stop = to_stop.map(|node| match diagnosis.obstacles(&node) {
+            Some(obstacles) => Ok(CanStop { node, yes: obstacles.is_empty(), obstacles }),
+            None => Err(ApiError::new(StatusCode::NOT_FOUND, "", format!("no node {node:?} is known"))),
+        });
+        let health = diagnosis.health();
+        Ok(Status {
+            healthy: health.is_healthy(),
+            stores: health.stores,
+            stores_silent: health.stores_silent,
+            shards: health.shards,
+            shards_unavailable: health.shards_unavailable,
+            shards_leaderless: health.shards_leaderless,
+            shards_short: health.shards_short,
+            replicas: health.replicas,
+            problems: health.problems.into_iter().map(problem).collect(),
+            silent_store_ids: diagnosis.silent_stores().map(|store| store.0).collect(),
+            can_stop: can_stop.transpose()?,
+        })
+    }
+}
+
+fn problem(wire::Problem { severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {
+    let severity = match severity {
+        wire::Severity::Outage => Severity::Outage,
+        wire::Severity::Risk => Severity::Risk,
+        wire::Severity::Notice => Severity::Notice,
+    };
+    Problem { severity, what, since_ms, under_way, remedy }
+}
+
+impl Stores {
+    pub(super) fn new(status: &ClusterStatus) -> Stores {
+        Stores { fresh: status.fresh, stores: status.stores.iter().map(store).collect() }
+    }
+}
+
+fn store(store: &StoreInfo) -> Store {
+    let state = match store.state {
+        wire::StoreState::Up => StoreState::Up,
+        wire::StoreState::Down => StoreState::Down,
+        wire::StoreState::Draining => StoreState::Draining,
+        wire::StoreState::Lost => StoreState::Lost,
+        wire::StoreState::Removed => StoreState::Removed,
+    };
+    Store {
+        store_id: store.id.0,
+        name: store.name.clone(),
+        raft_address: store.raft_address.clone(),
+        client_address: store.client_address.clone(),
+        labels: store.labels.clone(),
+        capacity: store.capacity,
+        available: store.available,
+        shard_count: store.shard_count,
+        leader_count: store.leader_count,
+        state,
+        last_heartbeat_ms_ago: store.heard_ms_ago,
+        silent: store.is_silent(),
+    }
+}
+
+impl Prophet {
+    pub(super) fn new(status: &ClusterStatus) -> Prophet {
+        let member = |member: &MemberInfo| Member {
+            id: member.id.0,
+            name: member.name.clone(),
+            peer_address: member.peer_address.clone(),
+            client_url: member.client_url.clone(),
+            rpc_address: member.rpc_address.clone(),
+            voter: member.voter,
+        };
+        let members = status.members.iter().map(member).collect();
+        Prophet { fresh: status.fresh, cluster_id: status.cluster.0, leader: status.leader.0, members }
+    }
+}
