@@ -9,6 +9,7 @@ pub use program::{Client, KEY_PATH, Page, key_path};
 pub(crate) use program::{Scanned, page};
 
 // Programs that name the router's items by these paths keep compiling.
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub use crate::router::{
     AddressBook, Answer, CallError, Check, ClusterStatus, Discovery, Fate, LocalCall, Preview, ProphetClient,
