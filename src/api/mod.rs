@@ -11,11 +11,16 @@ pub mod export;
 pub mod keys;
 pub mod operators;
 pub mod recovery;
+#[cfg(test)]
+pub(crate) mod reference;
 pub mod settings;
 pub mod status;
 pub mod users;
 
 use serde::{Deserialize, Serialize};
+
+/// The OpenAPI description of a node's HTTP address. A test generates it from these types and their comments.
+pub const OPENAPI: &str = include_str!("openapi.json");
 
 /// The answer to a command. The body of every error has this field too.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

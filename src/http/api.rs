@@ -5,11 +5,11 @@ use axum::{
     extract::Request,
     http::{Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
-    response::{IntoResponse, Response},
+    response::{IntoResponse, Redirect, Response},
 };
 
 use super::{
-    answers::{get_error, json, plain_error},
+    answers::{get_error, json, json_body, plain_error},
     authorized::{Authorized, authorize, unauthorized},
     console, export, json_keys, kv, operate, parse,
     places::Places,
@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     api::{
+        OPENAPI,
         cluster::{Prophet, Shards, Stores},
         status::{Alive, Ready, Status, Version},
     },
@@ -132,6 +133,8 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/ready": GET ready::<E>;
         "/metrics": GET metrics_text::<E>;
         "/version": GET version;
+        "/openapi.json": GET async || json_body(StatusCode::OK, OPENAPI.into());
+        "/": GET async || Redirect::temporary("/ui/");
     };
     let with_commands = routes! {
         "HTTP serves", Front<E>,

@@ -49,7 +49,7 @@ impl Places {
             "/scan" | "/export" => self.page(front, app, request).await,
             "/ui/events" => return self.console(app, request).await,
             // These need no token, and their answers are short or constant.
-            "/health" | "/ready" | "/version" => Ok(app.answer(request).await),
+            "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(app.answer(request).await),
             path if path.starts_with("/ui") || !is_read(request.method()) => Ok(app.answer(request).await),
             _ => self.view(app, request).await,
         };

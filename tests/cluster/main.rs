@@ -22,6 +22,7 @@ mod members;
 mod memory;
 mod memory_cap;
 mod metrics;
+mod openapi;
 mod operators;
 mod outdated;
 mod preflight;

@@ -270,6 +270,16 @@ impl Line {
 
     /// One answer; the connection may go on after it.
     pub fn answer(&mut self) -> Answer {
+        let Answer { status, head, .. } = self.head();
+        let length =
+            head.lines().find_map(|line| line.strip_prefix("content-length: ")).map_or(0, |n| n.parse().unwrap());
+        let mut body = vec![0; length];
+        self.0.read_exact(&mut body).unwrap();
+        Answer { status, head, body: String::from_utf8(body).unwrap() }
+    }
+
+    /// One answer without its body, as the request `HEAD` gets it.
+    pub fn head(&mut self) -> Answer {
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
@@ -283,12 +293,7 @@ impl Line {
             }
         }
         let head = String::from_utf8(head).unwrap();
-        let length =
-            head.lines().find_map(|line| line.strip_prefix("content-length: ")).map_or(0, |n| n.parse().unwrap());
-        let mut body = vec![0; length];
-        self.0.read_exact(&mut body).unwrap();
-        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        Answer { status, head, body: String::from_utf8(body).unwrap() }
+        Answer { status: head.split(' ').nth(1).unwrap().parse().unwrap(), head, body: String::new() }
     }
 
     /// Whether the other side closes it before anything else comes.

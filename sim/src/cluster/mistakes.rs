@@ -33,6 +33,7 @@ fn all(world: &World) -> Vec<(Call, u16)> {
         (harmless().with("sec-fetch-site", "cross-site"), 403),
         (harmless().with("origin", "http://elsewhere.example"), 403),
         (harmless().with("idempotency-key", "1"), 400),
+        (Call::get("/"), 307),
         (Call::get("/ui"), 308),
         (Call::get("/nothing"), 404),
     ];

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// All paths that [`look`] judges.
-pub const PATHS: [&str; 18] = [
+pub const PATHS: [&str; 19] = [
     "/status",
     "/shards",
     "/shards?local=true",
@@ -36,6 +36,7 @@ pub const PATHS: [&str; 18] = [
     "/ready",
     "/ready?verbose",
     "/version",
+    "/openapi.json",
     "/ui/",
     "/ui/app.js",
     "/ui/style.css",
@@ -120,6 +121,7 @@ impl Look<'_> {
             ("/users", _) => self.users(&view),
             ("/metrics", _) => metrics(&text),
             ("/version", _) => demand(view["wire"] == matrixkv::wire::VERSION, "it is another version"),
+            ("/openapi.json", _) => demand(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),
             ("/ui/", _) => demand(text.contains("app.js"), "the page has no script"),
             _ => demand(!text.is_empty(), "the file is empty"),
         }

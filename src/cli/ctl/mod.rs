@@ -14,6 +14,8 @@ mod keys;
 mod load;
 mod operate;
 mod recover;
+#[cfg(test)]
+mod reference;
 mod restore;
 mod rows;
 mod scan;

@@ -1,0 +1,186 @@
+//! Builds a document of OpenAPI 3.1, route by route.
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings, transform::RecursiveTransform};
+use serde_json::{Map, Value, json};
+
+use crate::api::{keys::Written, users::Role};
+
+/// The errors that routes share: the status, the name of the response, and its meaning.
+const ERRORS: [(u16, &str, &str); 8] = [
+    (400, "Invalid", "The request is wrong, and did not happen. `error` says what would be valid."),
+    (401, "Unauthenticated", "The request needs the token of a user, and did not happen."),
+    (403, "Denied", "The user may not do that, and the request did not happen."),
+    (408, "Slow", "The body has not arrived in time, and the request did not happen."),
+    (412, "Unmet", "The condition does not hold, and nothing was changed."),
+    (413, "TooLarge", "The body or the value is too large, and the request did not happen."),
+    (503, "NotNow", "The request did not happen, and may be sent again."),
+    (504, "Unknown", "The write may have happened."),
+];
+
+/// A description that is being built.
+pub(super) struct Description {
+    /// A field with a default is optional in a request, and always there in an answer. So each has its generator.
+    requests: SchemaGenerator,
+    answers: SchemaGenerator,
+    tags: Vec<Value>,
+    paths: Value,
+}
+
+/// A method on a path, which is being described.
+pub(super) struct Route<'a> {
+    requests: &'a mut SchemaGenerator,
+    answers: &'a mut SchemaGenerator,
+    operation: &'a mut Value,
+}
+
+impl Description {
+    pub fn new() -> Description {
+        let mut settings = SchemaSettings::draft2020_12().with_transform(RecursiveTransform(unwrap_lines));
+        settings.definitions_path = "/components/schemas".into();
+        Description {
+            requests: settings.clone().for_deserialize().into_generator(),
+            answers: settings.for_serialize().into_generator(),
+            tags: Vec::new(),
+            paths: json!({}),
+        }
+    }
+
+    /// The routes that follow belong to this group.
+    pub fn group(&mut self, name: &str, text: &str) {
+        self.tags.push(json!({ "name": name, "description": text }));
+    }
+
+    /// Adds a route such as `GET /shards`. Generated clients name their function by `id`.
+    pub fn route(&mut self, route: &str, id: &str, summary: &str) -> Route<'_> {
+        let (method, path) = route.split_once(' ').unwrap();
+        let operation = &mut self.paths[path][method.to_lowercase()];
+        let tag = &self.tags.last().unwrap()["name"];
+        *operation = json!({ "operationId": id, "summary": summary, "tags": [tag], "security": [] });
+        Route { requests: &mut self.requests, answers: &mut self.answers, operation }
+    }
+
+    pub fn finish(mut self, text: &str) -> Value {
+        let content = json!({ "application/json": { "schema": self.answers.subschema_for::<Written>() } });
+        let errors = ERRORS.map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
+        let mut schemas = self.answers.take_definitions(true);
+        for (name, schema) in self.requests.take_definitions(true) {
+            let other = schemas.insert(name.clone(), schema.clone());
+            assert!(other.is_none_or(|other| other == schema), "a request and an answer have different {name}s");
+        }
+        json!({
+            "openapi": "3.1.0",
+            "info": {
+                "title": "MatrixKV",
+                "version": env!("CARGO_PKG_VERSION"),
+                "description": text,
+                "license": { "name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE") },
+            },
+            "tags": self.tags,
+            "paths": self.paths,
+            "components": {
+                "schemas": schemas,
+                "responses": Map::from_iter(errors),
+                "securitySchemes": {
+                    "token": { "type": "http", "scheme": "bearer", "description": "The token of a user." },
+                    "password": { "type": "http", "scheme": "basic", "description": "A user's name and token." },
+                },
+            },
+        })
+    }
+}
+
+/// Joins the lines of a doc comment.
+fn unwrap_lines(schema: &mut Schema) {
+    if let Some(Value::String(text)) = schema.get_mut("description") {
+        *text = text.replace('\n', " ");
+    }
+}
+
+impl Route<'_> {
+    /// Says more than the summary.
+    pub fn details(self, text: &str) -> Self {
+        self.operation["description"] = text.into();
+        self
+    }
+
+    /// In a cluster with users the route needs this role. It can fail as every request to the cluster can.
+    pub fn needs(self, role: Role) -> Self {
+        self.operation["security"] = json!([{ "token": [role] }, { "password": [role] }]);
+        self.fails(&[400, 401, 403, 503])
+    }
+
+    /// The route may answer with these [`ERRORS`].
+    pub fn fails(self, statuses: &[u16]) -> Self {
+        for status in statuses {
+            let (_, name, _) = ERRORS.iter().find(|error| error.0 == *status).unwrap();
+            let response = json!({ "$ref": format!("#/components/responses/{name}") });
+            self.operation["responses"][status.to_string()] = response;
+        }
+        self
+    }
+
+    /// An optional parameter, whose `place` is `query` or `header`.
+    pub fn optional(self, place: &str, name: &str, schema: Value, text: &str) -> Self {
+        self.parameter(json!({ "in": place, "name": name, "schema": schema, "description": text }))
+    }
+
+    /// A parameter that every request has, in `query` or `path`.
+    pub fn required(self, place: &str, name: &str, schema: Value, example: impl Into<Value>, text: &str) -> Self {
+        let example = example.into();
+        self.parameter(json!({
+            "in": place, "name": name, "schema": schema, "description": text, "required": true, "example": example
+        }))
+    }
+
+    fn parameter(self, parameter: Value) -> Self {
+        match &mut self.operation["parameters"] {
+            Value::Array(all) => all.push(parameter),
+            none => *none = json!([parameter]),
+        }
+        self
+    }
+
+    /// The request has a body of JSON, such as `example`.
+    pub fn takes<T: JsonSchema + serde::Serialize>(self, example: T) -> Self {
+        let content =
+            json!({ "application/json": { "schema": self.requests.subschema_for::<T>(), "example": example } });
+        self.operation["requestBody"] = json!({ "required": true, "content": content });
+        self.fails(&[408, 413])
+    }
+
+    /// The request has a body of any bytes, such as `example`.
+    pub fn takes_bytes(self, example: &str, text: &str) -> Self {
+        let schema = json!({ "type": "string", "format": "binary" });
+        let content = json!({ "application/octet-stream": { "schema": schema, "example": example } });
+        self.operation["requestBody"] = json!({ "description": text, "content": content });
+        self.fails(&[408, 413])
+    }
+
+    /// An answer with JSON.
+    pub fn answers<T: JsonSchema>(self, status: u16, text: &str) -> Self {
+        let content = json!({ "application/json": { "schema": self.answers.subschema_for::<T>() } });
+        self.response(status, json!({ "description": text, "content": content }))
+    }
+
+    /// An answer whose body has no schema.
+    pub fn sends(self, status: u16, media_type: &str, text: &str) -> Self {
+        self.response(status, json!({ "description": text, "content": { media_type: {} } }))
+    }
+
+    /// An answer without a body.
+    pub fn ends(self, status: u16, text: &str) -> Self {
+        self.response(status, json!({ "description": text }))
+    }
+
+    fn response(self, status: u16, response: Value) -> Self {
+        self.operation["responses"][status.to_string()] = response;
+        self
+    }
+
+    /// The answer with this status may have a header.
+    pub fn header(self, status: u16, name: &str, text: &str) -> Self {
+        let header = json!({ "description": text, "schema": { "type": "string" } });
+        self.operation["responses"][status.to_string()]["headers"][name] = header;
+        self
+    }
+}

@@ -1,0 +1,277 @@
+//! The routes of a node's HTTP address. `tests/cluster/openapi.rs` compares them with those that a node serves.
+
+use serde_json::{Value, json};
+
+use super::openapi::{Description, Route};
+use crate::api::{
+    Outcome,
+    cluster::{Prophet, Shards, Stores},
+    export::{ExportedMetadata, Page},
+    keys::{Key, Pair, Read, Scanned, Written},
+    operators::{Admin, Explained, Operators},
+    recovery::{Lost, Recovery},
+    settings::{self, Settings},
+    status::{Alive, Ready, Status, Version},
+    users::{self, Role, Users},
+};
+
+/// The group of routes that `docs/api.md` explains.
+pub(super) const KEYS: &str = "Keys";
+
+const BYTES: &str = "application/octet-stream";
+
+pub(super) fn describe() -> Value {
+    let mut api = Description::new();
+    api.group(KEYS, "Reads and writes of keys. They are linearizable.");
+    text_keys(&mut api);
+    binary_keys(&mut api);
+    cluster(&mut api);
+    commands(&mut api);
+    settings_and_users(&mut api);
+    backups(&mut api);
+    node(&mut api);
+    console(&mut api);
+    api.finish(
+        "A distributed, strongly consistent key-value store. Any node takes any request. Tokens are needed once the \
+         cluster has a user, and each route names the role that it needs. HEAD works wherever GET does. Beside the \
+         statuses of each route, a request whose head cannot be obeyed may get 400, 412, 414, 415, 417, 431 or 501, \
+         and then did not happen.",
+    )
+}
+
+fn text() -> Value {
+    json!({ "type": "string" })
+}
+
+fn key() -> Value {
+    json!({ "type": "string", "minLength": 1 })
+}
+
+fn count(maximum: u64, default: u64) -> Value {
+    json!({ "type": "integer", "minimum": 1, "maximum": maximum, "default": default })
+}
+
+/// The parts that requests for one key share.
+impl Route<'_> {
+    fn key_in_path(self) -> Self {
+        self.required("path", "key", key(), "greeting", "The key, percent-encoded. It may have any bytes.")
+    }
+
+    fn conditions(self) -> Self {
+        self.needs(Role::Client)
+            .optional("header", "If-Match", text(), "The key must have one of these `ETag`s; with `*`, be there.")
+            .optional("header", "If-None-Match", text(), "The key must have none of these; with `*`, be missing.")
+    }
+
+    fn reads(self) -> Self {
+        self.conditions().ends(304, "`If-None-Match` does not hold.").answers::<Read>(412, "`If-Match` does not hold.")
+    }
+
+    fn writes(self) -> Self {
+        let once = "A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.";
+        self.conditions()
+            .optional("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), once)
+            .answers::<Written>(200, "The write is done.")
+            .fails(&[408, 412, 413, 504])
+    }
+
+    fn writes_value(self) -> Self {
+        self.writes()
+            .optional("query", "ttl", text(), "The key is removed after this time, such as `30s` or `1h30m`.")
+            .header(200, "ETag", "The new version. `/set` has it only with a condition, `ttl` or `Idempotency-Key`.")
+    }
+
+    fn reads_value(self) -> Self {
+        self.header(200, "ETag", "The version of the value.").header(
+            200,
+            "ttl",
+            "The rest of the key's lifetime, such as `1500ms`, if it has one.",
+        )
+    }
+
+    fn command(self, done: &str) -> Self {
+        self.needs(Role::Admin).answers::<Outcome>(200, done).fails(&[504])
+    }
+}
+
+fn text_keys(api: &mut Description) {
+    api.route("POST /set", "set", "Writes a key.").takes(Pair { key: "greeting", value: "hello" }).writes_value();
+    api.route("POST /delete", "delete", "Removes a key.").takes(Key { key: "farewell" }).writes();
+    api.route("GET /get", "get", "Reads a key.")
+        .required("query", "key", key(), "greeting", "The key.")
+        .reads()
+        .answers::<Read>(200, "The value, or `found` is false.")
+        .header(200, "ETag", "The version of the value, if the key is there.");
+    api.route("GET /scan", "scan", "Reads keys in their order.")
+        .details("The rows of each shard show one moment. A page has about 1 MB at most.")
+        .needs(Role::Client)
+        .optional("query", "start", text(), "The first key.")
+        .optional("query", "start-base64", text(), "The first key, in base64.")
+        .optional("query", "end", text(), "The first key beyond the range; empty for the end of all keys.")
+        .optional("query", "limit", count(10_000, 100), "The most rows in the page.")
+        .answers::<Scanned>(200, "A page.");
+}
+
+fn binary_keys(api: &mut Description) {
+    api.route("GET /kv/{key}", "getBytes", "Reads a value of any bytes.")
+        .key_in_path()
+        .reads()
+        .optional("header", "Range", text(), "One range of bytes, such as `bytes=0-99`.")
+        .optional("header", "If-Range", text(), "`Range` counts only if the value has this `ETag`.")
+        .sends(200, BYTES, "The value.")
+        .reads_value()
+        .sends(206, BYTES, "The part of the value that `Range` names.")
+        .answers::<Read>(404, "The key is missing.")
+        .answers::<Written>(416, "The range begins behind the end of the value.");
+    api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the lifetime of a value.")
+        .key_in_path()
+        .conditions()
+        .ends(200, "The key is there.")
+        .reads_value()
+        .ends(304, "`If-None-Match` does not hold.")
+        .ends(400, "The request is wrong.")
+        .ends(401, "The request needs the token of a user.")
+        .ends(403, "The user may not read the key.")
+        .ends(404, "The key is missing.")
+        .ends(412, "`If-Match` does not hold.")
+        .ends(503, "The request may be sent again.");
+    api.route("PUT /kv/{key}", "putBytes", "Writes a value of any bytes.")
+        .key_in_path()
+        .takes_bytes("hello", "The value.")
+        .writes_value();
+    api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.").key_in_path().writes();
+    api.route("POST /import", "import", "Writes a key that is too long for a URL.")
+        .required("query", "key-bytes", json!({ "type": "integer", "minimum": 1 }), 8, "The length of the key.")
+        .takes_bytes("greetinghello", "The key, and then the value.")
+        .writes_value();
+}
+
+fn cluster(api: &mut Description) {
+    api.group(
+        "The state of the cluster",
+        "While Prophet does not answer, `/shards`, `/stores` and `/prophet` show what the node heard last.",
+    );
+    api.route("GET /status", "status", "Says whether the cluster is healthy, and what to do if it is not.")
+        .needs(Role::Viewer)
+        .optional("query", "can-stop", text(), "The name of a node. The answer then says whether it may stop now.")
+        .answers::<Status>(200, "The diagnosis, also of a cluster that is not healthy.")
+        .answers::<Written>(404, "The cluster has no such node.");
+    api.route("GET /shards", "shards", "Lists the shards with their replicas and leaders.")
+        .needs(Role::Viewer)
+        .optional("query", "local", json!({ "type": "boolean", "default": false }), "Only the shards of this node.")
+        .answers::<Shards>(200, "The shards.");
+    api.route("GET /stores", "stores", "Lists the stores.").needs(Role::Viewer).answers::<Stores>(200, "The stores.");
+    api.route("GET /prophet", "prophet", "Lists the members of Prophet.")
+        .needs(Role::Viewer)
+        .answers::<Prophet>(200, "The members and their leader.");
+    api.route("GET /operators", "operators", "Shows what Prophet does and did, and why.")
+        .needs(Role::Viewer)
+        .answers::<Operators>(200, "The operators and decisions.");
+    api.route("GET /explain", "explain", "Says why the replicas of a shard are where they are.")
+        .details("A shard that Prophet does not know gets 400.")
+        .needs(Role::Viewer)
+        .required("query", "shard", json!({ "type": "integer", "minimum": 0 }), 1, "The number of the shard.")
+        .answers::<Explained>(200, "The reasons.");
+}
+
+fn commands(api: &mut Description) {
+    api.group("Commands", "`matrixkv ctl` sends these requests, and then waits until the cluster shows their effect.");
+    api.route("POST /split", "split", "Splits a shard, so that the key is the first one of a new shard.")
+        .needs(Role::Admin)
+        .takes(Key { key: "m" })
+        .answers::<Written>(200, "A shard begins at the key.")
+        .fails(&[504]);
+    api.route("POST /operators", "operate", "Moves a leader or a replica, or changes the state of a store or member.")
+        .takes(Admin::Undrain { store: 1 })
+        .command("The command is decided, and its work begins.");
+    api.route("GET /recovery", "previewRecovery", "Shows the result of giving up stores, and changes nothing.")
+        .details("The node asks all nodes that are left, so it needs no leader of Prophet.")
+        .needs(Role::Viewer)
+        .optional(
+            "query",
+            "lost",
+            json!({ "type": "array", "items": text() }),
+            "The name of a lost node, or the number of its store. Repeat the parameter for each one.",
+        )
+        .answers::<Recovery>(200, "The result that a recovery would have.")
+        .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("POST /prophet", "recoverProphet", "Recovers Prophet after the loss of its majority.")
+        .details("If most members are on the lost nodes, one of the others goes on alone.")
+        .takes(Lost { lost: vec!["node1".into(), "node2".into()], stores: None })
+        .command("Prophet has a leader.");
+}
+
+fn settings_and_users(api: &mut Description) {
+    api.group("Settings and users", "Prophet keeps them for the whole cluster.");
+    api.route("GET /config", "settings", "Lists the settings of the cluster.")
+        .needs(Role::Viewer)
+        .answers::<Settings>(200, "The settings.");
+    api.route("POST /config", "changeSetting", "Changes a setting.")
+        .takes(settings::Change { key: "shard-capacity".into(), value: "32MB".into() })
+        .command("The cluster has the new value.");
+    api.route("GET /users", "users", "Lists the users.").needs(Role::Admin).answers::<Users>(200, "The users.");
+    let put = users::Change::Put {
+        name: "shop".into(),
+        token_hash: "0123456789abcdef".repeat(4),
+        role: Role::Client,
+        read: vec!["prices/".into()],
+        write: vec!["orders/".into()],
+    };
+    api.route("POST /users", "changeUser", "Adds, replaces or removes a user.")
+        .details("The first user must have the role `admin`.")
+        .takes(put)
+        .command("The change is decided. Other nodes hear of it within seconds.");
+}
+
+fn backups(api: &mut Description) {
+    fn export(route: Route<'_>) -> Route<'_> {
+        route
+            .needs(Role::Admin)
+            .optional("query", "view", text(), "The `view` in `next` of the page before; none for the first page.")
+            .optional("query", "bytes", count(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
+            .answers::<Page>(200, "A page.")
+    }
+    api.group("Backups", "`matrixkv ctl backup` reads these routes.");
+    let route = api.route("GET /export", "export", "Reads the rows of one shard as of one moment, page by page.");
+    export(route.optional("query", "from", text(), "The first key, escaped as in the answers. It chooses the shard."));
+    let route = api.route("POST /export", "exportFrom", "Reads such a page from a key that is too long for a URL.");
+    export(route.takes_bytes("greeting", "The first key, without escapes."));
+    api.route("GET /export/metadata", "exportMetadata", "Reads the settings, and the users with their tokens' hashes.")
+        .needs(Role::Admin)
+        .answers::<ExportedMetadata>(200, "The users and settings.");
+}
+
+fn node(api: &mut Description) {
+    api.group("One node", "These routes concern the node that is asked.");
+    api.route("GET /health", "health", "Says that the process is alive.").answers::<Alive>(200, "It is alive.");
+    api.route("GET /ready", "ready", "Says whether the node can serve requests.")
+        .optional("query", "verbose", json!({ "type": "string", "maxLength": 0 }), "Lists the checks. It has no value.")
+        .answers::<Ready>(200, "The node is ready.")
+        .answers::<Ready>(503, "The node is not ready.")
+        .fails(&[400]);
+    api.route("GET /version", "version", "Names the build.").answers::<Version>(200, "The versions.");
+    api.route("GET /metrics", "metrics", "Gives the metrics of the node to Prometheus.").needs(Role::Viewer).sends(
+        200,
+        "application/openmetrics-text",
+        "The metrics.",
+    );
+    api.route("GET /openapi.json", "openapi", "Describes the API in OpenAPI 3.1.").sends(
+        200,
+        "application/json",
+        "The description.",
+    );
+}
+
+fn console(api: &mut Description) {
+    api.group("The console", "The console is a page that shows the cluster live.");
+    api.route("GET /", "root", "Leads to the console.").ends(307, "The console is at `/ui/`.");
+    api.route("GET /ui", "consoleWithoutSlash", "Leads to the console.").ends(308, "The console is at `/ui/`.");
+    api.route("GET /ui/", "console", "Gives the page.").needs(Role::Viewer).sends(200, "text/html", "The page.");
+    api.route("GET /ui/app.js", "consoleScript", "Gives its script.").sends(200, "text/javascript", "The script.");
+    api.route("GET /ui/style.css", "consoleStyle", "Gives its style sheet.").sends(200, "text/css", "The styles.");
+    api.route("GET /ui/icon.svg", "consoleIcon", "Gives its icon.").sends(200, "image/svg+xml", "The icon.");
+    api.route("GET /ui/events", "consoleEvents", "Sends the page what changes, as server-sent events.")
+        .details("The stream has no end. Its events serve the console alone, and may change with any release.")
+        .needs(Role::Viewer)
+        .sends(200, "text/event-stream", "The events.");
+}
