@@ -21,7 +21,7 @@ use crate::{
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// The time for an answer: a little more than a node's own deadline.
-const PATIENCE: Duration = Duration::from_secs(8);
+pub(super) const PATIENCE: Duration = Duration::from_secs(8);
 
 /// The reason why there is no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -2,7 +2,9 @@
 
 mod failure;
 pub mod http;
+mod nodes;
 mod program;
+mod retries;
 
 pub use failure::Failure;
 pub use program::{Client, KEY_PATH, Page, key_path};

@@ -21,9 +21,9 @@
 //! }
 //! ```
 //!
-//! Invariant: a write is sent again only if it has not left. Reads are repeated.
+//! Invariant: a write is sent again only if it has not left, or if it has an `Idempotency-Key`. Reads are repeated.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -32,20 +32,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Failure,
-    http::{Answer, Connection, RequestError, ask_one, reason},
+    http::{Answer, RequestError, reason},
+    nodes::{Nodes, Request},
+    retries::Retries,
 };
 use crate::{
     env::{Env, real::RealEnv},
-    types::Instant,
     wire::{Versioned, When},
 };
-
-/// Unused connections to one node that are kept.
-const IDLE_MAX: usize = 64;
-
-/// How long a connection is kept without use: less than a node does. A write on a connection that closes just then
-/// would have an unknown outcome.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The start of the path of a key.
 pub const KEY_PATH: &str = "/kv/";
@@ -57,10 +51,8 @@ pub fn key_path(key: &[u8]) -> String {
 
 /// A client of a cluster. It keeps its connections, and any number of tasks may use it at once.
 pub struct Client<E: Env = RealEnv> {
-    env: E,
-    nodes: Vec<String>,
-    /// Unused connections by node, with when each was used last.
-    idle: Mutex<BTreeMap<String, Vec<(Instant, Connection)>>>,
+    nodes: Nodes<E>,
+    retries: Option<Retries>,
 }
 
 /// Rows of a scan.
@@ -98,7 +90,7 @@ pub(crate) struct Row {
 
 impl Client {
     /// A client of the cluster to which these nodes belong (`host:port` or `http://host:port` of their HTTP
-    /// addresses). It asks the first one that can be reached.
+    /// addresses). It asks the first one that serves, and leaves a node that has not answered for a second.
     pub fn new<N: Into<String>>(nodes: impl IntoIterator<Item = N>) -> Client {
         Client::with_env(RealEnv::new(), nodes)
     }
@@ -108,7 +100,26 @@ impl<E: Env> Client<E> {
     /// As [`Client::new`], in another world.
     pub fn with_env<N: Into<String>>(env: E, nodes: impl IntoIterator<Item = N>) -> Client<E> {
         let bare = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
-        Client { env, nodes: nodes.into_iter().map(Into::into).map(bare).collect(), idle: Mutex::default() }
+        Client { nodes: Nodes::new(env, nodes.into_iter().map(Into::into).map(bare)), retries: None }
+    }
+
+    /// Waits this long for one node, instead of 8 seconds. It should be above the nodes' `[limits] request-deadline`,
+    /// or a write that a node would have refused ends as [`Failure::Unknown`].
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.nodes.timeout = timeout;
+        self
+    }
+
+    /// Sends each write with an `Idempotency-Key`, and repeats reads and writes that end as [`Failure::NotNow`] or
+    /// [`Failure::Unknown`]. No try begins later than `period` after the first, so it should be several time-outs. A
+    /// period above five minutes counts as five minutes, since a key remembers a write for ten.
+    ///
+    /// In ten minutes a key takes 256 such writes, and refuses more.
+    #[must_use]
+    pub fn with_retries(mut self, period: Duration) -> Self {
+        self.retries = Some(Retries::new(period, self.nodes.env.rng()));
+        self
     }
 
     /// The value of `key` with its version; `None` if the key is missing.
@@ -163,7 +174,8 @@ impl<E: Env> Client<E> {
         page(&answer.body).ok_or_else(|| Failure::NotNow("a scan got a reply of an unexpected type".into()))
     }
 
-    /// Sends a request to the first node that can be reached: for paths that have no function here.
+    /// Sends a request to the first node that can be reached: for paths that have no function here. A `GET` or `HEAD`
+    /// without an answer goes on to the next node. [`Self::with_retries`] has no effect on it.
     pub async fn request(
         &self,
         method: &str,
@@ -171,28 +183,25 @@ impl<E: Env> Client<E> {
         header: Option<(&str, &str)>,
         body: &[u8],
     ) -> Result<Answer, RequestError> {
-        let mut last = RequestError::NotSent("no node is given".into());
-        for node in &self.nodes {
-            let mut connection = self.take_idle(node);
-            let answer = ask_one(&self.env, &mut connection, node, method, path, header, body).await;
-            if let Some(connection) = connection {
-                self.keep(node, connection);
-            }
-            match answer {
-                Err(error @ RequestError::NotSent(_)) => last = error,
-                answer => return answer,
-            }
-        }
-        Err(last)
+        self.nodes.ask(Request { method, path, headers: header.as_slice(), body }).await
     }
 
-    /// A read that got no answer is repeated once.
     async fn read(&self, path: &str) -> Result<Answer, Failure> {
-        let answer = match self.request("GET", path, None, &[]).await {
-            Err(RequestError::Lost(_)) => self.request("GET", path, None, &[]).await,
+        self.retrying(|| self.try_to_read(Request::get(path))).await
+    }
+
+    /// A read whose connection broke is repeated once, since there may be no other node.
+    async fn try_to_read(&self, request: Request<'_>) -> Result<Answer, Failure> {
+        let timed_out = self.nodes.env.now() + self.nodes.timeout;
+        let answer = match self.nodes.ask(request).await {
+            Err(RequestError::Lost(_)) if self.nodes.env.now() < timed_out => self.nodes.ask(request).await,
             answer => answer,
         };
-        answer.map_err(|error| Failure::NotNow(error.to_string()))
+        match answer {
+            Ok(answer @ Answer { status: 200 | 404, .. }) => Ok(answer),
+            Ok(answer) => Err(failure(&answer)),
+            Err(error) => Err(Failure::NotNow(error.to_string())),
+        }
     }
 
     async fn write(&self, method: &str, path: &str, when: When, value: &[u8]) -> Result<bool, Failure> {
@@ -202,7 +211,13 @@ impl<E: Env> Client<E> {
             When::Absent => Some(("if-none-match", "*")),
             When::Present | When::Version(_) => Some(("if-match", &*tag)),
         };
-        match self.request(method, path, condition, value).await {
+        let key = self.retries.as_ref().map(Retries::new_key);
+        let headers: Vec<_> = condition.into_iter().chain(key.as_deref().map(|key| ("idempotency-key", key))).collect();
+        self.retrying(|| self.try_to_write(Request { method, path, headers: &headers, body: value })).await
+    }
+
+    async fn try_to_write(&self, request: Request<'_>) -> Result<bool, Failure> {
+        match self.nodes.ask(request).await {
             Ok(Answer { status: 200, .. }) => Ok(true),
             Ok(Answer { status: 412, .. }) => Ok(false),
             Ok(answer) => Err(failure(&answer)),
@@ -211,18 +226,14 @@ impl<E: Env> Client<E> {
         }
     }
 
-    fn take_idle(&self, node: &str) -> Option<Connection> {
-        let (now, mut idle) = (self.env.now(), self.idle.lock().expect("no holder panics"));
-        let idle = idle.get_mut(node)?;
-        idle.retain(|(used, _)| now.since(*used) < IDLE_TIME_MAX);
-        idle.pop().map(|(_, connection)| connection)
-    }
-
-    fn keep(&self, node: &str, connection: Connection) {
-        let (now, mut idle) = (self.env.now(), self.idle.lock().expect("no holder panics"));
-        let idle = idle.entry(node.to_owned()).or_default();
-        idle.push((now, connection));
-        idle.truncate(IDLE_MAX);
+    async fn retrying<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        match &self.retries {
+            Some(retries) => retries.run(&self.nodes.env, try_once).await,
+            None => try_once().await,
+        }
     }
 }
 

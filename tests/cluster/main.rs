@@ -25,6 +25,7 @@ mod metrics;
 mod operators;
 mod outdated;
 mod preflight;
+mod program_failures;
 mod programs;
 mod protected;
 mod redis;

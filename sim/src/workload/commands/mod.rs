@@ -71,6 +71,7 @@ impl<G: Cluster> Owner<G> {
         // Connections meet more often if all prefer one key.
         let hot = self.rng.below(COMMAND_KEYS as u64) as usize;
         let turns = join_all(self.lanes[..lanes].iter_mut().map(|lane| lane.take_turn(&self.keys, hot))).await;
+        turns.iter().filter_map(|turn| turn.new_id).for_each(|slot| self.keys[slot].ids += 1);
         let timing = self.lanes[0].client.timing();
         let mut results: Vec<_> = (0..COMMAND_KEYS).map(|slot| self.judge_counts(slot, &turns, &timing)).collect();
         for (slot, result) in results.iter_mut().enumerate() {

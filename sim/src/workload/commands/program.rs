@@ -14,12 +14,16 @@ use super::{
 use crate::{
     check::model::{Action, Claim, Guard, Ttl},
     cluster::Cluster,
+    knobs::pick,
     show,
 };
 
+/// The periods in which a client retries.
+const PERIODS: [Duration; 3] = [Duration::from_millis(300), Duration::from_secs(2), Duration::from_secs(10)];
+
 impl<G: Cluster> Lane<G> {
     pub async fn run_program(&mut self, keys: &Keys) {
-        let client = self.program();
+        let (client, has_retries) = self.program();
         let slot = self.draw_slot();
         let (key, value, when) = (&keys[slot].name, self.draw_value(), self.draw_condition(&keys[slot]));
         let (asked, shown) = (self.now(), show::bytes(&value));
@@ -66,19 +70,37 @@ impl<G: Cluster> Lane<G> {
                 (Action::Put(value, when, Ttl::Forever), end)
             }
         };
+        self.turn.new_id = (has_retries && action != Action::Read).then_some(slot);
+        // However many copies the client has sent, the model allows one effect.
         self.finish(slot, &ended, Guard::None, action, end);
     }
 
-    /// The client of an earlier turn, unless its connections may be broken. A new one asks this turn's node first.
-    fn program(&mut self) -> Arc<Client<G::Env>> {
-        let kept = self.program.take().filter(|Program(_, used)| !self.client.may_be_broken(*used));
-        let client = kept.map(|Program(client, _)| client).unwrap_or_else(|| {
-            let (cluster, nodes) = (&self.client.cluster, self.client.cluster.knobs().nodes);
-            let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));
-            Arc::new(Client::with_env(self.client.env.clone(), addresses))
-        });
-        self.program = Some(Program(client.clone(), self.now()));
-        client
+    /// The client of an earlier turn, unless its connections may be broken, and whether it retries.
+    fn program(&mut self) -> (Arc<Client<G::Env>>, bool) {
+        let kept = self.program.take().filter(|program| !self.client.may_be_broken(program.used));
+        let Program { client, has_retries, .. } = kept.unwrap_or_else(|| self.draw_program());
+        self.program = Some(Program { client: client.clone(), has_retries, used: self.now() });
+        (client, has_retries)
+    }
+
+    /// A new client, which asks this turn's node first.
+    fn draw_program(&mut self) -> Program<G::Env> {
+        let cluster = &self.client.cluster;
+        let nodes = cluster.knobs().nodes;
+        let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));
+        let mut client = Client::with_env(self.client.env.clone(), addresses);
+        let has_retries = self.rng.chance(0.6) && !cluster.may_ignore_write_ids();
+        if has_retries {
+            client = client.with_retries(pick(&mut self.rng, &PERIODS));
+        }
+        // With a time-out near the time of a write, many answers are lost after the write has happened. A calm cluster
+        // must do every request, so `may_be_broken` ends such a client when the calm begins.
+        let is_calm = cluster.record().observer.is_calm_since(self.now());
+        if !is_calm && self.rng.chance(0.5) {
+            let latency = cluster.knobs().links.latency.1.max(Duration::from_millis(1));
+            client = client.with_timeout(self.rng.duration(latency * 2, latency * 8));
+        }
+        Program { client: Arc::new(client), has_retries, used: self.now() }
     }
 
     fn read_result<R: Debug, T>(

@@ -30,7 +30,7 @@ pub(super) struct Key {
     versions: [u64; 2],
     /// The write of which connections send copies.
     pub copied: Option<Write>,
-    /// How many such writes there were.
+    /// How many writes with an id there were, these and those of the Rust client.
     pub ids: usize,
 }
 
@@ -78,6 +78,8 @@ pub(super) struct Turn {
     pub either: Option<(usize, usize)>,
     /// Whether the answers leave open what the node took the commands for. Then the keys are given up.
     pub is_confused: bool,
+    /// The slot of the key that got a write with an id of its own.
+    pub new_id: Option<usize>,
 }
 
 /// The end of a request.
@@ -97,8 +99,14 @@ pub(super) struct Ended {
     pub words: String,
 }
 
-/// The client for programs in Rust, with when it was used last.
-pub(super) struct Program<E: Env>(pub Arc<client::Client<E>>, pub Duration);
+/// The client for programs in Rust.
+pub(super) struct Program<E: Env> {
+    pub client: Arc<client::Client<E>>,
+    /// Whether it sends its writes with ids, and retries them.
+    pub has_retries: bool,
+    /// When it was used last.
+    pub used: Duration,
+}
 
 /// A connection to each node, which asks one of them in a round.
 pub(super) struct Lane<G: Cluster> {
