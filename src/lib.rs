@@ -15,6 +15,8 @@
     allow(dead_code, unused_imports, unused_macros, reason = "the modules below the client serve the node too")
 )]
 
+#[doc(hidden)]
+pub mod api;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod backup;

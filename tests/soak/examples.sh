@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# Runs the programs of docs/api.md against a node. Needs the release binary, curl, and the packages python3, nodejs, default-jdk-headless
+# and golang-go.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. tests/support/nodes.sh
+start_all
+
+# run LANGUAGE FILE COMMAND...: the first program in that language, which must print 200 and leave its second value.
+run() {
+    local language=$1 file=$work/$2
+    shift 2
+    awk -v fence="\`\`\`$language" '$0 == fence && !seen { inside = seen = 1; next } /^```/ { inside = 0 } inside' docs/api.md |
+        sed "s/localhost:8080/$(http 1)/" >"$file"
+    [ "$("$@" "$file")" = 200 ] || fail "the program in $language"
+    [ "$(curl -s "$(http 2)/kv/greeting")" = "hello again" ] || fail "what the program in $language wrote"
+    curl -s -X DELETE "$(http 2)/kv/greeting" >/dev/null
+    echo "the program in $language works"
+}
+
+# The commands for curl, with the version that the counter has here.
+curl -sf -X PUT "$(http 1)/kv/counter" -d 4 >/dev/null
+tag=$(curl -si "$(http 1)/kv/counter" | sed -n 's/^etag: \(".*"\).*/\1/p')
+grep '^curl ' docs/api.md | sed "s/^curl/curl -sf/; s/localhost:8080/$(http 1)/; s/\"17\"/$tag/" | bash -e >/dev/null || fail "a command for curl"
+[ "$(curl -s "$(http 2)/kv/counter" "$(http 2)/kv/order")" = 5paid ] || fail "what the commands for curl wrote"
+run python greeting.py python3
+run javascript greeting.mjs node
+run java Greeting.java java
+run go greeting.go go run
