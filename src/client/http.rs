@@ -13,6 +13,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 
 use crate::{
+    api::Outcome,
     env::{Env, within},
     text::printable,
 };
@@ -145,8 +146,8 @@ pub fn host_of(address: &str) -> &str {
 
 /// The `error` of an answer. It may quote a key, so control characters become escapes.
 pub fn reason(status: u16, body: &[u8]) -> String {
-    let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
-    let error = parsed.as_ref().and_then(|answer| answer["error"].as_str()).filter(|error| !error.is_empty());
+    let parsed: Option<Outcome> = serde_json::from_slice(body).ok();
+    let error = parsed.as_ref().map(|outcome| outcome.error.as_str()).filter(|error| !error.is_empty());
     format!("{} (status {status})", printable(error.unwrap_or("no reason was given")))
 }
 

@@ -7,8 +7,8 @@ mod program;
 mod retries;
 
 pub use failure::Failure;
+pub(crate) use program::page;
 pub use program::{Client, KEY_PATH, Page, key_path};
-pub(crate) use program::{Scanned, page};
 
 // Programs that name the router's items by these paths keep compiling.
 #[cfg(feature = "server")]

@@ -28,7 +28,6 @@ use std::time::Duration;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
-use serde::{Deserialize, Serialize};
 
 use super::{
     Failure,
@@ -37,6 +36,7 @@ use super::{
     retries::Retries,
 };
 use crate::{
+    api::keys::{Row, Scanned},
     env::{Env, real::RealEnv},
     wire::{Versioned, When},
 };
@@ -62,30 +62,6 @@ pub struct Page {
     pub rows: Vec<(Bytes, Bytes)>,
     /// The start of the next page; `None` after the last key.
     pub next: Option<Bytes>,
-}
-
-/// The answer to `GET /scan`. Fields in base64 are there only where the bytes are not UTF-8.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) struct Scanned {
-    pub rows: Vec<Row>,
-    /// The start of the next page. At the end of the keys it is missing here and in base64.
-    pub next: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_base64: Option<String>,
-    pub error: String,
-}
-
-/// A row in that answer.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) struct Row {
-    pub key: String,
-    pub value: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub value_base64: Option<String>,
 }
 
 impl Client {
