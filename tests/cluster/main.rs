@@ -26,6 +26,7 @@ mod openapi;
 mod operators;
 mod outdated;
 mod preflight;
+mod program_failures;
 mod programs;
 mod protected;
 mod redis;
