@@ -1,6 +1,11 @@
 //! Promises to scripts that call `matrixkv ctl` or read its JSON.
 
-use std::process::Command;
+use std::{
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    process::Command,
+    thread,
+};
 
 use serde_json::Value;
 
@@ -78,4 +83,52 @@ fn a_dead_store_is_not_shown_as_the_leader() {
     within("it is shown", || leader(&shard_at(&nodes[0], "")) == Some(store));
     nodes.drain(1..).for_each(|node| drop(node.kill()));
     within("it is shown no more", || leader(&shard_at(&nodes[0], "")).is_none());
+}
+
+/// The exit status and the standard output of `ctl`, at a server that answers every request with `body`.
+fn ctl_against(body: &str, arguments: &str) -> (i32, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let answer = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            stream.write_all(answer.as_bytes()).unwrap();
+        }
+    });
+    let mut matrixkv = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+    let output = matrixkv.args(["ctl", "--node", &address]).args(arguments.split(' ')).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn a_status_of_28b82ad_is_understood() {
+    let status = concat!(
+        r#"{"healthy":true,"stores":3,"stores-silent":0,"shards":2,"shards-unavailable":0,"shards-leaderless":0,"#,
+        r#""shards-short":0,"replicas":3,"problems":[]}"#
+    );
+    let healthy = "The cluster is healthy (stores in use: 3, shards: 2, replicas wanted: 3)\n";
+    assert_eq!(ctl_against(status, "status"), (0, healthy.into()));
+    assert_eq!(ctl_against(status, "-o json status"), (0, format!("{status}\n")));
+    let (code, text) = ctl_against(status, "status --can-stop node1");
+    assert!(code == 1 && text.contains("older build"), "{code}: {text}");
+}
+
+#[test]
+fn json_keeps_the_fields_of_a_newer_node() {
+    let shard = concat!(
+        r#"{"epoch":{"conf-ver":1,"version":1},"new":true,"range":{"end":"","start":""},"replicas":[],"#,
+        r#""shard-id":7,"term":1}"#
+    );
+    let shards = format!(r#"{{"store-id":1,"shards":[{shard}],"also-new":1}}"#);
+    assert_eq!(ctl_against(&shards, "-o json shards"), (0, format!("{shards}\n")));
+    assert_eq!(ctl_against(&shards, "-o json shard 7"), (0, format!("{shard}\n")));
+    assert_eq!(ctl_against(&shards, "-o json where k"), (0, format!("{shard}\n")));
+}
+
+#[test]
+fn the_answer_of_another_program_is_not_shown_as_an_empty_cluster() {
+    assert_eq!(ctl_against("<html>", "stores"), (1, String::new()));
+    assert_eq!(ctl_against("{}", "get k"), (1, String::new()));
+    assert_eq!(ctl_against("{}", "-o json stores"), (1, "{}\n".into()));
 }
