@@ -102,7 +102,9 @@ fn asked(change: Change) -> Result<(String, Option<User>), String> {
 
 fn hash(digits: &str) -> Option<[u8; 32]> {
     let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
-    let byte = |pair: &[u8; 2]| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
+    // `from_str_radix` would take a plus sign for a digit.
+    let digit = |digit: u8| char::from(digit).to_digit(16);
+    let byte = |[high, low]: &[u8; 2]| Some((digit(*high)? * 16 + digit(*low)?) as u8);
     let bytes: Vec<u8> = pairs.iter().map(byte).collect::<Option<_>>()?;
     bytes.try_into().ok().filter(|_| rest.is_empty())
 }

@@ -2,9 +2,9 @@
 
 mod schema;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs};
 
-use matrixkv::{api::OPENAPI, probe};
+use matrixkv::probe;
 use serde_json::{Value, json};
 
 use self::schema::{entries, fit, list, resolve};
@@ -14,7 +14,7 @@ use crate::support::{Answer, Folder, Line, Node, asked, done, single, within};
 const ROLES: [&str; 3] = ["client", "viewer", "admin"];
 
 fn description() -> Value {
-    serde_json::from_str(OPENAPI).unwrap()
+    serde_json::from_slice(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/api/openapi.json")).unwrap()).unwrap()
 }
 
 /// The method, the path and the description of each route.
@@ -65,7 +65,7 @@ impl Described {
             let shard = &asked(&node, "/shards")["shards"][0]["shard-id"];
             node.request("GET", &format!("/explain?shard={shard}"), b"").status == 200
         });
-        Described { api: asked(&node, "/openapi.json"), node }
+        Described { node, api: description() }
     }
 
     /// The request that the examples of a route make, with the numbers of this cluster's shard and store.
@@ -159,7 +159,7 @@ fn each_example_is_served_to_the_described_role() {
 fn optional_fields_and_errors_fit_their_schemas() {
     let folder = Folder::new();
     let described = Described::new(&folder);
-    assert_eq!(described.api, description());
+    let signed = json!({ "command": "put", "name": "a", "role": "admin", "token-sha256": "+a".repeat(32) });
     let name = &described.node.plan.host;
     for (method, target, head, body, status, part) in [
         ("PUT", "/kv/%FE?ttl=1h", "", &b"\xff"[..], 200, ""),
@@ -178,6 +178,7 @@ fn optional_fields_and_errors_fit_their_schemas() {
         ("GET", "/kv/greeting", "if-none-match: *\r\n", b"", 304, ""),
         ("GET", "/get", "", b"", 400, "missing"),
         ("POST", "/operators", "", b"{}", 400, "command"),
+        ("POST", "/users", "", signed.to_string().as_bytes(), 400, "hexadecimal"),
         ("GET", "/kv/none", "", b"", 404, "found"),
         ("HEAD", "/kv/none", "", b"", 404, ""),
         ("GET", "/status?can-stop=none", "", b"", 404, "no node"),
@@ -191,8 +192,10 @@ fn optional_fields_and_errors_fit_their_schemas() {
 }
 
 #[test]
-fn the_root_leads_to_the_console() {
+fn a_node_serves_the_description_and_leads_to_the_console() {
     let folder = Folder::new();
-    let answer = single(&folder, "").request("GET", "/", b"");
+    let node = single(&folder, "");
+    let answer = node.request("GET", "/", b"");
     assert!(answer.status == 307 && answer.head.contains("location: /ui/\r\n"), "{answer:?}");
+    assert!(asked(&node, "/openapi.json") == description(), "the node serves another description");
 }

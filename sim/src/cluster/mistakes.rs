@@ -129,6 +129,7 @@ fn users() -> Vec<Call> {
         put(&"n".repeat(65), &hash, json!([])),
         put("short", &hash[2..], json!([])),
         put("odd", &format!("{hash}0"), json!([])),
+        put("signed", &format!("+{}", &hash[1..]), json!([])),
         put("many", &hash, json!(vec!["p"; 101])),
         put("long", &hash, json!(["p".repeat(4097)])),
     ];
