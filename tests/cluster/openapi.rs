@@ -1,4 +1,4 @@
-//! The description at `/openapi.json` is true: it has the routes that a node serves, with their roles and their answers.
+//! The description at `/openapi.json` is true: it has the routes that a node serves, with their roles and answers.
 
 mod schema;
 
