@@ -119,6 +119,16 @@ impl Route<'_> {
         self
     }
 
+    /// As [`Self::fails`], for errors whose body is a `T` unless the request was refused by its head.
+    pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
+        let schema = json!({ "anyOf": [self.answers.subschema_for::<T>(), self.answers.subschema_for::<Written>()] });
+        for (status, _, text) in ERRORS.iter().filter(|error| statuses.contains(&error.0)) {
+            let response = json!({ "description": text, "content": { "application/json": { "schema": schema } } });
+            self.operation["responses"][status.to_string()] = response;
+        }
+        self
+    }
+
     /// An optional parameter, whose `place` is `query` or `header`.
     pub fn optional(self, place: &str, name: &str, schema: Value, text: &str) -> Self {
         self.parameter(json!({ "in": place, "name": name, "schema": schema, "description": text }))

@@ -100,6 +100,7 @@ fn text_keys(api: &mut Description) {
     api.route("GET /get", "get", "Reads a key.")
         .required("query", "key", key(), "greeting", "The key.")
         .reads()
+        .fails_with::<Read>(&[400, 403, 503])
         .answers::<Read>(200, "The value, or `found` is false.")
         .header(200, "ETag", "The version of the value, if the key is there.");
     api.route("GET /scan", "scan", "Reads keys in their order.")
