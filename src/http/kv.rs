@@ -69,6 +69,10 @@ fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
 
 /// The parameter `ttl`, which a write may have.
 fn lifetime_of(uri: &Uri, method: &Method) -> Result<Lifetime, ApiError> {
+    // A wrong method gets 405, whatever its parameters are.
+    if !METHODS.contains(method) {
+        return Ok(Lifetime::Forever);
+    }
     if uri.query() == Some("") {
         return Err(ApiError::bad("", "a ? in a key is %3F"));
     }

@@ -43,6 +43,7 @@ fn all(world: &World) -> Vec<(Call, u16)> {
         ("POST", "/get"),
         ("POST", "/status"),
         ("POST", "/kv/a"),
+        ("POST", "/kv/a?ttl=1s"),
         ("PUT", "/config"),
         ("PUT", "/users"),
         ("DELETE", "/operators"),
