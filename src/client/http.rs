@@ -13,6 +13,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 
 use crate::{
+    api::Outcome,
     env::{Env, within},
     text::printable,
 };
@@ -21,7 +22,7 @@ use crate::{
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// The time for an answer: a little more than a node's own deadline.
-const PATIENCE: Duration = Duration::from_secs(8);
+pub(super) const PATIENCE: Duration = Duration::from_secs(8);
 
 /// The reason why there is no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -145,8 +146,8 @@ pub fn host_of(address: &str) -> &str {
 
 /// The `error` of an answer. It may quote a key, so control characters become escapes.
 pub fn reason(status: u16, body: &[u8]) -> String {
-    let parsed: Option<serde_json::Value> = serde_json::from_slice(body).ok();
-    let error = parsed.as_ref().and_then(|answer| answer["error"].as_str()).filter(|error| !error.is_empty());
+    let parsed: Option<Outcome> = serde_json::from_slice(body).ok();
+    let error = parsed.as_ref().map(|outcome| outcome.error.as_str()).filter(|error| !error.is_empty());
     format!("{} (status {status})", printable(error.unwrap_or("no reason was given")))
 }
 

@@ -5,11 +5,11 @@ use axum::{
     extract::Request,
     http::{Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
-    response::{IntoResponse, Response},
+    response::{IntoResponse, Redirect, Response},
 };
 
 use super::{
-    answers::{self, get_error, json, plain_error},
+    answers::{get_error, json, json_body, plain_error},
     authorized::{Authorized, authorize, unauthorized},
     console, export, json_keys, kv, operate, parse,
     places::Places,
@@ -18,7 +18,16 @@ use super::{
     serve::Handler,
     settings, users,
 };
-use crate::{env::Env, front::Front, probe::probe_each};
+use crate::{
+    api::{
+        OPENAPI,
+        cluster::{Prophet, Shards, Stores},
+        status::{Alive, Ready, Status, Version},
+    },
+    env::Env,
+    front::Front,
+    probe::probe_each,
+};
 
 /// The API of a node. Cheap to clone.
 #[derive(Clone)]
@@ -124,6 +133,8 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/ready": GET ready::<E>;
         "/metrics": GET metrics_text::<E>;
         "/version": GET version;
+        "/openapi.json": GET async || json_body(StatusCode::OK, OPENAPI.into());
+        "/": GET async || Redirect::temporary("/ui/");
     };
     let with_commands = routes! {
         "HTTP serves", Front<E>,
@@ -143,11 +154,11 @@ async fn shards<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
         Ok(true) => {
             let store = front.router.store();
             let (routes, quarantined) = front.router.local().await;
-            json(StatusCode::OK, &answers::Shards::new(store, routes, &quarantined))
+            json(StatusCode::OK, &Shards::new(store, routes, &quarantined))
         }
         Ok(false) => {
             let status = front.router.status().await;
-            json(StatusCode::OK, &answers::Shards::new(status.store, status.routes, &status.quarantined))
+            json(StatusCode::OK, &Shards::new(status.store, status.routes, &status.quarantined))
         }
     }
 }
@@ -157,22 +168,22 @@ async fn status<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
         Ok(node) => node,
         Err(error) => return plain_error(&error),
     };
-    match answers::Status::new(&front.router.diagnose().await, to_stop) {
+    match Status::new(&front.router.diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
         Err(error) => plain_error(&error),
     }
 }
 
 async fn stores<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &answers::Stores::new(&front.router.status().await))
+    json(StatusCode::OK, &Stores::new(&front.router.status().await))
 }
 
 async fn prophet<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    json(StatusCode::OK, &answers::Prophet::new(&front.router.status().await))
+    json(StatusCode::OK, &Prophet::new(&front.router.status().await))
 }
 
 async fn health() -> Response {
-    json(StatusCode::OK, &answers::HealthBody { status: "ok", error: "" })
+    json(StatusCode::OK, &Alive { status: "ok", error: "" })
 }
 
 async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
@@ -184,7 +195,7 @@ async fn ready<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
     if checks.iter().all(|check| !check.is_needed || check.trouble.is_none()) {
         checks.push(front.router.check_service().await);
     }
-    let (status, ready) = answers::Ready::new(&checks, is_verbose);
+    let (status, ready) = Ready::new(&checks, is_verbose);
     json(status, &ready)
 }
 
@@ -194,5 +205,5 @@ async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {
 }
 
 async fn version() -> Response {
-    json(StatusCode::OK, &answers::Version::here())
+    json(StatusCode::OK, &Version::here())
 }

@@ -33,6 +33,7 @@ fn all(world: &World) -> Vec<(Call, u16)> {
         (harmless().with("sec-fetch-site", "cross-site"), 403),
         (harmless().with("origin", "http://elsewhere.example"), 403),
         (harmless().with("idempotency-key", "1"), 400),
+        (Call::get("/"), 307),
         (Call::get("/ui"), 308),
         (Call::get("/nothing"), 404),
     ];
@@ -42,6 +43,7 @@ fn all(world: &World) -> Vec<(Call, u16)> {
         ("POST", "/get"),
         ("POST", "/status"),
         ("POST", "/kv/a"),
+        ("POST", "/kv/a?ttl=1s"),
         ("PUT", "/config"),
         ("PUT", "/users"),
         ("DELETE", "/operators"),
@@ -128,6 +130,7 @@ fn users() -> Vec<Call> {
         put(&"n".repeat(65), &hash, json!([])),
         put("short", &hash[2..], json!([])),
         put("odd", &format!("{hash}0"), json!([])),
+        put("signed", &format!("+{}", &hash[1..]), json!([])),
         put("many", &hash, json!(vec!["p"; 101])),
         put("long", &hash, json!(["p".repeat(4097)])),
     ];
