@@ -14,7 +14,7 @@ use matrixkv::{
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId,
     },
-    wire::{DataReply, DataRequest, Op, StoreOrders},
+    wire::{Answer, DataReply, DataRequest, Found, Op, ReadDetail, StoreOrders, Written},
 };
 use memory::MemoryDisk;
 
@@ -120,27 +120,27 @@ impl Cluster {
 }
 
 /// An operation of `client` and its answer. `rows` are those of the shard.
-fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (Op, DataReply) {
+fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (Op, Answer) {
     let key = Bytes::from([[client; 8], [rng.below(KEYS) as u8; 8]].concat());
     match rng.below(16) {
         0..=9 => {
             let value = Bytes::from(vec![rng.below(256) as u8; rng.between(64, 1024) as usize]);
             rows.insert(key.clone(), value.clone());
-            (Op::Set { key, value }, DataReply::Written)
+            (Op::set(key, value), Answer::Written(Written::DONE))
         }
         10..=11 => {
             rows.remove(&key);
-            (Op::Delete { key }, DataReply::Written)
+            (Op::delete(key), Answer::Written(Written::DONE))
         }
         12..=14 => {
-            let value = rows.get(&key).cloned();
-            (Op::Get { key }, DataReply::Value(value))
+            let found = rows.get(&key).map(|value| Found { value: value.clone(), version: 0, millis_left: None });
+            (Op::get(key), Answer::Found(found, ReadDetail::Value))
         }
         _ => {
             let range = KeyRange { start: vec![client], end: vec![client + 1] };
             let own = rows.iter().filter(|(key, _)| range.contains(key));
             let rows = own.map(|(key, value)| (key.clone(), value.clone())).collect();
-            (Op::Scan { range, rows_max: u32::MAX, bytes_max: u32::MAX }, DataReply::Rows { rows, next: None })
+            (Op::Scan { range, rows_max: u32::MAX, bytes_max: u32::MAX }, Answer::Rows { rows, next: None })
         }
     }
 }
@@ -153,7 +153,7 @@ fn each_operation_has_the_right_answer() {
         for client in 0..CLIENTS {
             let (op, answer) = operation(client, &mut rng, &mut rows);
             cluster.request(Ticket(client.into()), op);
-            answers.insert(Ticket(client.into()), answer);
+            answers.insert(Ticket(client.into()), DataReply::Done(answer));
         }
         assert_eq!(cluster.settle(), answers);
     }

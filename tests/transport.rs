@@ -393,7 +393,7 @@ async fn a_body_too_large_for_a_frame_is_dropped() {
         shard: ShardId(1),
         epoch: Default::default(),
         timeout: Default::default(),
-        op: matrixkv::wire::Op::Get { key },
+        op: matrixkv::wire::Op::get(key),
     });
     let body = Body::Request { call: CallId(1), request };
     a.network.send(Channel::Client, &free_address(), body.clone());

@@ -10,6 +10,8 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
+
 use super::{
     Access, BodyMemory, Caller, Token,
     clients::{Client, Clients, LOGIN_PERIOD},
@@ -23,7 +25,7 @@ use crate::{
     probe::probe,
     router::{Answer, Router},
     types::{Instant, KeyRange},
-    wire::Op,
+    wire::{Found, Op, Read, Write, Written},
 };
 
 /// Takes the requests of one caller.
@@ -184,6 +186,22 @@ impl<E: Env> Front<E> {
             }
             answer => Ok(answer),
         }
+    }
+
+    /// Reads a key: `None` where it is missing.
+    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Failure>> {
+        self.execute(Op::Read(read)).map(|result| match result? {
+            Answer::Found(found, _) => Ok(found),
+            _ => Err(Failure::NotNow("a read got a reply of an unexpected type".into())),
+        })
+    }
+
+    /// Changes a key.
+    pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Failure>> {
+        self.execute(Op::Write(write)).map(|result| match result? {
+            Answer::Written(written) => Ok(written),
+            _ => Err(Failure::Unknown("a write got a reply of an unexpected type".into())),
+        })
     }
 
     /// Sends `op` to the shard of its key.

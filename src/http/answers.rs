@@ -14,7 +14,7 @@ use super::parse::ApiError;
 use crate::{
     client::Failure,
     health::Diagnosis,
-    router::{Answer, Check, ClusterStatus},
+    router::{Check, ClusterStatus},
     types::{Peer, PeerRole, ReplicaId, ShardRoute, StoreId},
     wire::Health,
 };
@@ -294,7 +294,7 @@ impl Prophet {
 }
 
 /// The answer to a write, or to a read that failed.
-pub(super) fn answer_data(key: &str, result: Result<Answer, Failure>, is_read: bool) -> Response {
+pub(super) fn answer_data<T>(key: &str, result: Result<T, Failure>, is_read: bool) -> Response {
     match result.map_err(ApiError::from) {
         Ok(_) => json(StatusCode::OK, &Written { key, error: "" }),
         Err(error) => failed(key, error.status, &error.error, is_read),

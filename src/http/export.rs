@@ -112,7 +112,7 @@ pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
 }
 
 impl From<Exported> for Page {
-    fn from(Exported { rows, end, next }: Exported) -> Page {
+    fn from(Exported { rows, end, next, .. }: Exported) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
         let next = next.map(|(from, HeldView { store, incarnation, number })| Next {
             from: escape(&from),
@@ -140,9 +140,8 @@ async fn page<E: Env>(front: &Front<E>, op: Result<Op, ApiError>) -> Response {
         Ok(op) => op,
         Err(error) => return plain_error(&error),
     };
-    let (page, ttls) = match front.execute(op).await {
-        Ok(Answer::Exported(page)) => (page, None),
-        Ok(Answer::ExportedTimed(page, ttls)) => (page, Some(ttls)),
+    let (ttls, page) = match front.execute(op).await {
+        Ok(Answer::Exported(mut page)) => (page.lifetimes.take(), page),
         Ok(_) => return refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
         Err(failure) => return refused(&failure),
     };
@@ -211,8 +210,7 @@ fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, Api
     if !from.is_empty() {
         parse::check_key_bytes("", from.len(), &front.limits)?;
     }
-    let is_timed = front.router.knows(ClusterVersion::REPORTS);
-    Ok(if is_timed { Op::ExportTimed { from, view, bytes_max } } else { Op::Export { from, view, bytes_max } })
+    Ok(Op::Export { from, view, bytes_max, wants_lifetimes: front.router.knows(ClusterVersion::REPORTS) })
 }
 
 fn held_view(text: &str) -> Option<HeldView> {

@@ -20,9 +20,8 @@ use crate::{
     config::Limits,
     env::Env,
     front::{Front, Full},
-    router::Answer,
     types::ClusterVersion,
-    wire::{Change, Lifetime, Op},
+    wire::{self, Edit, Lifetime, Op, Read, ReadDetail},
 };
 
 pub(super) async fn set<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
@@ -40,22 +39,19 @@ async fn write<E: Env>(
     head: &Parts,
     lifetime: Lifetime,
     body: Body,
-    parse: impl Fn(&[u8], &Limits) -> Result<(String, Change), ApiError>,
+    parse: impl Fn(&[u8], &Limits) -> Result<(String, Edit), ApiError>,
 ) -> Result<Response, ApiError> {
     demand_writer(&front.caller)?;
     let write = Write::new(&head.headers, lifetime)?;
     let mut body = read_body(front, body).await?;
     // The memory of the body counts for the value from here on.
-    let (name, change) = parse(&std::mem::take(&mut body.bytes), &front.limits)?;
+    let (name, edit) = parse(&std::mem::take(&mut body.bytes), &front.limits)?;
     let key = Bytes::from(name.clone());
     if !write.is_plain() {
-        return Box::pin(write.run(front, &name, key, change)).await;
+        return Box::pin(write.run(front, &name, key, edit)).await;
     }
-    // A cluster of any version knows these two.
-    let op = match change {
-        Change::Put(value) => Op::Set { key, value },
-        Change::Remove => Op::Delete { key },
-    };
+    // A cluster of any version knows a plain write.
+    let op = Op::Write(wire::Write::plain(key, edit));
     let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(&name, &full))?;
     Ok(answer_data(&name, front.execute(op).await, false))
 }
@@ -63,13 +59,14 @@ async fn write<E: Env>(
 pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(&head.headers)?;
     let needs_version = !conditions.are_none() || front.router.knows(ClusterVersion::CONDITIONS);
-    let (name, op) = parse::get(&head.uri, needs_version, &front.limits)?;
-    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(&name, &full))?;
-    let (version, value) = match front.execute(op).await {
-        Ok(Answer::Versioned(found)) => found.map(|found| (found.version, found.value)).unzip(),
-        Ok(Answer::Value(value)) => (None, value),
-        other => return Ok(answer_data(&name, other, true)),
+    let name = parse::get(&head.uri, &front.limits)?;
+    let detail = if needs_version { ReadDetail::Version } else { ReadDetail::Value };
+    let _in_flight = front.admit("get").map_err(|full| ApiError::overloaded(&name, &full))?;
+    let (version, value) = match front.read(Read { key: name.clone().into(), detail }).await {
+        Ok(found) => found.map(|found| (found.version, found.value)).unzip(),
+        failed => return Ok(answer_data(&name, failed, true)),
     };
+    let version = version.filter(|_| needs_version);
     let answer = match conditions.instead(version) {
         Some(status) => withheld(&name, status, version),
         None => found(front, &name, value).map_err(|full| ApiError::overloaded(&name, &full))?,

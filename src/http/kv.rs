@@ -21,9 +21,8 @@ use crate::{
     env::Env,
     front::Front,
     probe::probe_each,
-    router::Answer,
     types::ClusterVersion,
-    wire::{Change, Fetched, Lifetime, Op, Versioned},
+    wire::{Edit, Found, Lifetime, Read, ReadDetail},
 };
 
 pub(super) use crate::client::KEY_PATH as PATH;
@@ -102,7 +101,7 @@ pub(super) async fn import<E: Env>(
         let key_bytes = key_bytes.ok_or_else(wrong)?;
         let body = read_body(&front, body).await?;
         let key = Bytes::copy_from_slice(body.get(..key_bytes).ok_or_else(wrong)?);
-        write.run(&front, "", key, Change::Put(body.bytes.slice(key_bytes..))).await
+        write.run(&front, "", key, Edit::Put(body.bytes.slice(key_bytes..))).await
     };
     written.await.unwrap_or_else(|error| plain_error(&error))
 }
@@ -116,17 +115,14 @@ async fn get<E: Env>(
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::of_read(headers)?;
     check_key_bytes(name, key.len(), &front.limits)?;
-    let op = if front.router.knows(ClusterVersion::LIFETIMES) { Op::Fetch { key } } else { Op::Read { key } };
-    let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(name, &full))?;
-    let found = match front.execute(op).await {
-        Ok(Answer::Fetched(found)) => found,
-        Ok(Answer::Versioned(found)) => {
-            found.map(|Versioned { version, value }| Fetched { version, value, millis_left: None })
-        }
-        other => return Ok(answer_data(name, other, false)),
+    let detail = if front.router.knows(ClusterVersion::LIFETIMES) { ReadDetail::Lifetime } else { ReadDetail::Version };
+    let _in_flight = front.admit("get").map_err(|full| ApiError::overloaded(name, &full))?;
+    let found = match front.read(Read { key, detail }).await {
+        Ok(found) => found,
+        failed => return Ok(answer_data(name, failed, false)),
     };
     // Its `found` tells it from a path that an older build does not know.
-    let Some(Fetched { version, millis_left, value }) = found else {
+    let Some(Found { version, millis_left, value }) = found else {
         return Ok(get_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };
     let tag = tag_of(version);
@@ -172,17 +168,17 @@ async fn write<E: Env>(
 ) -> Result<Response, ApiError> {
     let write = Write::new(headers, lifetime.unwrap_or(Lifetime::Forever))?;
     check_key_bytes(name, key.len(), &front.limits)?;
-    let is_allowed = front.caller.demand_op(&Op::Delete { key: key.clone() });
+    let is_allowed = front.caller.demand_key(&key, false);
     is_allowed.map_err(|failure| ApiError { key: name.to_owned(), ..failure.into() })?;
     check_value_bytes(name, body.size_hint().lower() as usize, &front.limits)?;
     let body = read_body(front, body).await?;
     check_value_bytes(name, body.len(), &front.limits)?;
-    let change = match lifetime {
-        Some(_) => Change::Put(body.bytes.clone()),
-        None if EMPTY_BODIES.contains(&body.trim_ascii()) => Change::Remove,
+    let edit = match lifetime {
+        Some(_) => Edit::Put(body.bytes.clone()),
+        None if EMPTY_BODIES.contains(&body.trim_ascii()) => Edit::Remove,
         None => return Err(ApiError::bad(name, "a DELETE takes no body; its condition is the header If-Match")),
     };
-    write.run(front, name, key, change).await
+    write.run(front, name, key, edit).await
 }
 
 #[cfg(test)]

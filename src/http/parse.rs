@@ -13,7 +13,7 @@ use crate::{
     client::Failure,
     config::{Limits, parse_duration},
     types::ShardId,
-    wire::{Change, Lifetime, Op},
+    wire::{Edit, Lifetime, Op},
 };
 
 /// The header of an answer with the rest of a lifetime.
@@ -64,17 +64,17 @@ impl From<Failure> for ApiError {
 }
 
 /// The body of `POST /set`.
-pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Change), ApiError> {
+pub(super) fn set(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
     let mut fields = fields(body, &["key", "value"])?;
     let key = key_field(&mut fields, limits)?;
     let value = string(&mut fields, "value", &key)?;
     check_value_bytes(&key, value.len(), limits)?;
-    Ok((key, Change::Put(value.into())))
+    Ok((key, Edit::Put(value.into())))
 }
 
 /// The body of `POST /delete`.
-pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Change), ApiError> {
-    Ok((key_field(&mut fields(body, &["key"])?, limits)?, Change::Remove))
+pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
+    Ok((key_field(&mut fields(body, &["key"])?, limits)?, Edit::Remove))
 }
 
 /// The parameter `ttl`, if the request `takes_ttl`. Any other parameter but a cache buster is refused with `hint`.
@@ -123,8 +123,8 @@ pub(super) fn shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     shard.ok_or_else(|| ApiError::bad("", "the parameter shard is missing: /explain?shard=..."))
 }
 
-/// `GET /get?key=...`. The answer has the version too, if the cluster `has_versions`.
-pub(super) fn get(uri: &Uri, has_versions: bool, limits: &Limits) -> Result<(String, Op), ApiError> {
+/// The key of `GET /get?key=...`.
+pub(super) fn get(uri: &Uri, limits: &Limits) -> Result<String, ApiError> {
     let mut key = None;
     for (name, value) in query(uri)? {
         match name.as_str() {
@@ -135,8 +135,7 @@ pub(super) fn get(uri: &Uri, has_versions: bool, limits: &Limits) -> Result<(Str
     }
     let key = key.ok_or_else(|| ApiError::bad("", "the parameter key is missing: /get?key=..."))?;
     check_key(&key, limits)?;
-    let bytes = Bytes::from(key.clone());
-    Ok((key, if has_versions { Op::Read { key: bytes } } else { Op::Get { key: bytes } }))
+    Ok(key)
 }
 
 /// Whether `GET /shards` asks for this node's shards alone.
@@ -274,7 +273,7 @@ mod tests {
         Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits }
     }
 
-    fn error_of(result: Result<(String, Change), ApiError>) -> (u16, String, String) {
+    fn error_of(result: Result<(String, Edit), ApiError>) -> (u16, String, String) {
         let error = result.unwrap_err();
         (error.status.as_u16(), error.key, error.error)
     }
@@ -288,7 +287,7 @@ mod tests {
     #[test]
     fn a_sound_set_is_taken_as_it_is() {
         for body in [r#"{"key":"kä","value":""}"#, "\u{feff}{\"value\":\"\",\"key\":\"kä\",\"key\":\"kä\"}\r\n"] {
-            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Change::Put(Bytes::new()))));
+            assert_eq!(set(body.as_bytes(), &limits()), Ok(("kä".into(), Edit::Put(Bytes::new()))));
         }
     }
 
@@ -321,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_query_is_percent_decoded() {
-        let key = |text: &str| get(&text.parse().unwrap(), true, &limits()).map(|(key, _)| key);
+        let key = |text: &str| get(&text.parse().unwrap(), &limits());
         assert_eq!(key("/get?key=a%20b+c").unwrap(), "a b c");
         assert_eq!(key("/get?key=%2B%26=").unwrap(), "+&=");
         for (uri, part) in [

@@ -17,8 +17,7 @@ use crate::{
     front::Front,
     planted::{Bug, planted},
     probe::probe,
-    router::Answer,
-    wire::{Change, Edit, Judged, Lifetime, Op, Update, Updated, When, WriteId},
+    wire::{self, Edit, Judged, Lifetime, Read, ReadDetail, When, WriteDetail},
 };
 
 /// Bytes of the longest id.
@@ -58,29 +57,28 @@ impl Write {
         front: &Front<E>,
         name: &str,
         key: Bytes,
-        change: Change,
+        edit: Edit,
     ) -> Result<Response, ApiError> {
         check_key_bytes(name, key.len(), &front.limits)?;
-        let op = self.op(&key, &change, self.conditions.first_try(), 0);
-        let _in_flight = front.admit(op.name()).map_err(|full| ApiError::overloaded(name, &full))?;
-        let op = if planted(Bug::JudgeTooSoon) { judge_now(front, op).await } else { op };
+        let write = self.of_try(&key, &edit, self.conditions.first_try(), 0);
+        let _in_flight = front.admit(write.name()).map_err(|full| ApiError::overloaded(name, &full))?;
+        let write = if planted(Bug::JudgeTooSoon) { judge_now(front, write).await } else { write };
         let deadline = front.env.now() + front.limits.request_deadline;
-        let mut result = front.execute(op).await;
+        let mut result = front.write(write).await;
         for tries in 1.. {
             let Judged { is_done, version } = match result {
-                Ok(Answer::Judged(judged) | Answer::Updated(Updated { judged, .. })) => judged,
-                other => return Ok(answer_data(name, other, false)),
+                Ok(written) => written.judged,
+                failed => return Ok(answer_data(name, failed, false)),
             };
             let Some(when) = self.conditions.next_try(version).filter(|_| !is_done) else {
-                let answer =
-                    if is_done { answer_data(name, Ok(Answer::Written), false) } else { refusal(name, version) };
+                let answer = if is_done { answer_data(name, Ok(()), false) } else { refusal(name, version) };
                 return Ok((version.map(|version| [(header::ETAG, tag_of(version))]), answer).into_response());
             };
             if tries == TRIES_MAX || front.env.now() >= deadline {
                 break;
             }
             probe!("a write with a list of tags is tried again with the version that it has found");
-            let again = Box::pin(front.execute(self.op(&key, &change, when, tries)));
+            let again = Box::pin(front.write(self.of_try(&key, &edit, when, tries)));
             let late = || Err(Failure::Unknown("the outcome is unknown (limits.request-deadline)".into()));
             result = within(&front.env, deadline.since(front.env.now()), again).await.unwrap_or_else(late);
         }
@@ -88,18 +86,13 @@ impl Write {
     }
 
     /// The key remembers the result of each try with an id, so a copy of the request makes the same tries.
-    fn op(&self, key: &Bytes, change: &Change, when: When, tries: u8) -> Op {
-        let (key, change, lifetime) = (key.clone(), change.clone(), self.lifetime);
-        match (&self.name, change) {
-            (Some(name), change) => {
-                // No header has a zero byte, so the name of a later try is not that of another request.
-                let name = [name.as_bytes(), &vec![0; tries.into()]].concat();
-                Op::WriteOnce { id: WriteId::of(&name, when, &change, lifetime), key, when, change, lifetime }
-            }
-            (None, Change::Put(value)) if lifetime != Lifetime::Forever => {
-                Op::Update { key, update: Update { when, edit: Edit::Put(value), lifetime }, wants_old: false }
-            }
-            (None, change) => Op::Write { key, when, change },
+    fn of_try(&self, key: &Bytes, edit: &Edit, when: When, tries: u8) -> wire::Write {
+        let plain = wire::Write::plain(key.clone(), edit.clone());
+        let write = wire::Write { when, lifetime: self.lifetime, detail: WriteDetail::Version, ..plain };
+        match &self.name {
+            // No header has a zero byte, so the name of a later try is not that of another request.
+            Some(name) => write.once(&[name.as_bytes(), &vec![0; tries.into()]].concat()),
+            None => write,
         }
     }
 }
@@ -110,9 +103,11 @@ fn refusal(name: &str, version: Option<u64>) -> Response {
 }
 
 /// For a planted bug: if the condition holds now, the write goes on without it.
-async fn judge_now<E: Env>(front: &Front<E>, op: Op) -> Op {
-    let Op::Write { key, when, change } = op else { return op };
-    let found = front.execute(Op::Read { key: key.clone() }).await;
-    let holds = matches!(found, Ok(Answer::Versioned(found)) if when.holds(found.as_ref().map(|found| found.version)));
-    Op::Write { key, when: if holds { When::Always } else { when }, change }
+async fn judge_now<E: Env>(front: &Front<E>, write: wire::Write) -> wire::Write {
+    if write.needs_time() {
+        return write;
+    }
+    let found = front.read(Read { key: write.key.clone(), detail: ReadDetail::Version }).await;
+    let holds = found.is_ok_and(|found| write.when.holds(found.map(|found| found.version)));
+    wire::Write { when: if holds { When::Always } else { write.when }, ..write }
 }

@@ -76,7 +76,7 @@ pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
         let (keys, more) = if is_begun { found.map_err(partly)? } else { found? };
         is_begun |= !keys.is_empty();
         for some in keys.chunks(KEYS_AT_ONCE) {
-            let deletions = some.iter().map(|key| front.execute(Op::Delete { key: key.clone() }));
+            let deletions = some.iter().map(|key| front.execute(Op::delete(key.clone())));
             join_all(deletions).await.into_iter().try_for_each(|result| result.map(drop)).map_err(partly)?;
         }
         next = more;

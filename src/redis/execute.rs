@@ -15,8 +15,7 @@ use crate::{
     env::Env,
     front::{Front, Pool, Tally},
     probe::probe,
-    router::Answer,
-    wire::{Edit, Fetched, Lifetime, Op, Update, Updated, When},
+    wire::{Edit, Found, Lifetime, Op, Read, ReadDetail, When, Write, WriteDetail},
 };
 
 /// A command that reads and then writes is tried so often, if others write to the key meanwhile.
@@ -100,8 +99,8 @@ impl<E: Env> Batch<E> {
                 let replies = self.together(key, std::slice::from_ref(command), None, memory).await?;
                 return Ok(replies.and_then(|mut replies| replies.pop()).expect("a command has a reply"));
             };
-            if let Op::Update { update, wants_old: true, .. } = &op
-                && let Some(reply) = Box::pin(self.provide_for_old(key, update, memory)).await?
+            if let Op::Write(write @ Write { detail: WriteDetail::OldValue, .. }) = &op
+                && let Some(reply) = Box::pin(self.provide_for_old(write, memory)).await?
             {
                 return Ok(reply);
             }
@@ -113,12 +112,12 @@ impl<E: Env> Batch<E> {
     /// The old value of a write must find memory, since the write cannot be taken back. So memory for the longest value
     /// is reserved. Where that is scarce the value is read and counted first, and the write depends on its version.
     /// Gives the reply if the command is done in that way.
-    async fn provide_for_old(&self, key: &Bytes, update: &Update, memory: &mut Tally) -> Result<Option<Reply>, Halt> {
+    async fn provide_for_old(&self, write: &Write, memory: &mut Tally) -> Result<Option<Reply>, Halt> {
         let (pools, longest) = (&self.front.memory, self.front.limits.value_bytes_max);
         if pools.can_spare(Pool::Answers, longest) && pools.resize(Pool::Answers, memory, longest).is_ok() {
             return Ok(None);
         }
-        let (version, old) = fetch(&self.front, key).await?.map(|found| (found.version, found.value)).unzip();
+        let (version, old) = fetch(&self.front, &write.key).await?.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
         // Commands before this one may lack memory, and would wait for a reply that cannot leave before theirs.
         let may_take = self.running == 1;
@@ -126,7 +125,7 @@ impl<E: Env> Batch<E> {
             return Err(Halt::Lacks(reply.bytes()));
         }
         self.count(memory, reply.bytes())?;
-        if !update.when.holds(version) || self.update_if(key, version, update.clone()).await? {
+        if !write.when.holds(version) || self.write_if(version, write.clone()).await? {
             return Ok(Some(reply));
         }
         // Others write to the key, and might win every race.
@@ -139,11 +138,10 @@ impl<E: Env> Batch<E> {
         Ok(None)
     }
 
-    /// Whether the key still had this version, so that it is updated.
-    async fn update_if(&self, key: &Bytes, version: Option<u64>, update: Update) -> Result<bool, Failure> {
-        let update = Update { when: version.map_or(When::Absent, When::Version), ..update };
-        let answer = self.front.execute(Op::Update { key: key.clone(), update, wants_old: false }).await?;
-        Ok(matches!(answer, Answer::Updated(Updated { judged, .. }) if judged.is_done))
+    /// Whether the key still had this version, so that it is written.
+    async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Failure> {
+        let when = version.map_or(When::Absent, When::Version);
+        Ok(self.front.write(Write { when, detail: WriteDetail::Number, ..write }).await?.judged.is_done)
     }
 
     /// Runs all `commands` on `key` at one moment, and gives the list of their replies. That is nil, and nothing is
@@ -177,17 +175,17 @@ impl<E: Env> Batch<E> {
                 probe!("EXEC finds that its watched key has changed");
                 return Ok(None);
             }
-            let before = found.map(|Fetched { value, millis_left, .. }| State { value, millis_left });
-            let (replies, update) = apply(commands, before, &self.front.limits)?;
+            let before = found.map(|Found { value, millis_left, .. }| State { value, millis_left });
+            let (replies, write) = apply(key, commands, before, &self.front.limits)?;
             self.count(memory, replies.iter().map(Reply::bytes).sum())?;
-            let Some(update) = update else { return Ok(Some(replies)) };
+            let Some(write) = write else { return Ok(Some(replies)) };
             // A short command may make a long value, which counts as if the client had sent it.
             let sent = FREE_BYTES / self.running + commands.iter().map(OnKey::bytes).sum::<usize>();
-            let made = if let Edit::Put(value) = &update.edit { value.len().saturating_sub(sent) } else { 0 };
+            let made = if let Edit::Put(value) = &write.edit { value.len().saturating_sub(sent) } else { 0 };
             if self.front.memory.resize(Pool::Requests, &mut new_value, made).is_err() {
-                drop((replies, update, std::mem::take(&mut new_value)));
+                drop((replies, write, std::mem::take(&mut new_value)));
                 self.reserve(Pool::Requests, &mut new_value, made).await?;
-            } else if self.update_if(key, version, update).await? {
+            } else if self.write_if(version, write).await? {
                 return Ok(Some(replies));
             }
         }
@@ -196,7 +194,12 @@ impl<E: Env> Batch<E> {
 }
 
 /// The replies of `commands` on a key, and the write that has their effect, if they have one.
-fn apply(commands: &[OnKey], before: Option<State>, limits: &Limits) -> Result<(Vec<Reply>, Option<Update>), Failure> {
+fn apply(
+    key: &Bytes,
+    commands: &[OnKey],
+    before: Option<State>,
+    limits: &Limits,
+) -> Result<(Vec<Reply>, Option<Write>), Failure> {
     let length = |state: &Option<State>| state.as_ref().map_or(0, |state| state.value.len());
     let (mut after, mut replies) = (before.clone(), Vec::with_capacity(commands.len()));
     let (mut replied, mut grown) = (0, 0);
@@ -214,7 +217,7 @@ fn apply(commands: &[OnKey], before: Option<State>, limits: &Limits) -> Result<(
         }
         replies.push(reply);
     }
-    Ok((replies, (after != before).then(|| update(before, after))))
+    Ok((replies, (after != before).then(|| write_between(key.clone(), before, after))))
 }
 
 impl Combine {
@@ -231,10 +234,8 @@ impl Combine {
 }
 
 /// The write that leads from one state to another.
-fn update(before: Option<State>, after: Option<State>) -> Update {
-    let Some(after) = after else {
-        return Update { when: When::Always, edit: Edit::Remove, lifetime: Lifetime::Forever };
-    };
+fn write_between(key: Bytes, before: Option<State>, after: Option<State>) -> Write {
+    let Some(after) = after else { return Write::plain(key, Edit::Remove) };
     let is_same = |before: &State| before.millis_left == after.millis_left;
     let lifetime = match after.millis_left {
         _ if before.as_ref().is_some_and(is_same) => Lifetime::Keep,
@@ -242,13 +243,10 @@ fn update(before: Option<State>, after: Option<State>) -> Update {
         None => Lifetime::Forever,
     };
     let is_kept = before.is_some_and(|before| before.value == after.value);
-    Update { when: When::Always, edit: if is_kept { Edit::Keep } else { Edit::Put(after.value) }, lifetime }
+    Write { lifetime, ..Write::plain(key, if is_kept { Edit::Keep } else { Edit::Put(after.value) }) }
 }
 
-/// The key with its version, if it is there.
-pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Option<Fetched>, Failure> {
-    match front.execute(Op::Fetch { key: key.clone() }).await? {
-        Answer::Fetched(found) => Ok(found),
-        _ => Err(Failure::NotNow("the cluster sent a reply of an unexpected type".into())),
-    }
+/// The key with its version and its lifetime, if it is there.
+pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Option<Found>, Failure> {
+    front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await
 }

@@ -4,10 +4,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{decimal, resp::Reply};
-use crate::{
-    router::Answer,
-    wire::{Change, Edit, Lifetime, Op, Update, When},
-};
+use crate::wire::{Answer, Edit, Lifetime, Op, When, Write, WriteDetail};
 
 /// Bytes of the longest integer, with its sign.
 const INTEGER_BYTES_MAX: usize = 20;
@@ -146,48 +143,48 @@ impl OnKey {
 
     /// The operation of the store that does it, if there is one.
     pub fn op(&self, key: &Bytes) -> Option<Op> {
-        let key = key.clone();
-        let update = |when, edit, expiry: Expiry, wants_old| {
+        use WriteDetail::{Number, OldValue, Version};
+        let write = |when, edit, expiry: Expiry, detail| {
             let (edit, lifetime) = expiry.of(edit);
-            Some(Op::Update { key: key.clone(), update: Update { when, edit, lifetime }, wants_old })
+            Some(Op::Write(Write { key: key.clone(), when, edit, lifetime, id: None, detail }))
         };
         match self.clone() {
-            OnKey::Get => Some(Op::Get { key }),
+            OnKey::Get => Some(Op::get(key.clone())),
             OnKey::Set { value, when: When::Always, expiry: Expiry::Forever, reply: SetReply::Ok } => {
-                Some(Op::Set { key, value })
+                Some(Op::set(key.clone(), value))
             }
             OnKey::Set { value, when, expiry, reply } => {
-                update(when, Edit::Put(value), expiry, reply == SetReply::OldValue)
+                write(when, Edit::Put(value), expiry, if reply == SetReply::OldValue { OldValue } else { Number })
             }
-            OnKey::Add(by) => update(When::Always, Edit::Add(by), Expiry::Keep, false),
-            OnKey::Append(tail) => update(When::Always, Edit::Append(tail), Expiry::Keep, false),
-            OnKey::Expire(expiry, ExpireIf::Always) => update(When::Present, Edit::Keep, expiry, false),
-            OnKey::Remove => Some(Op::Write { key, when: When::Present, change: Change::Remove }),
-            OnKey::GetAndRemove => update(When::Present, Edit::Remove, Expiry::Forever, true),
-            OnKey::GetAndExpire(expiry) => update(When::Present, Edit::Keep, expiry, true),
+            OnKey::Add(by) => write(When::Always, Edit::Add(by), Expiry::Keep, Number),
+            OnKey::Append(tail) => write(When::Always, Edit::Append(tail), Expiry::Keep, Number),
+            OnKey::Expire(expiry, ExpireIf::Always) => write(When::Present, Edit::Keep, expiry, Number),
+            OnKey::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
+            OnKey::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
+            OnKey::GetAndExpire(expiry) => write(When::Present, Edit::Keep, expiry, OldValue),
             _ => None,
         }
     }
 
     /// The reply, if [`Self::op`] was answered like this.
     pub fn reply(&self, answer: Answer) -> Reply {
-        let done = |is_done: bool| Reply::Number(is_done.into());
         match (self, answer) {
-            (OnKey::Get, Answer::Value(found)) => Reply::text_or_nil(found),
-            (OnKey::Set { .. }, Answer::Written) => Reply::OK,
-            (OnKey::Set { reply: SetReply::Ok, .. }, Answer::Updated(updated)) => {
-                if updated.judged.is_done {
+            (OnKey::Get, Answer::Found(found, _)) => Reply::text_or_nil(found.map(|found| found.value)),
+            (OnKey::Set { reply: SetReply::Ok, .. }, Answer::Written(written)) => {
+                if written.judged.is_done {
                     Reply::OK
                 } else {
                     Reply::Nil
                 }
             }
-            (OnKey::Set { reply: SetReply::Number, .. } | OnKey::Expire(..), Answer::Updated(updated)) => {
-                done(updated.judged.is_done)
+            (
+                OnKey::Set { reply: SetReply::Number, .. } | OnKey::Expire(..) | OnKey::Remove,
+                Answer::Written(written),
+            ) => Reply::Number(written.judged.is_done.into()),
+            (OnKey::Add(_) | OnKey::Append(_), Answer::Written(written)) => Reply::Number(written.number),
+            (OnKey::Set { .. } | OnKey::GetAndRemove | OnKey::GetAndExpire(_), Answer::Written(written)) => {
+                Reply::text_or_nil(written.old)
             }
-            (OnKey::Remove, Answer::Judged(judged)) => done(judged.is_done),
-            (OnKey::Add(_) | OnKey::Append(_), Answer::Updated(updated)) => Reply::Number(updated.number),
-            (_, Answer::Updated(updated)) => Reply::text_or_nil(updated.old),
             _ => error("the cluster sent a reply of an unexpected type"),
         }
     }

@@ -29,8 +29,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-
 pub use address_book::AddressBook;
 pub use cluster::ClusterStatus;
 use detours::Detours;
@@ -52,11 +50,10 @@ use crate::{
     types::{
         ClusterId, ClusterVersion, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
-    wire::{
-        DataReply, DataRequest, Exported, Fetched, Forwarded, Judged, Op, ProphetReply, ProphetRequest, Refusal,
-        Response, Updated, Value, Versioned,
-    },
+    wire::{DataReply, DataRequest, Forwarded, Op, ProphetReply, ProphetRequest, Refusal, Response},
 };
+
+pub use crate::wire::Answer;
 
 /// A read waits at most this long for one store before it tries another.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
@@ -70,34 +67,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_DOUBLINGS: u32 = 5;
 /// Even with a new route, one try in this many is followed by a pause: two stores may each name the other as leader.
 const TRIES_PER_PAUSE: u32 = 4;
-
-/// The result of a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// A write or a split is done.
-    Written,
-    /// A read: `None` where the key is missing.
-    Value(Option<Value>),
-    /// A scan.
-    Rows {
-        /// Ascending by key.
-        rows: Vec<(Bytes, Value)>,
-        /// The start of the next page; `None` at the end of the range.
-        next: Option<Bytes>,
-    },
-    /// A page of an export.
-    Exported(Exported),
-    /// A read with the version; `None` where the key is missing.
-    Versioned(Option<Versioned>),
-    /// A write with a condition.
-    Judged(Judged),
-    /// A read with version and lifetime; `None` where the key is missing.
-    Fetched(Option<Fetched>),
-    /// A write that may depend on the old value.
-    Updated(Updated),
-    /// A page of an export, and the milliseconds that its rows have left: see [`DataReply::ExportedTimed`].
-    ExportedTimed(Exported, Vec<(usize, u64)>),
-}
 
 #[derive(Default)]
 struct State {
@@ -329,15 +298,7 @@ impl<E: Env> Router<E> {
 
     fn take_reply(&self, op: &Op, shard: ShardId, peer: Peer, reply: DataReply) -> Next {
         match reply {
-            DataReply::Value(value) => Next::Done(Answer::Value(value)),
-            DataReply::Rows { rows, next } => Next::Done(Answer::Rows { rows, next }),
-            DataReply::Exported(page) => Next::Done(Answer::Exported(page)),
-            DataReply::ExportedTimed(page, lifetimes) => Next::Done(Answer::ExportedTimed(page, lifetimes)),
-            DataReply::Written => Next::Done(Answer::Written),
-            DataReply::Versioned(found) => Next::Done(Answer::Versioned(found)),
-            DataReply::Judged(judged) => Next::Done(Answer::Judged(judged)),
-            DataReply::Fetched(found) => Next::Done(Answer::Fetched(found)),
-            DataReply::Updated(updated) => Next::Done(Answer::Updated(updated)),
+            DataReply::Done(answer) => Next::Done(answer),
             DataReply::Unknown(why) => unsure(op, why),
             DataReply::Refused(Refusal::Invalid(why)) => Next::Failed(Failure::Invalid(why)),
             DataReply::Refused(refusal @ (Refusal::Panicked(_) | Refusal::KeyIsBusy(_))) => {

@@ -87,7 +87,7 @@ impl<E: Env> Router<E> {
         };
         let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|key| {
             let key = if key.is_empty() { vec![0] } else { key };
-            Box::pin(self.execute(Op::Get { key: key.into() }))
+            Box::pin(self.execute(Op::get(key.into())))
         });
         let serves = within(&self.env, READ_PATIENCE, select_ok(reads)).await.is_some_and(|read| read.is_ok());
         let trouble = (!serves).then(|| "no shard can be read through this node".to_owned());

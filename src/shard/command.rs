@@ -1,34 +1,19 @@
-//! The commands in a shard's log, and their results.
+//! The commands in a shard's log, and their results. `legacy` has the encoding of commands.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use super::Sums;
 use crate::{
     types::{Epoch, Peer, ReplicaId, Shard, ShardId},
-    wire::{Change, Judged, Lifetime, Update, Updated, When, WriteId},
+    wire::{Write, Written},
 };
 
 /// A replicated command. Its encoding carries a version byte; an unknown one stops the replica instead of being
 /// skipped.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Write a key.
-    Set {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
-        epoch_version: u64,
-        /// The key.
-        key: Bytes,
-        /// Its new value.
-        value: Bytes,
-    },
-    /// Remove a key.
-    Delete {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
-        epoch_version: u64,
-        /// The key.
-        key: Bytes,
-    },
+    /// Change a key.
+    Write(Write, Proposal),
     /// Add a replica, or change a learner to a voter.
     ChangePeer {
         /// The membership that the change was decided on.
@@ -64,32 +49,6 @@ pub enum Command {
         /// The rows left of the key when the preparation was applied.
         left: Sums,
     },
-    /// Change a key if a condition holds.
-    Write {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
-        epoch_version: u64,
-        /// The key.
-        key: Bytes,
-        /// The condition.
-        when: When,
-        /// The change.
-        change: Change,
-    },
-    /// Change a key, depending on its old value.
-    Update {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
-        epoch_version: u64,
-        /// The key.
-        key: Bytes,
-        /// The change.
-        update: Update,
-        /// Whether the result has the old value.
-        wants_old: bool,
-        /// Bytes of a value at the most. The nodes may be configured differently, so this is the proposer's limit.
-        value_bytes_max: u64,
-        /// The shard's time when a key with a limited lifetime was proposed, otherwise zero.
-        time: u64,
-    },
     /// Remove values of these keys whose lifetime is over, and writes that are to be forgotten.
     Expire {
         /// The version of the shard's epoch at the proposal; a split since then makes it stale.
@@ -99,34 +58,33 @@ pub enum Command {
         /// The keys.
         keys: Vec<Bytes>,
     },
-    /// Change a key if a condition holds, unless a copy of this write was applied before.
-    WriteOnce {
-        /// The version of the shard's epoch at the proposal; a split since then makes it stale.
-        epoch_version: u64,
-        /// The key.
-        key: Bytes,
-        /// The condition.
-        when: When,
-        /// The change.
-        change: Change,
-        /// The lifetime from then on.
-        lifetime: Lifetime,
-        /// The id of the write and its copies.
-        id: WriteId,
-        /// The shard's time at the proposal.
-        time: u64,
-    },
+}
+
+/// The facts that a leader adds to a write, so that all replicas apply it alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Proposal {
+    /// The version of the shard's epoch at the proposal; a split since then makes it stale.
+    pub epoch_version: u64,
+    /// Bytes of a value that an edit makes, at the most. The nodes may be configured differently.
+    pub value_bytes_max: u64,
+    /// The shard's time at the proposal if [`Write::needs_time`], otherwise zero.
+    pub time: u64,
+}
+
+impl Proposal {
+    /// For a write that needs no time and brings its whole value, whose length the leader has checked.
+    pub fn plain(epoch_version: u64) -> Proposal {
+        Proposal { epoch_version, value_bytes_max: u64::MAX, time: 0 }
+    }
 }
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// A data command was done, or a split is prepared.
-    Written,
-    /// The condition of a write was judged.
-    Judged(Judged),
-    /// The result of an update, with the old value; and the shard's time at which its row is due, if it ever is.
-    Updated(Updated, Option<u64>),
+    /// The result of a write, and the shard's time at which its row is due, if it ever is.
+    Written(Written, Option<u64>),
+    /// A split is prepared.
+    Prepared,
     /// Rows that were due are changed or removed. Those that stay and will be due later, with the shard's time then.
     Expired(Vec<(Bytes, u64)>),
     /// Nothing changed, because the old value does not fit, or the new one would be too long.

@@ -2,12 +2,12 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, KvMachine, Reply, Sums, write::Write};
+use super::{Command, Event, KvMachine, Reply, Sums};
 use crate::{
     engine::{Batch, EngineError, Table, View, format6},
     raft::{Machine, MemberChange, RowUse},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
-    wire::{Change, Edit, Update, When, decode, encode},
+    wire::{Edit, When, Write, WriteDetail, decode, encode},
 };
 
 impl Machine for KvMachine {
@@ -25,19 +25,19 @@ impl Machine for KvMachine {
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
         match command {
+            Command::Write(write, proposal) => self.write(write, proposal, batch),
             Command::Expire { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
             Command::Split { epoch, shard, replicas, left } => self.split(epoch, shard, &replicas, left),
-            write => Write::of(write).apply(self, batch),
         }
     }
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
         let mut command: Command = format6::decode(command)?;
         match (&mut command, &self.preparation) {
-            (Command::Set { .. }, _) => self.revision = format6::KEY_VERSION - 1,
+            (Command::Write(Write { edit: Edit::Put(_), .. }, _), _) => self.revision = format6::KEY_VERSION - 1,
             // The command's sums are those of rows without heads.
             (Command::Split { left, .. }, Some(prepared)) => {
                 *left = Sums::count(batch.scan(Table::Data, &self.shard.range.start, &prepared.key)?)?;
@@ -60,17 +60,9 @@ impl Machine for KvMachine {
 
     fn row_use(command: &Command) -> RowUse {
         match command {
-            Command::Set { .. }
-            | Command::Write { when: When::Always, .. }
-            | Command::Write { when: When::Present, change: Change::Remove, .. } => RowUse::Replaces,
-            Command::Update { wants_old: true, .. }
-            | Command::Update { update: Update { edit: Edit::Keep | Edit::Append(_), .. }, .. } => RowUse::Copies,
-            Command::Update { update: Update { when: When::Always, edit: Edit::Put(_), .. }, .. } => RowUse::Replaces,
-            Command::Write { .. } | Command::Update { .. } | Command::WriteOnce { when: When::Always, .. } => {
-                RowUse::Reads
-            }
-            // The row is written again to remember or forget an id, though its value stays.
-            Command::WriteOnce { .. } | Command::Expire { .. } => RowUse::Copies,
+            Command::Write(write, _) => row_use(write),
+            // The row is written again to forget an id, though its value stays.
+            Command::Expire { .. } => RowUse::Copies,
             _ => RowUse::Replaces,
         }
     }
@@ -120,5 +112,16 @@ impl Machine for KvMachine {
 
     fn data_hash(&self) -> u64 {
         xxh3_64(&encode(self))
+    }
+}
+
+fn row_use(write: &Write) -> RowUse {
+    match (write.id, write.when, &write.edit) {
+        (Some(_), When::Always, _) => RowUse::Reads,
+        // The row is written again to remember the id, also where the condition fails and the value stays.
+        (Some(_), ..) => RowUse::Copies,
+        _ if write.detail == WriteDetail::OldValue || write.edit.copies_old() => RowUse::Copies,
+        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowUse::Replaces,
+        _ => RowUse::Reads,
     }
 }

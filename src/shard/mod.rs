@@ -10,6 +10,7 @@
 
 mod command;
 mod kv;
+mod legacy;
 mod machine;
 mod members;
 mod read;
@@ -19,7 +20,7 @@ mod sums;
 mod write;
 mod writes;
 
-pub use command::{Command, Reply};
+pub use command::{Command, Proposal, Reply};
 pub use kv::{Event, KvMachine, Preparation};
 pub use read::{NotOwned, Page, ShardView, read, scan, scan_with_expiries};
 pub use row::{Content, Row};

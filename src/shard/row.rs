@@ -112,7 +112,7 @@ fn parts(row: &[u8]) -> Result<(Head, &[u8]), EngineError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Change, Judged, Lifetime, When, WriteId};
+    use crate::wire::{Edit, Judged, Write};
 
     fn row(version: u64, expiry: Option<u64>, value: &'static [u8]) -> Row {
         let content = Some(Content { version, expiry, value: Bytes::from_static(value) });
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn a_value_of_any_bytes_comes_back() {
         let mut writes = RecentWrites::default();
-        let id = WriteId::of(b"id", When::Always, &Change::Remove, Lifetime::Forever);
+        let id = Write::plain("key".into(), Edit::Remove).once(b"id").id.unwrap();
         writes.add(id, Judged { is_done: true, version: None }, 5);
         for (version, value) in [(0, &b""[..]), (127, b"\0"), (128, b"\x01value"), (u64::MAX, b"\xff")] {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {

@@ -24,7 +24,7 @@ impl KvMachine {
         }
         probe!(self.preparation.is_some(), "a split is prepared over one that was abandoned");
         self.preparation = Some(Preparation { key, shard, changed: Sums::default() });
-        Reply::Written
+        Reply::Prepared
     }
 
     pub(super) fn split(
@@ -87,7 +87,7 @@ mod tests {
         let prepare = |epoch_version, key: &'static [u8]| {
             let mut machine = machine();
             let reply = machine.prepare_split(epoch_version, Bytes::from_static(key), ShardId(2));
-            assert_eq!(reply == Reply::Written, machine.preparation.is_some());
+            assert_eq!(reply == Reply::Prepared, machine.preparation.is_some());
             machine.preparation.is_some()
         };
         for inside in [&b"b\0"[..], b"b\xff\xff", b"c", b"d\xfe\xff", "d\u{20ac}".as_bytes()] {

@@ -2,135 +2,66 @@
 
 use bytes::Bytes;
 
-use super::{Command, Content, KvMachine, Reply, Row, kv::Stored};
+use super::{Content, KvMachine, Proposal, Reply, Row, kv::Stored};
 use crate::{
     engine::{Batch, EngineError},
     planted::{Bug, planted},
     probe::probe,
     types::Cause,
-    wire::{Change, Edit, Judged, Lifetime, Update, Updated, When, WriteId},
+    wire::{Edit, Judged, Lifetime, Write, WriteDetail, WriteId, Written},
 };
 
-/// The answer that the proposer expects.
-enum Wants {
-    Nothing,
-    Judged,
-    Updated { old: bool },
-}
-
-/// A write of one key.
-pub(super) struct Write {
-    epoch_version: u64,
-    key: Bytes,
-    update: Update,
-    value_bytes_max: u64,
-    time: u64,
-    id: Option<WriteId>,
-    wants: Wants,
-}
-
-impl Write {
-    fn new(epoch_version: u64, key: Bytes, when: When, change: Change, wants: Wants) -> Write {
-        let edit = match change {
-            Change::Put(value) => Edit::Put(value),
-            Change::Remove => Edit::Remove,
-        };
-        let update = Update { when, edit, lifetime: Lifetime::Forever };
-        Write { epoch_version, key, update, value_bytes_max: u64::MAX, time: 0, id: None, wants }
-    }
-
-    /// The write that a command asks for.
-    pub fn of(command: Command) -> Write {
-        match command {
-            Command::Set { epoch_version, key, value } => {
-                Self::new(epoch_version, key, When::Always, Change::Put(value), Wants::Nothing)
-            }
-            Command::Delete { epoch_version, key } => {
-                Self::new(epoch_version, key, When::Always, Change::Remove, Wants::Nothing)
-            }
-            Command::Write { epoch_version, key, when, change } => {
-                Self::new(epoch_version, key, when, change, Wants::Judged)
-            }
-            Command::Update { epoch_version, key, update, wants_old, value_bytes_max, time } => Write {
-                epoch_version,
-                key,
-                update,
-                value_bytes_max,
-                time,
-                id: None,
-                wants: Wants::Updated { old: wants_old },
-            },
-            Command::WriteOnce { epoch_version, key, when, change, lifetime, id, time } => {
-                let write = Self::new(epoch_version, key, when, change, Wants::Updated { old: false });
-                Write { update: Update { lifetime, ..write.update }, id: Some(id), time, ..write }
-            }
-            other => unreachable!("{other:?} writes no key"),
-        }
-    }
-
+impl KvMachine {
     /// Changes nothing if the range has changed since the proposal.
-    pub fn apply(self, machine: &mut KvMachine, batch: &mut Batch) -> Result<Reply, EngineError> {
-        let Write { epoch_version, key, update, value_bytes_max, time, id, wants } = self;
-        if !machine.is_current(epoch_version, &key) {
+    pub(super) fn write(&mut self, write: Write, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
+        let Write { key, when, edit, lifetime, id, detail } = write;
+        let Proposal { epoch_version, value_bytes_max, time } = proposal;
+        if !self.is_current(epoch_version, &key) {
             probe!("a write is applied after a split that overtook it");
-            return Ok(Reply::StaleEpoch(machine.shard.clone()));
+            return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        machine.learn_time(time);
-        let bytes = machine.read_row(&key, batch)?;
+        self.learn_time(time);
+        let bytes = self.read_row(&key, batch)?;
         let Row { content: old, mut writes } = bytes.as_ref().map(Row::decode).transpose()?.unwrap_or_default();
-        writes.forget(machine.time);
+        writes.forget(self.time);
         match id.map_or(Ok(None), |id| writes.find(id)) {
             Ok(None) => {}
             Ok(Some(judged)) => {
                 probe!("a retry meets the result of its first try");
                 probe!(old.map(|old| old.version) != judged.version, "a retry arrives after its key has changed again");
-                return Ok(wants.reply(judged, None, 0, None));
+                return Ok(Reply::Written(written(detail, judged, 0, None), None));
             }
             Err(why) => return Ok(Reply::KeyIsBusy(why)),
         }
         probe!(
-            old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < machine.time)),
+            old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < self.time)),
             "a write meets a value that has expired and is not removed yet"
         );
-        let is_done = update.when.holds(old.as_ref().map(|old| old.version));
-        let changed = if is_done { machine.change(&old, update, value_bytes_max) } else { Ok((old.clone(), 0)) };
+        let is_done = when.holds(old.as_ref().map(|old| old.version));
+        let changed = if is_done { self.change(&old, edit, lifetime, value_bytes_max) } else { Ok((old.clone(), 0)) };
         let (content, number) = match changed {
             Ok(changed) => changed,
             Err(why) => return Ok(Reply::Invalid(why)),
         };
         let judged = Judged { is_done, version: content.as_ref().map(|content| content.version) };
         if let Some(id) = id {
-            writes.add(id, judged, machine.time);
+            writes.add(id, judged, self.time);
         }
         probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row = Row { content, writes };
         if is_done || id.is_some() {
             let stored = Stored::new(&key, bytes.as_deref(), old.as_ref());
-            machine.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
+            self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
-        Ok(wants.reply(judged, old, number, row.due()))
+        Ok(Reply::Written(written(detail, judged, number, old), row.due()))
     }
-}
 
-impl Wants {
-    fn reply(&self, judged: Judged, old: Option<Content>, number: i64, due: Option<u64>) -> Reply {
-        match self {
-            Wants::Nothing => Reply::Written,
-            Wants::Judged => Reply::Judged(judged),
-            Wants::Updated { old: wants_old } => {
-                let old = old.filter(|_| *wants_old).map(|old| old.value);
-                Reply::Updated(Updated { judged, old, number }, due)
-            }
-        }
-    }
-}
-
-impl KvMachine {
     /// The content after the change of `old`, and a number for the answer. The error says why `old` does not fit.
     fn change(
         &mut self,
         old: &Option<Content>,
-        Update { edit, lifetime, .. }: Update,
+        edit: Edit,
+        lifetime: Lifetime,
         value_bytes_max: u64,
     ) -> Result<(Option<Content>, i64), String> {
         let (value, number) = edit.result(old.as_ref().map(|old| &old.value), value_bytes_max)?;
@@ -185,4 +116,11 @@ impl KvMachine {
         }
         Ok(Reply::Expired(left))
     }
+}
+
+/// The result of a write, as far as `detail` asks for it.
+fn written(detail: WriteDetail, judged: Judged, number: i64, old: Option<Content>) -> Written {
+    let judged = Judged { version: judged.version.filter(|_| detail >= WriteDetail::Version), ..judged };
+    let old = old.filter(|_| detail == WriteDetail::OldValue).map(|old| old.value);
+    Written { judged, number, old, detail }
 }

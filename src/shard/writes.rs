@@ -61,14 +61,12 @@ impl RecentWrites {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Change, Lifetime, When};
+    use crate::wire::{Edit, Write};
 
     #[test]
     fn a_write_is_remembered_for_ten_minutes_and_never_pushed_out() {
         let mut writes = RecentWrites::default();
-        let id = |number: usize| {
-            WriteId::of(&[number as u8, (number >> 8) as u8], When::Always, &Change::Remove, Lifetime::Forever)
-        };
+        let id = |number: usize| Write::plain("key".into(), Edit::Remove).once(&number.to_be_bytes()).id.unwrap();
         let judged = |version| Judged { is_done: true, version: Some(version) };
         (0..WRITES_MAX).for_each(|number| writes.add(id(number), judged(number as u64), number as u64));
         assert!(writes.find(id(WRITES_MAX)).unwrap_err().contains("number 257"));

@@ -14,10 +14,10 @@ impl ClusterVersion {
     /// The first version.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
 
-    /// Writes with a condition, and reads with a version: `wire::Op::Write` and `wire::Op::Read`.
+    /// Writes with a condition, and reads with a version.
     pub const CONDITIONS: ClusterVersion = ClusterVersion(2);
 
-    /// Keys with a lifetime, and changes that depend on the old value: `wire::Op::Update` and `wire::Op::Fetch`.
+    /// Keys with a lifetime, and changes that depend on the old value.
     pub const LIFETIMES: ClusterVersion = ClusterVersion(3);
 
     /// A follower answers reads, after it has asked the leader for a read index: raft's `MsgReadIndex`.
@@ -26,7 +26,7 @@ impl ClusterVersion {
     /// Users: `wire::ProphetRequest::Users`, `PutUser` and `RemoveUser`.
     pub const USERS: ClusterVersion = ClusterVersion(5);
 
-    /// Writes with an id, of which copies change nothing: `wire::Op::WriteOnce`.
+    /// Writes with an id, of which copies change nothing.
     pub const WRITE_IDS: ClusterVersion = ClusterVersion(6);
 
     /// Nodes report their troubles and their replicas to Prophet, and pass messages on for each other.

@@ -1,13 +1,13 @@
-//! Requests to a shard and their answers.
+//! Requests to a shard and their answers. One key has one [`Read`] and one [`Write`], and their [`Answer`] goes
+//! unchanged from the shard to the caller of the router. `legacy` has the encodings.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_128;
 
-use super::encode;
-use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, ShardId, ShardRoute, StoreId};
+use super::Edit;
+use crate::types::{Epoch, Incarnation, KeyRange, ShardId, ShardRoute, StoreId};
 
 /// A value: any bytes.
 pub type Value = Bytes;
@@ -48,42 +48,13 @@ impl When {
 
 /// The id of a write and its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteId([u8; 16]);
+pub struct WriteId(pub(super) [u8; 16]);
 
 impl WriteId {
-    /// The id of a write that a client calls `name`. Under the same name another change is another write.
-    pub fn of(name: &[u8], when: When, change: &Change, lifetime: Lifetime) -> WriteId {
-        WriteId(xxh3_128(&encode(&(name, when, change, lifetime))).to_be_bytes())
-    }
-
     /// Its bytes.
     pub fn bytes(self) -> [u8; 16] {
         self.0
     }
-}
-
-/// The change of a key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
-    /// Write this value.
-    Put(Value),
-    /// Remove the key; fine where it is missing.
-    Remove,
-}
-
-/// A change that may depend on the old value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Edit {
-    /// Leave the value as it is.
-    Keep,
-    /// Write this value.
-    Put(Value),
-    /// Remove the key; fine where it is missing.
-    Remove,
-    /// Add this at the end. A missing key counts as an empty value.
-    Append(Value),
-    /// Add this to the value, which must be a decimal number. A missing key counts as zero.
-    Add(i64),
 }
 
 /// How long a key stays after a write.
@@ -102,37 +73,86 @@ impl Lifetime {
     pub const MILLIS_MAX: u64 = 1000 * 366 * 24 * 3_600_000;
 }
 
-/// A write that may depend on the old value, and may limit the lifetime of the key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Update {
+/// A linearizable read of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Read {
+    /// The key.
+    pub key: Bytes,
+    /// The fields of [`Found`] that the sender needs.
+    pub detail: ReadDetail,
+}
+
+/// The fields of [`Found`] that are filled in. Each level includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReadDetail {
+    /// The value.
+    Value,
+    /// The version.
+    Version,
+    /// The rest of the lifetime.
+    Lifetime,
+}
+
+/// A write of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    /// The key.
+    pub key: Bytes,
     /// The condition.
     pub when: When,
     /// The change of the value.
     pub edit: Edit,
     /// The lifetime from then on.
     pub lifetime: Lifetime,
+    /// With an id, copies of the write change nothing. [`Write::once`] sets it.
+    pub id: Option<WriteId>,
+    /// The fields of [`Written`] that the sender needs.
+    pub detail: WriteDetail,
+}
+
+/// The fields of [`Written`] that are filled in. Each level includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteDetail {
+    /// Whether the write is done.
+    Done,
+    /// The version.
+    Version,
+    /// The number of the edit.
+    Number,
+    /// The old value.
+    OldValue,
+}
+
+impl Write {
+    /// A write without a condition, a lifetime or an id, whose sender needs no detail.
+    pub fn plain(key: Bytes, edit: Edit) -> Write {
+        Write { key, when: When::Always, edit, lifetime: Lifetime::Forever, id: None, detail: WriteDetail::Done }
+    }
+
+    /// Its kind, for metrics and logs.
+    pub fn name(&self) -> &'static str {
+        if matches!(self.edit, Edit::Remove) { "delete" } else { "set" }
+    }
+
+    /// Whether its effect and its answer are the same for any old value.
+    pub fn is_blind(&self) -> bool {
+        let is_plain = self.when == When::Always && self.lifetime != Lifetime::Keep && self.id.is_none();
+        is_plain && self.detail < WriteDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
+    }
+
+    /// Whether it needs the time of its shard: to begin a lifetime, or to forget its id later.
+    pub fn needs_time(&self) -> bool {
+        self.id.is_some() || matches!(self.lifetime, Lifetime::Millis(_))
+    }
 }
 
 /// An operation on the keys of a shard.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Read it, linearizably.
-    Get {
-        /// The key.
-        key: Bytes,
-    },
-    /// Write it.
-    Set {
-        /// The key.
-        key: Bytes,
-        /// The new value.
-        value: Value,
-    },
-    /// Remove it; fine where it is missing.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
+    /// Read a key.
+    Read(Read),
+    /// Change a key.
+    Write(Write),
     /// Read the rows of a range in order, linearizably, as far as this shard has them.
     Scan {
         /// Which keys.
@@ -150,90 +170,54 @@ pub enum Op {
         view: Option<HeldView>,
         /// Bytes of keys and values at the most, about.
         bytes_max: u32,
+        /// Whether the pages have [`Exported::lifetimes`]. The first page decides for all.
+        wants_lifetimes: bool,
     },
     /// Split the shard that holds this key, so that the key is the first one of the right part.
     Split {
         /// The key.
         key: Bytes,
     },
-    /// Read the key with its version, linearizably.
-    Read {
-        /// The key.
-        key: Bytes,
-    },
-    /// Change the key if a condition holds.
-    Write {
-        /// The key.
-        key: Bytes,
-        /// The condition.
-        when: When,
-        /// The change.
-        change: Change,
-    },
-    /// Read the key with its version and its lifetime, linearizably.
-    Fetch {
-        /// The key.
-        key: Bytes,
-    },
-    /// Change the key, depending on its old value.
-    Update {
-        /// The key.
-        key: Bytes,
-        /// The change.
-        update: Update,
-        /// Whether the answer has the old value.
-        wants_old: bool,
-    },
-    /// Change the key if a condition holds, unless a copy of this write was done before.
-    WriteOnce {
-        /// The key.
-        key: Bytes,
-        /// The condition.
-        when: When,
-        /// The change.
-        change: Change,
-        /// The lifetime from then on.
-        lifetime: Lifetime,
-        /// The id of the write and its copies.
-        id: WriteId,
-    },
-    /// As [`Op::Export`], with the lifetimes of the keys.
-    ExportTimed {
-        /// The first key of the page.
-        from: Bytes,
-        /// The view that the page before has named; `None` for the first page.
-        view: Option<HeldView>,
-        /// Bytes of keys and values at the most, about.
-        bytes_max: u32,
-    },
 }
 
 impl Op {
+    /// A read of the value alone.
+    pub fn get(key: Bytes) -> Op {
+        Op::Read(Read { key, detail: ReadDetail::Value })
+    }
+
+    /// A plain write of a value.
+    pub fn set(key: Bytes, value: Value) -> Op {
+        Op::Write(Write::plain(key, Edit::Put(value)))
+    }
+
+    /// A plain removal.
+    pub fn delete(key: Bytes) -> Op {
+        Op::Write(Write::plain(key, Edit::Remove))
+    }
+
     /// The key of the operation; of a range, its start.
     pub fn key(&self) -> &[u8] {
         match self {
-            Op::Get { key } | Op::Read { key } | Op::Fetch { key } | Op::Split { key } => key,
-            Op::Set { key, .. } | Op::Delete { key } | Op::Write { key, .. } => key,
-            Op::Update { key, .. } | Op::WriteOnce { key, .. } => key,
+            Op::Read(Read { key, .. }) | Op::Write(Write { key, .. }) | Op::Split { key } => key,
             Op::Scan { range, .. } => &range.start,
-            Op::Export { from, .. } | Op::ExportTimed { from, .. } => from,
+            Op::Export { from, .. } => from,
         }
     }
 
     /// The store that holds the view of an export.
     pub fn holder(&self) -> Option<StoreId> {
-        let (Op::Export { view, .. } | Op::ExportTimed { view, .. }) = self else { return None };
+        let Op::Export { view, .. } = self else { return None };
         view.map(|view| view.store)
     }
 
     /// Its kind, for metrics and logs.
     pub fn name(&self) -> &'static str {
         match self {
-            Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } => "get",
-            _ if self.only_removes() => "delete",
-            Op::Set { .. } | Op::Delete { .. } | Op::Write { .. } | Op::Update { .. } | Op::WriteOnce { .. } => "set",
+            Op::Read(_) => "get",
+            Op::Write(write) => write.name(),
             Op::Scan { .. } => "scan",
-            Op::Export { .. } | Op::ExportTimed { .. } => "export",
+            Op::Export { .. } => "export",
             Op::Split { .. } => "split",
         }
     }
@@ -242,64 +226,33 @@ impl Op {
     pub fn bytes(&self) -> usize {
         match self {
             Op::Scan { range, .. } => range.start.len() + range.end.len(),
-            _ => self.key().len() + self.value().map_or(0, Bytes::len),
+            _ => self.key().len() + self.value_bytes(),
         }
+    }
+
+    /// The bytes of the value that it writes.
+    pub fn value_bytes(&self) -> usize {
+        if let Op::Write(write) = self { write.edit.bytes() } else { 0 }
     }
 
     /// Whether it may be sent again without harm: it changes nothing, or it has an id.
     pub fn may_repeat(&self) -> bool {
-        self.is_read() || matches!(self, Op::WriteOnce { .. })
+        self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. }))
     }
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(
-            self,
-            Op::Get { .. }
-                | Op::Read { .. }
-                | Op::Fetch { .. }
-                | Op::Scan { .. }
-                | Op::Export { .. }
-                | Op::ExportTimed { .. }
-        )
+        matches!(self, Op::Read(_) | Op::Scan { .. } | Op::Export { .. })
     }
 
     /// Whether a follower can answer it. Its time of the shard may differ from the leader's, and it holds no views.
     pub fn may_follower_answer(&self) -> bool {
-        matches!(self, Op::Get { .. } | Op::Read { .. })
+        matches!(self, Op::Read(read) if read.detail < ReadDetail::Lifetime)
     }
 
     /// Whether it removes its key, so that it frees space.
     pub fn only_removes(&self) -> bool {
-        match self {
-            Op::Delete { .. } => true,
-            Op::Write { change, .. } | Op::WriteOnce { change, .. } => *change == Change::Remove,
-            Op::Update { update, .. } => update.edit == Edit::Remove,
-            _ => false,
-        }
-    }
-
-    /// The value that it writes, if it writes one.
-    pub fn value(&self) -> Option<&Value> {
-        match self {
-            Op::Set { value, .. } => Some(value),
-            Op::Write { change: Change::Put(value), .. } | Op::WriteOnce { change: Change::Put(value), .. } => {
-                Some(value)
-            }
-            Op::Update { update: Update { edit: Edit::Put(value) | Edit::Append(value), .. }, .. } => Some(value),
-            _ => None,
-        }
-    }
-
-    /// The first version of a cluster whose nodes know it.
-    pub fn since(&self) -> ClusterVersion {
-        match self {
-            Op::Read { .. } | Op::Write { .. } => ClusterVersion::CONDITIONS,
-            Op::Fetch { .. } | Op::Update { .. } => ClusterVersion::LIFETIMES,
-            Op::WriteOnce { .. } => ClusterVersion::WRITE_IDS,
-            Op::ExportTimed { .. } => ClusterVersion::REPORTS,
-            _ => ClusterVersion::FIRST,
-        }
+        matches!(self, Op::Write(Write { edit: Edit::Remove, .. }))
     }
 }
 
@@ -315,7 +268,7 @@ pub struct HeldView {
 }
 
 /// A page of an export.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exported {
     /// Ascending by key.
     pub rows: Vec<(Bytes, Value)>,
@@ -323,6 +276,9 @@ pub struct Exported {
     pub end: Bytes,
     /// The start of the next page, and the view that it has to name; `None` at the end of the shard.
     pub next: Option<(Bytes, HeldView)>,
+    /// Each row with a lifetime by its place in the page, with the milliseconds that it had left at the moment of the
+    /// first page. `None` unless the export wants them.
+    pub lifetimes: Option<Vec<(usize, u64)>>,
 }
 
 /// A request to the leader of a shard.
@@ -339,59 +295,63 @@ pub struct DataRequest {
     pub op: Op,
 }
 
-/// The answer to a [`DataRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The reply to a [`DataRequest`]: it is done, it did not happen, or it may have.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataReply {
-    /// A read's answer: `None` where the key is missing.
-    Value(Option<Value>),
-    /// A scan's answer.
+    /// It is done. A write is durable on a majority and applied.
+    Done(Answer),
+    /// It did not happen, and why.
+    Refused(Refusal),
+    /// A write that may or may not have happened, and the reason for the doubt.
+    Unknown(String),
+}
+
+/// The result of an [`Op`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// Of a read, with the detail that it has asked for: `None` where the key is missing.
+    Found(Option<Found>, ReadDetail),
+    /// Of a write or a split.
+    Written(Written),
+    /// Of a scan.
     Rows {
         /// Ascending by key.
         rows: Vec<(Bytes, Value)>,
         /// The start of the next page; `None` at the end of the range.
         next: Option<Bytes>,
     },
-    /// An export's answer.
+    /// Of an export.
     Exported(Exported),
-    /// The write is durable on a majority and applied.
-    Written,
-    /// It did not happen, and why.
-    Refused(Refusal),
-    /// A write that may or may not have happened, and the reason for the doubt.
-    Unknown(String),
-    /// To [`Op::Read`]: `None` where the key is missing.
-    Versioned(Option<Versioned>),
-    /// To [`Op::Write`]: the condition was judged.
-    Judged(Judged),
-    /// To [`Op::Fetch`]: `None` where the key is missing.
-    Fetched(Option<Fetched>),
-    /// To [`Op::Update`].
-    Updated(Updated),
-    /// To [`Op::ExportTimed`]. Each row with a lifetime is listed by its place in the page, with the milliseconds that
-    /// it had left at the moment of the first page.
-    ExportedTimed(Exported, Vec<(usize, u64)>),
 }
 
-/// A value with all that is known of its key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fetched {
+/// The result of a [`Read`]. Fields beyond its detail are zero or `None`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// The value.
+    pub value: Value,
     /// See [`Versioned::version`].
     pub version: u64,
     /// Milliseconds until the key is removed, if it has a lifetime; at least one.
     pub millis_left: Option<u64>,
-    /// The value.
-    pub value: Value,
 }
 
-/// The result of a write that may depend on the old value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Updated {
+/// The result of a [`Write`]. Fields beyond its detail are zero or `None`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
     /// Whether the condition held, and the version of the key.
     pub judged: Judged,
-    /// The value before, if the request wanted it and the key was there.
-    pub old: Option<Value>,
-    /// The sum after [`Edit::Add`], the length of the value after [`Edit::Append`], otherwise zero.
+    /// The number of [`Edit::result`].
     pub number: i64,
+    /// The value before, if the key was there.
+    pub old: Option<Value>,
+    /// The fields that are filled in. It selects the encoding, so callers rely on the detail that they asked for.
+    pub detail: WriteDetail,
+}
+
+impl Written {
+    /// The result of a plain write, and of a split.
+    pub const DONE: Written =
+        Written { judged: Judged { is_done: true, version: None }, number: 0, old: None, detail: WriteDetail::Done };
 }
 
 /// The result of a write with a condition.

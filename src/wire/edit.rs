@@ -1,10 +1,54 @@
-//! The value after an [`Edit`]. Shards compute it, and so do Redis transactions, on values that they have read.
+//! The changes of a value. Shards compute them, and so do Redis transactions, on values that they have read.
+//!
+//! A new command on one key is a variant at the end of [`Edit`]. Requests, the log and results carry it as they are.
 
-use super::{Edit, Value};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::types::ClusterVersion;
+
+/// A change that may depend on the old value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Edit {
+    /// Leave the value as it is.
+    Keep,
+    /// Write this value.
+    Put(Bytes),
+    /// Remove the key; fine where it is missing.
+    Remove,
+    /// Add this at the end. A missing key counts as an empty value. The number is the new length.
+    Append(Bytes),
+    /// Add this to the value, which must be a decimal number. A missing key counts as zero. The number is the sum.
+    Add(i64),
+}
 
 impl Edit {
+    /// The first version of a cluster whose nodes know it.
+    pub fn since(&self) -> ClusterVersion {
+        match self {
+            Edit::Put(_) | Edit::Remove => ClusterVersion::FIRST,
+            Edit::Keep | Edit::Append(_) | Edit::Add(_) => ClusterVersion::LIFETIMES,
+        }
+    }
+
+    /// The bytes of the value that it has.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Edit::Put(value) | Edit::Append(value) => value.len(),
+            Edit::Keep | Edit::Remove | Edit::Add(_) => 0,
+        }
+    }
+
+    /// Whether the new value may have all bytes of a long old one.
+    pub fn copies_old(&self) -> bool {
+        match self {
+            Edit::Keep | Edit::Append(_) => true,
+            Edit::Put(_) | Edit::Remove | Edit::Add(_) => false,
+        }
+    }
+
     /// The value after the change, and a number for the answer. The error says why `old` does not fit.
-    pub fn result(self, old: Option<&Value>, bytes_max: u64) -> Result<(Option<Value>, i64), String> {
+    pub fn result(self, old: Option<&Bytes>, bytes_max: u64) -> Result<(Option<Bytes>, i64), String> {
         match self {
             Edit::Keep => Ok((old.cloned(), 0)),
             Edit::Put(value) => Ok((Some(value), 0)),
@@ -35,11 +79,9 @@ pub fn number(digits: &[u8]) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
-    fn result(edit: Edit, old: &'static [u8]) -> Result<(Option<Value>, i64), String> {
+    fn result(edit: Edit, old: &'static [u8]) -> Result<(Option<Bytes>, i64), String> {
         edit.result(Some(&Bytes::from_static(old)), 8)
     }
 

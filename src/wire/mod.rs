@@ -13,6 +13,7 @@ mod edit;
 mod forward;
 mod health;
 mod knowledge;
+pub mod legacy;
 mod nodes;
 mod prophet;
 mod snapshot;
@@ -24,10 +25,10 @@ use serde::{Deserialize, Serialize};
 pub use checkup::{Checkup, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use data::{
-    Change, DataReply, DataRequest, Edit, Exported, Fetched, HeldView, Judged, Lifetime, Op, Refusal, Update, Updated,
-    Value, Versioned, When, WriteId,
+    Answer, DataReply, DataRequest, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, Value,
+    Versioned, When, Write, WriteDetail, WriteId, Written,
 };
-pub use edit::number;
+pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
 pub use health::{Health, Oversight, Problem, Severity};
 pub use knowledge::{Inventory, Knowledge, Policy};

@@ -8,9 +8,9 @@ use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
     prophet::{MetaMachine, Prophet},
     raft::{GroupRow, Machine},
-    shard::{Command, Event, KvMachine, Row, Sums},
+    shard::{Command, Event, KvMachine, Proposal, Row, Sums},
     types::{ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, ReplicaId, Shard, ShardId},
-    wire::{MemberInfo, StoreState, encode},
+    wire::{Edit, MemberInfo, StoreState, Write, encode},
 };
 
 use super::{FILE, MemoryDisk};
@@ -25,7 +25,8 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
     let engine = Engine::open(&MemoryDisk::default(), Path::new(FILE)).unwrap();
     let (epoch, epoch_version, new) = (Epoch::FIRST, Epoch::FIRST.version, ShardId(2));
     let mut left = KvMachine::empty(Shard { id: ShardId(1), range: KeyRange::all(), epoch, peers: Vec::new() });
-    let set = |key: &'static str| Command::Set { epoch_version, key: key.into(), value: Bytes::from("value") };
+    let write = |key: &'static str| Write::plain(key.into(), Edit::Put("value".into()));
+    let set = |key| Command::Write(write(key), Proposal::plain(epoch_version));
     let commands = [
         set("a"),
         set("z"),

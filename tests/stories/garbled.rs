@@ -83,7 +83,7 @@ fn assert_serves(cluster: &mut Cluster) {
     for Shard { id: shard, range, epoch, .. } in routes.into_iter().map(|route| route.shard) {
         let key = [&range.start[..], b"\0"].concat();
         if range.contains(&key) {
-            let write = request(cluster, Op::Set { key: key.into(), value: "1".into() });
+            let write = request(cluster, Op::set(key.into(), "1".into()));
             let output = ask(cluster, DataRequest { shard, epoch, ..write });
             assert!(output.contains("is written"), "{shard} {range:?}: {output}");
         }
@@ -93,13 +93,14 @@ fn assert_serves(cluster: &mut Cluster) {
 /// A request of each kind for both halves of the keys, and strange scans.
 fn requests(cluster: &mut Cluster) -> Vec<Body> {
     let held = HeldView { store: StoreId(1), incarnation: Incarnation(1), number: 1 };
-    let export = |key: &str, view| Op::Export { from: key.to_owned().into(), view, bytes_max: 1 };
+    let export =
+        |key: &str, view| Op::Export { from: key.to_owned().into(), view, bytes_max: 1, wants_lifetimes: false };
     let scan = |range, rows_max, bytes_max| Op::Scan { range, rows_max, bytes_max };
     let ops = ["a", "x"].into_iter().flat_map(|key| {
         [
-            Op::Get { key: key.into() },
-            Op::Set { key: key.into(), value: "1".into() },
-            Op::Delete { key: key.into() },
+            Op::get(key.into()),
+            Op::set(key.into(), "1".into()),
+            Op::delete(key.into()),
             Op::Split { key: format!("{key}0").into() },
             scan(range(key, ""), u32::MAX, u32::MAX),
             export(key, None),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::wire::{
-    Change, DataReply, Edit, Exported, Fetched, Judged, Lifetime, Op, Update, Updated, Versioned, When,
+    Answer, DataReply, Edit, Exported, Found, Lifetime, Op, ReadDetail, When, Write, WriteDetail, Written,
 };
 
 use crate::history::{Event, EventType, Function, Value};
@@ -34,47 +34,21 @@ type Content = Option<String>;
 struct Call<'a> {
     ticket: usize,
     request: &'a Request,
-    /// The change, if it is a write.
-    update: Option<Update>,
     /// The first answer that says what happened, with its time.
-    answer: Option<(u64, &'a DataReply)>,
+    answer: Option<(u64, &'a Answer)>,
 }
 
 /// The version of its key that an answer shows.
-pub(super) fn version(reply: &DataReply) -> Option<u64> {
-    match reply {
-        DataReply::Versioned(Some(Versioned { version, .. })) | DataReply::Fetched(Some(Fetched { version, .. })) => {
-            Some(*version)
-        }
-        _ => judged(reply)?.version,
-    }
-}
-
-fn judged(reply: &DataReply) -> Option<Judged> {
-    match reply {
-        DataReply::Judged(judged) | DataReply::Updated(Updated { judged, .. }) => Some(*judged),
+pub(super) fn version(answer: &Answer) -> Option<u64> {
+    match answer {
+        Answer::Found(Some(found), ReadDetail::Version | ReadDetail::Lifetime) => Some(found.version),
+        Answer::Written(written) => written.judged.version,
         _ => None,
     }
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-/// Any write as an [`Update`].
-fn update(op: &Op) -> Option<Update> {
-    let of = |when: &When, change: &Change, lifetime: &Lifetime| {
-        let edit = if let Change::Put(value) = change { Edit::Put(value.clone()) } else { Edit::Remove };
-        Some(Update { when: *when, edit, lifetime: *lifetime })
-    };
-    match op {
-        Op::Set { value, .. } => of(&When::Always, &Change::Put(value.clone()), &Lifetime::Forever),
-        Op::Delete { .. } => of(&When::Always, &Change::Remove, &Lifetime::Forever),
-        Op::Write { when, change, .. } => of(when, change, &Lifetime::Forever),
-        Op::WriteOnce { when, change, lifetime, .. } => of(when, change, lifetime),
-        Op::Update { update, .. } => Some(update.clone()),
-        _ => None,
-    }
 }
 
 impl Call<'_> {
@@ -86,10 +60,19 @@ impl Call<'_> {
         version(self.answer?.1)
     }
 
-    /// The change, unless it is known not to have happened.
-    fn change(&self) -> Option<&Update> {
-        let is_void = self.answer.and_then(|(_, reply)| judged(reply)).is_some_and(|judged| !judged.is_done);
-        self.update.as_ref().filter(|_| !is_void)
+    fn write(&self) -> Option<&Write> {
+        let Op::Write(write) = &self.request.op else { return None };
+        Some(write)
+    }
+
+    fn written(&self) -> Option<&Written> {
+        let Answer::Written(written) = self.answer?.1 else { return None };
+        Some(written)
+    }
+
+    /// The write, unless it is known not to have happened.
+    fn change(&self) -> Option<&Write> {
+        self.write().filter(|_| self.written().is_none_or(|written| written.judged.is_done))
     }
 
     /// The value that it puts.
@@ -101,20 +84,15 @@ impl Call<'_> {
     /// The value that belongs to [`Self::version`], if the call shows it.
     fn value(&self) -> Option<&Bytes> {
         match self.answer?.1 {
-            DataReply::Versioned(Some(Versioned { value, .. })) | DataReply::Fetched(Some(Fetched { value, .. })) => {
-                Some(value)
-            }
+            Answer::Found(found, _) => found.as_ref().map(|found| &found.value),
             _ => self.put(),
         }
     }
 
     /// The content before a write, if the answer has it.
     fn old(&self) -> Option<Content> {
-        let (Op::Update { wants_old: true, .. }, DataReply::Updated(updated)) = (&self.request.op, self.answer?.1)
-        else {
-            return None;
-        };
-        Some(updated.old.as_deref().map(text))
+        self.write().filter(|write| write.detail == WriteDetail::OldValue)?;
+        Some(self.written()?.old.as_deref().map(text))
     }
 }
 
@@ -124,8 +102,8 @@ pub(super) fn history(requests: &[Request]) -> (Vec<Event>, Option<String>) {
     let calls = history.calls(requests);
     calls.iter().for_each(|call| history.learn(call));
     for call in &calls {
-        match &call.update {
-            Some(update) => history.write(call, update),
+        match call.write() {
+            Some(write) => history.write(call, write),
             None => history.read(call, &calls),
         }
         history.judge_version(call, &calls);
@@ -158,10 +136,10 @@ impl History {
             let answer = match &request.answer {
                 Some((_, DataReply::Refused(_))) => continue,
                 Some((_, DataReply::Unknown(_))) | None => None,
-                Some((at, reply)) => Some((*at, reply)),
+                Some((at, DataReply::Done(answer))) => Some((*at, answer)),
             };
-            let call = Call { ticket, request, update: update(&request.op), answer };
-            let has_id = matches!(request.op, Op::WriteOnce { .. });
+            let call = Call { ticket, request, answer };
+            let has_id = call.write().is_some_and(|write| write.id.is_some());
             match calls.iter_mut().find(|first| has_id && first.request.op == request.op) {
                 Some(first) => self.merge(first, &call),
                 None => calls.push(call),
@@ -180,7 +158,7 @@ impl History {
 
     fn learn(&mut self, call: &Call) {
         let key = text(call.key());
-        if let Some(Update { edit, lifetime, .. }) = call.change() {
+        if let Some(Write { edit, lifetime, .. }) = call.change() {
             self.keys.insert(key.clone());
             if *edit != Edit::Remove && (call.put().is_none() || *lifetime == Lifetime::Keep) {
                 self.edited.insert(key.clone());
@@ -230,17 +208,16 @@ impl History {
         let Some((_, reply)) = call.answer else { return };
         let key = text(call.key());
         match (&call.request.op, reply) {
-            (_, DataReply::Value(value)) => self.add_read(call, key, value.as_deref().map(text)),
-            (_, DataReply::Versioned(_) | DataReply::Fetched(_)) => {
+            (_, Answer::Found(..)) => {
                 self.add_read(call, key, call.value().map(|value| text(value)));
                 self.judge_lifetime(call, calls);
             }
-            (Op::Scan { range, .. }, DataReply::Rows { rows, next }) => {
+            (Op::Scan { range, .. }, Answer::Rows { rows, next }) => {
                 self.read_rows(call, call, rows, next.as_deref().unwrap_or(&range.end));
             }
-            (Op::Export { view, .. }, DataReply::Exported(Exported { rows, end, next })) => {
+            (Op::Export { view, .. }, Answer::Exported(Exported { rows, end, next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
-                    Some((_, DataReply::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
+                    Some((_, Answer::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
                     _ => false,
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
@@ -264,8 +241,11 @@ impl History {
 
     /// The lifetime that is left fits a write of that value.
     fn judge_lifetime(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, DataReply::Fetched(Some(Fetched { millis_left, value, .. })))) = call.answer else { return };
-        let fits = |write: &Call| match (write.change().map(|update| update.lifetime), millis_left) {
+        let Some((at, Answer::Found(Some(Found { millis_left, value, .. }), ReadDetail::Lifetime))) = call.answer
+        else {
+            return;
+        };
+        let fits = |write: &Call| match (write.change().map(|change| change.lifetime), millis_left) {
             (Some(Lifetime::Millis(millis)), Some(left)) => {
                 let passed = at.saturating_sub(write.request.at).div_ceil(NANOS_PER_MILLI) + 1;
                 (millis.saturating_sub(passed)..=millis).contains(left)
@@ -279,7 +259,7 @@ impl History {
         }
     }
 
-    fn write(&mut self, call: &Call, Update { when, edit, lifetime }: &Update) {
+    fn write(&mut self, call: &Call, Write { when, edit, lifetime, .. }: &Write) {
         let key = text(call.key());
         if call.change().is_none() {
             return self.void_write(call, *when);
@@ -306,11 +286,10 @@ impl History {
             (Edit::Add(number), _) => (Function::Add, Value::Text(Some(number.to_string()))),
             (Edit::Keep, Some(old)) => (Function::Cas, Value::Pair([old.clone(), old])),
             (Edit::Keep, None) => return self.end_lifetime(call, *lifetime),
+            #[allow(unreachable_patterns, reason = "a new edit needs a model only when stories send it")]
+            _ => return self.contradict(call, format!("the history has no operation for {edit:?}")),
         };
-        let sum = match call.answer {
-            Some((_, DataReply::Updated(updated))) if f == Function::Add => Some(updated.number.to_string()),
-            _ => None,
-        };
+        let sum = call.written().filter(|_| f == Function::Add).map(|written| written.number.to_string());
         self.add(call, key, f, argument, sum);
         self.end_lifetime(call, *lifetime);
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use matrixkv::{
     store::Input,
     types::{Fact, Part, StoreId},
-    wire::{DataReply, Fetched, Op},
+    wire::{Answer, DataReply, Found, Op, Read, ReadDetail},
 };
 
 use super::{
@@ -36,7 +36,7 @@ impl Cluster {
         let keys: BTreeSet<_> = written.map(|request| Bytes::copy_from_slice(request.op.key())).collect();
         keys.iter().for_each(|key| self.read_everywhere(key));
         for key in self.first_keys() {
-            self.serve(&Op::Set { key, value: "healed".into() });
+            self.serve(&Op::set(key, "healed".into()));
         }
         self.demand(|cluster| cluster.unfinished(&observer));
     }
@@ -78,14 +78,15 @@ impl Cluster {
 
     /// Reads `key` through each store. If it has a lifetime, it is gone soon after that.
     fn read_everywhere(&mut self, key: &Bytes) {
-        let fetch = Op::Fetch { key: key.clone() };
+        let read = |detail| Op::Read(Read { key: key.clone(), detail });
+        let fetch = read(ReadDetail::Lifetime);
         let found = self.serve(&fetch);
-        self.stores().into_iter().for_each(|id| self.ask(id, Op::Read { key: key.clone() }));
+        self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
-        let Some(DataReply::Fetched(Some(Fetched { millis_left: Some(millis), .. }))) = found else { return };
+        let Some(Answer::Found(Some(Found { millis_left: Some(millis), .. }), _)) = found else { return };
         self.now += millis * 1_000_000;
         let end = self.now + GRACE_MILLIS * 1_000_000;
-        while !self.is_violated() && self.serve(&fetch) != Some(DataReply::Fetched(None)) {
+        while !self.is_violated() && self.serve(&fetch) != Some(Answer::Found(None, ReadDetail::Lifetime)) {
             if self.now > end {
                 let why = format!("key {} is still there {GRACE_MILLIS} ms after its lifetime", key.escape_ascii());
                 return self.violation(Invariant::Converged, why);
@@ -102,7 +103,7 @@ impl Cluster {
     }
 
     /// Sends `op` to the leader until it is done, and gives the answer.
-    fn serve(&mut self, op: &Op) -> Option<DataReply> {
+    fn serve(&mut self, op: &Op) -> Option<Answer> {
         let mut done = None;
         self.demand(|cluster| {
             let key = op.key().escape_ascii();
@@ -114,8 +115,8 @@ impl Cluster {
             match cluster.requests.all.last().and_then(|request| request.answer.clone()) {
                 Some((_, DataReply::Refused(why))) => Some(format!("store {leader} refuses key {key}: {why}")),
                 Some((_, DataReply::Unknown(_))) | None => Some(format!("store {leader} does not serve key {key}")),
-                Some((_, reply)) => {
-                    done = Some(reply);
+                Some((_, DataReply::Done(answer))) => {
+                    done = Some(answer);
                     None
                 }
             }

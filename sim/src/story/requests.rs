@@ -4,7 +4,10 @@ use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, ShardRoute, StoreId},
-    wire::{Change, DataReply, DataRequest, Edit, Exported, HeldView, Lifetime, Op, Refusal, Update, When, WriteId},
+    wire::{
+        Answer, DataReply, DataRequest, Edit, HeldView, Lifetime, Op, Read, ReadDetail, Refusal, When, Write,
+        WriteDetail,
+    },
 };
 
 use super::{
@@ -49,8 +52,11 @@ impl Requests {
 
     /// The version of `key` in the answer to the last request that got one.
     fn seen(&self, key: &[u8]) -> Option<u64> {
-        let of_key = self.all.iter().rev().filter(|request| request.op.key() == key);
-        of_key.filter_map(|request| request.answer.as_ref()).find_map(|(_, reply)| answers::version(reply))
+        let mut of_key = self.all.iter().rev().filter(|request| request.op.key() == key);
+        of_key.find_map(|request| match &request.answer {
+            Some((_, DataReply::Done(answer))) => answers::version(answer),
+            _ => None,
+        })
     }
 }
 
@@ -83,24 +89,22 @@ impl Cluster {
         let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
         let lifetime =
             words.after("for").map(|place| words.optional(place).map_or(Lifetime::Forever, Lifetime::Millis));
+        let write = |edit, lifetime, detail| Write { key: key.clone(), when, edit, lifetime, id: None, detail };
+        let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {
-            "get" => Op::Get { key },
-            "read" => Op::Read { key },
-            "fetch" => Op::Fetch { key },
+            "get" => Op::get(key),
+            "read" => Op::Read(Read { key, detail: ReadDetail::Version }),
+            "fetch" => Op::Read(Read { key, detail: ReadDetail::Lifetime }),
             "set" => set(words.word(2), words.word(3)),
-            "delete" => Op::Delete { key },
-            "write" => Op::Write { key, when, change: Change::Put(bytes(words.word(3))) },
-            "remove" => Op::Write { key, when, change: Change::Remove },
+            "delete" => Op::delete(key),
+            "write" => Op::Write(write(put(), Lifetime::Forever, WriteDetail::Version)),
+            "remove" => Op::Write(write(Edit::Remove, Lifetime::Forever, WriteDetail::Version)),
             "once" => {
-                let change = if words.word(3) == "remove" { Change::Remove } else { Change::Put(bytes(words.word(3))) };
-                let lifetime = lifetime.unwrap_or(Lifetime::Forever);
-                let id = WriteId::of(words.word(5).as_bytes(), when, &change, lifetime);
-                Op::WriteOnce { key, when, change, lifetime, id }
+                let edit = if words.word(3) == "remove" { Edit::Remove } else { put() };
+                let write = write(edit, lifetime.unwrap_or(Lifetime::Forever), WriteDetail::Version);
+                Op::Write(write.once(words.word(5).as_bytes()))
             }
-            "edit" => {
-                let update = Update { when, edit: edit(words), lifetime: lifetime.unwrap_or(Lifetime::Keep) };
-                Op::Update { key, update, wants_old: true }
-            }
+            "edit" => Op::Write(write(edit(words), lifetime.unwrap_or(Lifetime::Keep), WriteDetail::OldValue)),
             "scan" => {
                 let end = words.after("to").map_or(Vec::new(), |place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end };
@@ -110,7 +114,7 @@ impl Cluster {
                 let store = StoreId(words.number(1));
                 let incarnation = Incarnation(self.nodes[&store.0].incarnation);
                 let view = words.optional(3).map(|number| HeldView { store, incarnation, number });
-                Op::Export { from: key, view, bytes_max: 1 }
+                export(key, view)
             }
             "split" => Op::Split { key },
             _ => return None,
@@ -130,7 +134,7 @@ impl Cluster {
     pub(super) fn ask_next_page(&mut self, id: u64) {
         if let Some(place) = self.requests.next_pages.iter().position(|(_, view)| view.store.0 == id) {
             let (from, view) = self.requests.next_pages.remove(place);
-            self.ask(id, Op::Export { from, view: Some(view), bytes_max: 1 });
+            self.ask(id, export(from, Some(view)));
         }
     }
 
@@ -182,7 +186,7 @@ impl Cluster {
 
     pub(super) fn take_answer(&mut self, Ticket(ticket): Ticket, reply: DataReply) {
         match &reply {
-            DataReply::Exported(Exported { next, .. }) => self.requests.next_pages.extend(next.clone()),
+            DataReply::Done(Answer::Exported(page)) => self.requests.next_pages.extend(page.next.clone()),
             DataReply::Refused(Refusal::Panicked(why)) => self.violation(Invariant::Panic, why.clone()),
             _ => {}
         }
@@ -199,7 +203,12 @@ fn bytes(word: &str) -> Bytes {
 }
 
 fn set(key: &str, value: &str) -> Op {
-    Op::Set { key: bytes(key), value: bytes(value) }
+    Op::set(bytes(key), bytes(value))
+}
+
+/// A page of one row.
+fn export(from: Bytes, view: Option<HeldView>) -> Op {
+    Op::Export { from, view, bytes_max: 1, wants_lifetimes: false }
 }
 
 fn edit(words: &Words) -> Edit {

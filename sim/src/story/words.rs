@@ -5,7 +5,7 @@ use std::fmt::Write;
 use matrixkv::{
     store::Send,
     types::Fact,
-    wire::{DataReply, Exported, Fetched, Judged, RaftMessage, Refusal, Updated, Versioned},
+    wire::{Answer, DataReply, Exported, Found, Judged, RaftMessage, ReadDetail, Refusal, WriteDetail, Written},
 };
 use protobuf::Message as _;
 
@@ -62,29 +62,11 @@ pub(super) fn write_fact(id: u64, fact: &Fact, out: &mut String) {
 
 fn answer(reply: &DataReply) -> String {
     match reply {
-        DataReply::Value(Some(value)) => format!("read {}", value.escape_ascii()),
-        DataReply::Value(None) => "found nothing".into(),
-        DataReply::Written => "is written".into(),
-        DataReply::Versioned(None) => "found nothing".into(),
-        DataReply::Versioned(Some(Versioned { version, value })) => {
-            format!("read {} of version {version}", value.escape_ascii())
-        }
-        DataReply::Judged(Judged { is_done, version }) => {
-            let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
-            format!("{}; the key {now}", if *is_done { "is done" } else { "changes nothing" })
-        }
-        DataReply::Fetched(None) => "found nothing".into(),
-        DataReply::Fetched(Some(Fetched { version, millis_left, value })) => {
-            let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
-            format!("read {} of version {version}, which stays {left}", value.escape_ascii())
-        }
-        DataReply::Updated(Updated { judged: Judged { version, .. }, old, number }) => {
-            let old = old.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
-            let version = version.unwrap_or_default();
-            format!("wrote version {version} in place of {old}, with the number {number}")
-        }
-        DataReply::Rows { rows, .. } => format!("read {} rows", rows.len()),
-        DataReply::Exported(Exported { rows, next, .. }) | DataReply::ExportedTimed(Exported { rows, next, .. }, _) => {
+        DataReply::Done(Answer::Found(None, _)) => "found nothing".into(),
+        DataReply::Done(Answer::Found(Some(value), detail)) => found(value, *detail),
+        DataReply::Done(Answer::Written(result)) => written(result),
+        DataReply::Done(Answer::Rows { rows, .. }) => format!("read {} rows", rows.len()),
+        DataReply::Done(Answer::Exported(Exported { rows, next, .. })) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
             format!(
                 "exported {}{}",
@@ -95,5 +77,32 @@ fn answer(reply: &DataReply) -> String {
         DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
         DataReply::Refused(refusal) => format!("refused: {refusal}"),
         DataReply::Unknown(why) => format!("unknown: {why}"),
+    }
+}
+
+fn found(Found { value, version, millis_left }: &Found, detail: ReadDetail) -> String {
+    let value = value.escape_ascii();
+    match detail {
+        ReadDetail::Value => format!("read {value}"),
+        ReadDetail::Version => format!("read {value} of version {version}"),
+        ReadDetail::Lifetime => {
+            let left = millis_left.map_or("for ever".into(), |millis| format!("for {millis} ms"));
+            format!("read {value} of version {version}, which stays {left}")
+        }
+    }
+}
+
+fn written(Written { judged: Judged { is_done, version }, number, old, detail }: &Written) -> String {
+    match detail {
+        WriteDetail::Done => "is written".into(),
+        WriteDetail::Version => {
+            let now = version.map_or("is missing".into(), |version| format!("has version {version}"));
+            format!("{}; the key {now}", if *is_done { "is done" } else { "changes nothing" })
+        }
+        WriteDetail::Number | WriteDetail::OldValue => {
+            let old = old.as_ref().map_or("nothing".into(), |old| old.escape_ascii().to_string());
+            let version = version.unwrap_or_default();
+            format!("wrote version {version} in place of {old}, with the number {number}")
+        }
     }
 }

@@ -22,7 +22,7 @@ use crate::{
     shard::{Command, KvMachine, Reply, Sums},
     store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
-    wire::{DataReply, Refusal, decode},
+    wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
 /// Bytes of rows that one turn reads.
@@ -215,13 +215,13 @@ impl Store {
         let Some(job) = self.splits.jobs.get_mut(&shard) else { return true };
         let stage = std::mem::replace(&mut job.stage, Stage::Asking);
         match (stage, outcome) {
-            (Stage::Preparing(ids), Outcome::Applied(Reply::Written)) => {
+            (Stage::Preparing(ids), Outcome::Applied(Reply::Prepared)) => {
                 (job.stage, job.since) = (Stage::Counting(ids, None), self.now);
             }
             (Stage::Splitting(new), Outcome::Applied(Reply::Changed(_))) => {
                 self.splits.decided.insert(new);
                 let ticket = self.splits.jobs.remove(&shard).and_then(|job| job.ticket);
-                let reply = DataReply::Written;
+                let reply = DataReply::Done(Answer::Written(Written::DONE));
                 self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, Outcome::Unknown) => {

@@ -7,7 +7,7 @@ use crate::{
     engine::{EngineError, Table, View, format6, shard_of},
     raft,
     shard::{Command, Content, Row},
-    wire::{Change, Edit},
+    wire::{Edit, Write},
 };
 
 /// A row of a stopped store.
@@ -40,18 +40,9 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
         let shard = shard_of(&row?.0)?;
         for command in raft::unapplied(shard, view)? {
             match format6::decode::<Command>(&command)? {
-                Command::Set { key, value, .. } => take(Rescued::Logged(key, Some(value))),
-                Command::Delete { key, .. } => take(Rescued::Logged(key, None)),
-                Command::Write { key, change, .. } | Command::WriteOnce { key, change, .. } => match change {
-                    Change::Put(value) => take(Rescued::Logged(key, Some(value))),
-                    Change::Remove => take(Rescued::Logged(key, None)),
-                },
-                Command::Update { key, update, .. } => match update.edit {
-                    Edit::Put(value) => take(Rescued::Logged(key, Some(value))),
-                    Edit::Remove => take(Rescued::Logged(key, None)),
-                    // Without the old value there is nothing to show.
-                    Edit::Keep | Edit::Append(_) | Edit::Add(_) => {}
-                },
+                Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => take(Rescued::Logged(key, Some(value))),
+                Command::Write(Write { key, edit: Edit::Remove, .. }, _) => take(Rescued::Logged(key, None)),
+                // Other edits have nothing to show without the old value.
                 _ => {}
             }
         }

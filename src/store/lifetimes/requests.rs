@@ -9,19 +9,13 @@ use crate::{
     raft::Refused,
     store::{Store, requests::read::Times},
     types::{Instant, ShardId},
-    wire::{Lifetime, Op, When},
+    wire::Write,
 };
 
 impl Store {
-    /// Before the proposal of `op`: a write that depends on the old value must not find one that has expired.
-    pub(in crate::store) fn remove_before_write(&mut self, shard: ShardId, op: &Op) -> Result<(), Refused> {
-        let (key, needs_time) = match op {
-            Op::WriteOnce { key, .. } => (key, true),
-            Op::Update { key, update, .. } => (key, matches!(update.lifetime, Lifetime::Millis(_))),
-            Op::Write { key, when, .. } if *when != When::Always => (key, false),
-            _ => return Ok(()),
-        };
-        if !needs_time && !self.lifetimes.clocks.contains_key(&shard) {
+    /// Before the proposal of `write`: a write that depends on the old value must not find one that has expired.
+    pub(in crate::store) fn remove_before_write(&mut self, shard: ShardId, write: &Write) -> Result<(), Refused> {
+        if !write.needs_time() && (write.is_blind() || !self.lifetimes.clocks.contains_key(&shard)) {
             return Ok(());
         }
         if self.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
@@ -32,8 +26,8 @@ impl Store {
         let Some((expiries, _)) = self.expiries(shard) else { return Ok(()) };
         let time = expiries.time;
         let may_be_unknown = is_walking || expiries.must_walk || expiries.known.lacks_some_at(time);
-        if let Some(due) = expiries.known.take_if_expired(key, time).or(may_be_unknown.then_some(time)) {
-            self.propose_removal(shard, vec![(key.clone(), due)]);
+        if let Some(due) = expiries.known.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time)) {
+            self.propose_removal(shard, vec![(write.key.clone(), due)]);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use crate::{
     shard::{NotOwned, ShardView},
     store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
     types::ShardId,
-    wire::{DataReply, HeldView, Op, Refusal},
+    wire::{Answer, DataReply, HeldView, Op, Refusal},
 };
 
 /// Ticks after which a view is given up if no page is asked for, ten seconds by default.
@@ -61,7 +61,7 @@ impl Exports {
 }
 
 fn has_more(reply: &DataReply) -> bool {
-    matches!(reply, DataReply::Exported(page) | DataReply::ExportedTimed(page, _) if page.next.is_some())
+    matches!(reply, DataReply::Done(Answer::Exported(page)) if page.next.is_some())
 }
 
 impl Store {
@@ -90,7 +90,8 @@ impl Store {
             return DataReply::Refused(Refusal::Overloaded("too many exports are under way in this store".into()));
         }
         self.exports.begun += 1;
-        let time = matches!(reply, DataReply::ExportedTimed(..)).then_some(time);
+        let time =
+            matches!(&reply, DataReply::Done(Answer::Exported(page)) if page.lifetimes.is_some()).then_some(time);
         let export = Export { shard, view: view.clone(), time, asked: None, ticks: 0, silent_ticks: 0 };
         self.exports.under_way.insert(self.exports.begun, export);
         reply
@@ -120,7 +121,7 @@ impl Store {
 
     /// For a planted bug: a later page whose view is not held here becomes the first page of another export.
     pub(in crate::store) fn without_lost_view(&self, mut op: Op) -> Op {
-        let (Op::Export { view, .. } | Op::ExportTimed { view, .. }) = &mut op else { return op };
+        let Op::Export { view, .. } = &mut op else { return op };
         let is_held =
             |held: &HeldView| *held == self.held_view(held.number) && self.exports.under_way.contains_key(&held.number);
         *view = view.filter(is_held);

@@ -16,9 +16,9 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Outcome, Refused},
-    shard::{Command, Reply, ShardView},
+    shard::{Command, Proposal, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{DataReply, DataRequest, Lifetime, Op, Refusal},
+    wire::{Answer, DataReply, DataRequest, Op, Refusal, Write, Written},
 };
 
 /// Routes in one refusal.
@@ -33,8 +33,9 @@ impl Store {
 
     fn try_request(&mut self, ticket: Ticket, request: DataRequest) -> Result<(), Refusal> {
         let DataRequest { shard, epoch, timeout, op } = request;
-        if op.since() > self.newest_used {
-            self.newest_used = op.since();
+        let since = op.since();
+        if since > self.newest_used {
+            self.newest_used = since;
             self.out.facts.push(Fact::Uses { version: self.newest_used });
         }
         let is_late = timeout.is_zero();
@@ -45,9 +46,7 @@ impl Store {
         }
         self.check_limits(&op)?;
         let op = if planted(Bug::ResumeLostExport) { self.without_lost_view(op) } else { op };
-        if let Op::Export { from, view: Some(view), bytes_max }
-        | Op::ExportTimed { from, view: Some(view), bytes_max } = op
-        {
+        if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
             return self.go_on_exporting(ticket, view, from, bytes_max);
         }
         self.check_disk_space(&op)?;
@@ -78,10 +77,13 @@ impl Store {
         if self.waiting.len() >= self.config.requests_max {
             return Err(Refusal::Overloaded("too many requests wait in this store".into()));
         }
-        if let Op::Split { key } = op {
-            return self.split_at(ticket, shard, key);
-        }
-        self.propose_or_read(ticket, shard, epoch.version, op).map_err(|refused| self.refusal_of(shard, refused))
+        probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
+        let taken = match op {
+            Op::Split { key } => return self.split_at(ticket, shard, key),
+            Op::Write(write) => self.propose_write(ticket, shard, epoch.version, write),
+            Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => self.begin_read(ticket, shard, op),
+        };
+        taken.map_err(|refused| self.refusal_of(shard, refused))
     }
 
     /// The routes for a request with a stale route: the shard that it named, the shard of its key, and all between
@@ -109,12 +111,12 @@ impl Store {
 
     fn check_limits(&self, op: &Op) -> Result<(), Refusal> {
         let key_bytes = op.key().len();
-        let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. } | Op::ExportTimed { .. }));
+        let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
         if key_bytes < least || key_bytes > self.config.key_bytes_max {
             let max = self.config.key_bytes_max;
             return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; {least} to {max} are valid")));
         }
-        let (value_bytes, max) = (op.value().map_or(0, |value| value.len()), self.config.value_bytes_max);
+        let (value_bytes, max) = (op.value_bytes(), self.config.value_bytes_max);
         if value_bytes > max {
             return Err(Refusal::Invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
         }
@@ -126,58 +128,50 @@ impl Store {
         }
     }
 
-    fn propose_or_read(&mut self, ticket: Ticket, shard: ShardId, epoch_version: u64, op: Op) -> Result<(), Refused> {
-        self.remove_before_write(shard, &op)?;
+    fn propose_write(
+        &mut self,
+        ticket: Ticket,
+        shard: ShardId,
+        epoch_version: u64,
+        write: Write,
+    ) -> Result<(), Refused> {
+        self.remove_before_write(shard, &write)?;
         let token = self.new_token();
-        let command = self.command_of(shard, epoch_version, &op);
+        let time = if write.needs_time() { self.shard_time(shard) } else { 0 };
+        let value_bytes_max = self.config.value_bytes_max as u64;
+        let command = Command::Write(write, Proposal { epoch_version, value_bytes_max, time });
+        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
+        self.dirty.insert(shard);
+        if planted(Bug::AcknowledgeBeforeCommit) {
+            self.reply_now(ticket, DataReply::Done(Answer::Written(Written::DONE)));
+            return Ok(());
+        }
+        // The group has encoded the command, so the write waits without a copy.
+        let Command::Write(write, _) = command else { unreachable!("made just now") };
+        self.waiting.insert(token, Waiting { ticket, shard, op: Op::Write(write), since: self.now });
+        Ok(())
+    }
+
+    fn begin_read(&mut self, ticket: Ticket, shard: ShardId, op: Op) -> Result<(), Refused> {
+        let token = self.new_token();
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
-        probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
         let is_active = is_active || planted(Bug::ReadDuringInstall);
         let may_ask_leader = may_ask_leader && is_active;
         let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
-        let taken = self.with_group(shard, |group| match command {
-            Some(command) => group.propose(token, &command),
-            None if destroyed_below.is_some_and(|min_next| group.replica() < min_next) => {
+        let taken = self.with_group(shard, |group| {
+            if destroyed_below.is_some_and(|min_next| group.replica() < min_next) {
                 group.read_without_asking(token);
-                Ok(())
+                return Ok(());
             }
-            None => group.read(token, may_ask_leader),
+            group.read(token, may_ask_leader)
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
-        if planted(Bug::AcknowledgeBeforeCommit) && !op.is_read() {
-            self.reply_now(ticket, DataReply::Written);
-            return Ok(());
-        }
-        if op.is_read() {
-            self.out.facts.push(Fact::ReadTaken { shard, token });
-        }
+        self.out.facts.push(Fact::ReadTaken { shard, token });
         self.waiting.insert(token, Waiting { ticket, shard, op, since: self.now });
         Ok(())
-    }
-
-    /// The command of a write; `None` for a read.
-    fn command_of(&mut self, shard: ShardId, epoch_version: u64, op: &Op) -> Option<Command> {
-        match op.clone() {
-            Op::Get { .. } | Op::Read { .. } | Op::Fetch { .. } | Op::Scan { .. } => None,
-            Op::Export { .. } | Op::ExportTimed { .. } => None,
-            Op::Split { .. } => unreachable!("a split has a job of its own"),
-            Op::Set { key, value } => Some(Command::Set { epoch_version, key, value }),
-            Op::Delete { key } => Some(Command::Delete { epoch_version, key }),
-            Op::Write { key, when, change } => Some(Command::Write { epoch_version, key, when, change }),
-            Op::WriteOnce { key, when, change, lifetime, id } => {
-                let time = self.shard_time(shard);
-                Some(Command::WriteOnce { epoch_version, key, when, change, lifetime, id, time })
-            }
-            Op::Update { key, update, wants_old } => {
-                let is_limited = matches!(update.lifetime, Lifetime::Millis(_));
-                let time = if is_limited { self.shard_time(shard) } else { 0 };
-                let value_bytes_max = self.config.value_bytes_max as u64;
-                Some(Command::Update { epoch_version, key, update, wants_old, value_bytes_max, time })
-            }
-        }
     }
 
     pub(super) fn reply_now(&mut self, ticket: Ticket, reply: DataReply) {
@@ -202,11 +196,12 @@ impl Store {
         }
         let Waiting { ticket, shard, op, .. } = self.waiting.remove(token)?;
         let reply = match outcome {
-            Outcome::Applied(Reply::Written | Reply::Expired(_)) => DataReply::Written,
-            Outcome::Applied(Reply::Judged(judged)) => DataReply::Judged(judged),
-            Outcome::Applied(Reply::Updated(updated, due)) => {
+            Outcome::Applied(Reply::Written(written, due)) => {
                 due.into_iter().for_each(|due| self.learn_due(shard, Bytes::copy_from_slice(op.key()), due));
-                DataReply::Updated(updated)
+                DataReply::Done(Answer::Written(written))
+            }
+            Outcome::Applied(Reply::Prepared | Reply::Expired(_)) => {
+                DataReply::Unknown("another command took the write's place".into())
             }
             Outcome::Applied(Reply::KeyIsBusy(why)) => DataReply::Refused(Refusal::KeyIsBusy(why)),
             Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::Invalid(why)),

@@ -6,7 +6,7 @@ use crate::{
     engine::EngineError,
     shard::{self, Content, NotOwned, Page, ShardView},
     types::KeyRange,
-    wire::{DataReply, Exported, Fetched, HeldView, Op, Updated, Versioned},
+    wire::{Answer, DataReply, Exported, Found, HeldView, Op, Read, ReadDetail},
 };
 
 /// Bytes of rows in one page of a scan or an export.
@@ -37,33 +37,31 @@ pub fn read(
     times: Times,
 ) -> Result<Result<DataReply, Unread>, EngineError> {
     let page = match op {
+        Op::Read(read) => return read_key(shard, read, times),
         Op::Scan { range, rows_max, bytes_max } => {
             let bytes_max = (*bytes_max as usize).min(SCAN_BYTES_MAX);
             let page = shard::scan(shard, range, *rows_max as usize, bytes_max)?;
-            page.map(|page| DataReply::Rows { rows: page.rows, next: page.next })
+            page.map(|page| DataReply::Done(Answer::Rows { rows: page.rows, next: page.next }))
         }
-        Op::Export { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held, None)?,
-        Op::ExportTimed { from, bytes_max, .. } => read_page(shard, from, *bytes_max, held, Some(times.now))?,
-        _ => return read_key(shard, op, times),
+        Op::Export { from, bytes_max, wants_lifetimes, .. } => {
+            read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now))?
+        }
+        Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
     };
     Ok(page.map_err(|NotOwned| Unread::NotOwned))
 }
 
-fn read_key(shard: &ShardView, op: &Op, times: Times) -> Result<Result<DataReply, Unread>, EngineError> {
-    let Ok(found) = shard::read(shard, op.key())? else { return Ok(Err(Unread::NotOwned)) };
+fn read_key(shard: &ShardView, read: &Read, times: Times) -> Result<Result<DataReply, Unread>, EngineError> {
+    let Ok(found) = shard::read(shard, &read.key)? else { return Ok(Err(Unread::NotOwned)) };
     if let Some(expiry) = found.as_ref().and_then(|found| found.expiry).filter(|expiry| *expiry < times.overdue) {
         return Ok(Err(Unread::Expired(expiry)));
     }
-    let versioned = |Content { version, value, .. }| Versioned { version, value };
-    let fetched = |Content { version, expiry, value }| {
-        let millis_left = expiry.map(|expiry| expiry.saturating_sub(times.now).max(1));
-        Fetched { version, millis_left, value }
-    };
-    Ok(Ok(match op {
-        Op::Read { .. } => DataReply::Versioned(found.map(versioned)),
-        Op::Fetch { .. } => DataReply::Fetched(found.map(fetched)),
-        _ => DataReply::Value(found.map(|found| found.value)),
-    }))
+    let found = found.map(|Content { version, expiry, value }| {
+        let version = if read.detail >= ReadDetail::Version { version } else { 0 };
+        let expiry = expiry.filter(|_| read.detail == ReadDetail::Lifetime);
+        Found { value, version, millis_left: expiry.map(|expiry| expiry.saturating_sub(times.now).max(1)) }
+    });
+    Ok(Ok(DataReply::Done(Answer::Found(found, read.detail))))
 }
 
 /// A page of the shard's rows in `view`. If there are more, it names `held`. With the `time` that the shard had in that
@@ -81,21 +79,15 @@ pub fn read_page(
     let page = shard::scan_with_expiries(shard, &range, usize::MAX, bytes_max.min(SCAN_BYTES_MAX), on_expiry)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
-        let page = Exported { rows, end, next };
-        if time.is_some() { DataReply::ExportedTimed(page, lifetimes) } else { DataReply::Exported(page) }
+        DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes: time.map(|_| lifetimes) }))
     }))
 }
 
-/// Bytes of the rows in an answer.
+/// Bytes of the rows in the answer to a read.
 pub fn bytes_of(reply: &DataReply) -> u64 {
     match reply {
-        DataReply::Value(Some(value))
-        | DataReply::Versioned(Some(Versioned { value, .. }))
-        | DataReply::Fetched(Some(Fetched { value, .. }))
-        | DataReply::Updated(Updated { old: Some(value), .. }) => value.len() as u64,
-        DataReply::Rows { rows, .. }
-        | DataReply::Exported(Exported { rows, .. })
-        | DataReply::ExportedTimed(Exported { rows, .. }, _) => {
+        DataReply::Done(Answer::Found(Some(found), _)) => found.value.len() as u64,
+        DataReply::Done(Answer::Rows { rows, .. } | Answer::Exported(Exported { rows, .. })) => {
             rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
         }
         _ => 0,

@@ -1,0 +1,139 @@
+//! The encoding of commands in the log. A write has the same form there as on the wire, see [`crate::wire::legacy`].
+
+use std::borrow::Cow::{self, Borrowed};
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{Command, Proposal, Sums};
+use crate::{
+    types::{Epoch, Peer, ReplicaId, ShardId},
+    wire::legacy::{Conditional, Delete, Form, Once, Set, Update},
+};
+
+/// A [`Command`] in the log. The place of a variant is its tag.
+#[derive(Serialize, Deserialize)]
+enum Logged<'a> {
+    Set { epoch_version: u64, form: Set<'a> },
+    Delete { epoch_version: u64, form: Delete<'a> },
+    ChangePeer { conf_ver: u64, peer: Peer },
+    RemovePeer { conf_ver: u64, replica: ReplicaId },
+    PrepareSplit { epoch_version: u64, key: Cow<'a, Bytes>, shard: ShardId },
+    Split { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: Sums },
+    Conditional { epoch_version: u64, form: Conditional<'a> },
+    Update { epoch_version: u64, form: Update<'a>, value_bytes_max: u64, time: u64 },
+    Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
+    Once { epoch_version: u64, form: Once<'a>, time: u64 },
+}
+
+impl Logged<'_> {
+    #[inline]
+    fn of(command: &Command) -> Logged<'_> {
+        match *command {
+            Command::Write(ref write, Proposal { epoch_version, value_bytes_max, time }) => match Form::of(write) {
+                Form::Set(form) => Logged::Set { epoch_version, form },
+                Form::Delete(form) => Logged::Delete { epoch_version, form },
+                Form::Conditional(form) => Logged::Conditional { epoch_version, form },
+                Form::Update(form) => Logged::Update { epoch_version, form, value_bytes_max, time },
+                Form::Once(form) => Logged::Once { epoch_version, form, time },
+            },
+            Command::ChangePeer { conf_ver, peer } => Logged::ChangePeer { conf_ver, peer },
+            Command::RemovePeer { conf_ver, replica } => Logged::RemovePeer { conf_ver, replica },
+            Command::PrepareSplit { epoch_version, ref key, shard } => {
+                Logged::PrepareSplit { epoch_version, key: Borrowed(key), shard }
+            }
+            Command::Split { epoch, shard, ref replicas, left } => {
+                Logged::Split { epoch, shard, replicas: Borrowed(replicas), left }
+            }
+            Command::Expire { epoch_version, time, ref keys } => {
+                Logged::Expire { epoch_version, time, keys: Borrowed(keys) }
+            }
+        }
+    }
+
+    #[inline]
+    fn into_command(self) -> Command {
+        let plain = Proposal::plain;
+        match self {
+            Logged::Set { epoch_version, form } => Command::Write(Form::Set(form).into_write(), plain(epoch_version)),
+            Logged::Delete { epoch_version, form } => {
+                Command::Write(Form::Delete(form).into_write(), plain(epoch_version))
+            }
+            Logged::Conditional { epoch_version, form } => {
+                Command::Write(Form::Conditional(form).into_write(), plain(epoch_version))
+            }
+            Logged::Update { epoch_version, form, value_bytes_max, time } => {
+                Command::Write(Form::Update(form).into_write(), Proposal { epoch_version, value_bytes_max, time })
+            }
+            Logged::Once { epoch_version, form, time } => {
+                Command::Write(Form::Once(form).into_write(), Proposal { time, ..plain(epoch_version) })
+            }
+            Logged::ChangePeer { conf_ver, peer } => Command::ChangePeer { conf_ver, peer },
+            Logged::RemovePeer { conf_ver, replica } => Command::RemovePeer { conf_ver, replica },
+            Logged::PrepareSplit { epoch_version, key, shard } => {
+                Command::PrepareSplit { epoch_version, key: key.into_owned(), shard }
+            }
+            Logged::Split { epoch, shard, replicas, left } => {
+                Command::Split { epoch, shard, replicas: replicas.into_owned(), left }
+            }
+            Logged::Expire { epoch_version, time, keys } => {
+                Command::Expire { epoch_version, time, keys: keys.into_owned() }
+            }
+        }
+    }
+}
+
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Logged::of(self).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Command {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Command, D::Error> {
+        Logged::deserialize(deserializer).map(Logged::into_command)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::{PeerRole, StoreId},
+        wire::{Edit, Lifetime, VERSION, When, Write, WriteDetail, decode, encode},
+    };
+
+    /// The bytes are those in the logs of the releases, after the version byte.
+    #[test]
+    fn commands_keep_their_bytes() {
+        let (epoch_version, conf_ver, replica, shard) = (4, 5, ReplicaId(6), ShardId(7));
+        let peer = Peer { replica, store: StoreId(2), role: PeerRole::Learner };
+        let (epoch, left) = (Epoch { conf_ver, version: epoch_version }, Sums { bytes: 8, content: 9 });
+        let plain = Proposal::plain(epoch_version);
+        let put = Write::plain("k".into(), Edit::Put("v".into()));
+        let conditional = Write { when: When::Version(8), detail: WriteDetail::Version, ..put.clone() };
+        let timed = Write { lifetime: Lifetime::Millis(9), detail: WriteDetail::OldValue, ..put.clone() };
+        let once = Write { detail: WriteDetail::Number, ..put.clone() }.once(b"id");
+        let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().bytes()[..], b"\x03"].concat();
+        let commands: [(Command, &[u8]); 10] = [
+            (Command::Write(put, plain), b"\x00\x04\x01k\x01v"),
+            (Command::Write(Write::plain("k".into(), Edit::Remove), plain), b"\x01\x04\x01k"),
+            (Command::ChangePeer { conf_ver, peer }, b"\x02\x05\x06\x02\x01"),
+            (Command::RemovePeer { conf_ver, replica }, b"\x03\x05\x06"),
+            (Command::PrepareSplit { epoch_version, key: "k".into(), shard }, b"\x04\x04\x01k\x07"),
+            (Command::Split { epoch, shard, replicas: vec![replica], left }, b"\x05\x05\x04\x07\x01\x06\x08\x09"),
+            (Command::Write(conditional, plain), b"\x06\x04\x01k\x03\x08\x00\x01v"),
+            (
+                Command::Write(timed, Proposal { epoch_version, value_bytes_max: 8, time: 3 }),
+                b"\x07\x04\x01k\x00\x01\x01v\x02\x09\x01\x08\x03",
+            ),
+            (Command::Expire { epoch_version, time: 3, keys: vec!["k".into()] }, b"\x08\x04\x03\x01\x01k"),
+            (Command::Write(once, Proposal { time: 3, ..plain }), &once_bytes),
+        ];
+        for (command, bytes) in commands {
+            let bytes = [&[VERSION], bytes].concat();
+            assert_eq!(encode(&command), bytes, "{command:?}");
+            assert_eq!(decode(&bytes), Ok(command));
+        }
+    }
+}

@@ -1,0 +1,451 @@
+//! The encodings of requests and replies. Earlier builds added a form for each new kind of read and write. Those forms
+//! are in logs, and older nodes send and expect them, so they are converted here, and no other code tells them apart.
+//!
+//! Invariants:
+//! - a request is encoded in the shortest form that expresses it, and a reply in the form of its detail;
+//! - a decoded request asks for all the detail of its form. So it is encoded in that form again, in a log or by a node
+//!   that forwards it, and its sender gets the form of reply that it expects;
+//! - encoding borrows, and decoding moves: neither copies a key or a value.
+
+use std::borrow::Cow::{self, Borrowed};
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{
+    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, When, Write,
+    WriteDetail, WriteId, Written, encode,
+};
+use crate::types::{ClusterVersion, KeyRange};
+
+type Key<'a> = Cow<'a, Bytes>;
+type Value<'a> = Cow<'a, Bytes>;
+type Rows<'a> = Cow<'a, [(Bytes, Bytes)]>;
+
+/// The two edits that all forms of a write know.
+#[derive(Serialize, Deserialize)]
+enum Change<'a> {
+    Put(Value<'a>),
+    Remove,
+}
+
+/// The form of a plain write of a value.
+#[derive(Serialize, Deserialize)]
+pub struct Set<'a>(Key<'a>, Value<'a>);
+
+/// The form of a plain removal.
+#[derive(Serialize, Deserialize)]
+pub struct Delete<'a>(Key<'a>);
+
+/// The form of a write with a condition.
+#[derive(Serialize, Deserialize)]
+pub struct Conditional<'a>(Key<'a>, When, Change<'a>);
+
+/// The form of any write without an id. The flag asks for the old value.
+#[derive(Serialize, Deserialize)]
+pub struct Update<'a>(Key<'a>, When, Cow<'a, Edit>, Lifetime, bool);
+
+/// The form of a write with an id.
+#[derive(Serialize, Deserialize)]
+pub struct Once<'a>(Key<'a>, When, Change<'a>, Lifetime, WriteId);
+
+/// A write in one of its forms. Requests and log entries share them.
+pub enum Form<'a> {
+    /// See [`Set`].
+    Set(Set<'a>),
+    /// See [`Delete`].
+    Delete(Delete<'a>),
+    /// See [`Conditional`].
+    Conditional(Conditional<'a>),
+    /// See [`Update`].
+    Update(Update<'a>),
+    /// See [`Once`].
+    Once(Once<'a>),
+}
+
+impl Form<'_> {
+    /// The shortest form that expresses `write`.
+    #[inline]
+    pub fn of(write: &Write) -> Form<'_> {
+        let Write { ref key, when, ref edit, lifetime, id, detail } = *write;
+        let key = Borrowed(key);
+        if let Some(id) = id {
+            return Form::Once(Once(key, when, write.change_with_id(), lifetime, id));
+        }
+        let is_short = lifetime == Lifetime::Forever && detail <= WriteDetail::Version;
+        match (Change::of(edit), when, detail) {
+            (Some(Change::Put(value)), When::Always, WriteDetail::Done) if is_short => Form::Set(Set(key, value)),
+            (Some(Change::Remove), When::Always, WriteDetail::Done) if is_short => Form::Delete(Delete(key)),
+            (Some(change), ..) if is_short => Form::Conditional(Conditional(key, when, change)),
+            _ => Form::Update(Update(key, when, Borrowed(edit), lifetime, detail == WriteDetail::OldValue)),
+        }
+    }
+
+    /// The write that it expresses.
+    #[inline]
+    pub fn into_write(self) -> Write {
+        let plain = |key: Key, edit| Write::plain(key.into_owned(), edit);
+        match self {
+            Form::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
+            Form::Delete(Delete(key)) => plain(key, Edit::Remove),
+            Form::Conditional(Conditional(key, when, change)) => {
+                Write { when, detail: WriteDetail::Version, ..plain(key, change.into_edit()) }
+            }
+            Form::Update(Update(key, when, edit, lifetime, wants_old)) => {
+                let detail = if wants_old { WriteDetail::OldValue } else { WriteDetail::Number };
+                Write { when, lifetime, detail, ..plain(key, edit.into_owned()) }
+            }
+            Form::Once(Once(key, when, change, lifetime, id)) => {
+                Write { when, lifetime, id: Some(id), detail: WriteDetail::Number, ..plain(key, change.into_edit()) }
+            }
+        }
+    }
+}
+
+impl Change<'_> {
+    fn of(edit: &Edit) -> Option<Change<'_>> {
+        match edit {
+            Edit::Put(value) => Some(Change::Put(Borrowed(value))),
+            Edit::Remove => Some(Change::Remove),
+            _ => None,
+        }
+    }
+
+    fn into_edit(self) -> Edit {
+        match self {
+            Change::Put(value) => Edit::Put(value.into_owned()),
+            Change::Remove => Edit::Remove,
+        }
+    }
+}
+
+impl Write {
+    /// This write with the id of one that a client calls `name`. Under the same name another change is another write.
+    ///
+    /// It panics unless the write is a put or a removal without the old value: a key remembers no more for a copy.
+    pub fn once(self, name: &[u8]) -> Write {
+        // A copy may come through a node of another build, which must find the same id.
+        let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.lifetime)));
+        Write { id: Some(WriteId(hash.to_be_bytes())), ..self }
+    }
+
+    fn change_with_id(&self) -> Change<'_> {
+        assert!(self.detail < WriteDetail::OldValue, "a write with an id cannot ask for the old value");
+        Change::of(&self.edit).expect("a write with an id is a put or a removal")
+    }
+}
+
+/// An [`Op`] on the wire. The place of a variant is its tag.
+#[derive(Serialize, Deserialize)]
+enum OpForm<'a> {
+    Get(Key<'a>),
+    Set(Set<'a>),
+    Delete(Delete<'a>),
+    Scan(Cow<'a, KeyRange>, u32, u32),
+    Export(Key<'a>, Option<HeldView>, u32),
+    Split(Key<'a>),
+    GetVersioned(Key<'a>),
+    Conditional(Conditional<'a>),
+    GetTimed(Key<'a>),
+    Update(Update<'a>),
+    Once(Once<'a>),
+    ExportTimed(Key<'a>, Option<HeldView>, u32),
+}
+
+impl Op {
+    /// The first version of a cluster whose nodes know its encoding.
+    #[inline]
+    pub fn since(&self) -> ClusterVersion {
+        match OpForm::of(self) {
+            OpForm::Get(_) | OpForm::Set(_) | OpForm::Delete(_) => ClusterVersion::FIRST,
+            OpForm::Scan(..) | OpForm::Export(..) | OpForm::Split(_) => ClusterVersion::FIRST,
+            OpForm::GetVersioned(_) | OpForm::Conditional(_) => ClusterVersion::CONDITIONS,
+            OpForm::GetTimed(_) => ClusterVersion::LIFETIMES,
+            OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::LIFETIMES),
+            OpForm::Once(_) => ClusterVersion::WRITE_IDS,
+            OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
+        }
+    }
+}
+
+impl OpForm<'_> {
+    #[inline]
+    fn of(op: &Op) -> OpForm<'_> {
+        match op {
+            Op::Read(Read { key, detail: ReadDetail::Value }) => OpForm::Get(Borrowed(key)),
+            Op::Read(Read { key, detail: ReadDetail::Version }) => OpForm::GetVersioned(Borrowed(key)),
+            Op::Read(Read { key, detail: ReadDetail::Lifetime }) => OpForm::GetTimed(Borrowed(key)),
+            Op::Write(write) => match Form::of(write) {
+                Form::Set(form) => OpForm::Set(form),
+                Form::Delete(form) => OpForm::Delete(form),
+                Form::Conditional(form) => OpForm::Conditional(form),
+                Form::Update(form) => OpForm::Update(form),
+                Form::Once(form) => OpForm::Once(form),
+            },
+            Op::Scan { range, rows_max, bytes_max } => OpForm::Scan(Borrowed(range), *rows_max, *bytes_max),
+            Op::Export { from, view, bytes_max, wants_lifetimes } => {
+                let form = if *wants_lifetimes { OpForm::ExportTimed } else { OpForm::Export };
+                form(Borrowed(from), *view, *bytes_max)
+            }
+            Op::Split { key } => OpForm::Split(Borrowed(key)),
+        }
+    }
+
+    fn into_op(self) -> Op {
+        let read = |key: Key, detail| Op::Read(Read { key: key.into_owned(), detail });
+        let export = |from: Key, view, bytes_max, wants_lifetimes| Op::Export {
+            from: from.into_owned(),
+            view,
+            bytes_max,
+            wants_lifetimes,
+        };
+        match self {
+            OpForm::Get(key) => read(key, ReadDetail::Value),
+            OpForm::GetVersioned(key) => read(key, ReadDetail::Version),
+            OpForm::GetTimed(key) => read(key, ReadDetail::Lifetime),
+            OpForm::Set(form) => Op::Write(Form::Set(form).into_write()),
+            OpForm::Delete(form) => Op::Write(Form::Delete(form).into_write()),
+            OpForm::Conditional(form) => Op::Write(Form::Conditional(form).into_write()),
+            OpForm::Update(form) => Op::Write(Form::Update(form).into_write()),
+            OpForm::Once(form) => Op::Write(Form::Once(form).into_write()),
+            OpForm::Scan(range, rows_max, bytes_max) => Op::Scan { range: range.into_owned(), rows_max, bytes_max },
+            OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
+            OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
+            OpForm::Split(key) => Op::Split { key: key.into_owned() },
+        }
+    }
+}
+
+impl Serialize for Op {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        OpForm::of(self).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Op {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Op, D::Error> {
+        OpForm::deserialize(deserializer).map(OpForm::into_op)
+    }
+}
+
+/// A page of an export: its rows, the end of its shard, and the next page.
+#[derive(Serialize, Deserialize)]
+struct Page<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, HeldView)>>);
+
+/// A [`DataReply`] on the wire. The place of a variant is its tag.
+#[derive(Serialize, Deserialize)]
+enum ReplyForm<'a> {
+    Value(Option<Value<'a>>),
+    Rows(Rows<'a>, Cow<'a, Option<Bytes>>),
+    Exported(Page<'a>),
+    Written,
+    Refused(Cow<'a, Refusal>),
+    Unknown(Cow<'a, str>),
+    /// The version and the value.
+    Versioned(Option<(u64, Value<'a>)>),
+    Judged(Judged),
+    /// The version, the milliseconds that are left, and the value.
+    Timed(Option<(u64, Option<u64>, Value<'a>)>),
+    /// With the old value and the number.
+    Updated(Judged, Cow<'a, Option<Bytes>>, i64),
+    ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
+}
+
+impl ReplyForm<'_> {
+    fn of(reply: &DataReply) -> ReplyForm<'_> {
+        match reply {
+            DataReply::Done(Answer::Found(found, detail)) => ReplyForm::of_found(found.as_ref(), *detail),
+            DataReply::Done(Answer::Written(Written { judged, number, old, detail })) => match detail {
+                WriteDetail::Done => ReplyForm::Written,
+                WriteDetail::Version => ReplyForm::Judged(*judged),
+                WriteDetail::Number | WriteDetail::OldValue => ReplyForm::Updated(*judged, Borrowed(old), *number),
+            },
+            DataReply::Done(Answer::Rows { rows, next }) => ReplyForm::Rows(Borrowed(rows), Borrowed(next)),
+            DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes })) => {
+                let page = Page(Borrowed(rows), Borrowed(end), Borrowed(next));
+                match lifetimes {
+                    Some(lifetimes) => ReplyForm::ExportedTimed(page, Borrowed(lifetimes)),
+                    None => ReplyForm::Exported(page),
+                }
+            }
+            DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
+            DataReply::Unknown(why) => ReplyForm::Unknown(Borrowed(why)),
+        }
+    }
+
+    fn of_found(found: Option<&Found>, detail: ReadDetail) -> ReplyForm<'_> {
+        let found = found.map(|found| (found.version, found.millis_left, Borrowed(&found.value)));
+        match detail {
+            ReadDetail::Value => ReplyForm::Value(found.map(|(_, _, value)| value)),
+            ReadDetail::Version => ReplyForm::Versioned(found.map(|(version, _, value)| (version, value))),
+            ReadDetail::Lifetime => ReplyForm::Timed(found),
+        }
+    }
+
+    fn into_reply(self) -> DataReply {
+        let found = |found: Option<(u64, Option<u64>, Value)>, detail| {
+            let found =
+                found.map(|(version, millis_left, value)| Found { value: value.into_owned(), version, millis_left });
+            Answer::Found(found, detail)
+        };
+        let exported = |Page(rows, end, next), lifetimes| {
+            let (rows, end, next) = (rows.into_owned(), end.into_owned(), next.into_owned());
+            Answer::Exported(Exported { rows, end, next, lifetimes })
+        };
+        DataReply::Done(match self {
+            ReplyForm::Refused(refusal) => return DataReply::Refused(refusal.into_owned()),
+            ReplyForm::Unknown(why) => return DataReply::Unknown(why.into_owned()),
+            ReplyForm::Value(value) => found(value.map(|value| (0, None, value)), ReadDetail::Value),
+            ReplyForm::Versioned(versioned) => {
+                found(versioned.map(|(version, value)| (version, None, value)), ReadDetail::Version)
+            }
+            ReplyForm::Timed(timed) => found(timed, ReadDetail::Lifetime),
+            ReplyForm::Written => Answer::Written(Written::DONE),
+            ReplyForm::Judged(judged) => {
+                Answer::Written(Written { judged, detail: WriteDetail::Version, ..Written::DONE })
+            }
+            ReplyForm::Updated(judged, old, number) => {
+                let detail = if old.is_some() { WriteDetail::OldValue } else { WriteDetail::Number };
+                Answer::Written(Written { judged, number, old: old.into_owned(), detail })
+            }
+            ReplyForm::Rows(rows, next) => Answer::Rows { rows: rows.into_owned(), next: next.into_owned() },
+            ReplyForm::Exported(page) => exported(page, None),
+            ReplyForm::ExportedTimed(page, lifetimes) => exported(page, Some(lifetimes.into_owned())),
+        })
+    }
+}
+
+impl Serialize for DataReply {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        ReplyForm::of(self).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for DataReply {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DataReply, D::Error> {
+        ReplyForm::deserialize(deserializer).map(ReplyForm::into_reply)
+    }
+}
+
+/// The bytes are those that the releases send and expect, after the version byte.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::{Incarnation, ShardId, StoreId},
+        wire::{VERSION, decode},
+    };
+
+    const VIEW: HeldView = HeldView { store: StoreId(3), incarnation: Incarnation(4), number: 5 };
+
+    fn assert_bytes<T: Serialize + for<'a> Deserialize<'a> + PartialEq + std::fmt::Debug>(value: &T, bytes: &[u8]) {
+        let bytes = [&[VERSION], bytes].concat();
+        assert_eq!(encode(value), bytes, "{value:?}");
+        assert_eq!(&decode::<T>(&bytes).unwrap(), value);
+    }
+
+    fn write(when: When, edit: Edit, lifetime: Lifetime, detail: WriteDetail) -> Write {
+        Write { key: "k".into(), when, edit, lifetime, id: None, detail }
+    }
+
+    fn put() -> Edit {
+        Edit::Put("v".into())
+    }
+
+    #[test]
+    fn requests_keep_their_bytes_and_their_cluster_versions() {
+        use {Lifetime::*, WriteDetail::*};
+        let read = |detail| Op::Read(Read { key: "k".into(), detail });
+        let op = |when, edit, lifetime, detail| Op::Write(write(when, edit, lifetime, detail));
+        let export = |view, wants_lifetimes| Op::Export { from: "k".into(), view, bytes_max: 9, wants_lifetimes };
+        let range = KeyRange { start: "a".into(), end: "z".into() };
+        let once = Write { id: Some(WriteId(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
+        let requests: [(Op, &[u8], u16); 17] = [
+            (read(ReadDetail::Value), b"\x00\x01k", 1),
+            (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v", 1),
+            (Op::delete("k".into()), b"\x02\x01k", 1),
+            (Op::Scan { range, rows_max: 8, bytes_max: 9 }, b"\x03\x01a\x01z\x08\x09", 1),
+            (export(Some(VIEW), false), b"\x04\x01k\x01\x03\x04\x05\x09", 1),
+            (Op::Split { key: "k".into() }, b"\x05\x01k", 1),
+            (read(ReadDetail::Version), b"\x06\x01k", 2),
+            (op(When::Always, put(), Forever, Version), b"\x07\x01k\x00\x00\x01v", 2),
+            (op(When::Version(7), Edit::Remove, Forever, Version), b"\x07\x01k\x03\x07\x01", 2),
+            (read(ReadDetail::Lifetime), b"\x08\x01k", 3),
+            (op(When::Always, put(), Forever, Number), b"\x09\x01k\x00\x01\x01v\x01\x00", 3),
+            (op(When::Present, Edit::Keep, Millis(9), OldValue), b"\x09\x01k\x02\x00\x02\x09\x01", 3),
+            (op(When::Absent, Edit::Remove, Forever, OldValue), b"\x09\x01k\x01\x02\x01\x01", 3),
+            (op(When::Always, Edit::Append("v".into()), Keep, Number), b"\x09\x01k\x00\x03\x01v\x00\x00", 3),
+            (op(When::Always, Edit::Add(-2), Keep, Number), b"\x09\x01k\x00\x04\x03\x00\x00", 3),
+            (Op::Write(once), b"\x0a\x01k\x01\x00\x01v\x02\x090123456789abcdef", 6),
+            (export(None, true), b"\x0b\x01k\x00\x09", 7),
+        ];
+        for (op, bytes, since) in requests {
+            assert_bytes(&op, bytes);
+            assert_eq!(op.since(), ClusterVersion(since), "{op:?}");
+        }
+    }
+
+    #[test]
+    fn replies_keep_their_bytes() {
+        use {DataReply::Done, WriteDetail::*};
+        let found = |version, millis_left, detail| {
+            Done(Answer::Found(Some(Found { value: "v".into(), version, millis_left }), detail))
+        };
+        let written = |is_done, version, number, old, detail| {
+            Done(Answer::Written(Written { judged: Judged { is_done, version }, number, old, detail }))
+        };
+        let rows = || vec![("k".into(), "v".into())];
+        let page =
+            |next, lifetimes| Done(Answer::Exported(Exported { rows: rows(), end: "z".into(), next, lifetimes }));
+        let replies: [(DataReply, &[u8]); 15] = [
+            (found(0, None, ReadDetail::Value), b"\x00\x01\x01v"),
+            (Done(Answer::Found(None, ReadDetail::Value)), b"\x00\x00"),
+            (Done(Answer::Rows { rows: rows(), next: Some("n".into()) }), b"\x01\x01\x01k\x01v\x01\x01n"),
+            (page(Some(("n".into(), VIEW)), None), b"\x02\x01\x01k\x01v\x01z\x01\x01n\x03\x04\x05"),
+            (Done(Answer::Written(Written::DONE)), b"\x03"),
+            (DataReply::Refused(Refusal::NoSuchShard(ShardId(7))), b"\x04\x02\x07"),
+            (DataReply::Unknown("why".into()), b"\x05\x03why"),
+            (found(7, None, ReadDetail::Version), b"\x06\x01\x07\x01v"),
+            (Done(Answer::Found(None, ReadDetail::Version)), b"\x06\x00"),
+            (written(false, Some(7), 0, None, Version), b"\x07\x00\x01\x07"),
+            (found(7, Some(9), ReadDetail::Lifetime), b"\x08\x01\x07\x01\x09\x01v"),
+            (Done(Answer::Found(None, ReadDetail::Lifetime)), b"\x08\x00"),
+            (written(true, Some(7), -2, None, Number), b"\x09\x01\x01\x07\x00\x03"),
+            (written(true, None, 0, Some("v".into()), OldValue), b"\x09\x01\x00\x01\x01v\x00"),
+            (page(None, Some(vec![(0, 9)])), b"\x0a\x01\x01k\x01v\x01z\x00\x01\x00\x09"),
+        ];
+        replies.iter().for_each(|(reply, bytes)| assert_bytes(reply, bytes));
+    }
+
+    #[test]
+    fn an_id_is_the_hash_that_the_releases_compute() {
+        let id = |edit| write(When::Version(7), edit, Lifetime::Millis(9), WriteDetail::Version).once(b"id").id;
+        let hash = |bytes: &[u8]| Some(WriteId(xxh3_128(bytes).to_be_bytes()));
+        assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
+        assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
+    }
+
+    #[test]
+    fn no_write_loses_anything_to_its_form_or_changes_it_when_it_is_forwarded() {
+        use WriteDetail::*;
+        let mut writes = Vec::new();
+        for when in [When::Always, When::Absent, When::Present, When::Version(7)] {
+            for edit in [Edit::Keep, put(), Edit::Remove, Edit::Append("v".into()), Edit::Add(1)] {
+                for lifetime in [Lifetime::Keep, Lifetime::Forever, Lifetime::Millis(9)] {
+                    let with = |detail| write(when, edit.clone(), lifetime, detail);
+                    writes.extend([Done, Version, Number, OldValue].map(with));
+                    writes.extend(Change::of(&edit).map(|_| with(Version).once(b"id")));
+                }
+            }
+        }
+        for sent in writes {
+            let bytes = encode(&Op::Write(sent.clone()));
+            let Ok(Op::Write(got)) = decode(&bytes) else { panic!("{sent:?}") };
+            assert_eq!(Write { detail: sent.detail, ..got.clone() }, sent);
+            assert!(got.detail >= sent.detail && (got.detail == OldValue) == (sent.detail == OldValue), "{sent:?}");
+            assert!(got.detail > Done || got.when == When::Always, "the reply to {sent:?} has no verdict");
+            assert_eq!(encode(&Op::Write(got)), bytes);
+        }
+    }
+}
