@@ -117,6 +117,11 @@ impl Reads {
         }
     }
 
+    /// The reads of the round with this context, until it is confirmed.
+    pub fn of_round(&self, context: &[u8]) -> &[Token] {
+        self.asked.get(context).map_or(&[], |(_, tokens)| tokens)
+    }
+
     /// When the oldest unconfirmed round began.
     pub fn oldest(&self) -> Option<Instant> {
         self.asked.first_key_value().map(|(_, (at, _))| *at)

@@ -54,6 +54,11 @@ impl ShardView<'_> {
         Ok(self.machine()?.map_or(0, |(applied, _)| *applied))
     }
 
+    /// The time of the shard in this view, see [`KvMachine::time`].
+    pub fn time(&self) -> Result<u64, EngineError> {
+        Ok(self.machine()?.map_or(0, |(_, machine)| machine.time()))
+    }
+
     fn machine(&self) -> Result<Option<&(u64, KvMachine)>, EngineError> {
         let machine = self.machine.get_or_init(|| {
             let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);

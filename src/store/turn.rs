@@ -64,7 +64,7 @@ impl Store {
     /// Passes a message to its replica. A message for another replica id may create or remove one instead.
     fn step_raft(&mut self, message: RaftMessage) {
         let shard = message.shard;
-        let Ok(inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
+        let Ok(mut inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
         // raft's snapshot message travels as the head of each chunk, and the group gets it when all rows are in place.
         let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
         if !self.admit_message(&message) || self.replicas.is(shard, State::Installing) || is_snapshot {
@@ -75,6 +75,7 @@ impl Store {
             probe!("a follower on a full disk drops entries");
             return;
         }
+        self.pass_time(shard, &mut inner);
         let now = self.now;
         self.with_group(shard, |group| {
             group.note_arrival(&inner, now);

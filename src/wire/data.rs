@@ -245,9 +245,9 @@ impl Op {
         matches!(self, Op::Read(_) | Op::Scan { .. } | Op::Export { .. })
     }
 
-    /// Whether a follower can answer it. Its time of the shard may differ from the leader's, and it holds no views.
+    /// Whether a follower may be asked. Scans and exports go to the leader.
     pub fn may_follower_answer(&self) -> bool {
-        matches!(self, Op::Read(read) if read.detail < ReadDetail::Lifetime)
+        matches!(self, Op::Read(_))
     }
 
     /// Whether it removes its key, so that it frees space.

@@ -111,6 +111,12 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
+    /// The reads that a read index with this context would confirm. There are none if one has arrived for them before.
+    pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
+        let has_index = self.raft.raft.read_states.iter().any(|state| state.request_ctx == context);
+        if has_index { &[] } else { self.reads.of_round(context) }
+    }
+
     /// For a planted bug: a read that no quorum confirms.
     pub fn read_without_asking(&mut self, token: Token) {
         self.next_ready.reads.push(token);

@@ -1,11 +1,13 @@
 //! Keys with a limited lifetime. The leader of a shard proposes to remove each key when its lifetime is over. A removal
 //! is an entry of the log like any write, so all replicas and readers agree on it. [`clock`] counts the time of a
-//! shard, and [`requests`] keeps requests from finding a key that is not removed yet.
+//! shard, [`followers`] brings the leader's time to a follower's reads, and [`requests`] keeps requests from finding a
+//! key that is not removed yet.
 //!
 //! Invariant: the leader knows the next keys that expire. After its election it walks over all rows, in slices, and
 //! again when it has removed the keys that it knew.
 
 mod clock;
+mod followers;
 mod known;
 mod requests;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::OVERDUE_MILLIS;
 use crate::{
     probe::probe,
-    raft::Refused,
+    raft::{Group, Refused},
     store::{Store, requests::read::Times},
     types::{Instant, ShardId},
     wire::Write,
@@ -32,12 +32,15 @@ impl Store {
         Ok(())
     }
 
-    /// The times of `shard` for a read that came at `arrived`.
-    pub(in crate::store) fn read_times(&self, shard: ShardId, arrived: Instant) -> Times {
+    /// The times of `shard` for the read of `token`, which came at `arrived`.
+    pub(in crate::store) fn read_times(&self, shard: ShardId, token: u64, arrived: Instant) -> Times {
         let Some(mut clock) = self.lifetimes.clocks.get(&shard).copied() else { return Times::default() };
-        let (now, overdue) = (clock.at(self.now), clock.at(arrived).saturating_sub(OVERDUE_MILLIS));
-        // A full disk takes no removal, and still serves reads.
-        Times { now, overdue: if self.has_no_space_for_entries() { 0 } else { overdue } }
+        let leader_time = self.waiting.leader_time(token);
+        let leads = self.replicas.group(shard).is_some_and(Group::leads);
+        let now = if leads { Some(clock.at(self.now)) } else { leader_time };
+        let overdue = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(OVERDUE_MILLIS);
+        // A full disk takes no removal, and its leader still serves reads.
+        Times { now, overdue: if leads && self.has_no_space_for_entries() { 0 } else { overdue } }
     }
 
     /// The read of `token` has found a value that expired at `due`: the leader does not know that key yet, or has many

@@ -18,7 +18,7 @@ use crate::{
     raft::{Outcome, Refused},
     shard::{Command, Proposal, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Op, Refusal, Write, Written},
+    wire::{Answer, DataReply, DataRequest, Found, Op, Refusal, Write, Written},
 };
 
 /// Routes in one refusal.
@@ -226,18 +226,26 @@ impl Store {
         }
         // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
         // would panic over it as well.
-        let times = self.read_times(shard, *since);
+        let times = self.read_times(shard, token, *since);
         let read = contained(|| read(rows, op, self.next_held_view(), times))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
         if let Err(Unread::Expired(due)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, Bytes::copy_from_slice(op.key()), due);
             return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
         }
+        if let Err(Unread::NoTime) = read {
+            return Ok(self.answer_refused_read(token));
+        }
+        probe!(
+            matches!(read, Ok(DataReply::Done(Answer::Found(Some(Found { millis_left: Some(_), .. }), _))))
+                && self.waiting.leader_time(token).is_some(),
+            "a follower answers a read with the rest of a lifetime"
+        );
         if let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied()) {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
-        let read = read.map(|reply| self.hold_view(reply, shard, rows.view, times.now));
+        let read = read.map(|reply| self.hold_view(reply, shard, rows.view, times.now.unwrap_or(0)));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);

@@ -12,11 +12,11 @@ use crate::{
 /// Bytes of rows in one page of a scan or an export.
 const SCAN_BYTES_MAX: usize = 4 << 20;
 
-/// The times of a shard for a read; zero in a shard without lifetimes.
+/// The times of a shard for a read. The default is for a shard without lifetimes.
 #[derive(Clone, Copy, Default)]
 pub struct Times {
-    /// The present one.
-    pub now: u64,
+    /// The leader's, at a moment during the read. A follower may lack it.
+    pub now: Option<u64>,
     /// The read must not answer with a value that expires before this one.
     pub overdue: u64,
 }
@@ -27,6 +27,8 @@ pub enum Unread {
     NotOwned,
     /// The value has expired at this time of the shard, and is not removed yet.
     Expired(u64),
+    /// The read asks for the rest of a lifetime, and this follower lacks its leader's time.
+    NoTime,
 }
 
 /// Reads the rows of `op`, if the shard owns them in this view. An export that goes on names `held`.
@@ -44,7 +46,7 @@ pub fn read(
             page.map(|page| DataReply::Done(Answer::Rows { rows: page.rows, next: page.next }))
         }
         Op::Export { from, bytes_max, wants_lifetimes, .. } => {
-            read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now))?
+            read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now.unwrap_or(0)))?
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
     };
@@ -56,10 +58,16 @@ fn read_key(shard: &ShardView, read: &Read, times: Times) -> Result<Result<DataR
     if let Some(expiry) = found.as_ref().and_then(|found| found.expiry).filter(|expiry| *expiry < times.overdue) {
         return Ok(Err(Unread::Expired(expiry)));
     }
-    let found = found.map(|Content { version, expiry, value }| {
+    let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Lifetime);
+    let millis_left = match (expiry, times.now) {
+        (None, _) => None,
+        (Some(_), None) => return Ok(Err(Unread::NoTime)),
+        // A follower may have applied a write that began this lifetime after the leader's time was taken.
+        (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.time()?)).max(1)),
+    };
+    let found = found.map(|Content { version, value, .. }| {
         let version = if read.detail >= ReadDetail::Version { version } else { 0 };
-        let expiry = expiry.filter(|_| read.detail == ReadDetail::Lifetime);
-        Found { value, version, millis_left: expiry.map(|expiry| expiry.saturating_sub(times.now).max(1)) }
+        Found { value, version, millis_left }
     });
     Ok(Ok(DataReply::Done(Answer::Found(found, read.detail))))
 }

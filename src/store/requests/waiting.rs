@@ -27,6 +27,8 @@ pub struct WaitingRequests {
     by_token: BTreeMap<u64, Waiting>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
+    /// By token of a follower's read: the time of the shard that came with its read index.
+    leader_times: BTreeMap<u64, u64>,
 }
 
 impl WaitingRequests {
@@ -53,6 +55,16 @@ impl WaitingRequests {
         self.by_token.get(&token)
     }
 
+    pub fn leader_time(&self, token: u64) -> Option<u64> {
+        self.leader_times.get(&token).copied()
+    }
+
+    pub fn set_leader_time(&mut self, token: u64, time: u64) {
+        if self.by_token.contains_key(&token) {
+            self.leader_times.insert(token, time);
+        }
+    }
+
     pub fn insert(&mut self, token: u64, waiting: Waiting) {
         self.bytes += bytes_of(&waiting.op);
         *self.by_shard.entry(waiting.shard).or_default() += 1;
@@ -62,6 +74,9 @@ impl WaitingRequests {
 
     pub fn remove(&mut self, token: u64) -> Option<Waiting> {
         let waiting = self.by_token.remove(&token)?;
+        if !self.leader_times.is_empty() {
+            self.leader_times.remove(&token);
+        }
         self.bytes -= bytes_of(&waiting.op);
         let left = self.by_shard.get_mut(&waiting.shard).expect("it was counted");
         *left -= 1;

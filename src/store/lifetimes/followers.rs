@@ -1,0 +1,31 @@
+//! A follower answers a read with the lifetime that its leader would report. Its own clock of the shard lags by the
+//! delay of the last entry with a time, and by minutes after a restart, so it would promise time that the key has not.
+//!
+//! The leader writes its time into the follower's question for a read index, in a field that raft-rs ignores and sends
+//! back. That time lies within each read that waits for the index. Zero stands for none: older builds leave it so, and
+//! ignore any other. Without a time the follower leaves a key with a lifetime to the leader.
+
+use raft::eraftpb::{Message, MessageType};
+
+use crate::{raft::Group, store::Store, types::ShardId};
+
+impl Store {
+    /// Before the replica of `shard` takes `message`.
+    pub(in crate::store) fn pass_time(&mut self, shard: ShardId, message: &mut Message) {
+        match (message.get_msg_type(), message.entries.as_mut_slice()) {
+            (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(shard),
+            (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
+                let tokens = self.replicas.group(shard).map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
+                tokens.iter().for_each(|token| self.waiting.set_leader_time(*token, context.index));
+            }
+            _ => {}
+        }
+    }
+
+    /// Zero until the entries of earlier leaders are applied, since they may set the clock back.
+    fn time_for_followers(&self, shard: ShardId) -> u64 {
+        let is_settled = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
+        let clock = self.lifetimes.clocks.get(&shard).copied().filter(|_| is_settled);
+        clock.map_or(0, |mut clock| clock.at(self.now))
+    }
+}
