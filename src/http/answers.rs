@@ -12,7 +12,6 @@ use super::parse::ApiError;
 use crate::{
     api::keys::{Read, Written},
     client::Failure,
-    router::Answer,
 };
 
 /// Bytes that are enough for most answers without a value.
@@ -24,7 +23,7 @@ pub(super) fn exact(bytes: &[u8]) -> Option<String> {
 }
 
 /// The answer to a write, or to a read that failed.
-pub(super) fn answer_data(key: &str, result: Result<Answer, Failure>, is_read: bool) -> Response {
+pub(super) fn answer_data<T>(key: &str, result: Result<T, Failure>, is_read: bool) -> Response {
     match result.map_err(ApiError::from) {
         Ok(_) => json(StatusCode::OK, &Written { key, error: "" }),
         Err(error) => failed(key, error.status, &error.error, is_read),

@@ -6,22 +6,16 @@ use bytes::Bytes;
 use super::OVERDUE_MILLIS;
 use crate::{
     probe::probe,
-    raft::Refused,
+    raft::{Group, Refused},
     store::{Store, requests::read::Times},
     types::{Instant, ShardId},
-    wire::{Lifetime, Op, When},
+    wire::Write,
 };
 
 impl Store {
-    /// Before the proposal of `op`: a write that depends on the old value must not find one that has expired.
-    pub(in crate::store) fn remove_before_write(&mut self, shard: ShardId, op: &Op) -> Result<(), Refused> {
-        let (key, needs_time) = match op {
-            Op::WriteOnce { key, .. } => (key, true),
-            Op::Update { key, update, .. } => (key, matches!(update.lifetime, Lifetime::Millis(_))),
-            Op::Write { key, when, .. } if *when != When::Always => (key, false),
-            _ => return Ok(()),
-        };
-        if !needs_time && !self.lifetimes.clocks.contains_key(&shard) {
+    /// Before the proposal of `write`: a write that depends on the old value must not find one that has expired.
+    pub(in crate::store) fn remove_before_write(&mut self, shard: ShardId, write: &Write) -> Result<(), Refused> {
+        if !write.needs_time() && (write.is_blind() || !self.lifetimes.clocks.contains_key(&shard)) {
             return Ok(());
         }
         if self.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
@@ -32,18 +26,21 @@ impl Store {
         let Some((expiries, _)) = self.expiries(shard) else { return Ok(()) };
         let time = expiries.time;
         let may_be_unknown = is_walking || expiries.must_walk || expiries.known.lacks_some_at(time);
-        if let Some(due) = expiries.known.take_if_expired(key, time).or(may_be_unknown.then_some(time)) {
-            self.propose_removal(shard, vec![(key.clone(), due)]);
+        if let Some(due) = expiries.known.take_if_expired(&write.key, time).or(may_be_unknown.then_some(time)) {
+            self.propose_removal(shard, vec![(write.key.clone(), due)]);
         }
         Ok(())
     }
 
-    /// The times of `shard` for a read that came at `arrived`.
-    pub(in crate::store) fn read_times(&self, shard: ShardId, arrived: Instant) -> Times {
+    /// The times of `shard` for the read of `token`, which came at `arrived`.
+    pub(in crate::store) fn read_times(&self, shard: ShardId, token: u64, arrived: Instant) -> Times {
         let Some(mut clock) = self.lifetimes.clocks.get(&shard).copied() else { return Times::default() };
-        let (now, overdue) = (clock.at(self.now), clock.at(arrived).saturating_sub(OVERDUE_MILLIS));
-        // A full disk takes no removal, and still serves reads.
-        Times { now, overdue: if self.has_no_space_for_entries() { 0 } else { overdue } }
+        let leader_time = self.waiting.leader_time(token);
+        let leads = self.replicas.group(shard).is_some_and(Group::leads);
+        let now = if leads { Some(clock.at(self.now)) } else { leader_time };
+        let overdue = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(OVERDUE_MILLIS);
+        // A full disk takes no removal, and its leader still serves reads.
+        Times { now, overdue: if leads && self.has_no_space_for_entries() { 0 } else { overdue } }
     }
 
     /// The read of `token` has found a value that expired at `due`: the leader does not know that key yet, or has many
