@@ -50,13 +50,14 @@ demo_serves from-git
 simulator_works from-git
 
 (cd source && cargo package --quiet --locked --workspace --no-verify --target-dir "$work/packed")
-for package in matrixkv matrixkv-sim matrixkv-sim-env; do
+for package in matrixkv matrixkv-checker matrixkv-sim matrixkv-sim-env; do
     mkdir "$package"
     tar -xzf packed/package/"$package"-[0-9]*.crate --strip-components=1 -C "$package"
 done
 # The packages are in no registry, so cargo is told where they find each other.
 RUSTFLAGS=$flag "${install[@]}" --root from-packages --path matrixkv-sim \
     --config "patch.crates-io.matrixkv.path='$work/matrixkv'" \
+    --config "patch.crates-io.matrixkv-checker.path='$work/matrixkv-checker'" \
     --config "patch.crates-io.matrixkv-sim-env.path='$work/matrixkv-sim-env'"
 # The server needs no flag.
 "${install[@]}" --root from-packages --path matrixkv

@@ -43,7 +43,6 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "env",
             "prophet",
             "junit",
-            "events",
             "history",
             "linear",
             "transactions",
@@ -119,7 +118,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn comments_fit_into_their_columns() {
-    let wrong = wrong_lines(&["src", "sim/src", "sim/env/src", "sim/tests", "tests"], |line| {
+    let wrong = wrong_lines(&["src", "sim/src", "sim/checker", "sim/env/src", "sim/tests", "tests"], |line| {
         comment(line).is_some() && line.chars().count() > COLUMNS
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -244,7 +243,7 @@ fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
 /// Files that import each other want another one below them. The simulator may have pairs.
 #[test]
 fn files_import_each_other_in_no_circle() {
-    for (root, files_max) in [("src", 1), ("sim/src", 2), ("sim/env/src", 2)] {
+    for (root, files_max) in [("src", 1), ("sim/src", 2), ("sim/checker/src", 2), ("sim/env/src", 2)] {
         let mut reached = imports(root);
         for via in reached.keys().cloned().collect::<Vec<_>>() {
             let further = reached[&via].clone();
@@ -281,7 +280,7 @@ fn each_skipped_test_runs_elsewhere() {
 
 #[test]
 fn each_dependency_is_used() {
-    for package in ["", "sim", "sim/env"] {
+    for package in ["", "sim", "sim/checker", "sim/env"] {
         let manifest = fs::read_to_string(Path::new(ROOT).join(package).join("Cargo.toml")).unwrap();
         let manifest: toml::Table = manifest.parse().unwrap();
         let sources = [Path::new(package).join("src"), Path::new(package).join("tests")];
@@ -303,7 +302,7 @@ fn each_dependency_is_used() {
 /// `cargo install` of a package has the package's folder alone.
 #[test]
 fn packages_include_only_their_own_files() {
-    for source in ["src", "sim/src", "sim/env/src"] {
+    for source in ["src", "sim/src", "sim/checker/src", "sim/env/src"] {
         for path in files(source, "rs") {
             let depth = path.strip_prefix(Path::new(ROOT).join(source)).unwrap().components().count();
             // The server's package leaves out the folders beside `src`.
@@ -322,7 +321,8 @@ fn each_public_item_is_used() {
     let read = |folders: &[&str]| -> Vec<String> {
         folders.iter().flat_map(|folder| files(folder, "rs")).map(|path| fs::read_to_string(path).unwrap()).collect()
     };
-    let (texts, product) = (read(&["src", "sim", "tests"]), read(&["src", "sim/src", "sim/env/src"]));
+    let (texts, product) =
+        (read(&["src", "sim", "tests"]), read(&["src", "sim/src", "sim/checker/src", "sim/env/src"]));
     let mut counts = BTreeMap::new();
     texts.iter().flat_map(|text| words(text)).for_each(|word| *counts.entry(word).or_insert(0) += 1);
     let mut dead = Vec::new();

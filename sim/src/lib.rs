@@ -1,8 +1,9 @@
 //! The seeded simulator of MatrixKV: whole clusters (Prophet, stores, clients) from one seed, with the server's own
 //! code. `docs/simulation.md` describes its use, and how to read a failure.
 //!
-//! Programs use the checkers, [`linear`] and [`transactions`], and [`history`]; `docs/api.md` lists the items that
-//! later releases keep. The hidden modules are public only for the binary and the tests, and change with any release.
+//! [`linear`], [`transactions`] and [`history`] are those of the crate `matrixkv-checker`; `docs/api.md` lists the
+//! items that later releases keep. The hidden modules are public only for the binary and the tests, and change with any
+//! release.
 
 #[doc(hidden)]
 pub mod chaos;
@@ -10,7 +11,6 @@ pub mod chaos;
 pub mod check;
 #[doc(hidden)]
 pub mod cluster;
-mod events;
 #[doc(hidden)]
 pub mod explore;
 #[doc(hidden)]
@@ -20,10 +20,7 @@ pub mod foreign;
 #[doc(hidden)]
 pub mod invariant;
 #[doc(hidden)]
-pub mod junit;
-#[doc(hidden)]
 pub mod knobs;
-pub mod linear;
 #[doc(hidden)]
 pub mod mutants;
 #[doc(hidden)]
@@ -53,22 +50,13 @@ pub mod story;
 pub mod sweep;
 #[doc(hidden)]
 pub mod target;
-pub mod transactions;
 #[doc(hidden)]
 pub mod workload;
 #[doc(hidden)]
 pub mod world;
 
 #[doc(hidden)]
+pub use matrixkv_checker::junit;
+pub use matrixkv_checker::{history, linear, transactions};
+#[doc(hidden)]
 pub use matrixkv_sim_env as env;
-
-/// The history of a run, which `docs/history.md` describes: its events and operations, and their files.
-pub mod history {
-    pub use crate::{
-        events::*,
-        linear::{
-            event_files::{HistoryWriter, read, read_events as read_file},
-            write_events as write_file,
-        },
-    };
-}

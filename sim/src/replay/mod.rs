@@ -7,10 +7,8 @@
 
 mod bands;
 mod card;
-mod cycle;
 mod frames;
 mod lines;
-mod sheet;
 mod svg;
 mod words;
 
@@ -18,13 +16,11 @@ use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flate2::{Compression, write::GzEncoder};
+pub use matrixkv_checker::card::{card, card_of_transactions};
 use serde::Serialize;
 
+pub use self::card::card_of_run;
 use self::words::Words;
-pub use self::{
-    card::{card, card_of_run},
-    cycle::card_of_transactions,
-};
 use crate::{
     check::Invariant,
     history::{Event, Operation, operations},

@@ -92,7 +92,7 @@ impl History {
 
 /// The text of the file at `path`, or of standard input where that is `-`.
 pub fn read_text(path: &Path) -> Result<String, HistoryError> {
-    Ok(matrixkv::text::read(path)?)
+    Ok(crate::text::read(path)?)
 }
 
 /// The text from its first event on, and the number of lines before that.

@@ -1,0 +1,8 @@
+//! Cards: a violation as a small SVG picture, with the sentence that explains it.
+
+mod cycle;
+mod operations;
+mod sheet;
+
+pub use cycle::card_of_transactions;
+pub use operations::{card, card_of_piece};
