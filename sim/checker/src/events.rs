@@ -149,8 +149,10 @@ pub enum HistoryError {
         /// The fault.
         why: String,
     },
-    /// The first line fits no known format.
-    #[error("unknown format: the first line is neither a JSON event, a Jepsen log line, an EDN map nor a kv map event")]
+    /// The file has no known format.
+    #[error(
+        "unknown format: the file begins with no event in JSON, EDN or Jepsen's history.txt, and no line is an event of a jepsen.log"
+    )]
     Format,
     /// There is nothing to check.
     #[error("nothing to check: this history has no invocation by a client (a process with a number)")]
@@ -295,7 +297,7 @@ mod tests {
     #[test]
     fn errors_name_the_line() {
         let cases = [
-            (r#""f":"get","key":"k\n","value":null"#, r#""f":"got""#, "line 2: unknown variant `got`"),
+            (r#""f":"get","key":"k\n","value":null"#, r#""f":"got""#, "line 2: a register has no function `got`"),
             (
                 r#""process":2,"type":"invoke""#,
                 r#""process":1,"type":"invoke""#,

@@ -24,9 +24,11 @@
 //! ```
 
 pub mod card;
+mod edn;
 mod events;
 pub mod junit;
 pub mod linear;
+mod source;
 // A link to the server's reader of text files, so that both read the same encodings.
 #[doc(hidden)]
 pub mod text;

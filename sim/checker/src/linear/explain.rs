@@ -147,7 +147,7 @@ fn replacement(newer: &Operation, found: Text<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::linear::{Budget, History, Verdict, check_operations, jepsen::MARK};
+    use crate::linear::{Budget, History, Verdict, check_operations};
 
     /// Why a history has no order. Each of `steps` is an operation that ends before the next begins, or one event of
     /// it.
@@ -157,7 +157,7 @@ mod tests {
             let whole = [step.replacen(' ', " :invoke ", 1), step.replacen(' ', " :ok ", 1)];
             let events =
                 if step.contains(":ok") || step.contains(":invoke") { vec![step.to_string()] } else { whole.into() };
-            events.iter().for_each(|event| log.push_str(&format!("{MARK}{event}\n")));
+            events.iter().for_each(|event| log.push_str(&format!("{event}\n")));
         }
         let history = History::parse(&log).unwrap();
         let verdict = check_operations(&history.operations, Budget::default());
@@ -199,7 +199,14 @@ mod tests {
                 "client 2 read 1, after client 1 had found 3",
             ),
             (
-                &["0 :invoke :add 2", "1 :invoke :add 2", "0 :ok :add 2", "1 :ok :add 2"],
+                &[
+                    "0 :invoke :add 2",
+                    "1 :invoke :add 2",
+                    "0 :ok :add 2",
+                    "1 :ok :add 2",
+                    "2 :invoke :add 1",
+                    "2 :ok :add 3",
+                ],
                 "lost add",
                 "an add of client 1 made 2, as one of client 0 did",
             ),

@@ -8,18 +8,20 @@ use std::{
 };
 
 use super::{
-    edn, jepsen, kv_map,
-    lines::{Broken, Lines, by_line},
-    record::Record,
+    edn::{self, Lines},
+    record::{Record, Spelling},
 };
-use crate::history::{Event, HistoryError, Operation, operations};
+use crate::{
+    history::{Event, HistoryError, Operation, operations},
+    source::{Syntax, files},
+};
 
-/// The formats. The first line of a file tells them apart.
+/// The formats. The beginning of a file tells them apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Our own `history.jsonl`.
+    /// Our own `history.jsonl`, or other JSON.
     JsonLines,
-    /// Jepsen's log of one register.
+    /// Jepsen's `history.txt` or `jepsen.log`.
     Jepsen,
     /// A map with get, put and append.
     KvMap,
@@ -38,7 +40,7 @@ impl fmt::Display for Format {
     }
 }
 
-/// A history that was read, with at least one operation of a client.
+/// A history of registers that was read, with at least one operation of a client.
 #[derive(Clone, Debug)]
 pub struct History {
     /// The format.
@@ -59,70 +61,40 @@ impl History {
 
     /// Reads `text`. Comments may come first.
     pub fn parse(text: &str) -> Result<Self, HistoryError> {
-        let (skipped, text) = without_comments(text);
-        let format = detect(text.lines().next().ok_or(HistoryError::Empty)?.trim_start())?;
-        let lines = match format {
-            Format::JsonLines => by_line(text, |line| serde_json::from_str(line).map_err(|error| error.to_string())),
-            Format::Jepsen => jepsen::read(text),
-            Format::KvMap => kv_map::read(text),
-            Format::Edn => edn::read(text),
+        let (syntax, lines) = edn::read(text)?;
+        let format = match syntax {
+            Syntax::JsonLines | Syntax::JsonArray => Format::JsonLines,
+            Syntax::Text | Syntax::Log => Format::Jepsen,
+            Syntax::KvMap => Format::KvMap,
+            Syntax::Edn => Format::Edn,
         };
-        let at = |(line, why)| HistoryError::at(skipped + line, why);
-        Self::new(format, lines.map_err(at)?).map_err(at)?.ok_or(HistoryError::Empty)
+        Self::new(format, lines)
     }
 
-    /// `None` without an operation.
-    fn new(format: Format, lines: Lines) -> Result<Option<Self>, Broken> {
-        let (mut events, mut places) = (Vec::<Event>::with_capacity(lines.len()), Vec::with_capacity(lines.len()));
-        for (line, record) in &lines {
+    fn new(format: Format, lines: Lines) -> Result<Self, HistoryError> {
+        let (places, records): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
+        let spelling = Spelling::of(&records);
+        let mut events = Vec::<Event>::with_capacity(records.len());
+        let mut lines = Vec::with_capacity(records.len());
+        for (line, record) in places.into_iter().zip(&records) {
             let before = events.last().map_or(0, |event| event.time);
-            if let Some(event) = record.event(before).map_err(|why| (*line, why))? {
+            if let Some(event) = record.event(before, &spelling).map_err(|why| HistoryError::at(line, why))? {
                 events.push(event);
-                places.push(*line);
+                lines.push(line);
             }
         }
-        let operations = match operations(&events) {
-            Err(HistoryError::Line { line, why }) => return Err((places[line - 1], why)),
-            operations => operations.expect("there is no other error in a list"),
-        };
-        let records = lines.into_iter().map(|(_, record)| record).collect();
-        Ok((!operations.is_empty()).then_some(Self { format, records, events, operations }))
+        match operations(&events) {
+            Err(HistoryError::Line { line, why }) => Err(HistoryError::at(lines[line - 1], why)),
+            Ok(operations) if operations.is_empty() => Err(HistoryError::Empty),
+            operations => Ok(Self { format, records, events, operations: operations? }),
+        }
     }
 }
 
-/// The text of the file at `path`, or of standard input where that is `-`.
+/// The text of the file at `path`, or of standard input where that is `-`. It may be packed with gzip, or lie in the
+/// folder of a run of Jepsen.
 pub fn read_text(path: &Path) -> Result<String, HistoryError> {
-    Ok(crate::text::read(path)?)
-}
-
-/// The text from its first event on, and the number of lines before that.
-pub(crate) fn without_comments(text: &str) -> (usize, &str) {
-    let skipped = text.lines().take_while(|line| is_comment(line)).count();
-    let start = text.split_inclusive('\n').take(skipped).map(str::len).sum();
-    (skipped, &text[start..])
-}
-
-/// Whether a line before the first event can be skipped. A `#` may begin an event as well: `#jepsen.history.Op{:index
-/// 0`.
-fn is_comment(line: &str) -> bool {
-    let line = line.trim_start();
-    let is_tag = |tag: &str| !tag.is_empty() && tag.chars().all(|c| c.is_alphanumeric() || "._-/".contains(c));
-    let is_event = |rest: &str| rest.split_once('{').is_some_and(|(tag, _)| is_tag(tag.trim_end()));
-    line.is_empty()
-        || line.starts_with(';')
-        || line.starts_with("//")
-        || line.strip_prefix('#').is_some_and(|rest| !is_event(rest))
-}
-
-/// The format of a file whose first event begins with the line `first`.
-fn detect(first: &str) -> Result<Format, HistoryError> {
-    match first {
-        _ if first.starts_with(kv_map::MARK) && first.contains(", :key \"") => Ok(Format::KvMap),
-        _ if edn::is_edn(first) => Ok(Format::Edn),
-        _ if first.starts_with('{') => Ok(Format::JsonLines),
-        _ if first.contains(jepsen::MARK) => Ok(Format::Jepsen),
-        _ => Err(HistoryError::Format),
-    }
+    Ok(files::read(path)?)
 }
 
 /// Writes a history: as Jepsen's EDN with a file for each key if `path` ends in `.edn`, otherwise as `history.jsonl`.

@@ -3,7 +3,7 @@
 //!
 //! Keys do not interact, so each is checked alone ("locality", Herlihy and Wing). `observe` leaves out operations that
 //! decide nothing, `model` turns contents into numbers, and `search` looks for an order. If there is none, `minimise`
-//! cuts the history down to a piece that shows why. `jepsen` and `kv_map` read the histories of other projects.
+//! cuts the history down to a piece that shows why. `edn` translates the histories of Jepsen.
 //!
 //! Invariants:
 //! - [`Verdict::Linearizable`] needs an order for every key that was found and replayed.
@@ -25,10 +25,7 @@ mod edn;
 pub(crate) mod event_files;
 mod explain;
 mod file;
-mod jepsen;
 mod json;
-mod kv_map;
-mod lines;
 mod list;
 mod minimise;
 mod model;
@@ -39,10 +36,8 @@ mod text;
 
 pub use budget::{Budget, Spent};
 pub(crate) use display::moments;
-pub(crate) use edn::is_edn;
 pub use event_files::{check_file, read_file};
 pub use explain::{Explanation, explain};
-pub(crate) use file::without_comments;
 pub use file::{Format, History, read_text, write_events, write_file};
 pub use json::{operation_json, verdict_json};
 pub use record::Record;

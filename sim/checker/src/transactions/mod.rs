@@ -18,7 +18,6 @@ mod components;
 mod cycles;
 mod dependencies;
 mod display;
-mod events;
 mod graph;
 mod internal;
 mod json;

@@ -6,23 +6,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clojure_reader::edn::Edn;
-
-use super::{
-    events::Events,
-    transaction::{Action, History, Operation, Transaction, Value},
-};
+use super::transaction::{Action, History, Operation, Transaction, Value};
 use crate::{
+    edn::Edn,
     history::{HistoryError, Outcome},
-    linear::{is_edn, without_comments},
+    source::Events,
 };
 
 type Fields<'e> = BTreeMap<Edn<'e>, Edn<'e>>;
 
 /// Whether `text` is a history of transactions. The first event of a client that shows it decides.
 pub fn is_history(text: &str) -> bool {
-    is_edn(without_comments(text).1.trim_start())
-        && Events::new(text).map_while(Result::ok).find_map(|(_, event)| is_transaction(&event)).unwrap_or(false)
+    Events::new(text).map_while(Result::ok).find_map(|(_, event)| is_transaction(&event)).unwrap_or(false)
 }
 
 /// `None` where the event does not show it.
@@ -158,7 +153,7 @@ fn value(edn: &Edn) -> Value {
 
 fn list<'a, 'e>(edn: &'a Edn<'e>) -> Option<&'a [Edn<'e>]> {
     match edn {
-        Edn::Vector(all) | Edn::List(all) => Some(all),
+        Edn::Vector(all) => Some(all),
         _ => None,
     }
 }

@@ -267,7 +267,7 @@ fn errors_name_the_line() {
         ),
         ("[[:r 3 [17]]]", "[[:append 3 17]]", "line 3: 17 is appended to key 3 a second time"),
         ("{:type :ok, :f :txn, :value [[:r", "7 {:type :ok, :f :txn, :value [[:r", "line 4: not an event: 7"),
-        ("[17]]], :process 1}\n{", "[17]]], :process 1}\n\n{{", "line 6: not EDN"),
+        ("[17]]], :process 1}\n{", "[17]]], :process 1}\n\n{{", "line 5: not EDN: the file ends in the middle"),
         (
             "{:type :invoke, :f :txn, :value [[:append",
             "[{:type :invoke, :f :txn, :value [[:append",

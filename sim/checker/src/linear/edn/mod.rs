@@ -8,39 +8,34 @@ mod read;
 mod tests;
 mod write;
 
-use clojure_reader::edn::Edn;
 use serde_json::{Value as Json, json};
 
-pub(crate) use read::is_edn;
-pub(super) use read::{event, in_our_words, read};
+pub(super) use read::{Lines, read};
 pub(super) use write::write_files;
 
-use super::record::EDN;
+use crate::{edn::Edn, source::EDN};
 
-/// Plain JSON where there is an equivalent, `{"edn": ":timeout"}` elsewhere.
-fn to_json(edn: &Edn) -> Json {
+/// The field of an answer to an add that holds the sum, since Jepsen's `:value` repeats the amount.
+pub(crate) const SUM: &str = "sum";
+
+/// Plain JSON where there is an equivalent, `{"edn": ":timeout"}` elsewhere. A map is an object only in a history that
+/// was JSON.
+pub(crate) fn to_json(edn: &Edn, was_json: bool) -> Json {
+    let other = || json!({ EDN: edn.to_string() });
     match edn {
         Edn::Nil => Json::Null,
         Edn::Bool(is_true) => json!(is_true),
         Edn::Int(number) => json!(number),
-        Edn::Double(number) if number.is_finite() => json!(number.0),
+        Edn::Number(text) => match text.strip_suffix('N') {
+            Some(digits) => digits.parse::<u64>().map_or_else(|_| other(), Json::from),
+            None => text.parse::<f64>().map_or_else(|_| other(), Json::from),
+        },
         Edn::Str(text) => json!(text),
-        Edn::Vector(all) => all.iter().map(to_json).collect(),
-        other => json!({ EDN: source(other) }),
-    }
-}
-
-/// The text of what JSON has no word for.
-fn source(edn: &Edn) -> String {
-    let text = |edn: &Edn| to_text(&to_json(edn));
-    match edn {
-        Edn::Map(fields) => {
-            format!("{{{}}}", joined(fields.iter().flat_map(|(name, value)| [text(name), text(value)])))
+        Edn::Vector(all) => all.iter().map(|one| to_json(one, was_json)).collect(),
+        Edn::Map(fields) if was_json && fields.keys().all(|name| matches!(name, Edn::Str(name) if name != EDN)) => {
+            fields.iter().map(|(name, value)| (name.word().unwrap_or_default(), to_json(value, true))).collect()
         }
-        Edn::Set(all) => format!("#{{{}}}", joined(all.iter().map(text))),
-        Edn::List(all) => format!("({})", joined(all.iter().map(text))),
-        Edn::Tagged(tag, inner) => format!("#{tag} {}", text(inner)),
-        other => other.to_string(),
+        _ => other(),
     }
 }
 

@@ -1,69 +1,110 @@
-//! Reading: each map becomes a line of `history.jsonl`, with our words for what clients ask. A write of `nil` is a
+//! Reading: each event becomes a line of `history.jsonl`, with our words for what clients ask. A write of `nil` is a
 //! delete, since to a register both leave nothing; the values of independent keys, `[key value]`, are taken apart.
+//!
+//! In a kv map a missing key reads `""`, so the empty string is taken for a missing key: a `get` that answers `""`
+//! found nothing and a `put` of `""` is a delete. An `append` of `""` would tell the two apart and is refused.
 
 use std::collections::BTreeMap;
 
-use clojure_reader::edn::{self, Edn};
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 
-use super::to_json;
+use super::{SUM, to_json};
 use crate::{
-    history::EventType,
-    linear::{
-        lines::{Broken, Lines},
-        record::{EDN, Record},
-    },
+    edn::Edn,
+    history::{EventType, HistoryError},
+    linear::record::Record,
+    source::{self, Events, Keys, Syntax},
 };
 
-/// Whether a file that begins with this line is one.
-pub fn is_edn(first: &str) -> bool {
-    first.starts_with("{:") || first.starts_with(['[', '(', '#'])
-}
+/// Events, each with its line from 0.
+pub type Lines = Vec<(usize, Record)>;
 
-/// Reads a whole history. Events are counted, which gives their lines where each has its own.
-pub fn read(text: &str) -> Result<Lines, Broken> {
-    let text = format!("[{text}\n]");
-    let all = edn::read_string(&text).map_err(|error| (error.line.unwrap_or(1) - 1, format!("not EDN: {error}")))?;
-    let Edn::Vector(outer) = &all else { unreachable!("it was put into brackets") };
-    let maps = match &outer[..] {
-        [Edn::Vector(inner) | Edn::List(inner)] => inner,
-        _ => outer,
-    };
-    let events = maps.iter().enumerate().map(|(line, map)| match event(map) {
-        Ok(event) => Ok((line, event)),
-        Err(why) => Err((line, why)),
-    });
-    events.collect::<Result<_, _>>().map(in_our_words)
-}
-
-/// One event, still in Jepsen's words.
-pub fn event(map: &Edn) -> Result<Record, String> {
-    let map = match map {
-        Edn::Tagged(_, inner) => &**inner,
-        map => map,
-    };
-    let Edn::Map(fields) = map else { return Err(format!("not an event: {map}")) };
-    let mut line = Map::new();
-    for (name, value) in fields {
-        let name = name.to_string().trim_start_matches(':').to_owned();
-        let value = match (&name[..], value) {
-            ("process" | "type" | "f", Edn::Key(word)) => json!(word),
-            ("time", Edn::Int(time)) => json!(u64::try_from(*time).unwrap_or_default()),
-            _ => to_json(value),
-        };
-        line.insert(name, value);
+/// Reads a whole history.
+pub fn read(text: &str) -> Result<(Syntax, Lines), HistoryError> {
+    let events = Events::new(text);
+    let syntax = events.syntax();
+    let mut lines = Lines::new();
+    let mut keys = Keys::default();
+    for event in events {
+        let (line, event) = event?;
+        if source::client(&event).is_some() && source::event_type(&event) == EventType::Invoke {
+            keys.observe(line, &event);
+        }
+        let record = record(event, syntax.expect("an event has a syntax"));
+        lines.push((line, record.map_err(|why| HistoryError::at(line, why))?));
     }
-    serde_json::from_value(Json::Object(line)).map_err(|error| format!("not an event: {error}"))
+    let syntax = syntax.ok_or(HistoryError::Empty)?;
+    if !syntax.is_json() || clients(&lines).any(|(_, event)| matches!(&event.f[..], "read" | "write" | "put")) {
+        translate(&mut lines, keys.are_independent());
+        take_sums(&mut lines)?;
+    }
+    Ok((syntax, lines))
 }
 
-/// The same with the words of `history.jsonl`, each key beside its value, and times that never go back.
-pub fn in_our_words(mut lines: Lines) -> Lines {
-    let mut questions =
-        lines.iter().filter(|(_, event)| event.client().is_some() && event.event_type == EventType::Invoke);
-    let has_keys = questions.all(|(_, question)| has_key(question));
+fn clients(lines: &Lines) -> impl Iterator<Item = &(usize, Record)> {
+    lines.iter().filter(|(_, event)| event.client().is_some())
+}
+
+/// One event, still in the words of its file.
+fn record(mut event: Edn, syntax: Syntax) -> Result<Record, String> {
+    let json = |value: &Edn| to_json(value, syntax.is_json());
+    let process = match (source::client(&event), event.take("process")) {
+        (Some(client), _) => json!(client),
+        (None, name) => name.word().map_or_else(|| json(&name), Json::from),
+    };
+    let event_type = source::event_type(&event);
+    let f = event.get("f").map(|f| f.word().map_or_else(|| f.to_string(), str::to_owned)).unwrap_or_default();
+    let time = event.get("time").and_then(source::time);
+    if let Some(wrong) = event.get("time").filter(|_| time.is_none() && syntax == Syntax::JsonLines) {
+        return Err(format!("the time is a number of nanoseconds, and not {}", wrong.excerpt()));
+    }
+    let [key, mut value, ..] = ["key", "value", "type", "f", "time"].map(|name| event.take(name));
+    if syntax == Syntax::KvMap && value == Edn::Str("".into()) {
+        value = Edn::Nil;
+    }
+    if syntax == Syntax::KvMap && f == "append" && value == Edn::Nil {
+        return Err("an append of \"\" would tell an empty value from a missing key".into());
+    }
+    let Edn::Map(more) = event else { unreachable!("an event is a map") };
+    let name = |name: &Edn| name.word().map_or_else(|| name.to_string(), str::to_owned);
+    let more = more.iter().map(|(field, value)| (name(field), json(value))).collect();
+    Ok(Record { process, event_type, f, key: json(&key), value: json(&value), time, more })
+}
+
+/// Makes the answer to each add its sum, or nothing. In Jepsen it repeats the amount; answers are sums only in a
+/// history in which one of them differs from its amount.
+fn take_sums(lines: &mut Lines) -> Result<(), HistoryError> {
+    let mut amounts = BTreeMap::new();
+    let mut are_sums = false;
+    for (_, add) in clients(lines).filter(|(_, event)| event.f == "add") {
+        match add.event_type {
+            EventType::Invoke => _ = amounts.insert(add.client(), &add.value),
+            EventType::Ok => are_sums |= !add.value.is_null() && amounts.get(&add.client()) != Some(&&add.value),
+            EventType::Fail | EventType::Info => {}
+        }
+    }
+    let is_register = |event: &Record| {
+        !matches!(&event.f[..], "add" | "get") || event.more.contains_key(SUM) || event.value.is_string()
+    };
+    if let Some((line, _)) = clients(lines).find(|(_, event)| event.f == "add")
+        && !are_sums
+        && clients(lines).all(|(_, event)| !is_register(event) && event.key.is_null())
+    {
+        return Err(HistoryError::at(*line, "these are the adds of Jepsen's counter or set, and not of a register"));
+    }
+    for (_, event) in lines.iter_mut().filter(|_| !are_sums) {
+        if event.client().is_some() && event.f == "add" && event.event_type == EventType::Ok {
+            event.value = event.more.remove(SUM).unwrap_or_default();
+        }
+    }
+    Ok(())
+}
+
+/// Gives the events the words of `history.jsonl`, each key beside its value, and times that never go back.
+fn translate(lines: &mut Lines, has_keys: bool) {
     let mut asked: BTreeMap<u64, Record> = BTreeMap::new();
     let mut now = 0;
-    for (_, event) in &mut lines {
+    for (_, event) in lines {
         now = event.time.unwrap_or_default().max(now);
         event.time = event.time.map(|_| now);
         let Some(client) = event.client() else { continue };
@@ -79,7 +120,6 @@ pub fn in_our_words(mut lines: Lines) -> Lines {
             _ => answer(event, asked.get(&client)),
         }
     }
-    lines
 }
 
 /// Whether the value is that of an independent key, `[key value]`.
@@ -91,8 +131,8 @@ fn has_key(event: &Record) -> bool {
 /// Converts an answer to our format. It may omit fields of its invocation, and have an error where the value would
 /// stand.
 fn answer(event: &mut Record, question: Option<&Record>) {
-    let is_word = event.value.get(EDN).and_then(Json::as_str).is_some_and(|text| text.starts_with(':'));
-    if is_word && event.event_type != EventType::Ok {
+    let is_other = !event.value.is_null() && question.is_some_and(|question| question.value != event.value);
+    if is_other && event.event_type != EventType::Ok {
         let why = event.value.take();
         event.more.entry("error").or_insert(why);
     }

@@ -13,7 +13,7 @@ use std::{
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value as Json, json};
 
-use super::to_text;
+use super::{SUM, to_text};
 use crate::{history::EventType, linear::record::Record};
 
 /// Characters that need no escape in the name of a file.
@@ -93,6 +93,9 @@ fn write_event(record: &Record, process: &str, value: &Json, out: &mut impl Writ
     }
     if !record.key.is_null() {
         write!(out, ", :key {}", to_text(&record.key))?;
+    }
+    if record.f == "add" && record.event_type == EventType::Ok && !record.value.is_null() {
+        write!(out, ", :{SUM} {}", to_text(&record.value))?;
     }
     for (name, value) in &record.more {
         write!(out, ", :{name} {}", to_text(value))?;

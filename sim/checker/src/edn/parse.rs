@@ -1,0 +1,195 @@
+//! Reads EDN, and what Clojure prints beyond it: `#object[Foo 0x1f "a"]`, `#:db{:id 1}`, `#"a*"`, `#<Foo a>`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Edn, excerpt, token};
+use crate::text::MARK;
+
+/// Values inside each other, at most. Reading, comparing and dropping a value recurse, so this bounds the stack.
+pub const DEPTH_MAX: usize = 100;
+
+/// Why a text is no value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// The text ends before the value does.
+    CutOff,
+    /// The value is nested deeper than [`DEPTH_MAX`].
+    TooDeep,
+    /// The reason, and the bytes of the text that come after the place.
+    Wrong(String, usize),
+}
+
+/// The first value of `text`, and the text after it.
+pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
+    let mut reader = Reader { rest: text };
+    Ok((reader.value(0)?, reader.rest))
+}
+
+/// The value that is all of `text`.
+pub fn read_all(text: &str) -> Option<Edn<'_>> {
+    read(text).ok().filter(|(_, rest)| rest.trim().is_empty()).map(|(value, _)| value)
+}
+
+/// `text` after spaces, commas, comments and discarded values.
+pub fn skip_blanks(text: &str) -> Result<&str, Fault> {
+    let mut reader = Reader { rest: text };
+    reader.skip_blanks(0)?;
+    Ok(reader.rest)
+}
+
+fn is_blank(letter: char) -> bool {
+    letter.is_whitespace() || letter == ',' || letter == MARK
+}
+
+struct Reader<'t> {
+    rest: &'t str,
+}
+
+impl<'t> Reader<'t> {
+    fn wrong(&self, why: String) -> Fault {
+        Fault::Wrong(why, self.rest.len())
+    }
+
+    fn take(&mut self, length: usize) -> &'t str {
+        let (taken, rest) = self.rest.split_at(length);
+        self.rest = rest;
+        taken
+    }
+
+    fn skip(&mut self, start: &str) -> bool {
+        self.rest.strip_prefix(start).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn skip_blanks(&mut self, depth: usize) -> Result<(), Fault> {
+        loop {
+            self.rest = self.rest.trim_start_matches(is_blank);
+            if self.skip(";") {
+                self.take(self.rest.find(['\n', '\r']).unwrap_or(self.rest.len()));
+            } else if self.skip("#_") || self.skip("^") {
+                self.value(depth + 1)?;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The next value, which stands inside `depth` others.
+    fn value(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+        if depth > DEPTH_MAX {
+            return Err(Fault::TooDeep);
+        }
+        self.skip_blanks(depth)?;
+        let first = self.rest.chars().next().ok_or(Fault::CutOff)?;
+        match first {
+            '[' => self.elements("]", depth).map(Edn::Vector),
+            '(' => self.elements(")", depth).map(Edn::Vector),
+            '{' => self.map(depth),
+            ']' | ')' | '}' => Err(self.wrong(format!("a {first} stands where it closes nothing"))),
+            '"' => self.string(),
+            '#' => self.dispatch(depth),
+            '\\' => self.character(),
+            _ => {
+                let word = self.word(0);
+                token::atom(word).ok_or_else(|| self.bad_word(word, "number or keyword"))
+            }
+        }
+    }
+
+    /// The text up to the next delimiter, which is not looked for in the first `start` bytes.
+    fn word(&mut self, start: usize) -> &'t str {
+        let is_end = |letter| is_blank(letter) || matches!(letter, '[' | ']' | '(' | ')' | '{' | '}' | '"' | ';');
+        self.take(self.rest[start..].find(is_end).map_or(self.rest.len(), |end| start + end))
+    }
+
+    fn bad_word(&self, word: &str, kind: &str) -> Fault {
+        if self.rest.trim().is_empty() { Fault::CutOff } else { self.wrong(format!("{} is no {kind}", excerpt(word))) }
+    }
+
+    fn elements(&mut self, close: &str, depth: usize) -> Result<Vec<Edn<'t>>, Fault> {
+        self.take(1);
+        let mut all = Vec::new();
+        loop {
+            self.skip_blanks(depth)?;
+            if self.skip(close) {
+                return Ok(all);
+            }
+            all.push(self.value(depth + 1)?);
+        }
+    }
+
+    fn map(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+        let mut all = self.elements("}", depth)?.into_iter();
+        let mut fields = BTreeMap::new();
+        while let Some(name) = all.next() {
+            let value = all.next().ok_or_else(|| self.wrong(format!("a map has no value for {}", name.excerpt())))?;
+            if fields.contains_key(&name) {
+                return Err(self.wrong(format!("a map has the key {} twice", name.excerpt())));
+            }
+            fields.insert(name, value);
+        }
+        Ok(Edn::Map(fields))
+    }
+
+    fn set(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+        let all = self.elements("}", depth)?;
+        let count = all.len();
+        let set = BTreeSet::from_iter(all);
+        if set.len() < count { Err(self.wrong("a set has an element twice".into())) } else { Ok(Edn::Set(set)) }
+    }
+
+    /// The text between two quotes, with its escapes.
+    fn quoted(&mut self) -> Result<&'t str, Fault> {
+        self.take(1);
+        let mut end = 0;
+        loop {
+            match self.rest.as_bytes().get(end).ok_or(Fault::CutOff)? {
+                b'"' => break,
+                b'\\' => end += 2,
+                _ => end += 1,
+            }
+        }
+        Ok(&self.take(end + 1)[..end])
+    }
+
+    fn string(&mut self) -> Result<Edn<'t>, Fault> {
+        let text = self.quoted()?;
+        token::unescape(text).map(Edn::Str).ok_or_else(|| self.wrong("a string has an unknown escape".into()))
+    }
+
+    fn character(&mut self) -> Result<Edn<'t>, Fault> {
+        let first = self.rest.chars().nth(1).ok_or(Fault::CutOff)?;
+        let length = 1 + first.len_utf8();
+        let word = if first.is_alphanumeric() { self.word(length) } else { self.take(length) };
+        token::character(&word[1..]).map(Edn::Char).ok_or_else(|| self.bad_word(word, "character"))
+    }
+
+    /// A value that begins with `#`.
+    fn dispatch(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
+        self.take(1);
+        let text = |tag: &'t str, text: &'t str| Edn::Tagged(tag.into(), Box::new(Edn::Str(text.into())));
+        match self.rest.chars().next().ok_or(Fault::CutOff)? {
+            '{' => self.set(depth),
+            '"' => Ok(text("regex", self.quoted()?)),
+            '<' => Ok(text("object", self.unreadable()?)),
+            '\'' => Ok(text("var", self.word(0))),
+            '#' => match self.word(0) {
+                word @ ("#Inf" | "#-Inf" | "#NaN") => Ok(Edn::Number(format!("#{word}"))),
+                word => Err(self.bad_word(&format!("#{word}"), "number")),
+            },
+            first if first.is_alphabetic() || first == ':' => {
+                Ok(Edn::Tagged(self.word(0).into(), Box::new(self.value(depth + 1)?)))
+            }
+            _ => Err(self.wrong("a # is not followed by a tag".into())),
+        }
+    }
+
+    /// The text of `#<Foo a>`, as old versions of Clojure print an object.
+    fn unreadable(&mut self) -> Result<&'t str, Fault> {
+        let mut open = 0;
+        let end = self.rest.bytes().position(|byte| {
+            open += i64::from(byte == b'<') - i64::from(byte == b'>');
+            open == 0
+        });
+        Ok(self.take(end.ok_or(Fault::CutOff)? + 1))
+    }
+}

@@ -1,0 +1,85 @@
+//! A place in a text, with its line. Lines end in LF, CRLF or CR.
+
+use crate::{
+    edn::{DEPTH_MAX, Fault},
+    history::HistoryError,
+    text::MARK,
+};
+
+/// The reason given for an event whose end is missing.
+pub const CUT_OFF: &str = "the file ends in the middle of this event, so it was cut off; remove it to check the rest";
+
+#[derive(Clone, Copy)]
+pub struct Cursor<'t> {
+    pub rest: &'t str,
+    /// The line at which `rest` begins, from 0.
+    pub line: usize,
+}
+
+impl<'t> Cursor<'t> {
+    pub fn new(text: &'t str) -> Self {
+        Self { rest: text, line: 0 }
+    }
+
+    /// Goes on to `rest`, which is the end of the present rest.
+    pub fn go_on(&mut self, rest: &'t str) {
+        self.line += self.lines_in(self.rest.len() - rest.len());
+        self.rest = rest;
+    }
+
+    /// The lines that end in the next `length` bytes.
+    fn lines_in(&self, length: usize) -> usize {
+        let bytes = self.rest.as_bytes();
+        let is_end = |at: &usize| bytes[*at] == b'\n' || bytes[*at] == b'\r' && bytes.get(at + 1) != Some(&b'\n');
+        (0..length).filter(is_end).count()
+    }
+
+    /// Takes the next line, and says whether it has an end.
+    pub fn next_line(&mut self) -> Option<(&'t str, bool)> {
+        let text = Some(self.rest).filter(|rest| !rest.is_empty())?;
+        let (line, end) = text.split_at(text.find(['\n', '\r']).unwrap_or(text.len()));
+        self.rest = end.strip_prefix("\r\n").or(end.get(1..)).unwrap_or_default();
+        self.line += 1;
+        Some((line.trim_start_matches(MARK), !end.is_empty()))
+    }
+
+    /// Goes on to the first line that is no comment.
+    pub fn skip_comments(&mut self) {
+        let mut ahead = *self;
+        while ahead.next_line().is_some_and(|(line, _)| is_comment(line)) {
+            *self = ahead;
+        }
+    }
+
+    /// The error of the event that begins here.
+    pub fn error(&self, notation: &str, fault: Fault) -> HistoryError {
+        match fault {
+            Fault::CutOff => {
+                let more = self.lines_in(self.rest.trim_end().len());
+                let end =
+                    if more > 0 { format!(" (the last line is {})", self.line + more + 1) } else { String::new() };
+                HistoryError::at(self.line, format!("not {notation}: {CUT_OFF}{end}"))
+            }
+            Fault::TooDeep => {
+                HistoryError::at(self.line, format!("values are nested deeper than the limit of {DEPTH_MAX} levels"))
+            }
+            Fault::Wrong(why, after) => {
+                let more = self.lines_in(self.rest.len().saturating_sub(after));
+                let place = if more > 0 { format!(" on line {}", self.line + more + 1) } else { String::new() };
+                HistoryError::at(self.line, format!("not {notation}: {why}{place}"))
+            }
+        }
+    }
+}
+
+/// Whether a line before the first event can be skipped. A `#` may begin an event as well: `#jepsen.history.Op{:index
+/// 0`.
+fn is_comment(line: &str) -> bool {
+    let line = line.trim_start();
+    let is_tag = |tag: &str| !tag.is_empty() && tag.chars().all(|c| c.is_alphanumeric() || "._-/".contains(c));
+    let is_event = |rest: &str| rest.split_once('{').is_some_and(|(tag, _)| is_tag(tag.trim_end()));
+    line.is_empty()
+        || line.starts_with(';')
+        || line.starts_with("//")
+        || line.strip_prefix('#').is_some_and(|rest| !is_event(rest))
+}

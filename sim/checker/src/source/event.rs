@@ -1,0 +1,145 @@
+//! The fields that every event has, in one spelling for all syntaxes.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use crate::{
+    edn::{Edn, excerpt},
+    history::EventType,
+};
+
+/// A process that invokes one of these is a client, whatever its name.
+const CLIENT_FUNCTIONS: [&str; 13] =
+    ["read", "get", "write", "put", "set", "delete", "cas", "append", "add", "broadcast", "acquire", "transfer", "txn"];
+
+/// The names of the operations inside a transaction.
+const IN_TRANSACTION: [&str; 5] = ["r", "w", "append", "read", "write"];
+
+/// The event that `value` is, or why it is none.
+pub fn normal(value: Edn<'_>) -> Result<Edn<'_>, String> {
+    let event = match value {
+        Edn::Tagged(_, inner) => return normal(*inner),
+        Edn::Map(fields) if fields.keys().any(|name| matches!(name, Edn::Str(_))) => {
+            Edn::Map(fields.into_iter().map(|(name, value)| field(keyword(name), value)).collect())
+        }
+        Edn::Map(fields) => Edn::Map(with_normal_values(fields)),
+        other => return Err(format!("not an event: {}", other.excerpt())),
+    };
+    let Some(word) = event.get("type") else {
+        return Err(format!("not an event, it has no type: {}", event.excerpt()));
+    };
+    if type_of(word).is_none() {
+        return Err(format!("the :type of an event is :invoke, :ok, :fail or :info, and not {}", word.excerpt()));
+    }
+    match event.get("process") {
+        Some(name) if is_named_client(&event, name) => Err(format!(
+            "process {} asks for {}, so it is a client, and the process of a client is a number from 0",
+            name.excerpt(),
+            excerpt(function(&event)),
+        )),
+        _ => Ok(event),
+    }
+}
+
+fn with_normal_values<'t>(mut fields: BTreeMap<Edn<'t>, Edn<'t>>) -> BTreeMap<Edn<'t>, Edn<'t>> {
+    for (name, value) in &mut fields {
+        *value = field(name.clone(), std::mem::replace(value, Edn::Nil)).1;
+    }
+    fields
+}
+
+fn field<'t>(name: Edn<'t>, value: Edn<'t>) -> (Edn<'t>, Edn<'t>) {
+    let value = match name.word() {
+        Some("type" | "f") => keyword(value),
+        Some("process") => whole(&value).map_or_else(|| keyword(value), Edn::Int),
+        Some("value") => with_keywords(value),
+        _ => value,
+    };
+    (name, value)
+}
+
+/// JSON has strings in place of keywords, and some writers leave the colon in them.
+fn keyword(value: Edn<'_>) -> Edn<'_> {
+    match value {
+        Edn::Str(word) | Edn::Symbol(word) => {
+            Edn::Key(word.strip_prefix(':').map(|bare| Cow::Owned(bare.to_owned())).unwrap_or(word))
+        }
+        other => other,
+    }
+}
+
+/// The number of `3`, `"3"` or `3.0`.
+fn whole(value: &Edn) -> Option<i64> {
+    match value {
+        Edn::Int(number) => Some(*number),
+        Edn::Number(text) => text.strip_suffix(".0")?.parse().ok(),
+        other => other.word()?.trim().parse().ok(),
+    }
+}
+
+/// A transaction with keywords for the names of its operations. Any other value stays as it is.
+fn with_keywords(mut value: Edn<'_>) -> Edn<'_> {
+    let Edn::Vector(all) = &mut value else { return value };
+    for one in all {
+        if let Edn::Vector(parts) = one
+            && let [name @ Edn::Str(_), _, ..] = &mut parts[..]
+            && name.word().is_some_and(|word| IN_TRANSACTION.contains(&word.trim_start_matches(':')))
+        {
+            *name = keyword(name.clone());
+        }
+    }
+    value
+}
+
+/// The name of an operation inside a transaction, if `value` is one: `r` of `[:r 3 nil]`.
+pub fn operation_name<'a>(value: &'a Edn) -> Option<&'a str> {
+    let [name, _, ..] = value.list()? else { return None };
+    name.word().filter(|name| IN_TRANSACTION.contains(name))
+}
+
+/// Whether a process without a number acts as a client. To skip it like a nemesis would hide its reads and writes.
+fn is_named_client(event: &Edn, name: &Edn) -> bool {
+    client(event).is_none()
+        && event_type(event) != EventType::Info
+        && (CLIENT_FUNCTIONS.contains(&function(event)) || event.get("f").is_none())
+        && !name.to_string().to_lowercase().contains("nemesis")
+}
+
+fn type_of(word: &Edn) -> Option<EventType> {
+    match word.word()? {
+        "invoke" => Some(EventType::Invoke),
+        "ok" => Some(EventType::Ok),
+        "fail" => Some(EventType::Fail),
+        "info" => Some(EventType::Info),
+        _ => None,
+    }
+}
+
+/// The type of an event.
+pub fn event_type(event: &Edn) -> EventType {
+    event.get("type").and_then(type_of).expect("an event without a type was refused")
+}
+
+/// The client whose event it is; `None` for a nemesis. A history without processes is that of one client.
+pub fn client(event: &Edn) -> Option<u64> {
+    event.get("process").map_or(Some(0), |process| process.int()?.try_into().ok())
+}
+
+/// The name of an event's function, empty if it has none.
+pub fn function<'a>(event: &'a Edn) -> &'a str {
+    event.get("f").and_then(Edn::word).unwrap_or_default()
+}
+
+/// Whether a function changes nothing.
+pub fn is_read(function: &str) -> bool {
+    matches!(function, "read" | "get")
+}
+
+/// The nanoseconds of a `:time`, which may have a point; `None` if it is no number.
+pub fn time(time: &Edn) -> Option<u64> {
+    let text = match time {
+        Edn::Int(time) => return Some(u64::try_from(*time).unwrap_or_default()),
+        Edn::Number(text) => text.trim_end_matches(['N', 'M']),
+        other => other.word()?,
+    };
+    text.parse().ok().or_else(|| text.parse::<f64>().ok().map(|time| time as u64))
+}

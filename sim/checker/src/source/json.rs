@@ -1,0 +1,72 @@
+//! An event in JSON, read into the values of EDN.
+
+use serde_json::{Deserializer, Value as Json};
+
+use crate::edn::{self, DEPTH_MAX, Edn, Fault, excerpt};
+
+/// The field of an object that holds, as EDN, what JSON has no word for: `{"edn": ":timeout"}`.
+pub const EDN: &str = "edn";
+
+/// The first value of `text`, and the text after it.
+pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
+    let mut values = Deserializer::from_str(text).into_iter::<Json>();
+    let value = values.next().ok_or(Fault::CutOff)?.map_err(|error| fault(text, &error))?;
+    Ok((from_json(value, 0)?, &text[values.byte_offset()..]))
+}
+
+/// The error of the library in our words.
+fn fault(text: &str, error: &serde_json::Error) -> Fault {
+    let start: usize = text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
+    let (before, after) = text.split_at(text.floor_char_boundary(start + error.column().saturating_sub(1)));
+    let found = after.lines().next().unwrap_or_default();
+    match found {
+        _ if error.is_eof() || after.trim().is_empty() => Fault::CutOff,
+        _ if error.to_string().starts_with("recursion limit") => Fault::TooDeep,
+        "" => Fault::Wrong("a line ends in the middle of a value".into(), text.len() - before.trim_end().len()),
+        _ => Fault::Wrong(format!("the event cannot go on with {}", excerpt(found)), after.len()),
+    }
+}
+
+fn from_json<'t>(json: Json, depth: usize) -> Result<Edn<'t>, Fault> {
+    if depth > DEPTH_MAX {
+        return Err(Fault::TooDeep);
+    }
+    Ok(match json {
+        Json::Null => Edn::Nil,
+        Json::Bool(is_true) => Edn::Bool(is_true),
+        Json::Number(number) => match number.as_i64() {
+            Some(number) => Edn::Int(number),
+            None => owned(edn::read(&number.to_string())?.0),
+        },
+        Json::String(text) => Edn::Str(text.into()),
+        Json::Array(all) => {
+            Edn::Vector(all.into_iter().map(|one| from_json(one, depth + 1)).collect::<Result<_, _>>()?)
+        }
+        Json::Object(fields) => {
+            let source = fields.get(EDN).and_then(Json::as_str).filter(|_| fields.len() == 1);
+            if let Some(value) = source.and_then(edn::read_all) {
+                return Ok(owned(value));
+            }
+            let field = |(name, value): (String, Json)| Ok((Edn::Str(name.into()), from_json(value, depth + 1)?));
+            Edn::Map(fields.into_iter().map(field).collect::<Result<_, _>>()?)
+        }
+    })
+}
+
+/// The same value, without the text that it was read from.
+fn owned<'t>(value: Edn<'_>) -> Edn<'t> {
+    match value {
+        Edn::Nil => Edn::Nil,
+        Edn::Bool(is_true) => Edn::Bool(is_true),
+        Edn::Int(number) => Edn::Int(number),
+        Edn::Number(text) => Edn::Number(text),
+        Edn::Char(letter) => Edn::Char(letter),
+        Edn::Str(text) => Edn::Str(text.into_owned().into()),
+        Edn::Key(word) => Edn::Key(word.into_owned().into()),
+        Edn::Symbol(word) => Edn::Symbol(word.into_owned().into()),
+        Edn::Vector(all) => Edn::Vector(all.into_iter().map(owned).collect()),
+        Edn::Set(all) => Edn::Set(all.into_iter().map(owned).collect()),
+        Edn::Map(fields) => Edn::Map(fields.into_iter().map(|(name, value)| (owned(name), owned(value))).collect()),
+        Edn::Tagged(tag, inner) => Edn::Tagged(tag.into_owned().into(), Box::new(owned(*inner))),
+    }
+}

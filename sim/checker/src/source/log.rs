@@ -1,0 +1,141 @@
+//! Events as Jepsen prints them: process, type, function, value, and perhaps an error, as in `3 :ok :cas [1 2]`.
+//!
+//! `history.txt` has nothing else, but an error may take several lines. In `jepsen.log` they follow the name of a
+//! logger, among other messages.
+
+use std::collections::BTreeMap;
+
+use super::{
+    cursor::{CUT_OFF, Cursor},
+    syntax::Syntax,
+};
+use crate::{
+    edn::{self, Edn, Fault, excerpt},
+    history::HistoryError,
+};
+
+/// The loggers of events, in older and newer versions of Jepsen.
+const LOGGERS: [&str; 2] = ["jepsen.util", "jepsen.print"];
+
+/// The reader of such lines.
+#[derive(Default)]
+pub struct Log {
+    pub other_lines: usize,
+    pub unfinished_line: Option<usize>,
+    has_events: bool,
+    /// Whether the last event had text that may go on in the next line.
+    is_in_text: bool,
+    is_maelstrom: bool,
+    /// Whether Maelstrom has come to its final reads, which only `history.edn` marks.
+    is_final: bool,
+}
+
+impl Log {
+    /// The next event and its line.
+    pub fn next_event<'t>(
+        &mut self,
+        cursor: &mut Cursor<'t>,
+        syntax: Syntax,
+    ) -> Result<Option<(usize, Edn<'t>)>, HistoryError> {
+        loop {
+            let place = cursor.line;
+            let Some((line, has_end)) = cursor.next_line() else { return Ok(None) };
+            let is_last = cursor.rest.trim_start().is_empty();
+            self.unfinished_line = (!has_end).then_some(place + 1);
+            let message = if syntax == Syntax::Log { message(line) } else { Some(line.trim_start()) };
+            let is_stump = |message: &str| is_last && message.starts_with(|first: char| first.is_ascii_digit());
+            match message {
+                _ if line.trim().is_empty() => {}
+                Some(message) if is_event(message) || is_stump(message) && !self.is_in_text => {
+                    let event = self.event(message, has_end).map_err(|fault| match fault {
+                        Fault::CutOff if is_last => HistoryError::at(place, CUT_OFF),
+                        Fault::CutOff => HistoryError::at(place, format!("half an event: {}", excerpt(message))),
+                        fault => Cursor { rest: message, line: place }.error("EDN", fault),
+                    })?;
+                    return Ok(Some((place, event)));
+                }
+                _ => self.other(line, syntax).map_err(|why| HistoryError::at(place, why))?,
+            }
+        }
+    }
+
+    /// Counts a line that is no event.
+    fn other(&mut self, line: &str, syntax: Syntax) -> Result<(), String> {
+        if has_event(line) || syntax == Syntax::Text && !self.is_in_text {
+            return Err(format!(
+                "not an event, which has a process, a type, a function and a value: {}",
+                excerpt(line)
+            ));
+        }
+        if self.has_events && line.contains("jepsen.core") && line.contains("Running test") {
+            return Err("a second test begins here; check the log of each test by itself".into());
+        }
+        self.is_maelstrom |= line.contains("maelstrom");
+        self.is_final |= self.is_maelstrom && line.contains("Waiting for recovery");
+        self.other_lines += 1;
+        Ok(())
+    }
+
+    fn event<'t>(&mut self, text: &'t str, has_end: bool) -> Result<Edn<'t>, Fault> {
+        let mut fields = BTreeMap::new();
+        let mut add = |name: &'static str, value| fields.insert(Edn::Key(name.into()), value);
+        let (process, rest) = edn::read(text)?;
+        let (event_type, rest) = edn::read(rest)?;
+        let (f, rest) = edn::read(rest)?;
+        let may_be_bare = has_end && rest.trim().is_empty() && event_type.word() != Some("ok");
+        let (value, error) = match edn::read(rest) {
+            Ok((Edn::Symbol(_), "")) if !has_end => return Err(Fault::CutOff),
+            Ok(both) => both,
+            Err(_) if may_be_bare => (Edn::Nil, ""),
+            // A nemesis prints whatever it likes.
+            Err(_) if process.word() == Some("nemesis") => (Edn::Nil, rest),
+            Err(fault) => return Err(fault),
+        };
+        let is_rest_of_value = !error.starts_with('\t') && !error.trim().is_empty() && event_type.word() == Some("ok");
+        if is_rest_of_value || has_event(error) {
+            return Err(Fault::Wrong(format!("{} stands behind the value", excerpt(error.trim())), error.len()));
+        }
+        let error = Some(error.trim()).filter(|error| !error.is_empty());
+        (self.has_events, self.is_in_text) = (true, error.is_some());
+        for (name, value) in [("process", process), ("type", event_type), ("f", f), ("value", value)] {
+            add(name, value);
+        }
+        if let Some(error) = error {
+            add("error", edn::read_all(error).unwrap_or(Edn::Str(error.into())));
+        }
+        if self.is_final {
+            add("final?", Edn::Bool(true));
+        }
+        Ok(Edn::Map(fields))
+    }
+}
+
+/// The message of a line of one of the [`LOGGERS`].
+fn message(line: &str) -> Option<&str> {
+    let (_, rest) = LOGGERS.iter().find_map(|logger| line.split_once(logger))?;
+    let rest = rest.strip_prefix(':').or(rest.strip_prefix(" - ")).or(rest.strip_prefix([' ', '\t']))?;
+    Some(rest.trim_start())
+}
+
+/// Whether `text` begins like an event: with a number and a keyword, or with a name and a type.
+pub fn is_event(text: &str) -> bool {
+    let mut words = text.split_whitespace();
+    let (Some(process), Some(second)) = (words.next(), words.next()) else { return false };
+    is_type(second) || second.starts_with(':') && process.parse::<i64>().is_ok()
+}
+
+fn is_type(word: &str) -> bool {
+    matches!(word, ":invoke" | ":ok" | ":fail" | ":info")
+}
+
+/// Whether a line has a client's event at a place where none is read, as when two lines were joined.
+fn has_event(line: &str) -> bool {
+    let words = line.split_whitespace();
+    let mut triples = words.clone().zip(words.clone().skip(1)).zip(words.skip(2));
+    triples.any(|((process, second), f)| process.parse::<u64>().is_ok() && is_type(second) && f.starts_with(':'))
+}
+
+/// Whether a line is an event in a log.
+pub fn is_logged(line: &str) -> bool {
+    message(line).is_some_and(is_event)
+}

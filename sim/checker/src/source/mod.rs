@@ -1,0 +1,109 @@
+//! The events of a history, in whichever syntax its file has.
+//!
+//! Each event comes as the map that `history.edn` would have, with its line. Events are parsed one at a time: all at
+//! once would take many times the memory of the file.
+//!
+//! Invariants:
+//! - The fields of an event are keywords, and so is its `:type`, which is one of the four.
+//! - The `:process` of a client is a number from 0, or missing. That of a nemesis is no number.
+//! - A line is an event, an error, a comment, or counted by [`Events::other_lines`].
+
+mod cursor;
+mod event;
+pub mod files;
+mod json;
+mod keys;
+mod log;
+mod syntax;
+
+use cursor::Cursor;
+pub use event::{client, event_type, function, is_read, operation_name, time};
+pub use json::EDN;
+pub use keys::{Keys, key_and_value};
+pub use syntax::Syntax;
+
+use crate::{
+    edn::{self, Edn},
+    history::HistoryError,
+};
+
+/// An event and its line from 0.
+type Found<'t> = Result<Option<(usize, Edn<'t>)>, HistoryError>;
+
+/// The events of a text. Nothing comes after an error.
+pub struct Events<'t> {
+    cursor: Cursor<'t>,
+    syntax: Option<Syntax>,
+    /// Whether a bracket was opened and not closed yet.
+    is_open: bool,
+    log: log::Log,
+}
+
+impl<'t> Events<'t> {
+    /// Begins at the first event of `text`. Comments may come before it.
+    pub fn new(text: &'t str) -> Self {
+        let mut cursor = Cursor::new(text);
+        cursor.skip_comments();
+        Self { syntax: Syntax::of(cursor.rest), cursor, is_open: false, log: log::Log::default() }
+    }
+
+    /// The syntax; `None` if the text has none that is known.
+    pub fn syntax(&self) -> Option<Syntax> {
+        self.syntax
+    }
+
+    /// Lines of a log so far that are no events.
+    pub fn other_lines(&self) -> usize {
+        self.log.other_lines
+    }
+
+    /// The number of the last line, if it has no line end and may have lost its end without a trace.
+    pub fn unfinished_line(&self) -> Option<usize> {
+        self.log.unfinished_line
+    }
+
+    fn read(&mut self) -> Found<'t> {
+        let found = match self.syntax {
+            Some(Syntax::Edn | Syntax::KvMap) => self.next_value(false),
+            Some(Syntax::JsonLines | Syntax::JsonArray) => self.next_value(true),
+            Some(syntax @ (Syntax::Text | Syntax::Log)) => self.log.next_event(&mut self.cursor, syntax),
+            None if self.cursor.rest.is_empty() => Ok(None),
+            None => Err(HistoryError::Format),
+        };
+        let Some((line, value)) = found? else { return Ok(None) };
+        Ok(Some((line, event::normal(value).map_err(|why| HistoryError::at(line, why))?)))
+    }
+
+    /// The next value of EDN or JSON. Values follow each other, in brackets or without.
+    fn next_value(&mut self, is_json: bool) -> Found<'t> {
+        let notation = if is_json { "JSON" } else { "EDN" };
+        loop {
+            let rest = edn::skip_blanks(self.cursor.rest).map_err(|fault| self.cursor.error(notation, fault))?;
+            self.cursor.go_on(rest);
+            let Some(inner) = rest.strip_prefix(if self.is_open { [']', ')'] } else { ['[', '('] }) else { break };
+            self.cursor.go_on(inner);
+            self.is_open = !self.is_open;
+        }
+        let Cursor { rest, line } = self.cursor;
+        match rest {
+            "" if self.is_open => {
+                Err(HistoryError::at(line, "the vector of events has no end, so the file was cut off; add a ] to it"))
+            }
+            "" => Ok(None),
+            _ => {
+                let read = if is_json { json::read(rest) } else { edn::read(rest) };
+                let (value, rest) = read.map_err(|fault| self.cursor.error(notation, fault))?;
+                self.cursor.go_on(rest);
+                Ok(Some((line, value)))
+            }
+        }
+    }
+}
+
+impl<'t> Iterator for Events<'t> {
+    type Item = Result<(usize, Edn<'t>), HistoryError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.read().inspect_err(|_| (self.cursor.rest, self.is_open) = ("", false)).transpose()
+    }
+}
