@@ -1,19 +1,25 @@
 //! Transactions that have no serial order, as a picture: an arrow leads from each to the one that must come after it.
 
 use super::sheet::{BAR_HEIGHT, IN_BAR, MARGIN, Sheet};
-use crate::transactions::Violation;
+use crate::transactions::{Consistency, Violation};
 
 /// The left end of all bars. The arrow that closes the cycle runs before it.
 const LEFT: f64 = MARGIN + 36.0;
 /// The place of the other arrows.
 const ARROWS: f64 = LEFT + 20.0;
 
-/// The picture of `violation`.
+/// The picture of a violation of strict serializability.
 pub fn card_of_transactions(violation: &Violation) -> String {
+    card_of_anomaly(violation, Consistency::StrictSerializable)
+}
+
+/// The picture of a violation of `consistency`.
+pub fn card_of_anomaly(violation: &Violation, consistency: Consistency) -> String {
     let labels: Vec<_> =
         violation.transactions.iter().zip(1..).map(|(one, number)| format!("T{number} {one}")).collect();
     let width = labels.iter().map(|label| label.chars().count()).max().unwrap_or_default() as f64 * IN_BAR + 22.0;
-    let mut sheet = Sheet::new(LEFT + width, violation.anomaly, "not strictly serializable", &violation.why);
+    let about = format!("not {}", consistency.verdict());
+    let mut sheet = Sheet::new(LEFT + width, violation.anomaly, &about, &violation.why);
     sheet.bottom += 12.0;
     let first = sheet.bottom + BAR_HEIGHT / 2.0;
     for (place, label) in labels.iter().enumerate() {

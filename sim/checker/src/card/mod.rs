@@ -4,5 +4,5 @@ mod cycle;
 mod operations;
 mod sheet;
 
-pub use cycle::card_of_transactions;
+pub use cycle::{card_of_anomaly, card_of_transactions};
 pub use operations::{card, card_of_piece};

@@ -4,7 +4,9 @@ use std::fmt;
 
 use super::{
     Verdict, Violation,
-    transaction::{Action, Operation, Transaction},
+    consistency::Consistency,
+    report::{Finding, Report},
+    transaction::{Action, Operation, Transaction, or_nil},
 };
 use crate::history::Outcome;
 
@@ -24,9 +26,28 @@ impl fmt::Display for Verdict {
     }
 }
 
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.finding {
+            Finding::Valid => {
+                write!(f, "{}: {} transactions on {} keys", self.consistency.verdict(), self.transactions, self.keys)?;
+            }
+            Finding::Violation(violation) => violation.write(f, self.consistency)?,
+            Finding::Undecided(why) => write!(f, "undecided: {why}")?,
+        }
+        self.notes.iter().try_for_each(|note| write!(f, "\n  {note}"))
+    }
+}
+
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "not strictly serializable: {}\n\n  {}\n", self.anomaly, self.why)?;
+        self.write(f, Consistency::StrictSerializable)
+    }
+}
+
+impl Violation {
+    fn write(&self, f: &mut fmt::Formatter<'_>, consistency: Consistency) -> fmt::Result {
+        writeln!(f, "not {}: {}\n\n  {}\n", consistency.verdict(), self.anomaly, self.why)?;
         for (place, transaction) in self.transactions.iter().enumerate().take(TRANSACTIONS_MAX) {
             writeln!(f, "  T{:<3} {transaction}", place + 1)?;
             if let Some(reason) = self.order.get(place) {
@@ -63,7 +84,7 @@ impl fmt::Display for Transaction {
     }
 }
 
-/// `append 17 to 3`, `read 3 [15 17]`.
+/// `append 17 to 3`, `read 3 [15 17]`, `write 17 to 3`, `read 3 = 17`.
 fn text(operation: &Operation, outcome: Outcome) -> String {
     let key = &operation.key;
     match &operation.action {
@@ -74,6 +95,8 @@ fn text(operation: &Operation, outcome: Outcome) -> String {
             let shown: Vec<String> = elements[hidden..].iter().map(ToString::to_string).collect();
             format!("read {key} [{start}{}]", shown.join(" "))
         }
-        Action::Read(_) => format!("read {key}"),
+        Action::Write(value) => format!("write {value} to {key}"),
+        Action::ReadRegister(value) if outcome == Outcome::Done => format!("read {key} = {}", or_nil(value.as_ref())),
+        Action::Read(_) | Action::ReadRegister(_) => format!("read {key}"),
     }
 }

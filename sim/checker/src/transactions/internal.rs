@@ -2,69 +2,58 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    transaction::{Action, History, Operation, Value},
-    violation::{
-        Level::{ReadCommitted, ReadUncommitted},
-        Violation,
-    },
-};
+use super::transaction::{Action, History, Operation, Value, or_nil};
 use crate::history::Outcome;
 
 /// The state of a key as a transaction knows it from its own operations.
 #[derive(Default)]
 struct Known<'h> {
-    /// The list that it read last.
+    /// The result of its last read.
     read: Option<&'h [Value]>,
-    /// The elements that it appended since.
-    appended: Vec<&'h Value>,
+    /// The values that it appended or wrote since.
+    written: Vec<&'h Value>,
 }
 
 impl Known<'_> {
-    /// Why it cannot find `elements` now.
-    fn objection(&self, elements: &[Value]) -> Option<String> {
-        let start = elements.len().saturating_sub(self.appended.len());
-        if !elements[start..].iter().eq(self.appended.iter().copied()) {
-            return Some(format!("without {} at the end, which it had appended itself", self.appended.last()?));
+    /// Why the list cannot have `elements` now.
+    fn list_objection(&self, elements: &[Value]) -> Option<String> {
+        let start = elements.len().saturating_sub(self.written.len());
+        if !elements[start..].iter().eq(self.written.iter().copied()) {
+            return Some(format!("without {} at the end, which it had appended itself", self.written.last()?));
         }
         let is_other = self.read.is_some_and(|read| *read != elements[..start]);
         is_other.then(|| "again and found other elements there".into())
     }
+
+    /// Why the register cannot have `value` now.
+    fn register_objection(&self, value: Option<&Value>) -> Option<String> {
+        let (known, verb) = match self.written.last() {
+            Some(written) => (Some(*written), "written"),
+            None => (self.read?.first(), "read"),
+        };
+        (known != value).then(|| format!("and found {} after it had {verb} {} there", or_nil(value), or_nil(known)))
+    }
 }
 
-/// A transaction that does not find what it read or appended before.
-pub fn internal(history: &History) -> Option<Violation> {
-    find(history, |known, operation| match &operation.action {
-        Action::Read(elements) => Some(format!("T1 read key {} {}", operation.key, known.objection(elements)?)),
-        Action::Append(_) => None,
-    })
-    .map(|(place, why)| Violation::new(history, "internal", Some(ReadCommitted), &[place], why))
+/// The first transaction that does not find what it read or wrote before, and a sentence about it.
+pub fn internal(history: &History) -> Option<(usize, String)> {
+    let mut done = history.transactions.iter().enumerate().filter(|(_, one)| one.outcome == Outcome::Done);
+    done.find_map(|(place, transaction)| Some((place, contradiction(&transaction.operations)?)))
 }
 
-/// A transaction that reads an element and appends it later.
-pub fn future_read(history: &History) -> Option<Violation> {
-    find(history, |known, operation| match &operation.action {
-        Action::Append(element) if known.read.is_some_and(|read| read.contains(element)) => {
-            Some(format!("T1 read {element} in key {} before it appended it", operation.key))
-        }
-        _ => None,
-    })
-    .map(|(place, why)| Violation::new(history, "future-read", Some(ReadUncommitted), &[place], why))
-}
-
-/// The first transaction with an operation that is wrong, given what the transaction knows of the key by then.
-fn find(history: &History, wrong: impl Fn(&Known<'_>, &Operation) -> Option<String>) -> Option<(usize, String)> {
-    let done = history.transactions.iter().enumerate().filter(|(_, one)| one.outcome == Outcome::Done);
-    done.into_iter().find_map(|(place, transaction)| {
-        let mut keys: BTreeMap<&Value, Known<'_>> = BTreeMap::new();
-        transaction.operations.iter().find_map(|operation| {
-            let known = keys.entry(&operation.key).or_default();
-            let why = wrong(known, operation);
-            match &operation.action {
-                Action::Append(element) => known.appended.push(element),
-                Action::Read(elements) => *known = Known { read: Some(elements), appended: Vec::new() },
+fn contradiction(operations: &[Operation]) -> Option<String> {
+    let mut keys: BTreeMap<&Value, Known<'_>> = BTreeMap::new();
+    operations.iter().find_map(|Operation { key, action }| {
+        let known = keys.entry(key).or_default();
+        let objection = match action {
+            Action::Append(value) | Action::Write(value) => {
+                known.written.push(value);
+                return None;
             }
-            why.map(|why| (place, why))
-        })
+            Action::Read(elements) => known.list_objection(elements),
+            Action::ReadRegister(value) => known.register_objection(value.as_ref()),
+        };
+        *known = Known { read: action.found(), written: Vec::new() };
+        objection.map(|objection| format!("T1 read key {key} {objection}"))
     })
 }

@@ -4,7 +4,9 @@ use serde_json::{Value as Json, json};
 
 use super::{
     Verdict,
+    report::{Finding, Report},
     transaction::{Action, Operation, Transaction, Value},
+    violation::Violation,
 };
 use crate::history::HistoryError;
 
@@ -17,12 +19,39 @@ pub fn verdict_json(file: &str, checked: &Result<Verdict, HistoryError>) -> Json
         Ok(Verdict::StrictlySerializable { transactions, keys }) => json!({
             "file": file, "format": format, "verdict": "strictly serializable", "transactions": transactions, "keys": keys,
         }),
-        Ok(Verdict::Violation(violation)) => json!({
-            "file": file, "format": format, "verdict": "violation", "anomaly": violation.anomaly, "why": violation.why,
-            "transactions": violation.transactions.iter().map(transaction).collect::<Vec<_>>(), "order": violation.order,
-            "not-violated": violation.weaker.map(|level| level.to_string()),
-        }),
+        Ok(Verdict::Violation(found)) => joined(json!({ "file": file, "format": format }), violation(found)),
     }
+}
+
+impl Report {
+    /// The object of [`verdict_json`], with the `consistency` that was asked for and the `notes`. The `verdict` of a
+    /// valid history names the consistency model, and `undecided` comes with `why`.
+    pub fn json(&self, file: &str) -> Json {
+        let format = format!("{} transactions", self.workload);
+        let head =
+            json!({ "file": file, "format": format, "consistency": self.consistency.name(), "notes": self.notes });
+        let finding = match &self.finding {
+            Finding::Valid => json!({
+                "verdict": self.consistency.verdict(), "transactions": self.transactions, "keys": self.keys,
+                "complete": self.is_complete,
+            }),
+            Finding::Violation(found) => violation(found),
+            Finding::Undecided(why) => json!({ "verdict": "undecided", "why": why }),
+        };
+        joined(head, finding)
+    }
+}
+
+fn joined(one: Json, other: Json) -> Json {
+    [one, other].iter().filter_map(Json::as_object).flatten().map(|(name, field)| (name, field.clone())).collect()
+}
+
+fn violation(found: &Violation) -> Json {
+    json!({
+        "verdict": "violation", "anomaly": found.anomaly, "why": found.why,
+        "transactions": found.transactions.iter().map(transaction).collect::<Vec<_>>(), "order": found.order,
+        "not-violated": found.weaker.map(|level| level.to_string()),
+    })
 }
 
 fn transaction(one: &Transaction) -> Json {
@@ -36,6 +65,8 @@ fn operation(one: &Operation) -> Json {
     match &one.action {
         Action::Append(element) => json!(["append", value(&one.key), value(element)]),
         Action::Read(elements) => json!(["r", value(&one.key), elements.iter().map(value).collect::<Vec<_>>()]),
+        Action::Write(written) => json!(["w", value(&one.key), value(written)]),
+        Action::ReadRegister(found) => json!(["r", value(&one.key), found.as_ref().map(value)]),
     }
 }
 

@@ -1,65 +1,157 @@
-//! Checks whether a history of transactions on lists is strictly serializable, as Elle does (Kingsbury and Alvaro,
-//! 2020).
+//! Checks the isolation of transactions on lists or registers, as Elle does (Kingsbury and Alvaro, 2020).
+//! `docs/check-transactions.md` describes the consistency models and the anomalies.
 //!
-//! A transaction appends unique elements to keys and reads whole lists. So the longest read of a key shows the order in
-//! which its elements were appended (`versions`), and that order shows which transaction came before which
-//! (`dependencies`). If a transaction came before itself, no serial execution explains the history: `cycles` looks for
-//! that. `reads` and `internal` find reads that are impossible whatever the order.
+//! Each value is written to its key once, so a read shows which transactions it follows (`versions`). `reads` and
+//! `internal` find reads that are impossible whatever the order of the transactions. `cycles` finds a transaction that
+//! came before itself.
+//!
+//! ```
+//! use matrixkv_checker::transactions::{Consistency, Finding, History, Options, judge};
+//!
+//! let write_skew = History::parse(
+//!     "{:type :ok, :process 0, :value [[:r :x nil] [:w :y 1]]}
+//!      {:type :ok, :process 1, :value [[:r :y nil] [:w :x 1]]}",
+//! )?;
+//! let finding = |consistency| judge(&write_skew, &Options { consistency, initial: None }).finding;
+//! assert!(matches!(finding(Consistency::SnapshotIsolation), Finding::Valid));
+//! assert!(matches!(finding(Consistency::Serializable), Finding::Violation(found) if found.anomaly == "G2-item"));
+//! # Ok::<(), matrixkv_checker::history::HistoryError>(())
+//! ```
 //!
 //! Invariants:
-//! - Each element is appended to its key once. [`History::parse`] refuses other histories.
+//! - A violation is certain: no order of the writes and no outcome of the indefinite transactions avoids it.
 //! - A transaction that failed did not happen. One without a known outcome happened if a read shows one of its
-//!   elements; otherwise it decides nothing.
+//!   writes; otherwise it decides nothing.
 //! - The work grows with the length of the history, never with the number of pairs of transactions.
-//!
-//! The order in which one client asks needs no edges of its own: its transactions never overlap, so real time has it.
 
-mod components;
+mod consistency;
 mod cycles;
-mod dependencies;
 mod display;
 mod events;
-mod graph;
 mod internal;
 mod json;
-#[cfg(test)]
-mod random_tests;
 mod read;
 mod reads;
-mod shortest;
+mod recorder;
+mod report;
 #[cfg(test)]
 mod tests;
 mod transaction;
 mod versions;
 mod violation;
 
+pub use consistency::Consistency;
 pub use json::verdict_json;
 pub use read::is_history;
-pub use transaction::History;
-pub use violation::Violation;
+pub use recorder::Recorder;
+pub use report::{Finding, Options, Report};
+pub use transaction::{Action, History, Operation, Transaction, Value, Workload};
+pub use violation::{Level, Violation};
 
+use crate::history::Outcome;
 use versions::Versions;
 
-/// The verdict on a history.
+/// The verdict of [`check`].
 #[derive(Clone, Debug)]
 pub enum Verdict {
     /// One serial order explains all reads, and agrees with real time.
     StrictlySerializable {
         /// Transactions in the history.
         transactions: usize,
-        /// Keys that they read or appended to.
+        /// Keys that they read or wrote.
         keys: usize,
     },
     /// There is no such order.
     Violation(Violation),
 }
 
-/// Checks a history. Of several violations it returns one that breaks the weakest isolation level.
+/// Checks a history for strict serializability. Unlike [`judge`], it passes one in which nothing succeeded.
 pub fn check(history: &History) -> Verdict {
-    let versions = Versions::new(history);
-    let found = [reads::worst(history, &versions), cycles::worst(history, &versions)];
-    match found.into_iter().flatten().min_by_key(|violation| violation.weaker) {
-        Some(violation) => Verdict::Violation(violation),
-        None => Verdict::StrictlySerializable { transactions: history.transactions.len(), keys: versions.keys.len() },
+    let versions = Versions::new(history, None);
+    match worst(&versions, Consistency::StrictSerializable) {
+        Ok(_) => Verdict::StrictlySerializable { transactions: history.transactions.len(), keys: versions.keys.len() },
+        Err(violation) => Verdict::Violation(violation),
     }
+}
+
+/// Checks a history against a consistency model. Of several violations it reports one that breaks the weakest level.
+pub fn judge(history: &History, options: &Options) -> Report {
+    let versions = Versions::new(history, options.initial.as_ref());
+    let (finding, is_complete) = match obstacle(&versions) {
+        Some(why) => (Finding::Undecided(why), true),
+        None => match worst(&versions, options.consistency) {
+            Ok(is_complete) => (Finding::Valid, is_complete),
+            Err(violation) => (Finding::Violation(violation), true),
+        },
+    };
+    let left_out = |outcome| {
+        let all = history.transactions.iter().zip(&versions.happened);
+        all.filter(|(transaction, happened)| transaction.outcome == outcome && !**happened).count()
+    };
+    let mut report = Report {
+        workload: versions.workload,
+        consistency: options.consistency,
+        finding,
+        is_complete,
+        transactions: history.transactions.len(),
+        failed: left_out(Outcome::Failed),
+        unobserved: left_out(Outcome::Unknown),
+        keys: versions.keys.len(),
+        notes: Vec::new(),
+    };
+    report.notes = notes(&versions, &report);
+    report
+}
+
+/// The worst violation. Without one, returns whether that proves the history valid.
+fn worst(versions: &Versions<'_>, consistency: Consistency) -> Result<bool, Violation> {
+    match reads::worst(versions, consistency.parts().0) {
+        Some(found) => Err(cycles::worse_than(versions, consistency, &found).unwrap_or(found)),
+        None => cycles::worst(versions, consistency),
+    }
+}
+
+/// The reason why a history cannot be judged.
+fn obstacle(versions: &Versions<'_>) -> Option<String> {
+    let transactions = &versions.history.transactions;
+    if !transactions.iter().any(|one| one.outcome == Outcome::Done && !one.operations.is_empty()) {
+        return Some("no transaction with an operation succeeded, so the history shows nothing of the store".into());
+    }
+    let (key, value, [writer, _]) = versions.history.writes().find(|(_, value, _)| Some(*value) == versions.initial)?;
+    let line = transactions[writer].line + 1;
+    Some(format!("line {line} writes the initial value {value} to key {key}, so a read does not show its writer"))
+}
+
+fn notes(versions: &Versions<'_>, report: &Report) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !report.is_complete {
+        notes.push(
+            "No anomaly was found, but the reads leave the order of some writes open, and not every order was tried"
+                .into(),
+        );
+    }
+    let needs_times = report.consistency.parts().1 == consistency::Timing::RealTime;
+    if matches!(report.finding, Finding::Valid)
+        && needs_times
+        && versions.history.transactions.iter().all(|one| one.began == 0)
+    {
+        notes.push("The history has no invocations, so real time was not checked".into());
+    }
+    if let Some(value) = explaining_initial_value(versions, report) {
+        notes
+            .push(format!("If every key had the value {value} at first, there is no violation: try --initial {value}"));
+    }
+    notes
+}
+
+/// The initial value of the registers with which a violation would be none.
+fn explaining_initial_value<'h>(versions: &Versions<'h>, report: &Report) -> Option<&'h Value> {
+    let is_violation = matches!(report.finding, Finding::Violation(_));
+    if !is_violation || versions.workload != Workload::RwRegister || versions.initial.is_some() {
+        return None;
+    }
+    let value =
+        versions.reads().find_map(|(key, read)| read.elements.first().filter(|value| key.write(value).is_none()))?;
+    let with_it = Versions::new(versions.history, Some(value));
+    (obstacle(&with_it).is_none() && worst(&with_it, report.consistency).is_ok()).then_some(value)
 }

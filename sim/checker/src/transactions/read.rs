@@ -1,19 +1,19 @@
 //! Reads transactions from the events of Jepsen's tests:
 //! `{:type :ok, :f :txn, :value [[:append 3 17] [:r 3 [15 17]]], :process 2}`.
 //!
-//! A history without processes is that of one client. One without invocations, as in Elle's documentation, says nothing
-//! of real time: all its transactions may have overlapped.
+//! A history without processes is that of one client.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clojure_reader::edn::Edn;
 
 use super::{
     events::Events,
-    transaction::{Action, History, Operation, Transaction, Value},
+    recorder::Recorder,
+    transaction::{Action, History, Operation, Value},
 };
 use crate::{
-    history::{HistoryError, Outcome},
+    history::{EventType, HistoryError},
     linear::{is_edn, without_comments},
 };
 
@@ -43,88 +43,26 @@ fn is_operation(value: &Edn) -> bool {
 impl History {
     /// Reads `text`. Comments may come first.
     pub fn parse(text: &str) -> Result<Self, HistoryError> {
-        let mut reader = Reader::default();
-        for (event, place) in Events::new(text).zip(1..) {
+        let mut recorder = Recorder::default();
+        for event in Events::new(text) {
             let (line, event) = event?;
-            reader.event(&event, [place, line]).map_err(|why| HistoryError::at(line, why))?;
+            record(&event, line, &mut recorder).map_err(|why| HistoryError::at(line, why))?;
         }
-        let history = Self { transactions: reader.transactions };
-        let mut seen = BTreeSet::new();
-        for (key, element, [transaction, _]) in history.appends() {
-            if !seen.insert((key, element)) {
-                let why =
-                    format!("{element} is appended to key {key} a second time, so a read does not show the order");
-                return Err(HistoryError::at(history.transactions[transaction].line, why));
-            }
-        }
-        if history.transactions.is_empty() { Err(HistoryError::Empty) } else { Ok(history) }
+        recorder.finish()
     }
 }
 
-#[derive(Default)]
-struct Reader {
-    transactions: Vec<Transaction>,
-    /// The transaction of each client that waits for an answer.
-    open: BTreeMap<u64, usize>,
-    has_invocations: bool,
-}
-
-impl Reader {
-    /// Reads the event at `place`, which is that among all events, and its line.
-    fn event(&mut self, event: &Edn, place: [usize; 2]) -> Result<(), String> {
-        let event = fields(event).ok_or_else(|| format!("not an event: {event}"))?;
-        let Some(process) = client(event) else { return Ok(()) };
-        let outcome = match field(event, "type") {
-            Some(Edn::Key(word)) if word == "invoke" => {
-                self.has_invocations = true;
-                return self.invoke(event, process, place);
-            }
-            Some(Edn::Key(word)) if word == "ok" => Outcome::Done,
-            Some(Edn::Key(word)) if word == "fail" => Outcome::Failed,
-            Some(Edn::Key(word)) if word == "info" => Outcome::Unknown,
-            _ => return Err("the :type of an event is :invoke, :ok, :fail or :info".into()),
-        };
-        if !self.has_invocations {
-            self.invoke(event, process, [0, place[1]])?;
-        }
-        let asked = self.open.remove(&process).ok_or_else(|| format!("process {process} has no pending invocation"))?;
-        let asked = &mut self.transactions[asked];
-        if outcome == Outcome::Done {
-            let done = operations(event)?;
-            if !are_answers(&asked.operations, &done) {
-                return Err("the answer has other operations than its invocation".into());
-            }
-            asked.operations = done;
-        }
-        asked.outcome = outcome;
-        asked.ended = (outcome != Outcome::Unknown).then_some(place[0]);
-        Ok(())
-    }
-
-    fn invoke(&mut self, event: &Fields, process: u64, [began, line]: [usize; 2]) -> Result<(), String> {
-        if self.open.insert(process, self.transactions.len()).is_some() {
-            return Err(format!("process {process} already has a pending invocation"));
-        }
-        let operations = operations(event)?;
-        self.transactions.push(Transaction {
-            process,
-            line,
-            outcome: Outcome::Unknown,
-            began,
-            ended: None,
-            operations,
-        });
-        Ok(())
-    }
-}
-
-/// Whether `done` is what `asked` asked for, with the results of its reads.
-fn are_answers(asked: &[Operation], done: &[Operation]) -> bool {
-    let is_answer = |(asked, done): (&Operation, &Operation)| {
-        let is_read = matches!((&asked.action, &done.action), (Action::Read(_), Action::Read(_)));
-        asked.key == done.key && (is_read || asked.action == done.action)
+fn record(event: &Edn, line: usize, recorder: &mut Recorder) -> Result<(), String> {
+    let event = fields(event).ok_or_else(|| format!("not an event: {event}"))?;
+    let Some(process) = client(event) else { return Ok(()) };
+    let event_type = match field(event, "type") {
+        Some(Edn::Key(word)) if word == "invoke" => EventType::Invoke,
+        Some(Edn::Key(word)) if word == "ok" => EventType::Ok,
+        Some(Edn::Key(word)) if word == "fail" => EventType::Fail,
+        Some(Edn::Key(word)) if word == "info" => EventType::Info,
+        _ => return Err("the :type of an event is :invoke, :ok, :fail or :info".into()),
     };
-    asked.len() == done.len() && asked.iter().zip(done).all(is_answer)
+    recorder.event(line, process, event_type, || operations(event))
 }
 
 fn operations(event: &Fields) -> Result<Vec<Operation>, String> {
@@ -140,11 +78,11 @@ fn operation(edn: &Edn) -> Result<Operation, String> {
     };
     let action = match (f, argument) {
         ("r", Edn::Nil) => Action::Read(Vec::new()),
-        ("r", argument) => {
-            Action::Read(list(argument).ok_or(format!("not a read of a list: {edn}"))?.iter().map(value).collect())
-        }
+        ("r", Edn::Vector(elements) | Edn::List(elements)) => Action::Read(elements.iter().map(value).collect()),
+        ("r", argument) => Action::ReadRegister(Some(value(argument))),
         ("append", argument) if *argument != Edn::Nil => Action::Append(value(argument)),
-        _ => return Err(format!("not [:append key element] or [:r key list], the operations that are checked: {edn}")),
+        ("w", argument) if *argument != Edn::Nil => Action::Write(value(argument)),
+        _ => return Err(format!("not [:append key element], [:w key value] or [:r key result]: {edn}")),
     };
     Ok(Operation { key: value(key), action })
 }

@@ -1,135 +1,172 @@
 //! Reads that are impossible whatever the order of the transactions.
 
-use std::collections::BTreeMap;
+use std::collections::{HashMap, HashSet};
 
 use super::{
-    internal::{future_read, internal},
-    transaction::{Action, History, Operation, Value},
-    versions::{Append, Read, Versions},
+    internal::internal,
+    transaction::{Action, Workload},
+    versions::{Versions, Write},
     violation::{
-        Level::{ReadCommitted, ReadUncommitted},
+        Level::{self, ReadCommitted, ReadUncommitted},
         Violation,
     },
 };
 use crate::history::Outcome;
 
-type Check = fn(&History, &Versions<'_>) -> Option<Violation>;
+/// The places of the transactions that show an anomaly, and the sentence that explains it.
+type Found = Option<(Vec<usize>, String)>;
+type Check = fn(&Versions<'_>) -> Found;
 
-const CHECKS: [Check; 9] = [
-    duplicate_elements,
-    unknown_element,
-    aborted_read,
-    reversed_appends,
-    intermediate_read,
-    incompatible_order,
-    |history, _| future_read(history),
-    |history, _| internal(history),
-    lost_update,
+/// The name of each anomaly and the strongest level that allows it, the worst first.
+const CHECKS: [(&str, Option<Level>, Check); 11] = [
+    ("duplicate-elements", None, duplicate_elements),
+    ("garbage-read", None, unknown_value),
+    ("garbage-read", None, missing_initial_value),
+    ("G1a", Some(ReadUncommitted), aborted_read),
+    ("incompatible-order", Some(ReadUncommitted), reversed_appends),
+    ("G1b", Some(ReadUncommitted), intermediate_read),
+    ("incompatible-order", Some(ReadUncommitted), contradictory_reads),
+    ("future-read", Some(ReadUncommitted), future_read),
+    ("incompatible-order", Some(ReadUncommitted), skipped_append),
+    ("internal", Some(ReadCommitted), |versions| internal(versions.history).map(|(place, why)| (vec![place], why))),
+    ("lost-update", Some(ReadCommitted), lost_update),
 ];
 
-/// The first violation that breaks the weakest level.
-pub fn worst(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    CHECKS.iter().filter_map(|check| check(history, versions)).min_by_key(|violation| violation.weaker)
-}
-
-fn duplicate_elements(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    versions.telling_reads().find_map(|(key, read)| {
-        let mut elements: Vec<&Value> = read.elements.iter().collect();
-        elements.sort_unstable();
-        let pair = elements.windows(2).find(|pair| pair[0] == pair[1])?;
-        let why = format!("T1 read {} twice in key {key}, and it was appended once", pair[0]);
-        Some(Violation::new(history, "duplicate-elements", None, &[read.transaction], why))
+/// The worst of the anomalies that `level` forbids.
+pub fn worst(versions: &Versions<'_>, level: Level) -> Option<Violation> {
+    CHECKS.iter().filter(|(_, weaker, _)| *weaker < Some(level)).find_map(|(anomaly, weaker, check)| {
+        let (places, why) = check(versions)?;
+        Some(Violation::new(versions.history, anomaly, *weaker, &places, why))
     })
 }
 
-fn unknown_element(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    versions.telling_reads().find_map(|(key, read)| {
-        let element = read.elements.iter().find(|element| !versions.appends.contains_key(&[key, element]))?;
-        let why = format!("T1 read {element} in key {key}, which no transaction appended");
-        Some(Violation::new(history, "garbage-read", None, &[read.transaction], why))
+/// The past tense and the participle of the verb for a write.
+fn verbs(versions: &Versions<'_>) -> (&'static str, &'static str) {
+    match versions.workload {
+        Workload::ListAppend => ("appended", "appended"),
+        Workload::RwRegister => ("wrote", "written"),
+    }
+}
+
+fn duplicate_elements(versions: &Versions<'_>) -> Found {
+    versions.telling_reads().filter(|(_, read)| read.elements.len() > 1).find_map(|(key, read)| {
+        let mut seen = HashSet::new();
+        let element = read.elements.iter().filter(|element| !seen.insert(*element)).min()?;
+        let why = format!("T1 read {element} twice in key {}, and it was appended once", key.name);
+        Some((vec![read.transaction], why))
     })
 }
 
-fn aborted_read(history: &History, versions: &Versions<'_>) -> Option<Violation> {
+fn unknown_value(versions: &Versions<'_>) -> Found {
+    let (wrote, _) = verbs(versions);
     versions.telling_reads().find_map(|(key, read)| {
-        let writers =
-            read.elements.iter().filter_map(|element| Some((element, versions.appends.get(&[key, element])?)));
-        let failed = |transaction: usize| history.transactions[transaction].outcome == Outcome::Failed;
-        let (element, append) = writers.into_iter().find(|(_, append)| failed(append.transaction))?;
-        let why = format!("T2 read {element} in key {key}, but T1, which had appended it, failed");
-        Some(Violation::new(history, "G1a", Some(ReadUncommitted), &[append.transaction, read.transaction], why))
+        let value = read.elements.iter().find(|value| key.write(value).is_none())?;
+        Some((vec![read.transaction], format!("T1 read {value} in key {}, which no transaction {wrote}", key.name)))
+    })
+}
+
+fn missing_initial_value(versions: &Versions<'_>) -> Found {
+    let initial = versions.initial?;
+    let (key, read) = versions
+        .reads()
+        .find(|(_, read)| versions.history.operation(read.place()).action == Action::ReadRegister(None))?;
+    Some((vec![read.transaction], format!("T1 found no value in key {}, which had {initial} at first", key.name)))
+}
+
+fn aborted_read(versions: &Versions<'_>) -> Found {
+    let (_, written) = verbs(versions);
+    let has_failed = |write: &Write| versions.history.transactions[write.transaction].outcome == Outcome::Failed;
+    versions.telling_reads().find_map(|(key, read)| {
+        let (value, write) =
+            read.elements.iter().find_map(|value| Some((value, key.write(value).filter(has_failed)?)))?;
+        let why = format!("T2 read {value} in key {}, but T1, which had {written} it, failed", key.name);
+        Some((vec![write.transaction, read.transaction], why))
     })
 }
 
 /// Two appends of one transaction that a read shows in the other order.
-fn reversed_appends(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    versions.keys.iter().find_map(|(key, of_key)| {
-        let read = of_key.longest?;
-        let is_reversed = |pair: &[Option<Append>]| match pair {
+fn reversed_appends(versions: &Versions<'_>) -> Found {
+    versions.keys.iter().find_map(|key| {
+        let read = key.longest?;
+        let is_reversed = |pair: &[Option<Write>]| match pair {
             [Some(one), Some(next)] => one.transaction == next.transaction && one.operation > next.operation,
             _ => false,
         };
-        let place = of_key.order.windows(2).position(is_reversed)?;
+        let place = key.order.windows(2).position(is_reversed)?;
         let (one, next) = (&read.elements[place], &read.elements[place + 1]);
-        let why = format!("T2 read {one} before {next} in key {key}, and T1 had appended {next} first");
-        let transactions = [of_key.order[place]?.transaction, read.transaction];
-        Some(Violation::new(history, "incompatible-order", Some(ReadUncommitted), &transactions, why))
+        let why = format!("T2 read {one} before {next} in key {}, and T1 had appended {next} first", key.name);
+        Some((vec![key.order[place]?.transaction, read.transaction], why))
     })
 }
 
-/// A read between two appends of another transaction.
-fn intermediate_read(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    let reads = versions.keys.iter().flat_map(|(key, of_key)| of_key.reads.iter().map(move |read| (key, of_key, read)));
-    reads.into_iter().find_map(|(key, of_key, read)| {
-        let append = of_key.order[..read.elements.len()].last().copied()??;
-        let later = &history.transactions[append.transaction].operations[append.operation + 1..];
-        let next = first_append(later, key).filter(|_| append.transaction != read.transaction)?;
-        let element = read.elements.last()?;
-        let why = format!("T2 read key {key} when T1 had appended {element} to it and not yet {next}");
-        Some(Violation::new(history, "G1b", Some(ReadUncommitted), &[append.transaction, read.transaction], why))
+/// An append that a read shows without the one that its transaction made before.
+fn skipped_append(versions: &Versions<'_>) -> Found {
+    versions.keys.iter().find_map(|key| {
+        let read = key.longest?;
+        let pair = key.writes.windows(2).find(|pair| pair[0].next.is_some() && !pair[0].is_read && pair[1].is_read)?;
+        let element = |write: &Write| versions.history.operation(write.place()).action.written();
+        let (first, second) = (element(&pair[0])?, element(&pair[1])?);
+        let why = format!("T2 read {second} without {first} in key {}, and T1 had appended {first} first", key.name);
+        Some((vec![pair[0].transaction, read.transaction], why))
     })
 }
 
-/// Two reads of which neither continues the other. Two of one transaction are another violation, see `internal`.
-fn incompatible_order(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    versions.keys.iter().find_map(|(key, of_key)| {
-        let longest = of_key.longest?;
-        let read = of_key.contradictory.iter().find(|read| read.transaction != longest.transaction)?;
+/// A read between two writes of another transaction.
+fn intermediate_read(versions: &Versions<'_>) -> Found {
+    let (_, written) = verbs(versions);
+    versions.reads().find_map(|(key, read)| {
+        let write = key.source(read).filter(|write| write.transaction != read.transaction)?;
+        let next = versions.history.operation([write.transaction, write.next?]).action.written()?;
+        let value = read.elements.last()?;
+        let why = format!("T2 read key {} when T1 had {written} {value} to it and not yet {next}", key.name);
+        Some((vec![write.transaction, read.transaction], why))
+    })
+}
+
+/// Two reads of a list of which neither continues the other.
+fn contradictory_reads(versions: &Versions<'_>) -> Found {
+    versions.keys.iter().find_map(|key| {
+        let longest = key.longest?;
+        let read = key.contradictory.iter().min_by_key(|read| read.transaction == longest.transaction)?;
         let place = read.elements.iter().zip(longest.elements).position(|(one, other)| one != other)?;
         let (one, other) = (&read.elements[place], &longest.elements[place]);
-        let why = format!("T1 read {one} as element {} of key {key}, and T2 read {other} there", place + 1);
-        let transactions = [read.transaction, longest.transaction];
-        Some(Violation::new(history, "incompatible-order", Some(ReadUncommitted), &transactions, why))
+        let mut places = vec![read.transaction, longest.transaction];
+        places.dedup();
+        let (number, key, second) = (place + 1, key.name, places.len());
+        Some((places, format!("T1 read {one} as element {number} of key {key}, and T{second} read {other} there")))
     })
 }
 
-/// Two transactions that read the same version of a key and then appended to it.
-fn lost_update(history: &History, versions: &Versions<'_>) -> Option<Violation> {
-    versions.keys.iter().find_map(|(key, of_key)| {
-        let mut updates: BTreeMap<usize, usize> = BTreeMap::new();
-        let mut reads = of_key.reads.iter().filter(|read| is_update(history, key, read));
-        let (first, second, read) = reads.find_map(|read| {
-            let first = *updates.entry(read.elements.len()).or_insert(read.transaction);
-            (first != read.transaction).then_some((first, read.transaction, read))
-        })?;
-        let why = match read.elements.last() {
-            Some(last) => format!("T1 and T2 both read key {key} up to {last}, and then both appended to it"),
-            None => format!("T1 and T2 both found key {key} empty, and then both appended to it"),
+/// A transaction that reads a value and writes it later.
+fn future_read(versions: &Versions<'_>) -> Found {
+    let (wrote, _) = verbs(versions);
+    versions.reads().find_map(|(key, read)| {
+        let is_later = |write: &Option<Write>| {
+            write.is_some_and(|write| write.transaction == read.transaction && write.operation > read.operation)
         };
-        Some(Violation::new(history, "lost-update", Some(ReadCommitted), &[first, second], why))
+        let place = match versions.workload {
+            Workload::ListAppend => key.order[..read.elements.len()].iter().position(is_later)?,
+            Workload::RwRegister => is_later(&key.source(read)).then_some(0)?,
+        };
+        let why = format!("T1 read {} in key {} before it {wrote} it", read.elements[place], key.name);
+        Some((vec![read.transaction], why))
     })
 }
 
-/// Whether the transaction appended to the key after this read, and not before.
-fn is_update(history: &History, key: &Value, read: &Read<'_>) -> bool {
-    let (before, after) = history.transactions[read.transaction].operations.split_at(read.operation);
-    first_append(before, key).is_none() && first_append(after, key).is_some()
-}
-
-/// The first element that one of `operations` appends to `key`.
-fn first_append<'h>(operations: &'h [Operation], key: &Value) -> Option<&'h Value> {
-    operations.iter().find_map(|one| match &one.action {
-        Action::Append(element) if one.key == *key => Some(element),
-        _ => None,
+/// Two transactions that read the same version of a key and then wrote to it.
+fn lost_update(versions: &Versions<'_>) -> Found {
+    versions.keys.iter().find_map(|key| {
+        let mut updates = HashMap::new();
+        let mut reads = key.reads.iter().filter(|read| read.is_update);
+        let (first, read) =
+            reads.find_map(|read| Some((updates.insert(read.elements.last(), read.transaction)?, read)))?;
+        let key = key.name;
+        let why = match (versions.workload, read.elements.last().or(versions.initial)) {
+            (Workload::ListAppend, Some(last)) => format!("read key {key} up to {last}, and then both appended"),
+            (Workload::ListAppend, None) => format!("found key {key} empty, and then both appended"),
+            (Workload::RwRegister, Some(value)) => format!("read {value} in key {key}, and then both wrote"),
+            (Workload::RwRegister, None) => format!("found key {key} empty, and then both wrote"),
+        };
+        Some((vec![first, read.transaction], format!("T1 and T2 both {why} to it")))
     })
 }

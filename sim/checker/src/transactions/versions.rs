@@ -1,116 +1,196 @@
-//! The versions of each key: the order of its appends, as the longest read shows it.
+//! The writes and reads of each key. The longest read of a list shows the order of its appends.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
-use super::transaction::{Action, History, Value};
+use super::transaction::{History, Value, Workload};
 use crate::history::Outcome;
 
-/// An append, by the places of its transaction and operation.
+/// An append to a list or a write of a register.
 #[derive(Clone, Copy, Debug)]
-pub struct Append {
-    /// The transaction.
+pub struct Write {
+    /// The place of the transaction.
     pub transaction: usize,
-    /// The operation in it.
+    /// The place of the operation in it.
     pub operation: usize,
-    /// Whether it is in the longest read of its key.
+    /// The next operation of the transaction that writes this key. Other transactions may see only the last one.
+    pub next: Option<usize>,
+    /// Whether a read shows it; of a list the longest read.
     pub is_read: bool,
 }
 
 /// A read of a transaction that was done.
 #[derive(Clone, Copy, Debug)]
 pub struct Read<'h> {
-    /// The transaction.
+    /// The place of the transaction.
     pub transaction: usize,
-    /// The operation in it.
+    /// The place of the operation in it.
     pub operation: usize,
-    /// The list that it found.
+    /// The list that it found. A register shows its last write alone, and nothing while it has its initial value.
     pub elements: &'h [Value],
+    /// Whether it is the first operation of the transaction on this key.
+    pub is_first: bool,
+    /// Whether it is that, and the transaction wrote the key afterwards.
+    pub is_update: bool,
 }
 
 /// A key.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Key<'h> {
-    /// The longest read, of several the first.
+    /// Its name.
+    pub name: &'h Value,
+    /// Its writes, in the order of the history.
+    pub writes: Vec<Write>,
+    /// The place of each value in `writes`.
+    by_value: HashMap<&'h Value, usize>,
+    /// Its reads, in the order of the history. Of a list only those that the longest read continues, itself included.
+    pub reads: Vec<Read<'h>>,
+    /// The other reads of a list: they contradict the longest.
+    pub contradictory: Vec<Read<'h>>,
+    /// The longest read of a list, of several the first.
     pub longest: Option<Read<'h>>,
     /// The append of each of its elements, `None` where no transaction has one.
-    pub order: Vec<Option<Append>>,
-    /// Reads of which the longest is a continuation, itself included.
-    pub reads: Vec<Read<'h>>,
-    /// All other reads: they contradict the longest.
-    pub contradictory: Vec<Read<'h>>,
-    /// Appends that happened and are not in the longest read. So they came after all that are.
-    pub unread: Vec<Append>,
+    pub order: Vec<Option<Write>>,
 }
 
-/// All keys.
+/// All keys of a history.
 #[derive(Debug)]
 pub struct Versions<'h> {
-    /// The append of each element, by key and element.
-    pub appends: BTreeMap<[&'h Value; 2], Append>,
-    /// The keys.
-    pub keys: BTreeMap<&'h Value, Key<'h>>,
-    /// Whether each transaction happened: it was done, or a read shows one of its elements.
+    /// The history.
+    pub history: &'h History,
+    /// Lists or registers.
+    pub workload: Workload,
+    /// The value of a register before its first write.
+    pub initial: Option<&'h Value>,
+    /// The keys, ascending.
+    pub keys: Vec<Key<'h>>,
+    /// Whether each transaction happened: it was done, or its outcome is unknown and a read shows one of its writes.
     pub happened: Vec<bool>,
 }
 
 impl<'h> Versions<'h> {
     /// Finds them.
-    pub fn new(history: &'h History) -> Self {
-        let append = |[transaction, operation]: [usize; 2]| Append { transaction, operation, is_read: false };
-        let mut appends: BTreeMap<_, _> =
-            history.appends().map(|(key, element, place)| ([key, element], append(place))).collect();
-        let mut keys = reads(history);
-        for (key, of_key) in &mut keys {
-            of_key.find_order(key, &mut appends);
-        }
+    pub fn new(history: &'h History, initial: Option<&'h Value>) -> Self {
+        let workload = history.workload();
+        let initial = initial.filter(|_| workload == Workload::RwRegister);
+        let mut keys = keys(history, initial);
+        keys.iter_mut().for_each(|key| key.find_read_writes(workload));
         let mut happened: Vec<bool> = history.transactions.iter().map(|one| one.outcome == Outcome::Done).collect();
-        for append in keys.values().flat_map(|key| key.order.iter().flatten()) {
-            happened[append.transaction] |= history.transactions[append.transaction].outcome == Outcome::Unknown;
+        for write in keys.iter().flat_map(|key| &key.writes).filter(|write| write.is_read) {
+            happened[write.transaction] |= history.transactions[write.transaction].outcome == Outcome::Unknown;
         }
-        for ([key, _], append) in &appends {
-            if happened[append.transaction] && !append.is_read {
-                keys.entry(key).or_default().unread.push(*append);
-            }
-        }
-        Self { appends, keys, happened }
+        Self { history, workload, initial, keys, happened }
     }
 
-    /// The reads that show all that any read shows: of each key the longest, and those that contradict it.
-    pub fn telling_reads(&self) -> impl Iterator<Item = (&'h Value, Read<'h>)> {
-        self.keys
-            .iter()
-            .flat_map(|(key, of_key)| of_key.longest.iter().chain(&of_key.contradictory).map(move |read| (*key, *read)))
+    /// The write of `value` to the key with this name.
+    pub fn write(&self, name: &Value, value: &Value) -> Option<Write> {
+        self.keys[self.keys.binary_search_by_key(&name, |key| key.name).ok()?].write(value)
+    }
+
+    /// All reads but those that contradict the longest read of a list.
+    pub fn reads(&self) -> impl Iterator<Item = (&Key<'h>, &Read<'h>)> {
+        self.keys.iter().flat_map(|key| key.reads.iter().map(move |read| (key, read)))
+    }
+
+    /// The reads that show all values that any read shows.
+    pub fn telling_reads(&self) -> impl Iterator<Item = (&Key<'h>, &Read<'h>)> {
+        self.keys.iter().flat_map(|key| key.telling_reads().map(move |read| (key, read)))
     }
 }
 
-/// The reads of each key.
-fn reads(history: &History) -> BTreeMap<&Value, Key<'_>> {
-    let mut keys: BTreeMap<&Value, Key<'_>> = BTreeMap::new();
-    for ([transaction, operation], one) in history.operations() {
-        let of_key = keys.entry(&one.key).or_default();
-        if let (Action::Read(elements), Outcome::Done) = (&one.action, history.transactions[transaction].outcome) {
-            of_key.reads.push(Read { transaction, operation, elements });
+/// The keys with their reads and writes, ascending.
+fn keys<'h>(history: &'h History, initial: Option<&Value>) -> Vec<Key<'h>> {
+    let mut keys: Vec<Key<'h>> = Vec::new();
+    let mut places = HashMap::new();
+    for (place, operation) in history.operations() {
+        let key = *places.entry(&operation.key).or_insert_with(|| {
+            keys.push(Key::new(&operation.key));
+            keys.len() - 1
+        });
+        if let Some(value) = operation.action.written() {
+            keys[key].add_write(place, value);
+        }
+        if let Some(found) =
+            operation.action.found().filter(|_| history.transactions[place[0]].outcome == Outcome::Done)
+        {
+            keys[key].add_read(place, if found.first() == initial { &[] } else { found });
         }
     }
+    keys.sort_unstable_by_key(|key| key.name);
     keys
 }
 
 impl<'h> Key<'h> {
-    fn find_order(&mut self, key: &'h Value, appends: &mut BTreeMap<[&'h Value; 2], Append>) {
-        // The last of several maxima is returned, and reversed that is the first.
-        self.longest = self.reads.iter().rev().max_by_key(|read| read.elements.len()).copied();
+    fn new(name: &'h Value) -> Self {
+        Self {
+            name,
+            writes: Vec::new(),
+            by_value: HashMap::new(),
+            reads: Vec::new(),
+            contradictory: Vec::new(),
+            longest: None,
+            order: Vec::new(),
+        }
+    }
+
+    /// The write of `value`.
+    pub fn write(&self, value: &Value) -> Option<Write> {
+        self.by_value.get(value).map(|place| self.writes[*place])
+    }
+
+    /// The write that made the version which `read` found.
+    pub fn source(&self, read: &Read<'_>) -> Option<Write> {
+        self.write(read.elements.last()?)
+    }
+
+    /// Of a list the longest read and those that contradict it, of a register all reads.
+    fn telling_reads(&self) -> impl Iterator<Item = &Read<'h>> {
+        self.longest.iter().chain(if self.longest.is_some() { &self.contradictory } else { &self.reads })
+    }
+
+    fn add_write(&mut self, [transaction, operation]: [usize; 2], value: &'h Value) {
+        match self.writes.last_mut().filter(|write| write.transaction == transaction) {
+            Some(earlier) => earlier.next = Some(operation),
+            None => {
+                let own_reads = self.reads.iter_mut().rev().take_while(|read| read.transaction == transaction);
+                own_reads.for_each(|read| read.is_update = read.is_first);
+            }
+        }
+        self.by_value.insert(value, self.writes.len());
+        self.writes.push(Write { transaction, operation, next: None, is_read: false });
+    }
+
+    fn add_read(&mut self, [transaction, operation]: [usize; 2], elements: &'h [Value]) {
+        let is_first = self.reads.last().is_none_or(|read| read.transaction != transaction)
+            && self.writes.last().is_none_or(|write| write.transaction != transaction);
+        self.reads.push(Read { transaction, operation, elements, is_first, is_update: false });
+    }
+
+    fn find_read_writes(&mut self, workload: Workload) {
+        if workload == Workload::ListAppend {
+            // The last of several maxima is returned, and reversed that is the first.
+            self.longest = self.reads.iter().rev().max_by_key(|read| read.elements.len()).copied();
+        }
+        let telling = if self.longest.is_some() { self.longest.as_slice() } else { &self.reads };
+        for place in telling.iter().flat_map(|read| read.elements).filter_map(|value| self.by_value.get(value)) {
+            self.writes[*place].is_read = true;
+        }
         let Some(longest) = self.longest else { return };
         (self.reads, self.contradictory) =
             self.reads.iter().partition(|read| longest.elements.starts_with(read.elements));
-        self.order =
-            longest.elements.iter().map(|element| appends.get_mut(&[key, element]).map(Append::read)).collect();
+        self.order = longest.elements.iter().map(|element| self.write(element)).collect();
     }
 }
 
-impl Append {
-    /// Notes that the longest read has it.
-    fn read(&mut self) -> Self {
-        self.is_read = true;
-        *self
+impl Write {
+    /// The places of its transaction and operation.
+    pub fn place(&self) -> [usize; 2] {
+        [self.transaction, self.operation]
+    }
+}
+
+impl Read<'_> {
+    /// The places of its transaction and operation.
+    pub fn place(&self) -> [usize; 2] {
+        [self.transaction, self.operation]
     }
 }

@@ -28,7 +28,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// Transactions that no serial execution explains.
+/// Transactions that the consistency model does not allow.
 #[derive(Clone, Debug)]
 pub struct Violation {
     /// Elle's name for it.

@@ -3,14 +3,16 @@
 /// Why the transaction at one end of an edge came before the one at the other end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It appended an earlier element to a key.
+    /// It wrote an earlier version of a key.
     WriteWrite,
-    /// The other read its append.
+    /// The other read its write.
     WriteRead,
-    /// It read a key before the other appended to it.
+    /// It read a key before the other wrote to it.
     ReadWrite,
     /// It had ended before the other began.
     RealTime,
+    /// Its client had finished it before it began the other.
+    Process,
     /// The rest of an edge that passes a node which is no transaction. Such nodes save an edge for each pair of
     /// transactions.
     Rest,
@@ -25,7 +27,7 @@ pub struct Edge {
     pub to: usize,
     /// Why.
     pub kind: Kind,
-    /// The operations that show it, by their places in the two transactions. Real time has none.
+    /// The operations that show it, by their places in the two transactions. An order in time has none.
     pub operations: [usize; 2],
 }
 
@@ -40,14 +42,19 @@ pub struct Graph {
 
 impl Graph {
     /// A graph with so many nodes.
-    pub fn new(nodes: usize, mut edges: Vec<Edge>) -> Self {
-        edges.sort_by_key(|edge| edge.from);
+    pub fn new(nodes: usize, edges: &[Edge]) -> Self {
         let mut starts = vec![0; nodes + 1];
-        edges.iter().for_each(|edge| starts[edge.from + 1] += 1);
+        edges.iter().for_each(|edge| starts[edge.from] += 1);
         for node in 0..nodes {
             starts[node + 1] += starts[node];
         }
-        Self { edges, starts }
+        // A counting sort, which moves each entry of `starts` from the end of its edges to their beginning.
+        let mut sorted = edges.to_vec();
+        for edge in edges.iter().rev() {
+            starts[edge.from] -= 1;
+            sorted[starts[edge.from]] = *edge;
+        }
+        Self { edges: sorted, starts }
     }
 
     /// The number of nodes.

@@ -1,6 +1,18 @@
 //! Each anomaly in a few transactions. Those of Adya and of Elle's documentation are among them.
 
-use super::{History, Verdict, Violation, check, is_history, violation::Level};
+mod damage;
+mod oracle;
+mod planted;
+mod reports;
+mod store;
+
+use super::{Consistency, History, Level, Options, Report, Verdict, Violation, Workload, check, is_history, judge};
+
+const WORKLOADS: [Workload; 2] = [Workload::ListAppend, Workload::RwRegister];
+
+fn judged(history: &History, consistency: Consistency) -> Report {
+    judge(history, &Options { consistency, initial: None })
+}
 
 /// A history in which each of `steps`, an outcome and operations as EDN, overlaps with all others.
 fn overlapping(steps: &[&str]) -> String {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 
-use super::{
+use crate::history::Outcome;
+use crate::transactions::{
     History, Verdict, check,
     transaction::{Action, Operation, Transaction, Value},
     violation::Level,
 };
-use crate::history::Outcome;
 
 type Lists = BTreeMap<Value, Vec<Value>>;
 
@@ -50,6 +50,7 @@ fn act(operations: &mut [Operation], lists: &mut Lists) {
         match &mut operation.action {
             Action::Append(element) => list.push(element.clone()),
             Action::Read(elements) => elements.clone_from(list),
+            Action::Write(_) | Action::ReadRegister(_) => unreachable!("the keys are lists"),
         }
     }
 }
@@ -116,7 +117,7 @@ fn damage_somewhere(history: &mut History, rng: &mut Rng) {
 /// read, the place of the element in the list, and the end of its writer.
 fn settled_elements(history: &History) -> Vec<([usize; 2], usize, usize)> {
     let writers: BTreeMap<_, _> =
-        history.appends().map(|(key, element, [writer, _])| ([key, element], writer)).collect();
+        history.writes().map(|(key, element, [writer, _])| ([key, element], writer)).collect();
     let mut found = Vec::new();
     for (place, operation) in history.operations() {
         let Action::Read(elements) = &operation.action else { continue };
@@ -136,7 +137,7 @@ fn settled_elements(history: &History) -> Vec<([usize; 2], usize, usize)> {
 fn list(history: &mut History, [transaction, operation]: [usize; 2]) -> &mut Vec<Value> {
     match &mut history.transactions[transaction].operations[operation].action {
         Action::Read(elements) => elements,
-        Action::Append(_) => panic!("it is a read"),
+        _ => panic!("it is a read"),
     }
 }
 

@@ -6,6 +6,8 @@ use super::graph::{Edge, Kind};
 
 /// Nodes of a component from which a cycle is looked for. So the work grows with the number of edges only.
 const STARTS_MAX: usize = 100;
+/// Times that a shorter cycle is looked for from the nodes of the best one.
+const ROUNDS_MAX: usize = 4;
 
 /// A strongly connected component. Its nodes have numbers from 0.
 pub struct Component<'g> {
@@ -19,22 +21,22 @@ pub struct Component<'g> {
 type Cycle = Vec<(usize, Edge)>;
 
 impl Component<'_> {
-    /// The shortest cycle. In a component with more than [`STARTS_MAX`] transactions there may be a shorter one, but
-    /// not through any transaction of this one.
+    /// The shortest cycle. In a component with more than [`STARTS_MAX`] transactions there may be a shorter one.
     pub fn shortest_cycle(&self) -> Vec<Edge> {
-        let starts = self.transactions.iter().step_by(self.transactions.len().div_ceil(STARTS_MAX));
-        let mut best = self.shortest_through(starts.copied());
-        loop {
-            let better = self.shortest_through(best.iter().map(|(node, _)| *node));
+        let mut best = self.shortest_through(&self.transactions);
+        for _ in 0..ROUNDS_MAX {
+            let better = self.shortest_through(&best.iter().map(|(node, _)| *node).collect::<Vec<_>>());
             if better.len() >= best.len() {
-                return best.into_iter().map(|(_, edge)| edge).collect();
+                break;
             }
             best = better;
         }
+        best.into_iter().map(|(_, edge)| edge).collect()
     }
 
-    fn shortest_through(&self, starts: impl Iterator<Item = usize>) -> Cycle {
-        let cycles = starts.map(|start| self.cycle_through(start));
+    fn shortest_through(&self, nodes: &[usize]) -> Cycle {
+        let starts = nodes.iter().step_by(nodes.len().div_ceil(STARTS_MAX));
+        let cycles = starts.map(|start| self.cycle_through(*start));
         cycles.min_by_key(Vec::len).expect("a cycle has a transaction, since other nodes lead only forward")
     }
 

@@ -1,0 +1,130 @@
+//! Which transaction came before which, as a graph.
+
+use std::collections::HashMap;
+
+use super::{
+    builder::{Builder, Readers, Version},
+    graph::{Graph, Kind},
+    registers,
+    rule::{Rule, Shape},
+    windows,
+};
+use crate::{
+    history::Outcome,
+    transactions::{
+        consistency::Timing,
+        transaction::Workload,
+        versions::{Key, Versions, Write},
+    },
+};
+
+/// The graph of all transactions that happened.
+pub struct Dependencies {
+    /// If it has a cycle of the rule for which it was built, every order of the writes has one.
+    pub graph: Graph,
+    /// Whether the converse holds too: if it has no such cycle, some order of the writes has none.
+    pub is_complete: bool,
+}
+
+/// The edges that matter to `rule`. A rule with read-write edges needs a history in which `reads` finds no anomaly.
+pub fn dependencies(versions: &Versions<'_>, rule: Rule) -> Dependencies {
+    let mut builder = Builder::new(versions.happened.len());
+    let unordered = match versions.workload {
+        Workload::ListAppend => add_lists(&mut builder, versions, rule),
+        Workload::RwRegister => registers::add(&mut builder, versions, rule),
+    };
+    match rule.timing {
+        Timing::Free => {}
+        Timing::Process => add_processes(&mut builder, versions),
+        Timing::RealTime => add_real_time(&mut builder, versions),
+    }
+    let graph = builder.graph();
+    let inferred = windows::infer(&graph, rule, &versions.happened, &unordered);
+    if inferred.pairs.is_empty() {
+        return Dependencies { graph, is_complete: inferred.is_complete };
+    }
+    drop(graph);
+    builder.add_orders(&unordered, inferred.pairs);
+    Dependencies { graph: builder.graph(), is_complete: inferred.is_complete }
+}
+
+/// Returns the appends whose order is open and matters. Those that no read shows fit any serial order, but snapshot
+/// isolation does not let two of them overlap.
+fn add_lists(builder: &mut Builder, versions: &Versions<'_>, rule: Rule) -> Vec<Version> {
+    let mut unordered = Vec::new();
+    for (place, key) in versions.keys.iter().enumerate() {
+        let is_unread = |append: &&Write| versions.happened[append.transaction] && !append.is_read;
+        let unread: Vec<Write> = key.writes.iter().filter(is_unread).copied().collect();
+        add_list(builder, key, &unread, &versions.happened);
+        let last = unread.into_iter().filter(|append| rule.shape == Shape::Apart && append.next.is_none());
+        unordered.extend(last.map(|write| Version { key: place, write, readers: Readers::default() }));
+    }
+    unordered
+}
+
+/// The `unread` appends are not in the longest read, so they came after all that are.
+fn add_list(builder: &mut Builder, key: &Key<'_>, unread: &[Write], happened: &[bool]) {
+    let order: Vec<_> = key.order.iter().map(|one| one.filter(|append| happened[append.transaction])).collect();
+    let appends: Vec<&Write> = order.iter().flatten().collect();
+    for pair in appends.windows(2) {
+        builder.add(Kind::WriteWrite, pair[0].place(), pair[1].place());
+    }
+    if let Some(last) = appends.last() {
+        unread.iter().for_each(|append| builder.add(Kind::WriteWrite, last.place(), append.place()));
+    }
+    // A later read of a transaction ends with its own append or repeats its first read, unless the level is so weak
+    // that only the append which it shows matters.
+    let mut last_readers = Readers::default();
+    for read in &key.reads {
+        let (seen, later) = order.split_at(read.elements.len());
+        if let Some(Some(append)) = seen.last() {
+            builder.add(Kind::WriteRead, append.place(), read.place());
+        }
+        match later.first() {
+            _ if !read.is_first => {}
+            Some(next) => next.iter().for_each(|next| builder.add(Kind::ReadWrite, read.place(), next.place())),
+            None => builder.add_reader(&mut last_readers, read),
+        }
+    }
+    unread.iter().for_each(|append| builder.add_overwrite(&last_readers, append));
+}
+
+/// Each end of a transaction has a node. It leads to the next end, and to the transactions that begin before that.
+fn add_real_time(builder: &mut Builder, versions: &Versions<'_>) {
+    let transactions = versions.history.transactions.iter().enumerate().filter(|(place, _)| versions.happened[*place]);
+    let mut moments: Vec<(usize, usize, bool)> = Vec::new();
+    for (place, transaction) in transactions {
+        moments.push((transaction.began, place, false));
+        moments.extend(transaction.ended.map(|end| (end, place, true)));
+    }
+    moments.sort_unstable();
+    let mut latest = None;
+    for (_, transaction, is_end) in moments {
+        add_moment(builder, &mut latest, transaction, is_end.then_some(Kind::RealTime));
+    }
+}
+
+/// The same for each client. A transaction whose outcome is unknown may act after the next ones of its client.
+fn add_processes(builder: &mut Builder, versions: &Versions<'_>) {
+    let transactions = versions.history.transactions.iter().enumerate().filter(|(place, _)| versions.happened[*place]);
+    let mut processes = HashMap::new();
+    for (place, transaction) in transactions {
+        let latest = processes.entry(transaction.process).or_default();
+        add_moment(builder, latest, place, None);
+        if transaction.outcome == Outcome::Done {
+            add_moment(builder, latest, place, Some(Kind::Process));
+        }
+    }
+}
+
+/// Adds the beginning of a transaction, or its end with an edge of this kind, after the node of the `latest` end.
+fn add_moment(builder: &mut Builder, latest: &mut Option<usize>, transaction: usize, end: Option<Kind>) {
+    let node = if end.is_some() { builder.add_node() } else { transaction };
+    if let Some(latest) = *latest {
+        builder.add(Kind::Rest, [latest, 0], [node, 0]);
+    }
+    if let Some(kind) = end {
+        builder.add(kind, [transaction, 0], [node, 0]);
+        *latest = Some(node);
+    }
+}

@@ -1,0 +1,96 @@
+//! A cycle in words.
+
+use std::collections::HashMap;
+
+use super::{
+    graph::{Edge, Graph, Kind},
+    rule::{Rule, Shape},
+};
+use crate::transactions::{
+    transaction::{Action, or_nil},
+    versions::Versions,
+    violation::Violation,
+};
+
+/// The violation that `cycle`, which `graph` has under `rule`, shows.
+pub fn violation(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: Vec<Edge>) -> Violation {
+    let mut cycle = fractured_read(versions, graph, rule, &cycle).unwrap_or(cycle);
+    // Time comes last, since it is what the operations contradict. Otherwise the first transaction comes first.
+    let time = cycle.iter().position(|edge| matches!(edge.kind, Kind::RealTime | Kind::Process));
+    let last = time.or_else(|| (0..cycle.len()).min_by_key(|place| cycle[*place].to)).unwrap_or(0);
+    cycle.rotate_left(last + 1);
+    let names = (1..=cycle.len()).zip((2..=cycle.len()).chain([1]));
+    let order: Vec<String> = cycle.iter().zip(names).map(|(edge, names)| reason(versions, edge, names)).collect();
+    let mut why = match &order[..] {
+        [one, other] => format!("{one}, but {other}"),
+        all => format!("each of {} transactions came before the next, and the last before the first", all.len()),
+    };
+    if cycle.iter().any(|edge| is_inferred(versions, edge)) {
+        why += "; any other order of the writes has an anomaly too";
+    }
+    let places: Vec<usize> = cycle.iter().map(|edge| edge.from).collect();
+    Violation { order, ..Violation::new(versions.history, rule.name(&cycle), rule.weaker, &places, why) }
+}
+
+/// A cycle without a read-write edge may rest on a transaction that read one write of another, and a second key at a
+/// version which was therefore taken for newer. The rest of the cycle shows that it is older, so the reader is at fault.
+fn fractured_read(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: &[Edge]) -> Option<Vec<Edge>> {
+    if rule.shape < Shape::Apart || cycle.iter().any(|edge| edge.kind == Kind::ReadWrite) {
+        return None;
+    }
+    let key = |edge: &Edge| &versions.history.operation([edge.from, edge.operations[0]]).key;
+    let reads_of = |writer| graph.leaving(writer).iter().filter(|edge| edge.kind == Kind::WriteRead);
+    cycle.iter().filter(|edge| edge.kind == Kind::WriteWrite).find_map(|edge| {
+        let seen: HashMap<usize, &Edge> = reads_of(edge.from).map(|read| (read.to, read)).collect();
+        let stale = reads_of(edge.to).find(|read| key(read) == key(edge) && seen.contains_key(&read.to))?;
+        let operations = [stale.operations[1], edge.operations[0]];
+        Some(vec![*seen[&stale.to], Edge { from: stale.to, to: edge.from, kind: Kind::ReadWrite, operations }])
+    })
+}
+
+/// Whether `edge` rests on an order of two writes that no read shows.
+fn is_inferred(versions: &Versions<'_>, edge: &Edge) -> bool {
+    if !matches!(edge.kind, Kind::WriteWrite | Kind::ReadWrite) {
+        return false;
+    }
+    let first = versions.history.operation([edge.from, edge.operations[0]]);
+    match &first.action {
+        Action::Append(element) => versions.write(&first.key, element).is_some_and(|append| !append.is_read),
+        Action::Read(_) => false,
+        Action::Write(_) => true,
+        Action::ReadRegister(value) => value.as_ref() != versions.initial,
+    }
+}
+
+/// Why the transaction with the name `one` came before `other`.
+fn reason(versions: &Versions<'_>, edge: &Edge, (one, other): (usize, usize)) -> String {
+    match edge.kind {
+        Kind::RealTime => return format!("T{one} had ended before T{other} began"),
+        Kind::Process => return format!("the same client ran T{one} before T{other}"),
+        _ => {}
+    }
+    let first = versions.history.operation([edge.from, edge.operations[0]]);
+    let second = versions.history.operation([edge.to, edge.operations[1]]);
+    let key = &first.key;
+    match (&first.action, &second.action) {
+        (Action::Append(before), Action::Append(after)) => {
+            format!("T{other} appended {after} to key {key} after T{one} had appended {before}")
+        }
+        (Action::Write(before), Action::Write(after)) => {
+            format!("T{other} wrote {after} to key {key} after T{one} had written {before}")
+        }
+        (Action::Append(element), _) => format!("T{other} read {element} in key {key}, which T{one} had appended"),
+        (Action::Write(value), _) => format!("T{other} read {value} in key {key}, which T{one} had written"),
+        (_, Action::Append(element)) => format!("T{other} appended {element} to key {key} after T{one} had read it"),
+        (Action::ReadRegister(found), Action::Write(value)) => {
+            let write = found.as_ref().and_then(|found| versions.write(key, found));
+            let line = write.map(|write| versions.history.transactions[write.transaction].line + 1);
+            let origin = line.map_or(String::new(), |line| format!(" (written on line {line})"));
+            format!(
+                "T{other} wrote {value} to key {key} after T{one} had read {} there{origin}",
+                or_nil(found.as_ref())
+            )
+        }
+        _ => unreachable!("two reads have no order"),
+    }
+}

@@ -1,0 +1,89 @@
+//! The cycles that each consistency model forbids (Adya, Liskov and O'Neil, 2000).
+
+use super::graph::{Edge, Graph, Kind};
+use crate::transactions::{
+    consistency::{Consistency, Timing},
+    violation::Level::{self, ReadCommitted, ReadUncommitted, SnapshotIsolation},
+};
+
+/// The dependencies that a cycle may have. Each allows those of the one before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shape {
+    /// Write-write edges.
+    Writes,
+    /// Write-read edges too.
+    Reads,
+    /// Read-write edges too, but not one directly after another: snapshot isolation forbids such a cycle (Cerone and
+    /// Gotsman, 2018).
+    Apart,
+    /// All edges.
+    Any,
+}
+
+/// A class of cycles.
+#[derive(Clone, Copy, Debug)]
+pub struct Rule {
+    /// Its dependencies.
+    pub shape: Shape,
+    /// Its edges of time.
+    pub timing: Timing,
+    /// The strongest level that allows it.
+    pub weaker: Option<Level>,
+}
+
+impl Rule {
+    /// The classes that `consistency` forbids, the worst first. The last one contains all others.
+    pub fn all(consistency: Consistency) -> Vec<Self> {
+        let (level, timing) = consistency.parts();
+        let shapes = [
+            (Shape::Writes, None),
+            (Shape::Reads, Some(ReadUncommitted)),
+            (Shape::Apart, Some(ReadCommitted)),
+            (Shape::Any, Some(SnapshotIsolation)),
+        ];
+        let shapes = shapes.into_iter().filter(|(_, weaker)| *weaker < Some(level));
+        let free = shapes.clone().map(|(shape, weaker)| Self { shape, timing: Timing::Free, weaker });
+        let timed = shapes.map(|(shape, _)| Self { shape, timing, weaker: Some(level) });
+        free.chain(timed.filter(|_| timing != Timing::Free)).collect()
+    }
+
+    /// The edges that leave `place`, and the places to which they lead. A place is a node, twice: the second stands for
+    /// the node after a read-write edge.
+    pub fn next<'g>(self, graph: &'g Graph, place: usize) -> impl Iterator<Item = (usize, &'g Edge)> + use<'g> {
+        let (node, after_read_write) = (place / 2, place % 2 == 1);
+        let edges = graph.leaving(node).iter();
+        edges.filter_map(move |edge| Some((2 * edge.to + usize::from(self.follow(edge, after_read_write)?), edge)))
+    }
+
+    /// The same without the edges.
+    pub fn places<'g>(self, graph: &'g Graph, place: usize) -> impl Iterator<Item = usize> + use<'g> {
+        self.next(graph, place).map(|(next, _)| next)
+    }
+
+    /// Whether `edge` leads to the second place of its node, `None` if it may not be followed.
+    fn follow(self, edge: &Edge, after_read_write: bool) -> Option<bool> {
+        match (edge.kind, self.shape) {
+            (Kind::WriteRead, Shape::Writes) | (Kind::ReadWrite, Shape::Writes | Shape::Reads) => None,
+            (Kind::ReadWrite, Shape::Apart) => (!after_read_write).then_some(true),
+            (Kind::Rest, _) => Some(after_read_write),
+            _ => Some(false),
+        }
+    }
+
+    /// Elle's name for a cycle of this class.
+    pub fn name(self, cycle: &[Edge]) -> &'static str {
+        let read_writes = cycle.iter().filter(|edge| edge.kind == Kind::ReadWrite).count();
+        let [free, process, real_time] = match self.shape {
+            Shape::Writes => ["G0", "G0-process", "G0-realtime"],
+            Shape::Reads => ["G1c", "G1c-process", "G1c-realtime"],
+            Shape::Apart if read_writes <= 1 => ["G-single", "G-single-process", "G-single-realtime"],
+            Shape::Apart => ["G-nonadjacent", "G-nonadjacent-process", "G-nonadjacent-realtime"],
+            Shape::Any => ["G2-item", "G2-item-process", "G2-item-realtime"],
+        };
+        match self.timing {
+            Timing::Free => free,
+            Timing::Process => process,
+            Timing::RealTime => real_time,
+        }
+    }
+}
