@@ -1,6 +1,18 @@
 //! Each anomaly in a few transactions. Those of Adya and of Elle's documentation are among them.
 
-use super::{History, Verdict, Violation, check, is_history, violation::Level};
+mod damage;
+mod oracle;
+mod planted;
+mod reports;
+mod store;
+
+use super::{Consistency, History, Level, Options, Report, Verdict, Violation, Workload, check, is_history, judge};
+
+const WORKLOADS: [Workload; 2] = [Workload::ListAppend, Workload::RwRegister];
+
+fn judged(history: &History, consistency: Consistency) -> Report {
+    judge(history, &Options { consistency, initial: None })
+}
 
 /// A history in which each of `steps`, an outcome and operations as EDN, overlaps with all others.
 fn overlapping(steps: &[&str]) -> String {
@@ -236,7 +248,6 @@ fn all_forms_of_jepsen_are_read() {
 fn registers_are_no_transactions() {
     for text in [
         "",
-        "{\"process\":1,\"type\":\"invoke\",\"f\":\"txn\",\"value\":[[\"r\",1,null]]}",
         "{:type :invoke, :process 1, :f :read, :value nil}\n{:type :ok, :process 1, :f :read, :value [[:r 1 nil]]}",
         "{:type :invoke, :process 1, :f :write, :value [[:append 3] 7]}",
         "{:type :info, :process :nemesis, :f :txn}",
