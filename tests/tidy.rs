@@ -29,7 +29,24 @@ const BANNED_NAMES: [&str; 14] = [
 ];
 
 /// The modules of the product and of the simulator. Each imports only modules before it.
-const LAYERS: [(&str, &[&str]); 2] = [
+const LAYERS: [(&str, &[&str]); 3] = [
+    (
+        "sim/checker/src",
+        &[
+            "text",
+            "junit",
+            "events",
+            "history",
+            "edn",
+            "source",
+            "timeline",
+            "linear",
+            "transactions",
+            "models",
+            "card",
+            "judge",
+        ],
+    ),
     (
         "src",
         &[

@@ -22,16 +22,21 @@
 //! let verdict = linear::check(&history, Budget::default());
 //! assert!(matches!(verdict, Verdict::Violation { .. }), "the read missed the write: {verdict}");
 //! ```
+//!
+//! [`judge`] takes a file or a text in any format, of any workload.
 
 pub mod card;
 mod edn;
 mod events;
+pub mod judge;
 pub mod junit;
 pub mod linear;
+mod models;
 mod source;
 // A link to the server's reader of text files, so that both read the same encodings.
 #[doc(hidden)]
 pub mod text;
+mod timeline;
 pub mod transactions;
 
 /// The history of a run, which `docs/history.md` describes: its events and operations, and their files.

@@ -1,5 +1,4 @@
-//! Histories in files: `check` says whether they are linearizable, or strictly serializable if they have transactions.
-//! `convert` writes them in another format.
+//! Histories in files: `check` judges them, and `convert` writes them in another format.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,29 +6,52 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Args;
-use matrixkv_sim::{
-    history::HistoryError,
-    junit,
-    linear::{Budget, History, Verdict, check_operations, read_text, verdict_json, write_file},
-    replay, transactions,
+use clap::{
+    Args,
+    builder::{PossibleValuesParser, TypedValueParser},
 };
+use matrixkv_checker::{
+    judge::{self, Model, Options, Report, Status, name},
+    junit,
+    linear::{History, read_text, write_file},
+    transactions::Consistency,
+};
+use matrixkv_sim::replay;
 
-/// Exit statuses of `check`; 0 is linearizable or strictly serializable. Of several files the first of these that is
-/// true of one.
-const VIOLATION: u8 = 1;
-const BAD_INPUT: u8 = 2;
-const UNDECIDED: u8 = 3;
+/// Of several files, the exit status is the first of these that one of them has.
+const WORST_FIRST: [Status; 3] = [Status::Violation, Status::Unreadable, Status::Undecided];
 
 #[derive(Args)]
 #[command(
-    after_help = "Exit status: 0 linearizable or strictly serializable, 1 violation, 2 bad input or usage, 3 undecided. \
+    after_help = "Exit status: 0 valid, 1 violation, 2 bad input, unclear workload or wrong usage, 3 undecided. \
                         With several files, 1 takes precedence over 2, and 2 over 3."
 )]
 pub struct Check {
-    /// The histories; - is standard input
+    /// The histories, or folders of Jepsen's or Maelstrom's store; - is standard input
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
+    /// The workload; without this option it is recognised
+    #[arg(long, value_parser = PossibleValuesParser::new(Model::ALL.map(Model::name)).try_map(|name| name.parse::<Model>()))]
+    model: Option<Model>,
+    /// The first value of each register or counter, as EDN; for a multi-register also a map such as '{:x 0 :y 1}'
+    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    initial: Option<String>,
+    /// The guarantee of rw-register and list-append transactions [default: strict-serializable]
+    #[arg(
+        long,
+        value_name = "MODEL",
+        value_parser = PossibleValuesParser::new(Consistency::ALL.map(Consistency::name)).try_map(|name| name.parse::<Consistency>())
+    )]
+    consistency: Option<Consistency>,
+    /// Count a stale read as a violation in set-full, and in a counter with final reads
+    #[arg(long)]
+    linearizable: bool,
+    /// The money in a bank [default: the total that most reads show]
+    #[arg(long, value_name = "AMOUNT", allow_negative_numbers = true)]
+    total_amount: Option<i64>,
+    /// Let the accounts of a bank be overdrawn
+    #[arg(long)]
+    allow_negative_balances: bool,
     /// Print a JSON object for each file, one per line
     #[arg(long)]
     json: bool,
@@ -55,55 +77,56 @@ pub struct Convert {
     to: PathBuf,
 }
 
-/// The result for one file.
-struct Checked {
-    status: u8,
-    text: String,
-    json: serde_json::Value,
-    card: Option<String>,
-    page: Option<String>,
-}
-
-impl Checked {
-    fn unreadable(name: &str, error: HistoryError) -> Checked {
-        Checked {
-            status: BAD_INPUT,
-            text: format!("{name}: {error}"),
-            json: verdict_json(name, &Err(error)),
-            card: None,
-            page: None,
-        }
+impl Check {
+    fn options(&self) -> Options {
+        let mut options = Options::default();
+        options.model = self.model;
+        options.initial = self.initial.clone();
+        options.consistency = self.consistency;
+        options.linearizable = self.linearizable;
+        options.total_amount = self.total_amount;
+        options.allow_negative_balances = self.allow_negative_balances;
+        options.time_limit = self.time_limit.map(Duration::from_secs);
+        options
     }
 }
 
-pub fn check(options: &Check) -> ExitCode {
-    if (options.html.is_some() || options.svg.is_some()) && options.files.len() > 1 {
-        eprintln!("--html and --svg draw one history, and {} are given", options.files.len());
-        return BAD_INPUT.into();
+pub fn check(arguments: &Check) -> ExitCode {
+    // A folder without a history stays in the list, and gets its error as a file would.
+    let files = arguments.files.iter().flat_map(|path| judge::find(path).unwrap_or_else(|_| vec![path.clone()]));
+    let files: Vec<PathBuf> = files.collect();
+    if (arguments.html.is_some() || arguments.svg.is_some()) && files.len() > 1 {
+        eprintln!("--html and --svg draw one history, and {} are given", files.len());
+        return ExitCode::from(Status::Unreadable as u8);
     }
-    let (mut statuses, cases): (Vec<_>, Vec<_>) = options.files.iter().map(|file| check_file(file, options)).unzip();
-    if !write(&options.junit, Some(junit::xml(&cases))) {
-        statuses.push(BAD_INPUT);
+    let (mut statuses, cases): (Vec<_>, Vec<_>) = files.iter().map(|file| check_file(file, arguments)).unzip();
+    if !write(&arguments.junit, Some(junit::xml(&cases))) {
+        statuses.push(Status::Unreadable);
     }
-    let worst = [VIOLATION, BAD_INPUT, UNDECIDED].into_iter().find(|status| statuses.contains(status));
-    worst.map_or(ExitCode::SUCCESS, ExitCode::from)
+    let worst = WORST_FIRST.into_iter().find(|status| statuses.contains(status));
+    ExitCode::from(worst.unwrap_or(Status::Valid) as u8)
 }
 
-fn check_file(file: &Path, options: &Check) -> (u8, junit::Case) {
+fn check_file(file: &Path, arguments: &Check) -> (Status, junit::Case) {
     let (name, began) = (name(file), Instant::now());
-    let checked = read_text(file).and_then(|text| match transactions::is_history(&text) {
-        true => check_transactions(&name, &text),
-        false => check_registers(&name, &text, options),
-    });
-    let Checked { status, text, json, card, page } = checked.unwrap_or_else(|error| Checked::unreadable(&name, error));
+    let mut report = judge::check_file(file, &arguments.options());
+    let status = report.status;
     match status {
-        _ if options.json => println!("{json}"),
-        BAD_INPUT => eprintln!("{text}"),
-        _ => println!("{text}"),
+        _ if arguments.json => println!("{}", report.json),
+        Status::Unreadable => eprintln!("{}", report.text),
+        _ => println!("{}", report.text),
     }
-    let is_written = write(&options.svg, card) && write(&options.html, page);
-    let case = junit::Case { name, seconds: began.elapsed().as_secs_f64(), failure: (status != 0).then_some(text) };
-    (if is_written { status } else { BAD_INPUT }, case)
+    let page = (arguments.html.is_some() && status != Status::Unreadable).then(|| page(&name, &mut report));
+    let is_written = write(&arguments.svg, report.card) && write(&arguments.html, page);
+    let failure = (status != Status::Valid).then_some(report.text);
+    let case = junit::Case { name, seconds: began.elapsed().as_secs_f64(), failure };
+    (if is_written { status } else { Status::Unreadable }, case)
+}
+
+/// The page of a history of registers has all of it, on a time axis.
+fn page(name: &str, report: &mut Report) -> String {
+    let Some((events, verdict)) = report.registers.take() else { return report.page() };
+    replay::page_of_history(name, events, &verdict, format!("matrixkv-sim check {name}"))
 }
 
 /// Writes a file, if it was asked for and has a content. False after an error, which is printed.
@@ -112,49 +135,16 @@ fn write(path: &Option<PathBuf>, content: Option<String>) -> bool {
     std::fs::write(path, content).inspect_err(|error| eprintln!("{}: {error}", path.display())).is_ok()
 }
 
-fn check_transactions(name: &str, text: &str) -> Result<Checked, HistoryError> {
-    let verdict = transactions::check(&transactions::History::parse(text)?);
-    let (status, card) = match &verdict {
-        transactions::Verdict::StrictlySerializable { .. } => (0, None),
-        transactions::Verdict::Violation(violation) => (VIOLATION, Some(replay::card_of_transactions(violation))),
-    };
-    let body = card.clone().unwrap_or_else(|| verdict.to_string());
-    let page = Some(format!("<!DOCTYPE html>\n<meta charset=\"utf-8\"><title>Transactions</title>\n{body}"));
-    let text = format!("{name} (list-append transactions): {verdict}");
-    Ok(Checked { status, text, json: transactions::verdict_json(name, &Ok(verdict)), card, page })
-}
-
-fn check_registers(name: &str, text: &str, options: &Check) -> Result<Checked, HistoryError> {
-    let mut history = History::parse(text)?;
-    let until = options.time_limit.map(|seconds| Instant::now() + Duration::from_secs(seconds));
-    let verdict = check_operations(&history.operations, Budget { until, ..Budget::default() });
-    let status = match verdict {
-        Verdict::Linearizable { .. } => 0,
-        Verdict::Violation { .. } => VIOLATION,
-        Verdict::Undecided { .. } => UNDECIDED,
-    };
-    let page = options.html.is_some().then(|| {
-        replay::page_of_history(
-            name,
-            std::mem::take(&mut history.events),
-            &verdict,
-            format!("matrixkv-sim check {name}"),
-        )
-    });
-    let (text, card) = (format!("{name} ({}): {verdict}", history.format), replay::card(&verdict));
-    Ok(Checked { status, text, json: verdict_json(name, &Ok((history, verdict))), card, page })
-}
-
-fn name(file: &Path) -> String {
-    if file == Path::new("-") { "standard input".into() } else { file.display().to_string() }
-}
-
 pub fn convert(options: &Convert) -> Result<bool, String> {
     let Convert { from, to } = options;
     let at = |error| format!("{}: {error}", name(from));
     let text = read_text(from).map_err(at)?;
-    if transactions::is_history(&text) {
-        return Err(format!("{}: transactions cannot be converted: only Jepsen's format supports them", name(from)));
+    match judge::model_of(&text) {
+        Ok(Model::Register | Model::CasRegister) | Err(_) => {}
+        Ok(Model::RwRegister | Model::ListAppend | Model::MultiRegister) => {
+            return Err(format!("{}: transactions cannot be converted, only registers", name(from)));
+        }
+        Ok(model) => return Err(format!("{}: a {model} cannot be converted, only registers", name(from))),
     }
     let history = History::parse(&text).map_err(at)?;
     let files = write_file(to, &history.records).map_err(|error| format!("{}: {error}", to.display()))?;

@@ -78,8 +78,7 @@ enum Command {
     Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
     Twice(Compare),
-    /// Check histories for linearizability: history.jsonl, Jepsen's history.edn or register log, or a kv map. One with
-    /// list-append transactions is checked for strict serializability
+    /// Check histories of Jepsen, Maelstrom or this program: registers, mutexes, counters, sets, banks and transactions
     Check(histories::Check),
     /// Write a history in another format
     Convert(histories::Convert),

@@ -5,4 +5,5 @@ mod operations;
 mod sheet;
 
 pub use cycle::{card_of_anomaly, card_of_transactions};
+pub(crate) use operations::card_of_bars;
 pub use operations::{card, card_of_piece};

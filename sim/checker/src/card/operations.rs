@@ -4,11 +4,10 @@
 use super::sheet::{BAR_HEIGHT, IN_BAR, MARGIN, Sheet};
 use crate::{
     history::Operation,
-    linear::{Verdict, duration, explain, moments},
+    linear::{Verdict, duration, explain},
+    timeline::{Bar, ROWS_MAX, moments},
 };
 
-/// Operations that are shown, the last ones: the end is where it fails.
-const ROWS_MAX: usize = 40;
 /// The left end of all bars; names stand before it.
 const LEFT: f64 = 200.0;
 const ROW_HEIGHT: f64 = 46.0;
@@ -16,7 +15,7 @@ const ROW_HEIGHT: f64 = 46.0;
 const GAP: f64 = 24.0;
 
 struct Card<'a> {
-    shown: &'a [Operation],
+    shown: &'a [Bar],
     /// The place of each moment from left to right, and of the end.
     columns: Vec<f64>,
     sheet: Sheet,
@@ -30,18 +29,31 @@ pub fn card(verdict: &Verdict) -> Option<String> {
 }
 
 /// Draws `piece`, which is of one key and has no order. `notes` go below it.
-pub fn card_of_piece(kind: &str, piece: &[Operation], mut notes: Vec<String>) -> String {
+pub fn card_of_piece(kind: &str, piece: &[Operation], notes: Vec<String>) -> String {
     let why = explain(piece);
+    let bars: Vec<Bar> = piece.iter().map(Bar::from).collect();
+    card_of_bars(kind, &format!("key {:?}", piece[0].key), &why.sentence, &bars, why.wrong, notes)
+}
+
+/// Draws the operations of any model. The one at `wrong` is to blame.
+pub(crate) fn card_of_bars(
+    kind: &str,
+    about: &str,
+    sentence: &str,
+    piece: &[Bar],
+    wrong: usize,
+    mut notes: Vec<String>,
+) -> String {
     let hidden = piece.len().saturating_sub(ROWS_MAX);
     let shown = &piece[hidden..];
     let moments = moments(shown);
     let place = |moment: usize| moments.binary_search(&moment).expect("every moment has a place");
     let spans: Vec<_> = shown.iter().map(|one| span(one, moments.len(), place)).collect();
     let columns = columns(shown, &spans, moments.len());
-    let sheet = Sheet::new(columns[moments.len()], kind, &format!("key {:?}", piece[0].key), &why.sentence);
+    let sheet = Sheet::new(columns[moments.len()], kind, about, sentence);
     let mut card = Card { shown, columns, sheet };
     for (row, span) in spans.iter().enumerate() {
-        card.row(row, *span, hidden + row == why.wrong);
+        card.row(row, *span, hidden + row == wrong);
     }
     notes.extend((hidden > 0).then(|| format!("{hidden} earlier operations are left out.")));
     card.sheet.bottom += 15.0;
@@ -50,18 +62,18 @@ pub fn card_of_piece(kind: &str, piece: &[Operation], mut notes: Vec<String>) ->
 }
 
 /// The moments from and until which an operation lasts. Without an answer it has no end.
-fn span(one: &Operation, end: usize, place: impl Fn(usize) -> usize) -> (usize, usize) {
+fn span(one: &Bar, end: usize, place: impl Fn(usize) -> usize) -> (usize, usize) {
     (place(one.invoke_index), one.return_index.map_or(end, place))
 }
 
 /// The text in the bar of an operation.
-fn label(one: &Operation) -> String {
-    let text = one.to_string().replacen("read -> ", "read \u{2192} ", 1);
+fn label(one: &Bar) -> String {
+    let text = one.label.replacen("read -> ", "read \u{2192} ", 1);
     if one.return_index.is_some() { text } else { text + " (no answer)" }
 }
 
 /// Each bar is as wide as its text at least.
-fn columns(shown: &[Operation], spans: &[(usize, usize)], end: usize) -> Vec<f64> {
+fn columns(shown: &[Bar], spans: &[(usize, usize)], end: usize) -> Vec<f64> {
     let mut columns = vec![LEFT];
     for moment in 1..=end {
         let ending = spans.iter().zip(shown).filter(|((_, until), _)| *until == moment);
@@ -99,7 +111,7 @@ impl Card<'_> {
 }
 
 /// How long after the end of `before` this one began.
-fn later(before: &Operation, one: &Operation) -> Option<String> {
+fn later(before: &Bar, one: &Bar) -> Option<String> {
     let gap = one.invoke_time.checked_sub(before.return_time?).filter(|gap| *gap > 0)?;
     Some(format!("{} later", duration(gap)))
 }

@@ -71,6 +71,18 @@ impl<'t> Edn<'t> {
         if let Self::Int(number) = self { Some(*number) } else { None }
     }
 
+    /// An integer, also as a database may return it: `10M`, `10.0`. Sums of them fit into the type.
+    pub fn whole(&self) -> Option<i128> {
+        let Self::Number(text) = self else { return self.int().map(i128::from) };
+        let digits = text.strip_suffix(['M', 'N']).or(text.strip_suffix(".0"))?;
+        digits.parse().ok().filter(|number: &i128| number.unsigned_abs() <= u64::MAX.into())
+    }
+
+    /// The text of a key or an account, which JSON has as a string whatever it was.
+    pub fn name(&self) -> String {
+        self.word().map_or_else(|| self.to_string(), str::to_owned)
+    }
+
     /// The beginning of the value, for a message.
     pub fn excerpt(&self) -> String {
         excerpt(&self.to_string())

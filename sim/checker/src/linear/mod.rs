@@ -35,12 +35,13 @@ mod search;
 mod text;
 
 pub use budget::{Budget, Spent};
-pub(crate) use display::moments;
+pub(crate) use edn::{SUM, to_json};
 pub use event_files::{check_file, read_file};
 pub use explain::{Explanation, explain};
 pub use file::{Format, History, read_text, write_events, write_file};
 pub use json::{operation_json, verdict_json};
 pub use record::Record;
+pub(crate) use record::Spelling;
 pub(crate) use text::duration;
 
 /// The verdict on a history.
@@ -85,10 +86,7 @@ pub fn check(history: &[Event], budget: Budget) -> Verdict {
 /// Checks operations, given in the order of their invocation. The budget is for each key.
 pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
     assert!(operations.is_sorted_by_key(|operation| operation.invoke_index), "operations come as they were invoked");
-    let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
-    for operation in operations {
-        keys.entry(&operation.key).or_default().push(operation);
-    }
+    let keys = by_key(operations);
     let mut undecided = None;
     for (key, of_key) in &keys {
         let answer = search::search(of_key, budget);
@@ -107,4 +105,17 @@ pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
         undecided = undecided.or(answer.found.err().map(|why| Verdict::Undecided { key: key.to_string(), why }));
     }
     undecided.unwrap_or(Verdict::Linearizable { keys: keys.len(), operations: operations.len() })
+}
+
+/// Whether each key has an order that the budget lets the search find.
+pub(crate) fn is_linearizable(operations: &[Operation], budget: Budget) -> bool {
+    by_key(operations).values().all(|of_key| search::search(of_key, budget).found == Ok(true))
+}
+
+fn by_key(operations: &[Operation]) -> BTreeMap<&str, Vec<&Operation>> {
+    let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
+    for operation in operations {
+        keys.entry(&operation.key).or_default().push(operation);
+    }
+    keys
 }

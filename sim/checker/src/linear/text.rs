@@ -15,9 +15,14 @@ pub(super) fn short(text: Option<&str>) -> String {
     let end = text.char_indices().rev().nth(VALUE_CHARS_MAX * 2 / 3);
     match (start, end) {
         (Some((start, _)), Some((end, _))) if start < end => format!("{:?}...{:?}", &text[..start], &text[end..]),
-        _ if text.parse::<i64>().is_ok() => text.into(),
+        _ if text.parse::<i64>().is_ok() || is_quoted(text) => text.into(),
         _ => format!("{text:?}"),
     }
+}
+
+/// Whether `text` is a string that got its quotes to differ from another value, as "4" from 4.
+fn is_quoted(text: &str) -> bool {
+    text.len() > 2 && text.starts_with('"') && text.ends_with('"') && !text.contains(char::is_control)
 }
 
 /// `69.8 ms`: three digits.

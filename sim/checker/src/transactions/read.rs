@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{
     recorder::Recorder,
-    transaction::{Action, History, Operation, Value},
+    transaction::{Action, History, Operation, Value, Workload},
 };
 use crate::{
     edn::Edn,
@@ -40,7 +40,15 @@ fn is_operation(value: &Edn) -> bool {
 impl History {
     /// Reads `text`. Comments may come first.
     pub fn parse(text: &str) -> Result<Self, HistoryError> {
-        let mut recorder = Recorder::default();
+        Self::read(text, Recorder::default())
+    }
+
+    /// The same, and refuses the operations of another workload.
+    pub fn parse_as(text: &str, workload: Workload) -> Result<Self, HistoryError> {
+        Self::read(text, Recorder::of(workload))
+    }
+
+    fn read(text: &str, mut recorder: Recorder) -> Result<Self, HistoryError> {
         for event in Events::new(text) {
             let (line, event) = event?;
             record(&event, line, &mut recorder).map_err(|why| HistoryError::at(line, why))?;
@@ -71,7 +79,7 @@ fn operation(edn: &Edn) -> Result<Operation, String> {
     let (f, key, argument) = match list(edn) {
         Some([Edn::Key(f), key]) => (&**f, key, &Edn::Nil),
         Some([Edn::Key(f), key, argument]) => (&**f, key, argument),
-        _ => return Err(format!("not an operation: {edn}")),
+        _ => return Err(format!("not an operation: {}", edn.excerpt())),
     };
     let action = match (f, argument) {
         ("r", Edn::Nil) => Action::Read(Vec::new()),
@@ -79,7 +87,7 @@ fn operation(edn: &Edn) -> Result<Operation, String> {
         ("r", argument) => Action::ReadRegister(Some(value(argument))),
         ("append", argument) if *argument != Edn::Nil => Action::Append(value(argument)),
         ("w", argument) if *argument != Edn::Nil => Action::Write(value(argument)),
-        _ => return Err(format!("not [:append key element], [:w key value] or [:r key result]: {edn}")),
+        _ => return Err(format!("not [:append key element], [:w key value] or [:r key result]: {}", edn.excerpt())),
     };
     Ok(Operation { key: value(key), action })
 }

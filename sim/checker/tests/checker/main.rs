@@ -1,6 +1,14 @@
 //! The checker as another crate meets it.
 
+mod files;
+mod formats;
+mod fuzz;
+mod known;
 mod linear;
+mod models;
 mod package;
+mod scaling;
 #[path = "../../../../tests/support/skipped.rs"]
 mod skipped;
+mod store;
+mod verdicts;

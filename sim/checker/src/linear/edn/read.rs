@@ -53,7 +53,7 @@ fn record(mut event: Edn, syntax: Syntax) -> Result<Record, String> {
         (None, name) => name.word().map_or_else(|| json(&name), Json::from),
     };
     let event_type = source::event_type(&event);
-    let f = event.get("f").map(|f| f.word().map_or_else(|| f.to_string(), str::to_owned)).unwrap_or_default();
+    let f = event.get("f").map(Edn::name).unwrap_or_default();
     let time = event.get("time").and_then(source::time);
     if let Some(wrong) = event.get("time").filter(|_| time.is_none() && syntax == Syntax::JsonLines) {
         return Err(format!("the time is a number of nanoseconds, and not {}", wrong.excerpt()));
@@ -66,8 +66,7 @@ fn record(mut event: Edn, syntax: Syntax) -> Result<Record, String> {
         return Err("an append of \"\" would tell an empty value from a missing key".into());
     }
     let Edn::Map(more) = event else { unreachable!("an event is a map") };
-    let name = |name: &Edn| name.word().map_or_else(|| name.to_string(), str::to_owned);
-    let more = more.iter().map(|(field, value)| (name(field), json(value))).collect();
+    let more = more.iter().map(|(field, value)| (field.name(), json(value))).collect();
     Ok(Record { process, event_type, f, key: json(&key), value: json(&value), time, more })
 }
 

@@ -1,0 +1,87 @@
+//! Finds the model of a history from its functions and the shapes of its values. A guess could accuse a correct store,
+//! so a history that fits two models, or none, is refused.
+
+use super::{model::Model, survey::Survey};
+use crate::{edn::excerpt, source::Syntax};
+
+/// Functions that a message names.
+const FUNCTIONS_SHOWN: usize = 8;
+
+/// The model of the history, which the user may have `named`.
+pub fn model(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
+    if let Some((with, without)) = survey.keys.mixed() {
+        let (with, without) = (with + 1, without + 1);
+        return Err(format!(
+            "line {with} has the value of an independent key, [key value], and line {without} has not"
+        ));
+    }
+    let Some(model) = named else {
+        return recognise(survey).map_err(|why| format!("the workload is unclear, so nothing was judged: {why}"));
+    };
+    match survey.functions.iter().filter(|(f, _)| !model.has(f)).min_by_key(|(_, line)| **line) {
+        Some((f, line)) => Err(format!("line {}: the model {model} has no function `{}`", line + 1, excerpt(f))),
+        None => Ok(model),
+    }
+}
+
+fn recognise(survey: &Survey) -> Result<Model, String> {
+    let shapes = survey.shapes();
+    let has = |f: &str| survey.functions.contains_key(f);
+    let fits = |model: Model| survey.functions.keys().all(|f| model.has(f));
+    let is_bank = has("transfer") || shapes.reads_map && survey.functions.len() == 1;
+    match () {
+        () if has("txn") || !shapes.operations.is_empty() => Ok(of_transactions(survey)),
+        () if fits(Model::Mutex) => Ok(Model::Mutex),
+        () if fits(Model::Bank) && is_bank => Ok(Model::Bank),
+        () if fits(Model::SetFull) && has("broadcast") => Ok(Model::SetFull),
+        () if fits(Model::Counter) && has("add") => of_adds(survey),
+        () if fits(Model::Register) && shapes.reads_collection && !shapes.writes_collection => {
+            Err("reads return collections that no client wrote; if these are registers, add --model register".into())
+        }
+        () if fits(Model::Register) => Ok(if has("cas") { Model::CasRegister } else { Model::Register }),
+        () => Err(unknown(survey)),
+    }
+}
+
+fn of_transactions(survey: &Survey) -> Model {
+    let shapes = survey.shapes();
+    let has = |name: &str| shapes.operations.contains(name);
+    match () {
+        () if has("append") => Model::ListAppend,
+        () if has("read") || has("write") || survey.keys.are_independent() => Model::MultiRegister,
+        () if has("w") || shapes.reads_register_in_transaction => Model::RwRegister,
+        () => Model::ListAppend,
+    }
+}
+
+/// Adds and reads are those of a counter, of a set, or of the registers of `history.jsonl`, where an add returns the sum.
+fn of_adds(survey: &Survey) -> Result<Model, String> {
+    let shapes = survey.shapes();
+    let has = |f: &str| survey.functions.contains_key(f);
+    let may_be_ours = survey.syntax == Syntax::JsonLines && !has("read");
+    let is_ours = survey.syntax.is_json() && has("get") || may_be_ours && survey.has_key_field;
+    let unclear = |why: &str, [one, other]: [Model; 2]| Err(format!("{why}; add --model {one} or --model {other}"));
+    match (shapes.reads_scalar, shapes.reads_collection) {
+        (true, true) => unclear("reads return both collections and single values", [Model::Counter, Model::SetFull]),
+        (false, true) if survey.tally.reads_done > 1 => Ok(Model::SetFull),
+        (false, true) => Ok(Model::Set),
+        _ if is_ours || survey.has_sums => Ok(Model::Register),
+        (true, false) if shapes.adds_no_integer => Ok(Model::Register),
+        (true, false) => Ok(Model::Counter),
+        _ if may_be_ours && survey.tally.done <= 1 => Ok(Model::Register),
+        _ if may_be_ours && !survey.has_index_field => {
+            unclear("the answer to an add may be its amount or the sum", [Model::Counter, Model::Register])
+        }
+        _ if survey.repeats_an_add && !shapes.adds_no_integer => Ok(Model::Counter),
+        _ => unclear("clients add, and no read shows to what", [Model::Counter, Model::Set]),
+    }
+}
+
+fn unknown(survey: &Survey) -> String {
+    let mut functions: Vec<_> = survey.functions.iter().collect();
+    functions.sort_by_key(|(_, line)| **line);
+    let named =
+        functions.iter().take(FUNCTIONS_SHOWN).map(|(f, line)| format!("`{}` (line {})", excerpt(f), *line + 1));
+    let models = Model::ALL.map(Model::name).join(", ");
+    format!("no model has all of the functions {}; the models are {models}", named.collect::<Vec<_>>().join(", "))
+}

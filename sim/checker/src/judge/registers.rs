@@ -1,0 +1,87 @@
+//! The verdict on a history of registers, with their first value.
+
+use std::collections::BTreeSet;
+
+use super::{
+    options::{self, Options, suggestion},
+    report::{Draft, Status},
+    survey::Survey,
+};
+use crate::{
+    card::card,
+    edn::{Edn, excerpt},
+    history::{Event, EventType, Function, HistoryError, Outcome, Value, operations},
+    linear::{self, Budget, History, Spelling, Verdict, to_json, verdict_json},
+};
+
+/// Values that are tried as the first one, where there is a violation.
+const CANDIDATES_MAX: usize = 3;
+
+pub fn check(name: &str, text: &str, survey: &Survey, options: &Options) -> Result<Draft, HistoryError> {
+    let mut history = History::parse(text)?;
+    let spelling = Spelling::of(&std::mem::take(&mut history.records));
+    let spelled = |value: &Edn| spelling.text(&to_json(value, survey.syntax.is_json()));
+    let (budget, count) = (options.budget(), history.operations.len());
+    let mut notes = Vec::new();
+    if let Some(initial) = options.initial().as_ref().and_then(spelled) {
+        history.events = with_initial(&history.events, &initial);
+        history.operations = operations(&history.events)?;
+    }
+    let mut verdict = linear::check_operations(&history.operations, budget);
+    match &mut verdict {
+        Verdict::Linearizable { operations, .. } => *operations = count,
+        Verdict::Violation { .. } if history.operations.len() > count => {
+            notes.push(format!("Client {} stands for --initial: it writes the first value", history.events[0].process));
+        }
+        Verdict::Violation { key, .. } => notes.extend(explaining(&history, key, budget).map(|value| {
+            let is_read_back = spelled(&options::value(&value)).as_ref() == Some(&value);
+            suggestion(&if is_read_back { value } else { Edn::Str(value.into()).to_string() })
+        })),
+        Verdict::Undecided { .. } => {}
+    }
+    let status = match verdict {
+        Verdict::Linearizable { .. } => Status::Valid,
+        Verdict::Violation { .. } => Status::Violation,
+        Verdict::Undecided { .. } => Status::Undecided,
+    };
+    let twin = spelling.twin().filter(|_| status == Status::Violation).map(|twin| excerpt(twin));
+    notes.extend(twin.map(|twin| format!("The history has both {twin} and the string \"{twin}\", which differ")));
+    let (text, card) = (verdict.to_string(), card(&verdict));
+    let checked = Ok((history, verdict));
+    let json = verdict_json(name, &checked);
+    let registers = checked.ok().map(|(history, verdict)| (history.events, verdict));
+    Ok(Draft { card, registers, notes, ..Draft::new(status, text, json) })
+}
+
+/// `events` after a write of `initial` to each of their keys, by a client that they do not have.
+fn with_initial(events: &[Event], initial: &str) -> Vec<Event> {
+    let clients: BTreeSet<u64> = events.iter().map(|event| event.process).collect();
+    let process = (0..).find(|process| !clients.contains(process)).expect("a history has fewer clients than numbers");
+    let keys: BTreeSet<&String> = events.iter().map(|event| &event.key).collect();
+    let write = |key: &String| {
+        [EventType::Invoke, EventType::Ok].map(|event_type| {
+            let value = Value::Text(Some(initial.into()));
+            Event { process, event_type, f: Function::Set, key: key.clone(), value, time: 0, node: None }
+        })
+    };
+    keys.into_iter().flat_map(write).chain(events.iter().cloned()).collect()
+}
+
+/// A first value with which the history is linearizable. It is one of the first that operations on `key` found.
+fn explaining(history: &History, key: &str, budget: Budget) -> Option<String> {
+    let mut candidates = Vec::new();
+    for one in history.operations.iter().filter(|one| one.key == key && one.outcome != Outcome::Failed) {
+        if let (Function::Get, Value::Text(Some(found))) | (Function::Cas, Value::Pair([Some(found), _])) =
+            (one.f, &one.value)
+            && candidates.len() < CANDIDATES_MAX
+            && !candidates.contains(&found)
+        {
+            candidates.push(found);
+        }
+    }
+    let explains = |value: &&String| {
+        let operations = operations(&with_initial(&history.events, value)).expect("it was paired before");
+        linear::is_linearizable(&operations, budget)
+    };
+    candidates.into_iter().find(explains).cloned()
+}

@@ -1,0 +1,108 @@
+//! The verdict on one history: for a terminal, for a program, and as a picture.
+
+use serde_json::{Map, Value as Json, json};
+
+use super::{model::Model, survey::Survey};
+use crate::{history::Event, linear::Verdict, text::printable};
+
+/// The kinds of verdicts, each with the exit status of `matrixkv-sim check`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    /// The model allows the history.
+    Valid = 0,
+    /// It does not.
+    Violation = 1,
+    /// The file is no history, or its workload is unclear. Nothing was judged.
+    Unreadable = 2,
+    /// The budget ran out, or the history shows too little. This is not a pass.
+    Undecided = 3,
+}
+
+/// The verdict on one history.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Report {
+    /// Its kind.
+    pub status: Status,
+    /// For a terminal.
+    pub text: String,
+    /// The object that `--json` prints.
+    pub json: Json,
+    /// The picture of a violation, as SVG.
+    pub card: Option<String>,
+    /// The events and the verdict, if the history is one of registers.
+    pub registers: Option<(Vec<Event>, Verdict)>,
+}
+
+/// A model's verdict, before the counts are added.
+pub(super) struct Draft {
+    pub status: Status,
+    pub text: String,
+    pub json: Json,
+    pub card: Option<String>,
+    pub registers: Option<(Vec<Event>, Verdict)>,
+    pub notes: Vec<String>,
+    /// The operations that the model left out for reasons of its own.
+    pub left_out: Option<LeftOut>,
+}
+
+/// A count, its field in JSON, and its words.
+pub(super) type LeftOut = (usize, &'static str, &'static str);
+
+impl Report {
+    /// The report on a history that was not judged.
+    pub fn unreadable(name: &str, why: &str) -> Self {
+        let json = json!({ "file": name, "verdict": "unreadable", "why": why });
+        let text = printable(&format!("{name}: {why}"));
+        Self { status: Status::Unreadable, text, json, card: None, registers: None }
+    }
+
+    /// A page with the card and the text.
+    pub fn page(&self) -> String {
+        let text = self.text.replace('&', "&amp;").replace('<', "&lt;");
+        let card = self.card.as_deref().unwrap_or_default();
+        format!("<!DOCTYPE html>\n<meta charset=\"utf-8\"><title>Verdict</title>\n{card}<pre>{text}</pre>\n")
+    }
+}
+
+impl Draft {
+    pub fn new(status: Status, text: String, json: Json) -> Self {
+        Self { status, text, json, card: None, registers: None, notes: Vec::new(), left_out: None }
+    }
+
+    pub fn finish(mut self, name: &str, model: Model, survey: &Survey) -> Report {
+        let tally = &survey.tally;
+        if tally.done == 0 {
+            let why = "no operation succeeded, so the history shows nothing of the store";
+            (self.status, self.text, self.registers) = (Status::Undecided, format!("undecided: {why}"), None);
+            self.json = json!({ "file": name, "format": self.json["format"], "verdict": "undecided", "why": why });
+        }
+        if let Some(line) = survey.unfinished_line {
+            self.notes.push(format!("Line {line} has no line end, so the file may have been cut off there"));
+        }
+        let mut left_out = vec![(tally.failed, "failed", "that failed")];
+        if !matches!(model, Model::RwRegister | Model::ListAppend) {
+            left_out.push((tally.unanswered_reads, "unanswered-reads", "reads without an answer"));
+        }
+        left_out.extend(self.left_out);
+        let judged = tally.operations.saturating_sub(left_out.iter().map(|(count, ..)| count).sum());
+        left_out.push((tally.nemesis_events, "nemesis-events", "events of a nemesis"));
+        left_out.push((tally.other_lines, "other-lines", "lines that are no events"));
+        let counts: Map<_, _> = left_out.iter().map(|(count, field, _)| (field.to_string(), json!(count))).collect();
+        self.json["model"] = model.name().into();
+        self.json["judged"] = judged.into();
+        self.json["left-out"] = counts.into();
+        self.json["notes"] = self.notes.clone().into();
+        let mut text = format!("{} ({}): {}\n", printable(name), survey.syntax, self.text);
+        text += &format!("  Judged {judged} of {} operations as {model}{}", tally.operations, in_words(&left_out));
+        self.notes.iter().for_each(|note| text += &format!("\n  {}", printable(note)));
+        let text = text.split('\n').map(printable).collect::<Vec<_>>().join("\n");
+        Report { status: self.status, text, json: self.json, card: self.card, registers: self.registers }
+    }
+}
+
+fn in_words(left_out: &[LeftOut]) -> String {
+    let parts = left_out.iter().filter(|(count, ..)| *count > 0).map(|(count, _, words)| format!("{count} {words}"));
+    let parts: Vec<String> = parts.collect();
+    if parts.is_empty() { String::new() } else { format!("; left out: {}", parts.join(", ")) }
+}

@@ -1,0 +1,165 @@
+//! The first pass over a history: it counts the operations, and collects the signs of their workload.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    edn::Edn,
+    history::{EventType, HistoryError},
+    linear::SUM,
+    source::{self, Events, Keys, Syntax},
+};
+
+/// The counts of a history.
+#[derive(Default)]
+pub struct Tally {
+    pub operations: usize,
+    pub done: usize,
+    pub failed: usize,
+    pub reads_done: usize,
+    /// Reads that were neither done nor failed.
+    pub unanswered_reads: usize,
+    pub nemesis_events: usize,
+    pub other_lines: usize,
+}
+
+/// The kinds of values that a history has.
+#[derive(Default)]
+pub struct Shapes {
+    /// The names of the operations inside transactions.
+    pub operations: BTreeSet<String>,
+    pub reads_register_in_transaction: bool,
+    pub reads_scalar: bool,
+    pub reads_collection: bool,
+    pub reads_map: bool,
+    pub writes_collection: bool,
+    pub adds_no_integer: bool,
+}
+
+/// The counts and the signs of a history.
+pub struct Survey<'t> {
+    pub syntax: Syntax,
+    pub tally: Tally,
+    pub unfinished_line: Option<usize>,
+    pub keys: Keys,
+    /// The functions of clients, each with its first line.
+    pub functions: BTreeMap<String, usize>,
+    /// The shapes of whole values, and of their second parts in case the first are keys.
+    shapes: [Shapes; 2],
+    pub has_key_field: bool,
+    pub has_index_field: bool,
+    pub has_final_reads: bool,
+    /// Whether the answer to an add is something else than its amount.
+    pub has_sums: bool,
+    /// Whether an amount is added twice.
+    pub repeats_an_add: bool,
+    added: BTreeSet<(Option<Edn<'t>>, Edn<'t>)>,
+    /// The clients that wait for an answer, and the amount of those that add.
+    open: BTreeMap<u64, Option<Edn<'t>>>,
+}
+
+impl<'t> Survey<'t> {
+    pub fn of(text: &'t str) -> Result<Self, HistoryError> {
+        let mut events = Events::new(text);
+        let mut survey = Self {
+            syntax: events.syntax().unwrap_or(Syntax::Edn),
+            tally: Tally::default(),
+            unfinished_line: None,
+            keys: Keys::default(),
+            functions: BTreeMap::new(),
+            shapes: Default::default(),
+            has_key_field: false,
+            has_index_field: false,
+            has_final_reads: false,
+            has_sums: false,
+            repeats_an_add: false,
+            added: BTreeSet::new(),
+            open: BTreeMap::new(),
+        };
+        for event in events.by_ref() {
+            let (line, event) = event?;
+            match source::client(&event) {
+                Some(client) => survey.observe(client, line, &event),
+                None => survey.tally.nemesis_events += 1,
+            }
+        }
+        survey.added.clear();
+        survey.tally.other_lines = events.other_lines();
+        survey.unfinished_line = events.unfinished_line();
+        if survey.tally.operations == 0 { Err(HistoryError::Empty) } else { Ok(survey) }
+    }
+
+    /// The shapes of the values, without their keys.
+    pub fn shapes(&self) -> &Shapes {
+        &self.shapes[usize::from(self.keys.are_independent())]
+    }
+
+    fn observe(&mut self, client: u64, line: usize, event: &Edn<'t>) {
+        let (f, event_type) = (source::function(event), source::event_type(event));
+        let value = event.get("value").unwrap_or(&Edn::Nil);
+        if !self.functions.contains_key(f) {
+            self.functions.insert(f.into(), line);
+        }
+        self.has_key_field |= event.get("key").is_some();
+        self.has_index_field |= event.get("index").is_some();
+        self.has_final_reads |= event.get("final?") == Some(&Edn::Bool(true));
+        self.shapes[0].observe(f, event_type, value);
+        self.shapes[1].observe(f, event_type, source::key_and_value(event).map_or(value, |(_, value)| value));
+        // The histories in Elle's documentation have answers alone.
+        if event_type == EventType::Invoke || !self.open.contains_key(&client) {
+            self.invoke(client, line, event);
+        }
+        let Some(amount) = (event_type != EventType::Invoke).then(|| self.open.remove(&client)).flatten() else {
+            return;
+        };
+        self.tally.done += usize::from(event_type == EventType::Ok);
+        self.tally.failed += usize::from(event_type == EventType::Fail);
+        self.tally.reads_done += usize::from(event_type == EventType::Ok && source::is_read(f));
+        if source::is_read(f) && event_type != EventType::Info {
+            self.tally.unanswered_reads = self.tally.unanswered_reads.saturating_sub(1);
+        }
+        if let Some(amount) = amount.filter(|_| event_type == EventType::Ok) {
+            self.has_sums |= event.get(SUM).is_some() || *value != Edn::Nil && *value != amount;
+        }
+    }
+
+    fn invoke(&mut self, client: u64, line: usize, event: &Edn<'t>) {
+        let f = source::function(event);
+        self.tally.operations += 1;
+        self.tally.unanswered_reads += usize::from(source::is_read(f));
+        self.keys.observe(line, event);
+        let amount = event.get("value").filter(|_| f == "add").cloned();
+        if let Some(amount) = amount.as_ref().filter(|_| !self.repeats_an_add) {
+            self.repeats_an_add = !self.added.insert((event.get("key").cloned(), amount.clone()));
+        }
+        self.open.insert(client, amount);
+    }
+}
+
+impl Shapes {
+    fn observe(&mut self, f: &str, event_type: EventType, value: &Edn) {
+        let is_collection = |value: &Edn| matches!(value, Edn::Vector(_) | Edn::Set(_) | Edn::Map(_));
+        let is_scalar = |value: &Edn| *value != Edn::Nil && !is_collection(value);
+        let operations = value.list().filter(|all| all.iter().all(|one| source::operation_name(one).is_some()));
+        for one in operations.unwrap_or_default() {
+            let name = source::operation_name(one).unwrap_or_default();
+            self.reads_register_in_transaction |=
+                name == "r" && one.list().and_then(|all| all.get(2)).is_some_and(is_scalar);
+            if !self.operations.contains(name) {
+                self.operations.insert(name.into());
+            }
+        }
+        match event_type {
+            EventType::Ok if source::is_read(f) => {
+                self.reads_scalar |= is_scalar(value);
+                self.reads_collection |= is_collection(value);
+                self.reads_map |= matches!(value, Edn::Map(_));
+            }
+            EventType::Invoke if f == "add" => self.adds_no_integer |= value.whole().is_none(),
+            EventType::Invoke if f == "cas" => {
+                self.writes_collection |= value.list().unwrap_or_default().iter().any(is_collection);
+            }
+            EventType::Invoke if !source::is_read(f) => self.writes_collection |= is_collection(value),
+            _ => {}
+        }
+    }
+}

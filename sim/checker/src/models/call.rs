@@ -1,0 +1,143 @@
+//! A request with its answer, whatever the workload.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    edn::{Edn, excerpt},
+    history::{EventType, HistoryError, Outcome},
+    source::{self, Events},
+    timeline::Bar,
+};
+
+/// A request with its answer.
+pub struct Call<'t> {
+    pub f: String,
+    /// The value of the invocation.
+    pub asked: Edn<'t>,
+    /// The value of the answer, if it was done.
+    pub answer: Edn<'t>,
+    pub outcome: Outcome,
+    /// Whether the test marked it as made after all faults and writes.
+    pub is_final: bool,
+    /// Its client, places and times, without a label.
+    pub span: Bar,
+    /// The lines of the invocation and of the answer, from 0.
+    pub lines: [usize; 2],
+}
+
+/// The calls on each key, in the order of their invocation. A history without keys has the key `nil`.
+pub fn calls_by_key(text: &str, has_keys: bool) -> Result<BTreeMap<Edn<'_>, Vec<Call<'_>>>, HistoryError> {
+    let mut keys: BTreeMap<Edn, Vec<Call>> = BTreeMap::new();
+    let mut open = BTreeMap::new();
+    let mut now = 0;
+    for (index, event) in Events::new(text).enumerate() {
+        let (line, mut event) = event?;
+        let Some(process) = source::client(&event) else { continue };
+        let error = |why: &str| HistoryError::at(line, format!("process {process} {why}"));
+        now = event.get("time").and_then(source::time).unwrap_or_default().max(now);
+        let (key, value) = take_key_and_value(&mut event, has_keys);
+        let outcome = match source::event_type(&event) {
+            EventType::Invoke => {
+                let calls = keys.entry(key.clone()).or_default();
+                if open.insert(process, (key, calls.len())).is_some() {
+                    return Err(error("already has a pending invocation"));
+                }
+                let span = Bar { process, invoke_index: index, invoke_time: now, ..Bar::default() };
+                calls.push(Call::new(&event, value, span, line));
+                continue;
+            }
+            EventType::Ok => Outcome::Done,
+            EventType::Fail => Outcome::Failed,
+            EventType::Info => Outcome::Unknown,
+        };
+        let (asked, place) = open.remove(&process).ok_or_else(|| error("has no pending invocation"))?;
+        let call = &mut keys.get_mut(&asked).expect("the invocation made it")[place];
+        if call.f != source::function(&event) || outcome == Outcome::Done && key != Edn::Nil && key != asked {
+            return Err(error(&format!("had invoked another function or key, on line {}", call.lines[0] + 1)));
+        }
+        (call.outcome, call.lines[1]) = (outcome, line);
+        if outcome != Outcome::Unknown {
+            (call.span.return_index, call.span.return_time) = (Some(index), Some(now));
+        }
+        if outcome == Outcome::Done {
+            call.answer = value;
+        }
+    }
+    Ok(keys)
+}
+
+fn take_key_and_value<'t>(event: &mut Edn<'t>, has_keys: bool) -> (Edn<'t>, Edn<'t>) {
+    let is_pair = has_keys && source::key_and_value(event).is_some();
+    match event.take("value") {
+        Edn::Vector(both) if is_pair => <[_; 2]>::try_from(both).expect("a key and a value").into(),
+        value => (event.take("key"), value),
+    }
+}
+
+impl<'t> Call<'t> {
+    fn new(event: &Edn, asked: Edn<'t>, span: Bar, line: usize) -> Self {
+        let node = event.get("node").and_then(|node| node.int()?.try_into().ok());
+        Self {
+            f: source::function(event).into(),
+            asked,
+            answer: Edn::Nil,
+            outcome: Outcome::Unknown,
+            is_final: event.get("final?") == Some(&Edn::Bool(true)),
+            span: Bar { node, ..span },
+            lines: [line; 2],
+        }
+    }
+
+    pub fn is_read(&self) -> bool {
+        source::is_read(&self.f)
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.outcome == Outcome::Done
+    }
+
+    pub fn is_failed(&self) -> bool {
+        self.outcome == Outcome::Failed
+    }
+
+    /// The place of its invocation among the events.
+    pub fn began(&self) -> usize {
+        self.span.invoke_index
+    }
+
+    /// The place of its answer; after all events if the outcome is unknown.
+    pub fn ended(&self) -> usize {
+        self.span.return_index.unwrap_or(usize::MAX)
+    }
+
+    /// The client, for a sentence.
+    pub fn client(&self) -> String {
+        format!("client {}", self.span.process)
+    }
+
+    /// Its line and its bar.
+    pub fn bar(&self) -> (usize, Bar) {
+        let f = excerpt(&self.f);
+        self.labelled(match &self.asked {
+            _ if self.is_read() && self.is_done() => format!("read -> {}", self.answer.excerpt()),
+            Edn::Nil => f,
+            asked => format!("{f} {}", asked.excerpt()),
+        })
+    }
+
+    /// The same with another text.
+    pub fn labelled(&self, label: String) -> (usize, Bar) {
+        let label = if self.is_failed() { label + " (failed)" } else { label };
+        (self.lines[0], Bar { label, ..self.span.clone() })
+    }
+
+    /// An error: the value of the invocation is not `expected`.
+    pub fn bad_request(&self, expected: &str) -> HistoryError {
+        HistoryError::at(self.lines[0], format!("{expected}, and not {}", self.asked.excerpt()))
+    }
+
+    /// An error: the value of the answer is not `expected`.
+    pub fn bad_answer(&self, expected: &str) -> HistoryError {
+        HistoryError::at(self.lines[1], format!("{expected}, and not {}", self.answer.excerpt()))
+    }
+}

@@ -1,0 +1,69 @@
+//! The mutex of Knossos: acquires and releases must alternate, and any client may release.
+//!
+//! No search is needed. A call is placed as late as it can be, at its answer. If the lock is in the wrong state then,
+//! a pending call of the other kind goes first: the one that ends soonest, since each of the others can do later
+//! whatever that one could.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use super::{Call, Found};
+
+/// Judges the calls on a lock that is free at first.
+pub fn check(calls: &[Call]) -> Found {
+    let calls: Vec<&Call> = calls.iter().filter(|call| !call.is_failed()).collect();
+    let mut answers: Vec<&Call> = calls.iter().copied().filter(|call| call.is_done()).collect();
+    answers.sort_unstable_by_key(|call| call.ended());
+    let mut invocations = calls.iter().peekable();
+    // The releases and the acquires that have begun and are not placed.
+    let mut pending = [BTreeSet::new(), BTreeSet::new()];
+    let mut is_held = false;
+    for call in answers {
+        while let Some(next) = invocations.next_if(|next| next.began() < call.ended()) {
+            pending[usize::from(acquires(next))].insert((next.ended(), next.began()));
+        }
+        if !pending[usize::from(acquires(call))].remove(&(call.ended(), call.began())) {
+            continue;
+        }
+        if is_held == acquires(call) && pending[usize::from(!is_held)].pop_first().is_none() {
+            return violation(&calls, call);
+        }
+        is_held = acquires(call);
+    }
+    Found::Valid
+}
+
+fn acquires(call: &Call) -> bool {
+    call.f == "acquire"
+}
+
+/// The shortest stretch before the end of `wrong` that has too many calls of its kind for those of the other kind that
+/// can lie between them. Without one, the stretch begins with the history.
+fn violation(calls: &[&Call], wrong: &Call) -> Found {
+    let is_same = |call: &Call| acquires(call) == acquires(wrong);
+    // A call of the same kind counts if it lies wholly in the stretch, one of the other kind if it reaches into it.
+    let entry = |call: &Call| if is_same(call) { call.began() } else { call.ended() };
+    let mut stretch: Vec<&Call> = calls.to_vec();
+    stretch.retain(|call| if is_same(call) { call.ended() <= wrong.ended() } else { call.began() < wrong.ended() });
+    stretch.sort_by_key(|call| Reverse(entry(call)));
+    let mut excess = 0;
+    let length = stretch.iter().position(|call| {
+        excess += if is_same(call) { 1 } else { -1 };
+        excess > 1
+    });
+    stretch.truncate(length.map_or(usize::MAX, |length| length + 1));
+    let same = stretch.iter().filter(|call| is_same(call)).count();
+    let (kind, done, other) = match acquires(wrong) {
+        true => ("lock held twice", "acquired", "releases"),
+        false => ("release of a free lock", "released", "acquires"),
+    };
+    let why = match &stretch[..] {
+        [_] => ", which no client had acquired".into(),
+        [first, second] if same == 2 => {
+            let rival = if first.began() == wrong.began() { second } else { first };
+            format!(", and so did {}, with no {} between the two", rival.client(), other.trim_end_matches('s'))
+        }
+        _ => format!(", so it was {done} {same} times, and only {} {other} can lie between", stretch.len() - same),
+    };
+    let sentence = format!("{} {done} the lock{why}", wrong.client());
+    Found::violation(kind, sentence, wrong.bar(), stretch.iter().map(|call| call.bar()).collect())
+}

@@ -1,0 +1,145 @@
+//! Jepsen's sets: clients add elements and read all of them. `set` judges the last read, `set-full` every read.
+//!
+//! An element is *known* from the moment at which its add was acknowledged, or a read that has it ended. It is *lost*
+//! if the last read began after that and lacks it, and *stale* if an earlier read did. Eventual consistency allows
+//! stale elements.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Call, Found};
+use crate::{edn::Edn, history::HistoryError, timeline::Bar};
+
+/// The reads that count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reads {
+    /// Only the one that ended last.
+    Last,
+    /// All, and only the last must be complete.
+    All,
+    /// All, and each must be complete.
+    AllFresh,
+}
+
+/// The story of one element.
+struct Element<'c> {
+    adds: Vec<&'c Call<'c>>,
+    /// The earliest invocation of an add that did not fail.
+    possible: usize,
+    /// The call from whose end on it is known.
+    known: Option<&'c Call<'c>>,
+}
+
+impl<'c> Element<'c> {
+    fn learn(&mut self, call: &'c Call<'c>) {
+        if self.known.is_none_or(|known| call.ended() < known.ended()) {
+            self.known = Some(call);
+        }
+    }
+
+    fn is_known_before(&self, read: &Call) -> bool {
+        self.known.is_some_and(|known| known.ended() < read.began())
+    }
+}
+
+type Elements<'c> = BTreeMap<&'c Edn<'c>, Element<'c>>;
+
+/// Judges a set. Adds to `stale` the reads that lack a known element and are allowed to.
+pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Result<Found, HistoryError> {
+    let mut elements = added(calls);
+    let mut reads: Vec<&Call> = calls.iter().filter(|call| call.is_read() && call.is_done()).collect();
+    if which == Reads::Last {
+        reads = reads.into_iter().max_by_key(|read| read.ended()).into_iter().collect();
+    }
+    let Some(last) = reads.last() else { return Ok(Found::Undecided("no read of the set succeeded".into())) };
+    for read in &reads {
+        if let Some(found) = observe(read, &mut elements, which)? {
+            return Ok(found);
+        }
+    }
+    if let Some(found) = missing(last, &elements, "lost element")? {
+        return Ok(found);
+    }
+    let mut known: Vec<usize> = elements.values().filter_map(|element| Some(element.known?.ended())).collect();
+    known.sort_unstable();
+    for read in &reads {
+        let had = BTreeSet::from_iter(members(read)?).into_iter().filter(|one| elements[one].is_known_before(read));
+        if had.count() == known.partition_point(|since| *since < read.began()) {
+            continue;
+        }
+        if which == Reads::AllFresh {
+            return Ok(missing(read, &elements, "stale read")?.expect("the read lacks an element"));
+        }
+        *stale += 1;
+    }
+    let shows_nothing = members(last)?.is_empty() && (which != Reads::Last || !known.is_empty());
+    Ok(if shows_nothing { Found::Undecided("no read came after an add that succeeded".into()) } else { Found::Valid })
+}
+
+fn added<'c>(calls: &'c [Call<'c>]) -> Elements<'c> {
+    let mut elements = Elements::new();
+    for add in calls.iter().filter(|call| !call.is_read()) {
+        let element = elements.entry(&add.asked).or_insert(Element { adds: vec![], possible: usize::MAX, known: None });
+        element.adds.push(add);
+        if !add.is_failed() {
+            element.possible = element.possible.min(add.began());
+        }
+        if add.is_done() {
+            element.learn(add);
+        }
+    }
+    elements
+}
+
+/// The elements that a read returned. A missing set reads as `nil`.
+fn members<'c>(read: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
+    match &read.answer {
+        Edn::Nil => Ok(Vec::new()),
+        Edn::Vector(all) => Ok(all.iter().collect()),
+        Edn::Set(all) => Ok(all.iter().collect()),
+        _ => Err(read.bad_answer("the read of a set returns a set or a list")),
+    }
+}
+
+/// Makes the elements of `read` known, unless one of them cannot be there.
+fn observe<'c>(read: &'c Call<'c>, elements: &mut Elements<'c>, which: Reads) -> Result<Option<Found>, HistoryError> {
+    let mut counts = BTreeMap::new();
+    members(read)?.into_iter().for_each(|member| *counts.entry(member).or_insert(0) += 1);
+    for (member, count) in counts {
+        let (kind, why) = match elements.get_mut(member) {
+            None => ("unexpected element", "which no client added"),
+            Some(Element { possible: usize::MAX, .. }) => ("read of a refused add", "whose add had failed"),
+            Some(element) if element.possible > read.ended() => ("read from the future", "before its add began"),
+            // A broadcast may deliver a message twice.
+            Some(Element { adds, .. }) if which != Reads::Last && count > adds.len() && adds[0].f == "add" => {
+                ("duplicate element", "more often than it was added")
+            }
+            Some(element) => {
+                element.learn(read);
+                continue;
+            }
+        };
+        let sentence = format!("{} read {}, {why}", read.client(), member.excerpt());
+        let adds = elements.get(member).into_iter().flat_map(|element| &element.adds).map(|add| add.bar());
+        return Ok(Some(Found::violation(kind, sentence, bar(read, "with", member), adds.collect())));
+    }
+    Ok(None)
+}
+
+/// The violation, if `read` lacks an element that was known before it began.
+fn missing<'c>(read: &'c Call<'c>, elements: &Elements<'c>, kind: &'static str) -> Result<Option<Found>, HistoryError> {
+    let had = BTreeSet::from_iter(members(read)?);
+    let mut missing = elements.iter().filter(|(one, element)| element.is_known_before(read) && !had.contains(*one));
+    let Some((member, Element { known: Some(known), adds, .. })) = missing.next() else { return Ok(None) };
+    let (verb, shown) = if known.is_read() { ("read", bar(known, "with", member)) } else { ("added", known.bar()) };
+    let more = match missing.count() {
+        0 => String::new(),
+        more => format!("; {more} more are missing"),
+    };
+    let (reader, member_text) = (read.client(), member.excerpt());
+    let sentence = format!("{reader} read the set without {member_text}, which {} had {verb}{more}", known.client());
+    Ok(Some(Found::violation(kind, sentence, bar(read, "without", member), vec![adds[0].bar(), shown])))
+}
+
+fn bar(read: &Call, with: &str, member: &Edn) -> (usize, Bar) {
+    read.labelled(format!("read -> a set {with} {}", member.excerpt()))
+}

@@ -1,0 +1,125 @@
+//! Seeded histories of each model in each format, and small ones against brute force.
+
+use std::collections::BTreeMap;
+
+use fastrand::Rng;
+use matrixkv_checker::judge::{Model, Options, Status, check_text};
+
+use crate::{
+    formats::{Event, FORMATS, Format, V, on_two_keys, write},
+    store::{Plan, history},
+};
+
+fn plan(model: Model, seed: u64, has_anomaly: bool) -> Plan {
+    Plan { model, operations: 40, clients: 1 + seed as usize % 5, unknown_percent: 8, has_anomaly }
+}
+
+fn assert_verdict(text: &str, plan: Plan, seed: u64) {
+    let report = check_text("history", text, &Options::default());
+    let expected = if plan.has_anomaly { Status::Violation } else { Status::Valid };
+    assert_eq!(report.status, expected, "{}, seed {seed}: {}\n{text}", plan.model, report.text);
+    assert_eq!(report.card.is_some(), plan.has_anomaly, "{}", report.text);
+    // Two sets have two reads.
+    let model = report.json["model"].as_str().unwrap();
+    assert!(model == plan.model.name() || plan.model == Model::Set && model == "set-full", "{}", report.text);
+}
+
+#[test]
+fn a_correct_store_passes_and_one_anomaly_fails_in_each_format() {
+    for (model, seed) in Model::ALL.into_iter().flat_map(|model| (0..12).map(move |seed| (model, seed))) {
+        let plan = plan(model, seed, seed % 2 == 1);
+        let events = history(plan, seed);
+        for format in FORMATS {
+            let line_end = ["\n", "\r\n", "\r"][seed as usize % 3];
+            assert_verdict(&write(&events, format).replace('\n', line_end), plan, seed);
+        }
+    }
+}
+
+#[test]
+fn independent_keys_are_judged_one_by_one() {
+    let models = Model::ALL.into_iter().filter(|model| !matches!(model, Model::RwRegister | Model::ListAppend));
+    for (model, seed) in models.flat_map(|model| (0..14).map(move |seed| (model, seed))) {
+        let second = plan(model, seed, seed % 2 == 1);
+        let events = on_two_keys(&history(plan(model, seed, false), seed + 100), &history(second, seed));
+        assert_verdict(&write(&events, FORMATS[seed as usize % FORMATS.len()]), second, seed);
+    }
+}
+
+/// An operation that did not fail: its places, whether it was done, and its reads and writes.
+type Call = (usize, Option<usize>, Vec<(bool, i64, V)>);
+
+fn calls(events: &[Event]) -> Vec<Call> {
+    let invocations = events.iter().enumerate().filter(|(_, event)| event.kind == "invoke");
+    let call = |(began, asked): (usize, &Event)| {
+        let (ended, answer) =
+            events.iter().enumerate().skip(began + 1).find(|(_, one)| one.process == asked.process)?;
+        let step = |step: &V| match step {
+            V::List(parts) => match &parts[..] {
+                [V::Word(name), V::Int(key), value] => (*name == "write", *key, value.clone()),
+                _ => unreachable!(),
+            },
+            _ => unreachable!(),
+        };
+        let steps = match (asked.f, &answer.value) {
+            ("acquire", _) => vec![(false, 0, V::Nil), (true, 0, V::Int(1))],
+            ("release", _) => vec![(false, 0, V::Int(1)), (true, 0, V::Nil)],
+            (_, V::List(steps)) => steps.iter().map(step).filter(|step| step.0 || answer.kind == "ok").collect(),
+            _ => unreachable!(),
+        };
+        (answer.kind != "fail").then_some((began, (answer.kind == "ok").then_some(ended), steps))
+    };
+    invocations.filter_map(call).collect()
+}
+
+/// Tries every order.
+fn has_order(calls: &[Call], registers: &BTreeMap<i64, V>) -> bool {
+    let Some(first_end) = calls.iter().filter_map(|call| call.1).min() else { return true };
+    (0..calls.len()).filter(|at| calls[*at].0 < first_end).any(|at| {
+        let (mut rest, mut registers) = (calls.to_vec(), registers.clone());
+        let fits = rest.remove(at).2.into_iter().all(|(is_write, key, value)| {
+            if is_write {
+                registers.insert(key, value.clone());
+            }
+            *registers.get(&key).unwrap_or(&V::Nil) == value
+        });
+        fits && has_order(&rest, &registers)
+    })
+}
+
+/// Changes the outcome of an operation, or the value of a read.
+fn damage(events: &mut [Event], rng: &mut Rng) {
+    let answers = events.iter_mut().filter(|event| event.kind != "invoke" && event.process.is_some());
+    let answer = rng.choice(answers.collect::<Vec<_>>()).unwrap();
+    if let V::List(steps) = &mut answer.value
+        && let Some(V::List(parts)) = steps.last_mut()
+        && parts[0] == V::Word("read")
+    {
+        parts[2] = V::Int(rng.i64(0..3));
+    } else {
+        answer.kind = if answer.kind == "fail" { "ok" } else { "fail" };
+    }
+}
+
+#[test]
+fn mutexes_and_multi_registers_agree_with_brute_force() {
+    let seeds = std::env::var("ORACLE_SEEDS").map_or(1500, |seeds| seeds.parse().unwrap());
+    for model in [Model::Mutex, Model::MultiRegister] {
+        let mut counts = [0, 0];
+        for seed in 0..seeds {
+            let mut rng = Rng::with_seed(seed);
+            let plan = Plan { operations: 9, unknown_percent: rng.u8(..40), ..plan(model, seed, false) };
+            let mut events = history(plan, seed);
+            damage(&mut events, &mut rng);
+            let text = write(&events, Format::Text);
+            let report = check_text("history", &text, &Options::default());
+            if events.iter().any(|event| event.kind == "ok") {
+                let is_valid = has_order(&calls(&events), &BTreeMap::new());
+                let expected = if is_valid { Status::Valid } else { Status::Violation };
+                assert_eq!(report.status, expected, "seed {seed}: {}\n{text}", report.text);
+                counts[usize::from(is_valid)] += 1;
+            }
+        }
+        assert!(counts.iter().all(|count| *count > seeds / 10), "{model}: {counts:?}");
+    }
+}

@@ -1,0 +1,107 @@
+//! The cost of a check grows as the history does. The test counts allocations; the benchmark prints times.
+
+#![allow(unsafe_code, reason = "an allocator that counts")]
+
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    cell::Cell,
+};
+
+use matrixkv_checker::judge::{Model, Options, Status, check_text};
+
+use crate::{
+    formats::{Format, write},
+    store::{Plan, history},
+};
+
+/// The use of the heap by one thread.
+#[derive(Clone, Copy, Default)]
+struct Heap {
+    allocations: usize,
+    bytes: isize,
+    peak: isize,
+}
+
+thread_local! {
+    static HEAP: Cell<Heap> = const { Cell::new(Heap { allocations: 0, bytes: 0, peak: 0 }) };
+}
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+fn count(allocations: usize, change: isize) {
+    let heap = HEAP.get();
+    let bytes = heap.bytes + change;
+    HEAP.set(Heap { allocations: heap.allocations + allocations, bytes, peak: heap.peak.max(bytes) });
+}
+
+// SAFETY: each call goes to the allocator of the system unchanged, and counting allocates nothing.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(1, layout.size() as isize);
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        count(0, -(layout.size() as isize));
+        unsafe { System.dealloc(pointer, layout) }
+    }
+
+    unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count(1, size as isize - layout.size() as isize);
+        unsafe { System.realloc(pointer, layout, size) }
+    }
+}
+
+/// The time that this thread has run, so that other work on the machine does not count.
+fn cpu_seconds() -> f64 {
+    std::thread::yield_now();
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    statistics.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(f64::NAN) / 1e9
+}
+
+/// Allocations, peak bytes with the text, and seconds of a check.
+fn cost(model: Model, operations: usize, has_anomaly: bool) -> [f64; 3] {
+    let plan = Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly };
+    let text = write(&history(plan, 1), Format::Edn);
+    let began = cpu_seconds();
+    HEAP.set(Heap::default());
+    let report = check_text("history", &text, &Options::default());
+    let heap = HEAP.get();
+    let seconds = cpu_seconds() - began;
+    assert_eq!(report.status, if has_anomaly { Status::Violation } else { Status::Valid }, "{}", report.text);
+    [heap.allocations as f64, heap.peak as f64 + text.len() as f64, seconds]
+}
+
+/// Vectors double, so only a power of two compares their capacities fairly.
+#[test]
+fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
+    for model in Model::ALL {
+        let [small, large] = [350, 2800].map(|operations| cost(model, operations, false));
+        let growth = [0, 1].map(|measure| large[measure] / small[measure]);
+        assert!(growth.iter().all(|growth| *growth <= 8.0 * 1.2), "{model}: allocations and bytes grow by {growth:?}");
+    }
+}
+
+#[test]
+#[ignore = "a benchmark; run by `just soak`"]
+fn benchmark() {
+    let operations = std::env::var("OPERATIONS").map_or(10_000, |operations| operations.parse().unwrap());
+    println!(
+        "| model | history | {operations} operations | ten times as many | time | memory |\n|---|---|---|---|---|---|"
+    );
+    for (model, has_anomaly) in Model::ALL.into_iter().flat_map(|model| [(model, false), (model, true)]) {
+        let [[_, bytes, seconds], [_, more_bytes, more_seconds]] =
+            [operations, 10 * operations].map(|operations| cost(model, operations, has_anomaly));
+        let cell = |seconds: f64, bytes: f64| format!("{seconds:.3} s, {:.0} MB", bytes / 1e6);
+        let (kind, small, large) =
+            (if has_anomaly { "violation" } else { "valid" }, cell(seconds, bytes), cell(more_seconds, more_bytes));
+        println!(
+            "| {model} | {kind} | {small} | {large} | {:.1} | {:.1} |",
+            more_seconds / seconds,
+            more_bytes / bytes
+        );
+    }
+}

@@ -1,0 +1,256 @@
+//! Histories of a correct store for each model, with timeouts, failures and a nemesis, and the same with one anomaly.
+
+use std::collections::BTreeMap;
+
+use fastrand::Rng;
+use matrixkv_checker::judge::Model;
+
+use crate::formats::{Event, V};
+
+/// The money in a bank, all in its first account at the start.
+const MONEY: i64 = 20;
+const ACCOUNTS: i64 = 4;
+
+/// Reads of a set in a history of any length. Each has all elements, so more would make the file quadratic.
+const SET_READS: usize = 5;
+
+/// Transactions after which the lists move on to new keys, as in Elle.
+const APPENDS_PER_KEY: i64 = 16;
+
+/// The shape of a history.
+#[derive(Clone, Copy)]
+pub struct Plan {
+    pub model: Model,
+    pub operations: usize,
+    pub clients: usize,
+    /// Of a hundred operations, how many get no answer. As many fail.
+    pub unknown_percent: u8,
+    pub has_anomaly: bool,
+}
+
+/// An operation that a client waits for.
+struct Pending {
+    asked: Event,
+    /// Its answer, once it has acted.
+    answer: Option<(&'static str, V)>,
+}
+
+struct Store {
+    plan: Plan,
+    rng: Rng,
+    events: Vec<Event>,
+    registers: BTreeMap<i64, V>,
+    /// The elements of the set, under key 0, or the lists.
+    lists: BTreeMap<i64, Vec<V>>,
+    /// The counter, or 1 while the lock is held.
+    number: i64,
+    balances: Vec<i64>,
+    /// The last value that was new.
+    fresh: i64,
+    unknown: i64,
+}
+
+/// The history of `plan`.
+pub fn history(plan: Plan, seed: u64) -> Vec<Event> {
+    let balances = (0..ACCOUNTS).map(|account| if account == 0 { MONEY } else { 0 }).collect();
+    let (rng, events, registers, lists) = (Rng::with_seed(seed), Vec::new(), BTreeMap::new(), BTreeMap::new());
+    let mut store = Store { plan, rng, events, registers, lists, number: 0, balances, fresh: 100, unknown: 0 };
+    let before = store.rng.usize(..=plan.operations);
+    store.run(before);
+    store.witness();
+    if plan.has_anomaly {
+        store.plant();
+    }
+    store.run(plan.operations - before);
+    if matches!(plan.model, Model::Set | Model::SetFull | Model::Counter | Model::Bank) {
+        store.alone("read", V::Nil);
+    }
+    store.events
+}
+
+fn operation(name: &'static str, key: i64, value: V) -> V {
+    V::List(vec![V::Word(name), V::Int(key), value])
+}
+
+impl Store {
+    /// Lets clients overlap until `count` operations have ended.
+    fn run(&mut self, count: usize) {
+        let mut pending: Vec<Option<Pending>> = (0..self.plan.clients).map(|_| None).collect();
+        let mut left = count;
+        while left > 0 || pending.iter().any(Option::is_some) {
+            let client = self.rng.usize(..pending.len());
+            pending[client] = match pending[client].take() {
+                None if left == 0 => None,
+                None => {
+                    left -= 1;
+                    let (f, value) = self.request();
+                    let asked = Event { process: Some(client), kind: "invoke", f, value };
+                    self.events.push(asked.clone());
+                    Some(Pending { asked, answer: None })
+                }
+                Some(Pending { asked, answer: None }) => Some(Pending { answer: Some(self.serve(&asked)), asked }),
+                Some(Pending { asked, answer: Some((kind, value)) }) => {
+                    self.events.push(Event { kind, value, ..asked });
+                    None
+                }
+            };
+            if self.rng.u8(..100) == 0 {
+                self.events.push(Event { process: None, kind: "info", f: "start", value: V::Text("cut \"é\"") });
+            }
+        }
+    }
+
+    /// Acts, or fails. An operation without an answer does either.
+    fn serve(&mut self, asked: &Event) -> (&'static str, V) {
+        let [is_unknown, is_refused] = [0, 1].map(|_| self.rng.u8(..100) < self.plan.unknown_percent);
+        let acts = if is_unknown { self.rng.bool() } else { !is_refused };
+        self.unknown += i64::from(is_unknown);
+        match acts.then(|| self.apply(asked.f, &asked.value)).flatten() {
+            _ if is_unknown => ("info", asked.value.clone()),
+            Some(value) => ("ok", value),
+            None => ("fail", asked.value.clone()),
+        }
+    }
+
+    fn fresh(&mut self) -> V {
+        self.fresh += 1;
+        V::Int(self.fresh)
+    }
+
+    fn request(&mut self) -> (&'static str, V) {
+        let is_read = self.rng.bool();
+        let [a, b] = [0, 1].map(|_| self.rng.i64(..).rem_euclid(ACCOUNTS));
+        match self.plan.model {
+            Model::Mutex => (if is_read { "acquire" } else { "release" }, V::Nil),
+            Model::SetFull if self.rng.usize(..self.plan.operations) < SET_READS => ("read", V::Nil),
+            Model::Set | Model::SetFull => ("add", self.fresh()),
+            Model::MultiRegister | Model::RwRegister | Model::ListAppend => {
+                ("txn", V::List((0..self.rng.usize(1..=2)).map(|_| self.step()).collect()))
+            }
+            _ if is_read => ("read", V::Nil),
+            Model::Counter => ("add", V::Int(a - 1)),
+            Model::Bank => ("transfer", V::Map(vec![(V::Word("from"), a), (V::Word("to"), b), (V::Word("amount"), 3)])),
+            Model::CasRegister if self.rng.bool() => ("cas", V::List(vec![V::Int(a), V::Int(b)])),
+            _ => ("write", V::Int(a)),
+        }
+    }
+
+    /// An operation of a transaction.
+    fn step(&mut self) -> V {
+        let [read, write] = self.names();
+        let first = if self.plan.model == Model::MultiRegister { 0 } else { self.fresh / APPENDS_PER_KEY };
+        let key = first + self.rng.i64(0..3);
+        match self.plan.model {
+            _ if self.rng.bool() => operation(read, key, V::Nil),
+            Model::MultiRegister => operation(write, key, V::Int(self.rng.i64(0..3))),
+            _ => operation(write, key, self.fresh()),
+        }
+    }
+
+    fn names(&self) -> [&'static str; 2] {
+        match self.plan.model {
+            Model::MultiRegister => ["read", "write"],
+            Model::RwRegister => ["r", "w"],
+            _ => ["r", "append"],
+        }
+    }
+
+    /// The value of the answer; `None` if the operation cannot be done.
+    fn apply(&mut self, f: &str, value: &V) -> Option<V> {
+        match (self.plan.model, f, value) {
+            (Model::Counter, "read", _) => return Some(V::Int(self.number)),
+            (Model::Bank, "read", _) => return Some(V::Map((0..).map(V::Int).zip(self.balances.clone()).collect())),
+            (Model::Set | Model::SetFull, "read", _) => return Some(V::Set(self.lists.entry(0).or_default().clone())),
+            (_, "read", _) => return Some(self.registers.get(&0).cloned().unwrap_or(V::Nil)),
+            (_, "txn", V::List(steps)) => {
+                return Some(V::List(steps.iter().map(|step| self.apply_step(step)).collect()));
+            }
+            (Model::Counter, "add", V::Int(amount)) => self.number += amount,
+            (_, "add", _) => self.lists.entry(0).or_default().push(value.clone()),
+            (_, "write", _) => _ = self.registers.insert(0, value.clone()),
+            (_, "cas", V::List(pair)) if self.registers.get(&0) == Some(&pair[0]) => {
+                self.registers.insert(0, pair[1].clone());
+            }
+            (_, "acquire", _) if self.number == 0 => self.number = 1,
+            (_, "release", _) if self.number == 1 => self.number = 0,
+            (_, "transfer", V::Map(fields)) if self.balances[fields[0].1 as usize] >= fields[2].1 => {
+                self.balances[fields[0].1 as usize] -= fields[2].1;
+                self.balances[fields[1].1 as usize] += fields[2].1;
+            }
+            _ => return None,
+        }
+        Some(value.clone())
+    }
+
+    fn apply_step(&mut self, step: &V) -> V {
+        let V::List(parts) = step else { unreachable!() };
+        let [V::Word(name), V::Int(key), value] = &parts[..] else { unreachable!() };
+        match *name {
+            "append" => self.lists.entry(*key).or_default().push(value.clone()),
+            "w" | "write" => _ = self.registers.insert(*key, value.clone()),
+            _ if self.plan.model == Model::ListAppend => {
+                return operation(name, *key, self.lists.get(key).cloned().map_or(V::Nil, V::List));
+            }
+            _ => return operation(name, *key, self.registers.get(key).cloned().unwrap_or(V::Nil)),
+        }
+        step.clone()
+    }
+
+    /// An operation that overlaps no other one, and gets an answer.
+    fn alone(&mut self, f: &'static str, value: V) {
+        let answer = self.apply(f, &value);
+        self.record(f, value, answer);
+    }
+
+    fn record(&mut self, f: &'static str, value: V, answer: Option<V>) {
+        let asked = Event { process: Some(0), kind: "invoke", f, value };
+        let (kind, value) = answer.map_or(("fail", asked.value.clone()), |value| ("ok", value));
+        self.events.extend([asked.clone(), Event { kind, value, ..asked }]);
+    }
+
+    /// Operations that succeed whatever the seed, and show the model.
+    fn witness(&mut self) {
+        let value = self.fresh();
+        match self.plan.model {
+            Model::Register => self.alone("write", value),
+            Model::CasRegister => {
+                self.alone("write", value.clone());
+                self.alone("cas", V::List(vec![value, V::Int(0)]));
+            }
+            Model::Mutex => ["acquire", "release"].into_iter().for_each(|f| self.alone(f, V::Nil)),
+            Model::Counter | Model::Set => self.alone("add", value),
+            Model::SetFull => {
+                [("add", value), ("read", V::Nil)].into_iter().for_each(|(f, value)| self.alone(f, value))
+            }
+            Model::Bank => self.alone("read", V::Nil),
+            _ => self.alone("txn", V::List(vec![operation(self.names()[1], 0, value)])),
+        }
+    }
+
+    /// One anomaly that no operation without an answer can explain.
+    fn plant(&mut self) {
+        let (old, new) = (self.fresh(), self.fresh());
+        match self.plan.model {
+            Model::Register | Model::CasRegister => {
+                [old.clone(), new].into_iter().for_each(|value| self.alone("write", value));
+                self.record("read", V::Nil, Some(old));
+            }
+            Model::Mutex => (0..self.unknown + 2).for_each(|_| self.record("acquire", V::Nil, Some(V::Nil))),
+            Model::Counter => self.record("read", V::Nil, Some(V::Int(self.number - 2 * self.unknown - 1))),
+            Model::Set | Model::SetFull => self.record("add", old.clone(), Some(old)),
+            Model::Bank => {
+                self.balances[1] += 1;
+                self.alone("read", V::Nil);
+                self.balances[1] -= 1;
+            }
+            // A transaction sees one write of another, and misses the second.
+            _ => {
+                let [read, write] = self.names();
+                self.alone("txn", V::List(vec![operation(write, -1, old.clone()), operation(write, -2, new)]));
+                let seen = if self.plan.model == Model::ListAppend { V::List(vec![old]) } else { old };
+                let reads = |first| V::List(vec![operation(read, -1, first), operation(read, -2, V::Nil)]);
+                self.record("txn", reads(V::Nil), Some(reads(seen)));
+            }
+        }
+    }
+}

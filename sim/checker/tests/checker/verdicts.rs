@@ -1,0 +1,247 @@
+//! Small histories, each with its verdict and the words that must come with it.
+
+use matrixkv_checker::{
+    judge::{Model, Options, Status, Status::*, check_text},
+    linear::{History, write_file},
+};
+
+/// A `history.txt` of `steps`, with a bar between two. `0 :read nil > 3` is an operation that ends before the next
+/// begins, `0 :write 3` one whose answer repeats its value; a step with a type is one event.
+fn history(steps: &str) -> String {
+    let lines = |step: &str| {
+        let (process, rest) = step.split_once(' ').unwrap();
+        let (asked, answer) = rest.split_once(" > ").unwrap_or((rest, rest.split_once(' ').unwrap().1));
+        match rest.split_once(' ').unwrap().0 {
+            ":invoke" | ":ok" | ":fail" | ":info" => format!("{step}\n"),
+            f => format!("{process} :invoke {asked}\n{process} :ok {f} {answer}\n"),
+        }
+    };
+    steps.split('|').map(str::trim).map(lines).collect()
+}
+
+#[track_caller]
+fn assert_with(set: impl Fn(&mut Options), text: &str, status: Status, words: &str) {
+    let mut options = Options::default();
+    set(&mut options);
+    let report = check_text("file", text, &options);
+    assert!(
+        report.status == status && report.text.contains(words),
+        "not {status:?}, {words:?}: {}\n{text}",
+        report.text
+    );
+}
+
+#[track_caller]
+fn assert_text(text: &str, status: Status, words: &str) {
+    assert_with(|_| {}, text, status, words);
+}
+
+#[track_caller]
+fn assert_steps(steps: &str, status: Status, words: &str) {
+    assert_text(&history(steps), status, words);
+}
+
+#[test]
+fn values_are_equal_as_in_clojure() {
+    assert_steps(r#"0 :write 4 | 1 :read nil > "4""#, Violation, r#"client 1 read "4" before any write"#);
+    assert_steps(r#"0 :write ":a" | 1 :read nil > :a"#, Violation, "which differ");
+    assert_steps("0 :write 4 | 1 :read nil > 4.0", Violation, "");
+    assert_steps(r#"0 :write 4 | 0 :write "4" | 1 :read nil > "4""#, Valid, "");
+    assert_steps("0 :write 4N | 1 :cas [4 (1 {:a 1 :b 2})] | 1 :read nil > [1 {:b 2, :a 1}]", Valid, "");
+    assert_steps(r#"0 :write [1 4] | 0 :write ["1" 5] | 1 :read [1 nil] > [1 4]"#, Valid, "on 2 keys");
+}
+
+#[test]
+fn a_first_value_is_suggested_where_it_explains_the_violation() {
+    for (steps, suggested, value) in [
+        ("0 :read nil > 0 | 0 :cas [0 3]", "0", "0"),
+        ("0 :invoke :cas [0 3] | 1 :read nil > 3", "0", "0"),
+        (r#"0 :read nil > "a b""#, "'a b'", "a b"),
+        (r#"0 :read nil > "007""#, r#"'"007"'"#, r#""007""#),
+        ("0 :read [1 nil] > [1 0] | 0 :read [2 nil] > [2 0]", "0", "0"),
+        ("0 :read nil > 10 | 0 :add 1 | 0 :read nil > 11", "10", "10"),
+        ("0 :txn [[:read :x nil] [:read :y nil]] > [[:read :x 0] [:read :y 1]]", "'{:x 0 :y 1}'", "{:x 0 :y 1}"),
+        ("0 :txn [[:r :x nil]] > [[:r :x 0]]", "0", "0"),
+    ] {
+        assert_steps(steps, Violation, &format!("try --initial {suggested}"));
+        assert_with(|options| options.initial = Some(value.into()), &history(steps), Valid, "");
+    }
+    let stale = history("0 :read nil > 0 | 0 :write 1 | 0 :read nil > 0");
+    assert!(!check_text("file", &stale, &Options::default()).text.contains("--initial"));
+    assert_with(|options| options.initial = Some("0".into()), &stale, Violation, "Client 1 stands for --initial");
+}
+
+#[test]
+fn a_history_in_which_nothing_succeeded_is_no_pass() {
+    for (f, value) in
+        [("write", "1"), ("acquire", "nil"), ("transfer", "{}"), ("broadcast", "1"), ("txn", "[[:w 1 1]]")]
+    {
+        let steps =
+            format!("0 :invoke :{f} {value} | 0 :fail :{f} {value} | 1 :invoke :{f} {}", value.replace('1', "2"));
+        assert_steps(&steps, Undecided, "no operation succeeded");
+    }
+    assert_steps("0 :broadcast 1", Undecided, "no read of the set succeeded");
+    assert_steps("0 :read nil > [] | 0 :add 1", Undecided, "no read came after an add");
+    assert_steps("0 :transfer {:from 0 :to 1 :amount 1}", Undecided, "no read of the balances");
+}
+
+#[test]
+fn the_verdict_counts_what_it_left_out() {
+    let steps =
+        "0 :write 1 | :nemesis :info :start nil | 1 :invoke :write 2 | 1 :fail :write 2\tno | 2 :invoke :read nil";
+    let words = "Judged 1 of 3 operations as register; left out: 1 that failed, 1 reads without an answer, 1 events of a \
+                 nemesis, 1 lines that are no events";
+    assert_text(&history(steps).replace("\tno", "\tno\nleader"), Valid, words);
+    let json = check_text("file", &history("0 :write 1 | 1 :invoke :read nil"), &Options::default()).json;
+    assert_eq!((&json["judged"], &json["left-out"]["unanswered-reads"]), (&1.into(), &1.into()));
+}
+
+#[test]
+fn an_unclear_workload_is_not_judged() {
+    for (steps, words) in [
+        ("0 :enqueue 1 | 0 :dequeue nil > 1", "`enqueue` (line 1), `dequeue` (line 3)"),
+        ("0 :add 1 | 0 :add 2", "--model counter or --model set"),
+        ("0 :add 1 | 0 :read nil > 1 | 0 :read nil > #{1}", "both collections and single values"),
+        ("0 :write 1 | 0 :read nil > #{1}", "collections that no client wrote"),
+        ("0 :read [1 nil] | 0 :write 3", "line 1 has the value of an independent key"),
+    ] {
+        assert_steps(steps, Unreadable, words);
+    }
+    let named = |model| move |options: &mut Options| options.model = Some(model);
+    assert_with(named(Model::Counter), &history("0 :add 1 | 0 :add 2"), Valid, "No read succeeded");
+    assert_with(
+        named(Model::Mutex),
+        &history("0 :write 1"),
+        Unreadable,
+        "line 1: the model mutex has no function `write`",
+    );
+    assert_with(named(Model::Register), &history("0 :add 1 | 0 :read nil > 1"), Unreadable, "Jepsen's counter or set");
+    assert_with(
+        named(Model::Counter),
+        &history("0 :add 1 | 0 :read nil > #{1}"),
+        Unreadable,
+        "line 4: the read of a counter",
+    );
+    let weaker = |options: &mut Options| options.consistency = "serializable".parse().ok();
+    assert_with(weaker, &history("0 :write 1"), Unreadable, "--consistency serializable is for rw-register");
+    assert_with(
+        |options| options.total_amount = Some(1),
+        &history("0 :write 1"),
+        Valid,
+        "--total-amount has no effect",
+    );
+}
+
+#[test]
+fn an_add_of_ours_returns_the_sum_also_after_a_conversion() {
+    let add = |sum| {
+        let event = |kind, value| format!(r#"{{"process":0,"type":"{kind}","f":"add","key":"k","value":{value}}}"#);
+        format!("{}\n{}\n", event("invoke", 1), event("ok", sum))
+    };
+    let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("sums.edn");
+    for (second, status) in [(2, Valid), (1, Violation)] {
+        let text = add(1) + &add(second);
+        assert_text(&text, status, "as register");
+        write_file(&file, &History::parse(&text).unwrap().records).unwrap();
+        assert_text(&std::fs::read_to_string(&file).unwrap(), status, "as register");
+    }
+    assert_text(&add(1).repeat(2).replace(r#""key":"k","#, ""), Unreadable, "its amount or the sum");
+}
+
+#[test]
+fn a_counter_stays_between_its_bounds() {
+    assert_steps("0 :read nil > 0 | 0 :add 1 | 0 :add 1 | 1 :read nil > 2", Valid, "as counter");
+    assert_steps("0 :add 2 | 1 :invoke :add -3 | 2 :invoke :add 4 | 0 :read nil > -1 | 0 :read nil > 6", Valid, "");
+    assert_steps(
+        "0 :add 1 | 0 :add 1 | 1 :read nil > 1",
+        Violation,
+        "client 1 read 1, but the adds until then make at least 2",
+    );
+    assert_steps("0 :invoke :add 1 | 0 :fail :add 1 | 1 :read nil > 1", Violation, "make at most 0");
+    assert_steps("1 :read nil > 0 | 1 :read nil > 1 | 0 :add 1", Violation, "counter too high");
+}
+
+#[test]
+fn only_the_final_reads_of_maelstroms_counter_count() {
+    let log = |last: u8| {
+        let logged =
+            |steps: &str| history(steps).lines().map(|line| format!("INFO jepsen.util: {line}\n")).collect::<String>();
+        let (early, last) =
+            (logged("0 :add 1 | 2 :invoke :add 5 | 1 :read nil > 0"), logged(&format!("1 :read nil > {last}")));
+        format!("INFO maelstrom.net: Starting\n{early}INFO jepsen.generator: Waiting for recovery...\n{last}")
+    };
+    assert_text(&log(6), Valid, "1 reads that are not final");
+    assert_text(&log(0), Violation, "counter too low");
+    assert_text(&log(3), Violation, "impossible sum");
+    assert_with(|options| options.linearizable = true, &log(6), Violation, "client 1 read 0");
+}
+
+#[test]
+fn a_set_keeps_its_elements_and_has_no_others() {
+    for (steps, status, words) in [
+        ("0 :add 7 | 0 :add 8 | 1 :read nil > #{7 8} | 0 :add 9", Valid, "as set"),
+        (
+            "0 :add 7 | 0 :add 8 | 1 :read nil > [8]",
+            Violation,
+            "client 1 read the set without 7, which client 0 had added",
+        ),
+        (r#"0 :add 7 | 1 :read nil > [7 "7"]"#, Violation, "unexpected element"),
+        ("0 :invoke :add 7 | 0 :fail :add 7 | 1 :read nil > [7]", Violation, "read of a refused add"),
+        ("1 :read nil > [7] | 0 :add 7", Violation, "read from the future"),
+        ("0 :invoke :add 7 | 1 :read nil > [7] | 2 :read nil > []", Violation, "which client 1 had read"),
+        ("0 :add 7 | 1 :read nil > [7 7] | 1 :read nil > [7]", Violation, "duplicate element"),
+        ("0 :broadcast 7 | 1 :read nil > [7 7]", Valid, "as set-full"),
+    ] {
+        assert_steps(steps, status, words);
+    }
+    let stale = history("0 :add 7 | 1 :read nil > [] | 1 :read nil > [7]");
+    assert_text(&stale, Valid, "1 reads were stale");
+    assert_with(|options| options.linearizable = true, &stale, Violation, "stale read");
+    assert_with(|options| options.model = Some(Model::Set), &stale, Valid, "Judged 2 of 3");
+}
+
+#[test]
+fn a_bank_keeps_its_total() {
+    let bank = |first: &str, second: &str| {
+        history(&format!("0 :read nil > {first} | 1 :transfer {{:from 0 :to 1 :amount 2}} | 2 :read nil > {second}"))
+    };
+    assert_text(&bank("{0 5, 1 0}", "{0 3M, 1 2.0}"), Valid, "as bank");
+    assert_text(&bank("[5 0]", "[5 2]"), Violation, "client 2 read a total of 7, and not 5");
+    assert_text(&bank("{0 5, 1 0}", "{0 5, 1 nil}"), Violation, "no balance in account 1");
+    assert_text(&bank("{0 5, 1 0}", "{0 3, 9 2}"), Violation, "unexpected account");
+    assert_with(
+        |options| options.total_amount = Some(6),
+        &bank("[5 0]", "[3 2]"),
+        Violation,
+        "client 0 read a total of 5",
+    );
+    let overdrawn = bank("{0 1, 1 0}", "{0 -1, 1 2}");
+    assert_text(&overdrawn, Violation, "add --allow-negative-balances");
+    assert_with(|options| options.allow_negative_balances = true, &overdrawn, Valid, "");
+}
+
+#[test]
+fn a_lock_has_one_holder() {
+    let twice = "client 1 acquired the lock, and so did client 0, with no release between the two";
+    assert_steps("2 :acquire nil | 2 :release nil | 0 :acquire nil | 1 :acquire nil", Violation, twice);
+    assert_steps("0 :release nil", Violation, "which no client had acquired");
+    let unanswered = "0 :acquire nil | 0 :invoke :release nil | 1 :acquire nil";
+    assert_steps(unanswered, Valid, "as mutex");
+    assert_steps(&format!("{unanswered} | 2 :acquire nil"), Violation, "acquired 3 times, and only 1 releases");
+}
+
+#[test]
+fn a_write_without_an_answer_may_act_before_another_replaces_a_part_of_it() {
+    let steps = "0 :invoke :txn [[:write :x 1] [:write :y 1]] | 1 :txn [[:write :y 2]] | \
+                 2 :txn [[:read :x nil] [:read :y nil]] > [[:read :x 1] [:read :y 2]]";
+    assert_steps(steps, Valid, "as multi-register");
+    let again = format!("{steps} | 2 :txn [[:read :y nil]] > [[:read :y 1]]");
+    assert_steps(&again, Violation, "client 2 read y = 1, which no order");
+}
+
+#[test]
+fn text_of_a_history_stays_text() {
+    let report = check_text("file", &history(r#"0 :add "<b>\u001b[2J" | 1 :read nil > []"#), &Options::default());
+    assert!(report.text.contains(r"<b>\u001b[2J") && !report.text.contains('\x1b'), "{}", report.text);
+    assert!(report.page().contains("&lt;b>") && !report.page().contains("<b>"), "{}", report.page());
+}
