@@ -9,6 +9,8 @@ mod registers;
 mod rule;
 mod shortest;
 mod solver;
+#[cfg(test)]
+mod tests;
 mod windows;
 
 use components::components;

@@ -4,7 +4,7 @@ mod damage;
 mod oracle;
 mod planted;
 mod reports;
-mod store;
+pub(super) mod store;
 
 use super::{Consistency, History, Level, Options, Report, Verdict, Violation, Workload, check, is_history, judge};
 
