@@ -125,20 +125,26 @@ fn damage(history: &mut History, rng: &mut Rng) {
     }
 }
 
+/// A history of a correct store with up to two damages.
+fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> History {
+    let mut rng = Rng::with_seed(seed);
+    let mut history = Run {
+        workload,
+        consistency: rng.choice(Consistency::ALL).unwrap(),
+        transactions: rng.usize(3..=transactions_max),
+        clients: rng.usize(1..4),
+        keys: rng.i64(1..4),
+        keys_last: usize::MAX,
+    }
+    .history(seed);
+    (0..rng.usize(..3)).for_each(|_| damage(&mut history, &mut rng));
+    history
+}
+
 fn compare(workload: Workload, seeds: u64, transactions_max: usize) {
     let mut counts = [[0; 2]; Consistency::ALL.len()];
     for seed in 0..seeds {
-        let mut rng = Rng::with_seed(seed);
-        let mut history = Run {
-            workload,
-            consistency: rng.choice(Consistency::ALL).unwrap(),
-            transactions: rng.usize(3..=transactions_max),
-            clients: rng.usize(1..4),
-            keys: rng.i64(1..4),
-            keys_last: usize::MAX,
-        }
-        .history(seed);
-        (0..rng.usize(..3)).for_each(|_| damage(&mut history, &mut rng));
+        let history = short_history(workload, seed, transactions_max);
         let allowed = Consistency::ALL.map(|consistency| Oracle::allows(&history, consistency));
         for (place, consistency) in Consistency::ALL.into_iter().enumerate() {
             let report = judged(&history, consistency);
@@ -175,6 +181,32 @@ fn verdicts_on_lists_are_those_of_the_definitions() {
 #[test]
 fn verdicts_on_registers_are_those_of_the_definitions() {
     compare(Workload::RwRegister, 1000, 6);
+}
+
+/// A long history is not searched, and its windows may part the transactions that matter.
+#[test]
+fn short_histories_keep_their_verdicts_within_long_ones() {
+    for seed in 0..100 {
+        let short = short_history(Workload::RwRegister, seed, 6);
+        let long = padded(&short, seed as usize);
+        for consistency in Consistency::ALL {
+            let report = judged(&long, consistency);
+            let is_valid = matches!(report.finding, Finding::Valid);
+            assert_eq!(is_valid, Oracle::allows(&short, consistency), "seed {seed}: {report}\n{}", lines(&short));
+        }
+    }
+}
+
+/// `short` among 200 writes of other keys, of which so many come `before` it.
+fn padded(short: &History, before: usize) -> History {
+    let write = |line: usize| {
+        let operations =
+            vec![Operation { key: Value::Text(format!(":k{line}")), action: Action::Write(Value::Number(1)) }];
+        Transaction { process: 100, line, outcome: Outcome::Done, began: 0, ended: Some(usize::MAX), operations }
+    };
+    let mut transactions: Vec<Transaction> = (0..200).map(write).collect();
+    transactions.splice(before..before, short.transactions.iter().cloned());
+    History { transactions }
 }
 
 #[test]
