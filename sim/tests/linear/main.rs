@@ -127,3 +127,44 @@ fn a_key_gets_a_file() {
         assert!(matches!(verdict, Verdict::Violation { .. }), "{verdict}");
     }
 }
+
+#[test]
+fn the_options_reach_their_models() {
+    let folder = folder("options");
+    let read = |value: &str| format!("0 :invoke :read nil\n0 :ok :read {value}\n");
+    let stale_set = format!("1 :invoke :add 1\n1 :ok :add 1\n{}{}", read("[]"), read("[1]"));
+    let write_skew = "{:type :ok, :process 0, :value [[:r 1 nil] [:w 2 1]]} {:type :ok, :value [[:r 2 nil] [:w 1 1]]}";
+    let cases: [(&str, i32, &[&str], i32); 7] = [
+        (&read("-1"), 1, &["--initial", "-1"], 0),
+        (&read("0"), 1, &["--model", "counter"], 0),
+        (&read("0"), 1, &["--model", "queue"], 2),
+        (&stale_set, 0, &["--linearizable"], 1),
+        (&read("{0 5}"), 0, &["--total-amount", "6"], 1),
+        (&read("{0 -5}"), 1, &["--allow-negative-balances"], 0),
+        (write_skew, 1, &["--consistency", "snapshot-isolation"], 0),
+    ];
+    for (history, without, option, with) in cases {
+        for (option, expected) in [(&[][..], without), (option, with)] {
+            let output = sim(&folder, &[&["check", "-"], option].concat(), history);
+            assert_eq!(output.status.code(), Some(expected), "{option:?}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn each_run_of_a_store_gets_a_verdict_and_a_violation_its_card() {
+    let folder = folder("runs");
+    let acquire = |client| format!("{client} :invoke :acquire nil\n{client} :ok :acquire nil\n");
+    for (run, history) in [("store/lock/1", acquire(0)), ("store/lock/2", acquire(0) + &acquire(1))] {
+        std::fs::create_dir_all(folder.join(run)).unwrap();
+        std::fs::write(folder.join(run).join("history.txt"), history).unwrap();
+    }
+    let output = sim(&folder, &["check", "--json", "store"], "");
+    assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stdout).lines().count()), (Some(1), 2));
+    sim(&folder, &["check", "store/lock/2", "--svg", "card.svg", "--html", "page.html"], "");
+    for file in ["card.svg", "page.html"] {
+        assert!(std::fs::read_to_string(folder.join(file)).unwrap().contains("lock held twice"), "{file}");
+    }
+    let refused = sim(&folder, &["convert", "store/lock/1", "lock.jsonl"], "");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("a mutex cannot be converted"), "{refused:?}");
+}

@@ -38,7 +38,10 @@ struct Worst<'c> {
 }
 
 pub fn check(name: &str, text: &str, survey: &Survey, model: Model, options: &Options) -> Result<Draft, HistoryError> {
-    let keys = calls_by_key(text, survey.keys.are_independent())?;
+    // The elements of a set may be pairs, so a read without a key shows that the adds have none either.
+    let is_set = matches!(model, Model::Set | Model::SetFull);
+    let without_key = survey.read_without_key.filter(|_| is_set && survey.keys.are_independent());
+    let keys = calls_by_key(text, survey.keys.are_independent() && without_key.is_none())?;
     let final_only = model == Model::Counter && survey.has_final_reads && !options.linearizable;
     let case = Case { keys: &keys, model, options, budget: options.budget(), final_only };
     let initial = options.initial().unwrap_or(Edn::Nil);
@@ -48,6 +51,9 @@ pub fn check(name: &str, text: &str, survey: &Survey, model: Model, options: &Op
     draft.json["format"] = survey.syntax.to_string().into();
     draft.left_out = case.left_out();
     draft.notes = case.notes(&worst, survey);
+    draft.notes.extend(without_key.map(|line| {
+        format!("The read on line {} returned no [key set], so each pair that was added counts as an element", line + 1)
+    }));
     Ok(draft)
 }
 

@@ -45,6 +45,8 @@ pub struct Survey<'t> {
     pub functions: BTreeMap<String, usize>,
     /// The shapes of whole values, and of their second parts in case the first are keys.
     shapes: [Shapes; 2],
+    /// The line of the first read that returned something else than a key and a value.
+    pub read_without_key: Option<usize>,
     pub has_key_field: bool,
     pub has_index_field: bool,
     pub has_final_reads: bool,
@@ -67,6 +69,7 @@ impl<'t> Survey<'t> {
             keys: Keys::default(),
             functions: BTreeMap::new(),
             shapes: Default::default(),
+            read_without_key: None,
             has_key_field: false,
             has_index_field: false,
             has_final_reads: false,
@@ -98,6 +101,13 @@ impl<'t> Survey<'t> {
         let value = event.get("value").unwrap_or(&Edn::Nil);
         if !self.functions.contains_key(f) {
             self.functions.insert(f.into(), line);
+        }
+        if event_type == EventType::Ok
+            && source::is_read(f)
+            && *value != Edn::Nil
+            && source::key_and_value(event).is_none()
+        {
+            self.read_without_key.get_or_insert(line);
         }
         self.has_key_field |= event.get("key").is_some();
         self.has_index_field |= event.get("index").is_some();

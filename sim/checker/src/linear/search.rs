@@ -18,23 +18,30 @@
 //! - With appends, the value of each of the next reads must begin with the content, or with the value of a write that
 //!   may come before it.
 //!
+//! Where there is no order, each subset of the operations without an answer is a configuration of its own. So a search
+//! that does not end soon is followed by one in which each of them may act any number of times. That allows more and
+//! has few configurations, so if it finds no order, there is none.
+//!
 //! Limit: the set of placed operations is remembered as 128 bits, a fixed random number for each operation, combined by
 //! exclusive or. Two sets could share one, and then a history could be called a violation that is none; with ten
 //! million configurations the odds are below one in 10^24. A positive verdict does not depend on this: its order is
 //! replayed.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use super::budget::{Budget, Spent};
 use super::list::{List, Span};
 use super::model::{Call, Content, MISSING, Model, Step, plus};
-use super::observe::{Made, made, relevant, seen};
+use super::observe::{Made, grows, made, relevant, seen};
 use crate::history::Operation;
 
 /// Events among which the search looks for a read that can no longer be explained.
 const EVENTS_AHEAD: usize = 256;
+
+/// Placements for each operation after which a search has not ended soon.
+const STEPS_SOON: u64 = 4;
 
 /// The result of a search, and the number of placements that it took.
 pub(super) struct Answer {
@@ -48,13 +55,36 @@ pub(super) struct Answer {
 /// Searches for an order of `operations`, all of one key and in the order of their invocation.
 pub(super) fn search(operations: &[&Operation], budget: Budget) -> Answer {
     let operations = relevant(operations);
-    let mut search = Search::new(&operations, budget);
+    if grows(&operations) || operations.iter().all(|one| one.return_index.is_some()) {
+        return exact(&operations, budget);
+    }
+    let soon = exact(&operations, Budget { steps: budget.steps.min(STEPS_SOON * operations.len() as u64), ..budget });
+    if !matches!(soon.found, Err(Spent::Steps(steps)) if steps < budget.steps) {
+        return soon;
+    }
+    let repeated = with_repeats(&operations, budget);
+    let spent = soon.steps + repeated.steps;
+    let last = if repeated.found == Ok(false) { Answer { steps: 0, ..repeated } } else { exact(&operations, budget) };
+    Answer { steps: spent + last.steps, ..last }
+}
+
+fn exact(operations: &[&Operation], budget: Budget) -> Answer {
+    let mut search = Search::new(operations, budget);
     let found = search.run();
     if found == Ok(true) {
         let order: Vec<&Operation> = search.trail.iter().map(|(step, _)| operations[*step]).collect();
-        assert_explains(&operations, &order);
+        assert_explains(operations, &order);
     }
     Answer { found, steps: search.placements, reached: search.reached }
+}
+
+/// The search in which an operation without an answer is never used up. The first of equal ones stands for all.
+fn with_repeats(operations: &[&Operation], budget: Budget) -> Answer {
+    let mut calls = BTreeSet::new();
+    let mut operations = operations.to_vec();
+    operations.retain(|one| one.return_index.is_some() || calls.insert((seen(one), made(one))));
+    let mut search = Search { repeats_unknown: true, ..Search::new(&operations, budget) };
+    Answer { found: search.run(), steps: search.placements, reached: search.reached }
 }
 
 /// One configuration on the way, and what may be placed from there.
@@ -92,6 +122,7 @@ struct Search {
     placements: u64,
     reached: usize,
     budget: Budget,
+    repeats_unknown: bool,
 }
 
 impl Search {
@@ -114,6 +145,7 @@ impl Search {
             placements: 0,
             reached: 0,
             budget,
+            repeats_unknown: false,
             model,
         };
         (0..spans.len()).for_each(|step| search.count(step, 1));
@@ -338,17 +370,25 @@ impl Search {
         let next = self.model.next(self.content, call).expect("only what fits is placed");
         self.trail.push((step, self.content));
         self.content = next;
-        self.list.lift(step);
-        self.mark(step, true);
         self.placements += 1;
+        if self.is_used_up(step) {
+            self.list.lift(step);
+            self.mark(step, true);
+        }
+    }
+
+    fn is_used_up(&self, step: usize) -> bool {
+        !self.repeats_unknown || self.model.steps[step].is_known()
     }
 
     fn step_back(&mut self, trail: usize) {
         while self.trail.len() > trail {
             let (step, content) = self.trail.pop().expect("longer than trail");
             self.content = content;
-            self.list.restore(step);
-            self.mark(step, false);
+            if self.is_used_up(step) {
+                self.list.restore(step);
+                self.mark(step, false);
+            }
         }
     }
 
@@ -420,5 +460,50 @@ fn assert_explains(operations: &[&Operation], order: &[&Operation]) {
             Some(Made::Value(value)) => content = value.map(str::to_string),
             Some(Made::Tail(tail)) => content.get_or_insert_default().push_str(tail),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::{Function, Outcome, Value};
+
+    /// An operation that begins as the one at `place`, and overlaps some of the next.
+    fn random(place: usize, rng: &mut fastrand::Rng) -> Operation {
+        let [a, b] = [0, 1].map(|_| Some(rng.u8(..3).to_string()));
+        let (f, value) = match rng.u8(..3) {
+            0 => (Function::Get, Value::Text(a)),
+            1 => (Function::Set, Value::Text(a)),
+            _ => (Function::Cas, Value::Pair([a, b])),
+        };
+        let return_index = rng.bool().then(|| 100 * (place + rng.usize(..3)) + 1 + place);
+        let outcome = if return_index.is_some() { Outcome::Done } else { Outcome::Unknown };
+        let (key, invoke_index) = (String::new(), 100 * place);
+        Operation {
+            process: 0,
+            node: None,
+            key,
+            f,
+            value,
+            outcome,
+            invoke_index,
+            return_index,
+            invoke_time: 0,
+            return_time: None,
+        }
+    }
+
+    #[test]
+    fn repeats_allow_every_history_that_has_an_order() {
+        let mut counts = [0, 0];
+        for seed in 0..5000 {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let all: Vec<Operation> = (0..14).map(|place| random(place, &mut rng)).collect();
+            let operations = relevant(&all.iter().collect::<Vec<_>>());
+            let is_allowed = with_repeats(&operations, Budget::default()).found.unwrap();
+            assert!(is_allowed || exact(&operations, Budget::default()).found == Ok(false), "seed {seed}");
+            counts[usize::from(is_allowed)] += 1;
+        }
+        assert!(counts.iter().all(|count| *count > 500), "{counts:?}");
     }
 }

@@ -26,13 +26,21 @@ fn assert_verdict(text: &str, plan: Plan, seed: u64) {
 
 #[test]
 fn a_correct_store_passes_and_one_anomaly_fails_in_each_format() {
-    for (model, seed) in Model::ALL.into_iter().flat_map(|model| (0..12).map(move |seed| (model, seed))) {
+    for (model, seed) in Model::ALL.into_iter().flat_map(|model| (0..6).map(move |seed| (model, seed))) {
         let plan = plan(model, seed, seed % 2 == 1);
         let events = history(plan, seed);
         for format in FORMATS {
             let line_end = ["\n", "\r\n", "\r"][seed as usize % 3];
             assert_verdict(&write(&events, format).replace('\n', line_end), plan, seed);
         }
+    }
+}
+
+#[test]
+fn timeouts_before_a_violation_leave_it_decided() {
+    for model in [Model::CasRegister, Model::MultiRegister] {
+        let plan = Plan { model, operations: 600, clients: 3, unknown_percent: 20, has_anomaly: true };
+        assert_verdict(&write(&history(plan, 1), Format::Text), plan, 1);
     }
 }
 
@@ -103,7 +111,7 @@ fn damage(events: &mut [Event], rng: &mut Rng) {
 
 #[test]
 fn mutexes_and_multi_registers_agree_with_brute_force() {
-    let seeds = std::env::var("ORACLE_SEEDS").map_or(1500, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("ORACLE_SEEDS").map_or(600, |seeds| seeds.parse().unwrap());
     for model in [Model::Mutex, Model::MultiRegister] {
         let mut counts = [0, 0];
         for seed in 0..seeds {

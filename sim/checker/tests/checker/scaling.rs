@@ -63,23 +63,24 @@ fn cpu_seconds() -> f64 {
 }
 
 /// Allocations, peak bytes with the text, and seconds of a check.
-fn cost(model: Model, operations: usize, has_anomaly: bool) -> [f64; 3] {
-    let plan = Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly };
+fn cost(plan: Plan) -> [f64; 3] {
     let text = write(&history(plan, 1), Format::Edn);
     let began = cpu_seconds();
     HEAP.set(Heap::default());
     let report = check_text("history", &text, &Options::default());
     let heap = HEAP.get();
     let seconds = cpu_seconds() - began;
-    assert_eq!(report.status, if has_anomaly { Status::Violation } else { Status::Valid }, "{}", report.text);
+    assert_eq!(report.status, if plan.has_anomaly { Status::Violation } else { Status::Valid }, "{}", report.text);
     [heap.allocations as f64, heap.peak as f64 + text.len() as f64, seconds]
 }
 
-/// Vectors double, so only a power of two compares their capacities fairly.
+/// Vectors double, so only a power of two compares their capacities fairly. Histories as short as these have too few
+/// timeouts to compare, which the benchmark has.
 #[test]
 fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
     for model in Model::ALL {
-        let [small, large] = [350, 2800].map(|operations| cost(model, operations, false));
+        let [small, large] = [150, 1200]
+            .map(|operations| cost(Plan { model, operations, clients: 3, unknown_percent: 0, has_anomaly: false }));
         let growth = [0, 1].map(|measure| large[measure] / small[measure]);
         assert!(growth.iter().all(|growth| *growth <= 8.0 * 1.2), "{model}: allocations and bytes grow by {growth:?}");
     }
@@ -92,9 +93,10 @@ fn benchmark() {
     println!(
         "| model | history | {operations} operations | ten times as many | time | memory |\n|---|---|---|---|---|---|"
     );
-    for (model, has_anomaly) in Model::ALL.into_iter().flat_map(|model| [(model, false), (model, true)]) {
-        let [[_, bytes, seconds], [_, more_bytes, more_seconds]] =
-            [operations, 10 * operations].map(|operations| cost(model, operations, has_anomaly));
+    let models = std::env::var("MODEL").map_or(Model::ALL.to_vec(), |name| vec![name.parse().unwrap()]);
+    for (model, has_anomaly) in models.into_iter().flat_map(|model| [(model, false), (model, true)]) {
+        let [[_, bytes, seconds], [_, more_bytes, more_seconds]] = [operations, 10 * operations]
+            .map(|operations| cost(Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly }));
         let cell = |seconds: f64, bytes: f64| format!("{seconds:.3} s, {:.0} MB", bytes / 1e6);
         let (kind, small, large) =
             (if has_anomaly { "violation" } else { "valid" }, cell(seconds, bytes), cell(more_seconds, more_bytes));

@@ -47,7 +47,7 @@ fn values_are_equal_as_in_clojure() {
     assert_steps(r#"0 :write ":a" | 1 :read nil > :a"#, Violation, "which differ");
     assert_steps("0 :write 4 | 1 :read nil > 4.0", Violation, "");
     assert_steps(r#"0 :write 4 | 0 :write "4" | 1 :read nil > "4""#, Valid, "");
-    assert_steps("0 :write 4N | 1 :cas [4 (1 {:a 1 :b 2})] | 1 :read nil > [1 {:b 2, :a 1}]", Valid, "");
+    assert_steps("0 :write 4N | 1 :cas [4 5] | 1 :write (1 {:a 1 :b 2}) | 1 :read nil > [1 {:b 2, :a 1}]", Valid, "");
     assert_steps(r#"0 :write [1 4] | 0 :write ["1" 5] | 1 :read [1 nil] > [1 4]"#, Valid, "on 2 keys");
 }
 
@@ -190,6 +190,8 @@ fn a_set_keeps_its_elements_and_has_no_others() {
         ("1 :read nil > [7] | 0 :add 7", Violation, "read from the future"),
         ("0 :invoke :add 7 | 1 :read nil > [7] | 2 :read nil > []", Violation, "which client 1 had read"),
         ("0 :add 7 | 1 :read nil > [7 7] | 1 :read nil > [7]", Violation, "duplicate element"),
+        ("0 :add [0 7] | 1 :read [0 nil] > [0 [7]]", Valid, ""),
+        ("0 :add [0 7] | 1 :read [0 nil] > [7]", Violation, "each pair that was added counts as an element"),
         ("0 :broadcast 7 | 1 :read nil > [7 7]", Valid, "as set-full"),
     ] {
         assert_steps(steps, status, words);
