@@ -7,6 +7,7 @@ use super::{
     rule::{Rule, Shape},
 };
 use crate::transactions::{
+    consistency::Timing,
     transaction::{Action, or_nil},
     versions::Versions,
     violation::Violation,
@@ -14,7 +15,7 @@ use crate::transactions::{
 
 /// The violation that `cycle`, which `graph` has under `rule`, shows.
 pub fn violation(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: Vec<Edge>) -> Violation {
-    let mut cycle = fractured_read(versions, graph, rule, &cycle).unwrap_or(cycle);
+    let mut cycle = stale_read(versions, graph, rule, &cycle).unwrap_or(cycle);
     // Time comes last, since it is what the operations contradict. Otherwise the first transaction comes first.
     let time = cycle.iter().position(|edge| matches!(edge.kind, Kind::RealTime | Kind::Process));
     let last = time.or_else(|| (0..cycle.len()).min_by_key(|place| cycle[*place].to)).unwrap_or(0);
@@ -32,20 +33,34 @@ pub fn violation(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: Vec<
     Violation { order, ..Violation::new(versions.history, rule.name(&cycle), rule.weaker, &places, why) }
 }
 
-/// A cycle without a read-write edge may rest on a transaction that read one write of another, and a second key at a
-/// version which was therefore taken for newer. The rest of the cycle shows that it is older, so the reader is at fault.
-fn fractured_read(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: &[Edge]) -> Option<Vec<Edge>> {
+/// A cycle without a read-write edge may rest on a version that was taken for newer than another only because its
+/// reader came after the other's writer. The rest of the cycle shows that it is older, so the reader is at fault.
+fn stale_read(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: &[Edge]) -> Option<Vec<Edge>> {
     if rule.shape < Shape::Apart || cycle.iter().any(|edge| edge.kind == Kind::ReadWrite) {
         return None;
     }
     let key = |edge: &Edge| &versions.history.operation([edge.from, edge.operations[0]]).key;
     let reads_of = |writer| graph.leaving(writer).iter().filter(|edge| edge.kind == Kind::WriteRead);
     cycle.iter().filter(|edge| edge.kind == Kind::WriteWrite).find_map(|edge| {
-        let seen: HashMap<usize, &Edge> = reads_of(edge.from).map(|read| (read.to, read)).collect();
-        let stale = reads_of(edge.to).find(|read| key(read) == key(edge) && seen.contains_key(&read.to))?;
-        let operations = [stale.operations[1], edge.operations[0]];
-        Some(vec![*seen[&stale.to], Edge { from: stale.to, to: edge.from, kind: Kind::ReadWrite, operations }])
+        let seen: HashMap<usize, Edge> = reads_of(edge.from).map(|read| (read.to, *read)).collect();
+        reads_of(edge.to).filter(|read| key(read) == key(edge)).find_map(|stale| {
+            let before = seen.get(&stale.to).copied().or_else(|| in_time(versions, rule, edge.from, stale.to))?;
+            let operations = [stale.operations[1], edge.operations[0]];
+            Some(vec![before, Edge { from: stale.to, to: edge.from, kind: Kind::ReadWrite, operations }])
+        })
     })
+}
+
+/// The edge of time between two transactions, if `rule` has one.
+fn in_time(versions: &Versions<'_>, rule: Rule, from: usize, to: usize) -> Option<Edge> {
+    let [one, other] = [from, to].map(|place| &versions.history.transactions[place]);
+    let end = one.ended?;
+    let kind = match rule.timing {
+        Timing::RealTime if end < other.began => Kind::RealTime,
+        Timing::Process if one.process == other.process && from < to => Kind::Process,
+        _ => return None,
+    };
+    Some(Edge { from, to, kind, operations: [0, 0] })
 }
 
 /// Whether `edge` rests on an order of two writes that no read shows.

@@ -137,7 +137,7 @@ fn by_process(transactions: &[Transaction], uses: &[Vec<Use>]) -> Vec<Pair> {
     pairs
 }
 
-/// The moments that bound the life of a version (Gibbons and Korach, 1997).
+/// The moments that bound the life of a version.
 struct Zone {
     version: usize,
     /// The first end of its writer or a reader: it had been written by then.

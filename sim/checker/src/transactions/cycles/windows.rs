@@ -1,6 +1,6 @@
 //! Infers the order of writes that no read shows: where one order of two versions would close a cycle, the other holds.
 //!
-//! The general question is NP-complete (Papadimitriou, 1979), and even a table of which transaction leads to which
+//! The general question is NP-complete, and even a table of which transaction leads to which
 //! grows with the square of the history. So the transactions are sorted along the edges, and overlapping windows of
 //! that order are solved one by one. A path between two members of a window never leaves it. A history that fits into
 //! one window is also searched, which makes the verdict exact.

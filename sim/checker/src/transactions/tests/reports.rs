@@ -32,6 +32,17 @@ of the writes has an anomaly too
     assert_eq!(object["transactions"][0]["operations"], json!([["r", ":x", 1]]));
 }
 
+/// Real time makes 1 look newer than 2, since its writer never ended.
+#[test]
+fn the_reader_of_an_old_version_is_in_the_cycle() {
+    let steps = ["info [[:w :x 1] [:w :y 1]]", "ok [[:r :y 1] [:w :x 2]]", "ok [[:r :x 1]]", "ok [[:r :x 2]]"];
+    let history = History::parse(&one_by_one(&steps).replace(":process 2", ":process 1")).unwrap();
+    for consistency in [Consistency::StrictSerializable, Consistency::StrongSessionSerializable] {
+        let report = judged(&history, consistency).to_string();
+        assert!(report.contains("G-single-") && report.contains("line 5, client 1: read :x = 1"), "{report}");
+    }
+}
+
 #[test]
 fn a_valid_history_gets_the_name_of_its_model() {
     let steps = ["ok [[:w 1 5]]", "fail [[:w 1 6]]", "info [[:w 1 7]]", "info [[:w 2 8]]", "ok [[:r 1 5] [:r 2 8]]"];
