@@ -16,7 +16,7 @@ const READS_MIN: usize = 3;
 pub(super) fn classify(piece: &[Operation], all: &[&Operation]) -> &'static str {
     let why = explain(piece);
     let reader = &piece[why.wrong];
-    let found = seen(reader).expect("the wrong operation found something");
+    let Some(found) = seen(reader) else { return why.name };
     let is_rival =
         |one: &&Operation| one.f == Function::Cas && one.outcome == Outcome::Done && seen(one) == Some(found);
     let sources = || all.iter().filter(|one| made(one) == Some(Made::Value(found)));

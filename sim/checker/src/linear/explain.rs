@@ -25,7 +25,15 @@ pub struct Explanation {
 /// Explains why `piece`, which is of one key, has no order.
 pub fn explain(piece: &[Operation]) -> Explanation {
     let readers = (0..piece.len()).rev().filter(|place| piece[*place].outcome == Outcome::Done);
+    let mut done = readers.clone();
     let readers = readers.filter_map(|place| Some((place, seen(&piece[place])?)));
+    if readers.clone().next().is_none() {
+        let wrong = done.find(|place| piece[*place].f == Function::Add);
+        let wrong = wrong.expect("without a read, only an add can lack an order");
+        let sentence =
+            format!("an add of client {} succeeded, but its sum cannot be an integer of 64 bits", piece[wrong].process);
+        return Explanation { name: "impossible add", sentence, wrong };
+    }
     let (wrong, found, (name, why)) = readers
         .clone()
         .find_map(|(place, found)| Some((place, found, reason(piece, &piece[place], found)?)))

@@ -149,6 +149,11 @@ fn an_add_of_ours_returns_the_sum_also_after_a_conversion() {
 }
 
 #[test]
+fn an_add_to_a_text_is_a_violation_also_without_its_sum() {
+    assert_steps(r#"0 :write "a" | 1 :add 1"#, Violation, "impossible add");
+}
+
+#[test]
 fn a_counter_stays_between_its_bounds() {
     assert_steps("0 :read nil > 0 | 0 :add 1 | 0 :add 1 | 1 :read nil > 2", Valid, "as counter");
     assert_steps("0 :add 2 | 1 :invoke :add -3 | 2 :invoke :add 4 | 0 :read nil > -1 | 0 :read nil > 6", Valid, "");

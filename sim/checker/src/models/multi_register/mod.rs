@@ -18,8 +18,8 @@ use crate::{
     timeline::Bar,
 };
 
-/// The sweeps that are tried, until one decides. Most histories need only the first.
-const ATTEMPTS: [Unknowns; 4] = [Unknowns::Once(1), Unknowns::Often, Unknowns::Once(8), Unknowns::Once(64)];
+/// The sweeps that are tried where a hasty one finds no order, until one decides.
+const ATTEMPTS: [Unknowns; 4] = [Unknowns::Often, Unknowns::Once(1), Unknowns::Once(8), Unknowns::Once(64)];
 
 /// Writes that ended before the wrong transaction and are shown with it, the last ones.
 const WRITES_SHOWN: usize = 4;
@@ -30,6 +30,12 @@ pub fn check<'c>(calls: &'c [Call<'c>], initial: &'c Edn<'c>, budget: Budget) ->
     if let Some(call) = transactions.contradictory {
         let sentence = format!("a transaction of {} contradicts its own earlier read or write", call.client());
         return Ok(Found::violation("internal", sentence, bar(call), Vec::new()));
+    }
+    if matches!(sweep(&transactions, Unknowns::Hasty, budget), End::Ordered) {
+        return Ok(Found::Valid);
+    }
+    if let End::Stuck { call, .. } = sweep(&transactions.certain_part(), Unknowns::Often, budget) {
+        return Ok(violation(calls, &calls[call]));
     }
     let mut why = "too many transactions have no answer".into();
     for unknowns in ATTEMPTS {

@@ -22,9 +22,15 @@ const STEPS_EACH: u64 = 1000;
 /// A configuration here takes the memory of so many in the search of one register.
 const CONFIGURATION_SIZE: usize = 16;
 
+/// Answers between two copies of a hasty sweep, at least.
+const ANSWERS_PER_COPY: usize = 12;
+
 /// The treatment of writes without an answer.
 #[derive(Clone, Copy)]
 pub enum Unknowns {
+    /// As `Once(1)`, but each acts only for a pending read. Where that fails, the last answers are explained again with
+    /// all choices. An order is a proof.
+    Hasty,
     /// Each acts at most once, and so many choices of them are kept for each configuration. An order is a proof.
     Once(usize),
     /// Each may act many times. That allows more than the model does, so the lack of an order is a proof.
@@ -54,6 +60,7 @@ struct Configuration {
 type Used = BTreeMap<usize, usize>;
 
 /// Equal writes without an answer.
+#[derive(Clone)]
 struct Group {
     /// The first of them, which names the group.
     first: usize,
@@ -61,15 +68,22 @@ struct Group {
 }
 
 /// Configurations, each with the choices of writes without an answer that lead to it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Frontier(BTreeMap<Configuration, Vec<Used>>);
 
+#[derive(Clone)]
 struct Sweep<'t> {
     transactions: &'t Transactions<'t>,
     unknowns: Unknowns,
     budget: Budget,
     /// The place of the answer that is explained now.
     now: usize,
+    /// Answers that are explained, and transactions that have begun.
+    explained: usize,
+    begun: usize,
+    frontier: Frontier,
+    /// The number of answers from which on the sweep is hasty.
+    hasty_from: usize,
     common: Vec<Cell>,
     /// Transactions that have begun and will be done.
     pending: Vec<usize>,
@@ -81,11 +95,16 @@ struct Sweep<'t> {
 /// Looks for an order of `transactions`.
 pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget: Budget) -> End {
     let all = &transactions.all;
+    let is_hasty = matches!(unknowns, Unknowns::Hasty);
     let mut sweep = Sweep {
         transactions,
         unknowns,
         budget: Budget { steps: budget.steps.saturating_add(STEPS_EACH * all.len() as u64), ..budget },
         now: 0,
+        explained: 0,
+        begun: 0,
+        frontier: Frontier(BTreeMap::from([(Configuration::default(), vec![Used::new()])])),
+        hasty_from: if is_hasty { 0 } else { usize::MAX },
         common: transactions.initial.clone(),
         pending: Vec::new(),
         groups: BTreeMap::new(),
@@ -94,29 +113,47 @@ pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget:
     };
     let mut answers: Vec<_> = all.iter().zip(0..).filter_map(|(one, place)| Some((one.ended?, place))).collect();
     answers.sort_unstable();
-    let mut invocations = all.iter().enumerate().peekable();
-    let mut frontier = Frontier(BTreeMap::from([(Configuration::default(), vec![Used::new()])]));
-    for (now, answered) in answers {
-        sweep.now = now;
-        while let Some((place, one)) = invocations.next_if(|(_, one)| one.began < now) {
-            match one.ended {
-                Some(_) => sweep.pending.push(place),
-                None => sweep.groups.entry(&one.writes).or_insert(Group { first: place, count: 0 }).count += 1,
-            }
+    // A copy has every register, so with many of them copies are rarer.
+    let period = ANSWERS_PER_COPY.max(sweep.common.len() / 64);
+    let mut copies = VecDeque::new();
+    while let Some((now, answered)) = answers.get(sweep.explained).copied() {
+        if is_hasty && sweep.explained % period == 0 {
+            copies.truncate(1);
+            copies.push_front(sweep.clone());
         }
-        frontier = match sweep.explain(frontier, answered) {
-            Ok(next) if next.0.is_empty() => {
-                return End::Stuck { call: all[answered].call, is_certain: !sweep.has_dropped };
-            }
-            Ok(next) => sweep.share(next),
-            Err(spent) => return End::Spent(spent),
-        };
-        sweep.pending.retain(|pending| *pending != answered);
+        if let Err(spent) = sweep.advance(now, answered) {
+            return End::Spent(spent);
+        }
+        if sweep.frontier.0.is_empty() {
+            let Some(copy) = copies.pop_back().filter(|_| sweep.explained > sweep.hasty_from) else {
+                return End::Stuck { call: all[answered].call, is_certain: !is_hasty && !sweep.has_dropped };
+            };
+            sweep = Sweep { hasty_from: sweep.explained, steps: sweep.steps, ..copy };
+            copies.clear();
+        }
     }
     End::Ordered
 }
 
 impl Sweep<'_> {
+    /// Goes on to the answer to the transaction `answered`, which has the place `now`.
+    fn advance(&mut self, now: usize, answered: usize) -> Result<(), Spent> {
+        self.now = now;
+        while let Some(one) = self.transactions.all.get(self.begun).filter(|one| one.began < now) {
+            match one.ended {
+                Some(_) => self.pending.push(self.begun),
+                None => self.groups.entry(&one.writes).or_insert(Group { first: self.begun, count: 0 }).count += 1,
+            }
+            self.begun += 1;
+        }
+        let frontier = std::mem::take(&mut self.frontier);
+        let next = self.explain(frontier, answered)?;
+        self.frontier = self.share(next);
+        self.pending.retain(|pending| *pending != answered);
+        self.explained += 1;
+        Ok(())
+    }
+
     /// The configurations that follow from `frontier` and in which `answered` has acted.
     fn explain(&mut self, frontier: Frontier, answered: usize) -> Result<Frontier, Spent> {
         let (now, last_read) = (self.now, &self.transactions.last_read);
@@ -167,7 +204,7 @@ impl Sweep<'_> {
         let total = |used: &Used| used.values().sum::<usize>();
         let at = choices.partition_point(|old| total(old) <= total(used));
         choices.insert(at, used.clone());
-        let Unknowns::Once(width) = self.unknowns else { return true };
+        let width = if let Unknowns::Once(width) = self.unknowns { width } else { 1 };
         self.has_dropped |= choices.len() > width;
         choices.truncate(width);
         at < width
@@ -227,12 +264,14 @@ impl Sweep<'_> {
             self.visible(*cell) != UNSEEN && self.cell(configuration, *register) != *cell
         };
         let is_read = |write| self.unplaced(configuration).any(|(_, one)| one.reads.contains(write));
+        let is_hasty = self.explained >= self.hasty_from;
         let mut successors = Vec::new();
         for (writes, group) in &self.groups {
             let is_left = used.get(&group.first).is_none_or(|count| *count < group.count);
-            if is_left && writes.iter().any(|write| is_new(write) && (writes.len() > 1 || is_read(write))) {
+            if is_left && writes.iter().any(|write| is_new(write) && (writes.len() > 1 && !is_hasty || is_read(write)))
+            {
                 let mut used = used.clone();
-                if matches!(self.unknowns, Unknowns::Once(_)) {
+                if !matches!(self.unknowns, Unknowns::Often) {
                     *used.entry(group.first).or_default() += 1;
                 }
                 successors.push((self.after(configuration, writes), used));

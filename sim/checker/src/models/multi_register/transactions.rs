@@ -44,6 +44,7 @@ pub fn operations<'c>(call: &'c Call<'c>) -> Result<Vec<Operation<'c>>, HistoryE
 }
 
 /// A transaction that did not fail.
+#[derive(Clone)]
 pub struct Transaction {
     /// Its place among the calls.
     pub call: usize,
@@ -55,6 +56,7 @@ pub struct Transaction {
 }
 
 /// All transactions of one key.
+#[derive(Clone)]
 pub struct Transactions<'c> {
     /// In the order of their invocation.
     pub all: Vec<Transaction>,
@@ -103,5 +105,20 @@ impl<'c> Transactions<'c> {
             first[register] = cells.get(&(register, value)).copied().unwrap_or(UNSEEN);
         }
         Ok(Self { all, initial: first, last_read, contradictory })
+    }
+
+    /// The same without the writes that have no answer, and without the reads that may have seen one. If these have no
+    /// order, neither have all.
+    pub fn certain_part(&self) -> Self {
+        let mut written = vec![usize::MAX; self.last_read.len()];
+        for one in self.all.iter().rev().filter(|one| one.ended.is_none()) {
+            one.writes.iter().for_each(|(_, cell)| written[*cell] = one.began);
+        }
+        let mut part = self.clone();
+        part.all.retain(|one| one.ended.is_some());
+        for one in &mut part.all {
+            one.reads.retain(|(_, cell)| Some(written[*cell]) > one.ended);
+        }
+        part
     }
 }
