@@ -28,8 +28,8 @@ const ANSWERS_PER_COPY: usize = 12;
 /// The treatment of writes without an answer.
 #[derive(Clone, Copy)]
 pub enum Unknowns {
-    /// As `Once(1)`, but each acts only for a pending read. Where that fails, the last answers are explained again with
-    /// all choices. An order is a proof.
+    /// As `Once(1)`, but each acts only for a pending read, and only if an answer has no other explanation. Where that
+    /// fails, the last answers are explained again with all choices. An order is a proof.
     Hasty,
     /// Each acts at most once, and so many choices of them are kept for each configuration. An order is a proof.
     Once(usize),
@@ -147,15 +147,25 @@ impl Sweep<'_> {
             self.begun += 1;
         }
         let frontier = std::mem::take(&mut self.frontier);
-        let next = self.explain(frontier, answered)?;
+        let mut next = Frontier::default();
+        if self.is_hasty() && !self.groups.is_empty() {
+            next = self.explain(frontier.clone(), answered, false)?;
+        }
+        if next.0.is_empty() {
+            next = self.explain(frontier, answered, true)?;
+        }
         self.frontier = self.share(next);
         self.pending.retain(|pending| *pending != answered);
         self.explained += 1;
         Ok(())
     }
 
+    fn is_hasty(&self) -> bool {
+        self.explained >= self.hasty_from
+    }
+
     /// The configurations that follow from `frontier` and in which `answered` has acted.
-    fn explain(&mut self, frontier: Frontier, answered: usize) -> Result<Frontier, Spent> {
+    fn explain(&mut self, frontier: Frontier, answered: usize, with_unknown: bool) -> Result<Frontier, Spent> {
         let (now, last_read) = (self.now, &self.transactions.last_read);
         self.groups.retain(|writes, _| writes.iter().any(|(_, cell)| last_read[*cell] >= now));
         let mut queue = VecDeque::new();
@@ -176,7 +186,9 @@ impl Sweep<'_> {
                 self.known_successors(&configuration)
                     .into_iter()
                     .for_each(|successor| queue.push_front((successor, used.clone())));
-                queue.extend(self.unknown_successors(&configuration, &used));
+                if with_unknown {
+                    queue.extend(self.unknown_successors(&configuration, &used));
+                }
             }
         }
         Ok(next)
@@ -264,11 +276,11 @@ impl Sweep<'_> {
             self.visible(*cell) != UNSEEN && self.cell(configuration, *register) != *cell
         };
         let is_read = |write| self.unplaced(configuration).any(|(_, one)| one.reads.contains(write));
-        let is_hasty = self.explained >= self.hasty_from;
         let mut successors = Vec::new();
         for (writes, group) in &self.groups {
             let is_left = used.get(&group.first).is_none_or(|count| *count < group.count);
-            if is_left && writes.iter().any(|write| is_new(write) && (writes.len() > 1 && !is_hasty || is_read(write)))
+            if is_left
+                && writes.iter().any(|write| is_new(write) && (writes.len() > 1 && !self.is_hasty() || is_read(write)))
             {
                 let mut used = used.clone();
                 if !matches!(self.unknowns, Unknowns::Often) {
