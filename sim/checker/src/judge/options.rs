@@ -38,8 +38,8 @@ impl Options {
         self.initial.as_deref().map(value)
     }
 
-    /// A note for each option that means nothing to `model`. One that asks for a weaker guarantee than the model checks
-    /// is an error, since the verdict could accuse a store that keeps its promise.
+    /// A note for each option that means nothing to `model`. One that asks for a weaker guarantee than the model
+    /// checks is an error, since the verdict could accuse a store that keeps its promise.
     pub(super) fn unused_by(&self, model: Model) -> Result<Vec<String>, String> {
         let has_levels = matches!(model, Model::RwRegister | Model::ListAppend);
         if let Some(level) = self.consistency.filter(|level| !has_levels && *level != Consistency::default()) {

@@ -54,7 +54,7 @@ fn of_transactions(survey: &Survey) -> Model {
     }
 }
 
-/// Adds and reads are those of a counter, of a set, or of the registers of `history.jsonl`, where an add returns the sum.
+/// Adds and reads are those of a counter, of a set, or of our own registers, where an add returns the sum.
 fn of_adds(survey: &Survey) -> Result<Model, String> {
     let shapes = survey.shapes();
     let has = |f: &str| survey.functions.contains_key(f);

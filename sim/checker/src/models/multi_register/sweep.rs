@@ -117,7 +117,7 @@ pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget:
     let period = ANSWERS_PER_COPY.max(sweep.common.len() / 64);
     let mut copies = VecDeque::new();
     while let Some((now, answered)) = answers.get(sweep.explained).copied() {
-        if is_hasty && sweep.explained % period == 0 {
+        if is_hasty && sweep.explained.is_multiple_of(period) {
             copies.truncate(1);
             copies.push_front(sweep.clone());
         }
