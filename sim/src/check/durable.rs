@@ -14,31 +14,29 @@ use crate::history::{Event, Function, HistoryError, Operation, Outcome, Value, o
 /// read.
 pub fn check(history: &[Event], from: u64) -> Result<Vec<Finding>, HistoryError> {
     let operations = operations(history)?;
-    let finals = operations.iter().filter(|operation| operation.is_final_read(from));
+    let finals = operations.iter().filter(|operation| is_final_read(operation, from));
     let mut writes: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
-    for write in operations.iter().filter(|operation| operation.is_write_that_may_have_happened()) {
+    for write in operations.iter().filter(|operation| is_write_that_may_have_happened(operation)) {
         writes.entry(&write.key).or_default().push(write);
     }
     Ok(finals.filter_map(|read| lost(read, writes.get(read.key.as_str())?)).collect())
 }
 
-impl Operation {
-    fn is_final_read(&self, from: u64) -> bool {
-        self.f == Function::Get && self.outcome == Outcome::Done && self.invoke_time >= from
-    }
+fn is_final_read(operation: &Operation, from: u64) -> bool {
+    operation.f == Function::Get && operation.outcome == Outcome::Done && operation.invoke_time >= from
+}
 
-    /// The value of the key after this write; `None` for "missing".
-    fn written(&self) -> Option<&String> {
-        match &self.value {
-            Value::Text(Some(text)) if self.f == Function::Set => Some(text),
-            Value::Pair([_, new]) => new.as_ref(),
-            _ => None,
-        }
+/// The value of the key after this write; `None` for "missing".
+fn written(operation: &Operation) -> Option<&String> {
+    match &operation.value {
+        Value::Text(Some(text)) if operation.f == Function::Set => Some(text),
+        Value::Pair([_, new]) => new.as_ref(),
+        _ => None,
     }
+}
 
-    fn is_write_that_may_have_happened(&self) -> bool {
-        self.f != Function::Get && self.outcome != Outcome::Failed
-    }
+fn is_write_that_may_have_happened(operation: &Operation) -> bool {
+    operation.f != Function::Get && operation.outcome != Outcome::Failed
 }
 
 /// The fault of `read`, if there is one, given all `writes` of its key.
@@ -47,25 +45,22 @@ fn lost(read: &Operation, writes: &[&Operation]) -> Option<Finding> {
     if writes.iter().any(|write| matches!(write.f, Function::Append | Function::Add)) {
         return None;
     }
-    let possible =
-        |write: &&&Operation| write.written() == found.as_ref() && replaced_by(write, read, writes).is_none();
+    let possible = |write: &&&Operation| written(write) == found.as_ref() && replaced_by(write, read, writes).is_none();
     if writes.iter().any(|write| possible(&write)) {
         return None;
     }
     // Nothing was ever acknowledged before the read: a key that never was is missing.
-    let acknowledged = writes.iter().rev().find(|write| write.returned_before(read))?;
+    let acknowledged = writes.iter().rev().find(|write| returned_before(write, read))?;
     Some(Finding::new("an acknowledged write is lost, and no later one explains the read", [acknowledged, read]))
 }
 
-impl Operation {
-    fn returned_before(&self, later: &Operation) -> bool {
-        self.return_index.is_some_and(|index| index < later.invoke_index)
-    }
+fn returned_before(operation: &Operation, later: &Operation) -> bool {
+    operation.return_index.is_some_and(|index| index < later.invoke_index)
 }
 
 /// The acknowledged write that came after `write` was over and before `read` began.
 fn replaced_by<'a>(write: &Operation, read: &Operation, writes: &[&'a Operation]) -> Option<&'a Operation> {
-    writes.iter().copied().find(|later| write.returned_before(later) && later.returned_before(read))
+    writes.iter().copied().find(|later| returned_before(write, later) && returned_before(later, read))
 }
 
 #[cfg(test)]

@@ -34,11 +34,11 @@ pub fn check<'a>(
     let operations = operations(history)?;
     let mut missing = Vec::new();
     for demand in demands {
-        let asked: Vec<_> = operations.iter().filter(|operation| operation.is_asked_within(demand)).collect();
+        let asked: Vec<_> = operations.iter().filter(|operation| is_asked_within(operation, demand)).collect();
         for (key, reads) in keys.clone().flat_map(|key| [(key.clone(), true), (key, false)]) {
             let tries: Vec<_> =
                 asked.iter().filter(|asked| asked.key == key && (asked.f == Function::Get) == reads).collect();
-            if !tries.iter().any(|asked| asked.is_done_within(demand)) {
+            if !tries.iter().any(|asked| is_done_within(asked, demand)) {
                 let last = tries.into_iter().rev().take(TRIES_MAX).rev();
                 let operations = last.map(|asked| Operation::clone(asked)).collect();
                 missing.push(Finding { kind: None, message: not_served(&key, reads, demand), operations });
@@ -53,14 +53,13 @@ fn not_served(key: &str, reads: bool, demand: &Serving) -> String {
     format!("key {} was not {what} between {} and {}", show::text(key), show::time(from), show::time(until))
 }
 
-impl Operation {
-    fn is_asked_within(&self, demand: &Serving) -> bool {
-        (demand.from..demand.until).contains(&Duration::from_nanos(self.invoke_time))
-    }
+fn is_asked_within(operation: &Operation, demand: &Serving) -> bool {
+    (demand.from..demand.until).contains(&Duration::from_nanos(operation.invoke_time))
+}
 
-    fn is_done_within(&self, demand: &Serving) -> bool {
-        self.outcome == Outcome::Done && self.return_time.is_some_and(|at| Duration::from_nanos(at) <= demand.until)
-    }
+fn is_done_within(operation: &Operation, demand: &Serving) -> bool {
+    operation.outcome == Outcome::Done
+        && operation.return_time.is_some_and(|at| Duration::from_nanos(at) <= demand.until)
 }
 
 #[cfg(test)]
