@@ -1,0 +1,321 @@
+//! The history of a run: the clients' requests and answers.
+//!
+//! A client writes an event when it sends a request and another when it knows the result, each as one JSON object on a
+//! line of `history.jsonl`. The order of the events, not their time, says which came first. [`operations`] pairs
+//! requests with results for the checkers. `docs/history.md` describes the format.
+//!
+//! Invariants:
+//! - A process has at most one open operation.
+//! - Time never goes back.
+//! - An operation has a return index only if its outcome is known. Without one it may act at any time after its
+//!   invocation, or never.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use serde::{Deserialize, Serialize};
+
+/// Whether an event opens an operation, or how it closes one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EventType {
+    /// The client asks.
+    Invoke,
+    /// It was done.
+    Ok,
+    /// It did not happen, and never will.
+    Fail,
+    /// The outcome is unknown: it may act at any later time, or never.
+    Info,
+}
+
+/// The function of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Function {
+    /// Read the value.
+    Get,
+    /// Write the value, whatever was there.
+    Set,
+    /// Remove the value, whatever was there.
+    Delete,
+    /// Write the new value where the expected one is found.
+    Cas,
+    /// Add the text at the end of the value; a missing value counts as empty.
+    Append,
+    /// Add the number to the value, which is one; a missing value counts as 0.
+    Add,
+}
+
+/// The value of an event: `null` (a missing key, or no value), a string, or for cas a pair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Value {
+    /// A string, or `null`.
+    Text(Option<String>),
+    /// `[expected, new]`, each a string or `null` for a missing key. Of an answered add: the number, and the sum.
+    Pair([Option<String>; 2]),
+}
+
+/// One line of a history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// The sequential client that asks.
+    pub process: u64,
+    /// Question or kind of answer.
+    #[serde(rename = "type")]
+    pub event_type: EventType,
+    /// The function.
+    pub f: Function,
+    /// The key that it is about.
+    pub key: String,
+    /// The argument; in the answer to a `get` what was read, and in that to an `add` the sum.
+    pub value: Value,
+    /// Virtual nanoseconds since the run began.
+    pub time: u64,
+    /// The node that was asked, where there is one.
+    pub node: Option<u64>,
+}
+
+/// How an operation ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It was done, between its invocation and its return.
+    Done,
+    /// It did not happen.
+    Failed,
+    /// It may have happened, may yet happen, or not.
+    Unknown,
+}
+
+impl Outcome {
+    /// In a word.
+    pub fn name(self) -> &'static str {
+        match self {
+            Outcome::Done => "done",
+            Outcome::Failed => "failed",
+            Outcome::Unknown => "unknown",
+        }
+    }
+}
+
+/// A question with its answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Operation {
+    /// The sequential client that asked.
+    pub process: u64,
+    /// The node that it asked.
+    pub node: Option<u64>,
+    /// The key that it is about.
+    pub key: String,
+    /// The function.
+    pub f: Function,
+    /// The argument; of a `get` that was done, what it read; of an `add` whose sum is known, both.
+    pub value: Value,
+    /// How it ended.
+    pub outcome: Outcome,
+    /// Place of the invocation in the history.
+    pub invoke_index: usize,
+    /// Place of the answer in the history; `None` where the outcome is unknown.
+    pub return_index: Option<usize>,
+    /// Virtual nanoseconds at the invocation.
+    pub invoke_time: u64,
+    /// Virtual nanoseconds at the answer; `None` where the outcome is unknown.
+    pub return_time: Option<u64>,
+}
+
+impl Operation {
+    /// The number of an add, and the sum where it is known.
+    pub(crate) fn addition(&self) -> Option<(&str, Option<&str>)> {
+        match (self.f, &self.value) {
+            (Function::Add, Value::Pair([Some(number), sum])) => Some((number, sum.as_deref())),
+            (Function::Add, Value::Text(Some(number))) => Some((number, None)),
+            _ => None,
+        }
+    }
+}
+
+/// Why a history could not be read. Nothing was checked.
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    /// The file could not be read.
+    #[error("cannot read the history: {0}")]
+    Io(#[from] io::Error),
+    /// A line is not an event, or contradicts the lines before it.
+    #[error("line {line}: {why}")]
+    Line {
+        /// Counted from 1.
+        line: usize,
+        /// The fault.
+        why: String,
+    },
+    /// The file has no known format.
+    #[error(
+        "unknown format: the file begins with no event in JSON, EDN or Jepsen's history.txt, and no line is an event of a jepsen.log"
+    )]
+    Format,
+    /// There is nothing to check.
+    #[error("nothing to check: this history has no invocation by a client (a process with a number)")]
+    Empty,
+}
+
+impl HistoryError {
+    /// An error about the line of the event at `index`.
+    pub(crate) fn at(index: usize, why: impl Into<String>) -> Self {
+        Self::Line { line: index + 1, why: why.into() }
+    }
+}
+
+/// Pairs requests with results, in the order of the requests. A request without a result is unknown.
+pub fn operations(history: &[Event]) -> Result<Vec<Operation>, HistoryError> {
+    let mut operations: Vec<Operation> = Vec::with_capacity(history.len() / 2);
+    let mut open: BTreeMap<u64, usize> = BTreeMap::new();
+    let mut time = 0;
+    for (index, event) in history.iter().enumerate() {
+        if event.time < time {
+            return Err(HistoryError::at(index, format!("time goes back from {time} to {}", event.time)));
+        }
+        time = event.time;
+        match event.event_type {
+            EventType::Invoke => {
+                let operation = invoked(index, event)?;
+                if open.insert(event.process, operations.len()).is_some() {
+                    return Err(HistoryError::at(
+                        index,
+                        format!("process {} already has a pending invocation", event.process),
+                    ));
+                }
+                operations.push(operation);
+            }
+            _ => {
+                let Some(place) = open.remove(&event.process) else {
+                    return Err(HistoryError::at(
+                        index,
+                        format!("process {} has no pending invocation", event.process),
+                    ));
+                };
+                answered(index, event, &mut operations[place])?;
+            }
+        }
+    }
+    Ok(operations)
+}
+
+/// The operation that `event` opens.
+fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
+    let fits = match event.f {
+        // Some recorders put there what the read will find.
+        Function::Get => matches!(event.value, Value::Text(_)),
+        Function::Delete => event.value == Value::Text(None),
+        Function::Set | Function::Append => matches!(event.value, Value::Text(Some(_))),
+        Function::Cas => matches!(event.value, Value::Pair(_)),
+        Function::Add => matches!(&event.value, Value::Text(Some(number)) if number.parse::<i64>().is_ok()),
+    };
+    if !fits {
+        let why =
+            "delete is invoked with null, set and append with a value, add with an integer, cas with [expected, new]";
+        return Err(HistoryError::at(index, why));
+    }
+    Ok(Operation {
+        process: event.process,
+        node: event.node,
+        key: event.key.clone(),
+        f: event.f,
+        value: event.value.clone(),
+        outcome: Outcome::Unknown,
+        invoke_index: index,
+        return_index: None,
+        invoke_time: event.time,
+        return_time: None,
+    })
+}
+
+/// Closes `operation` with its answer.
+fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<(), HistoryError> {
+    if event.f != operation.f || event.key != operation.key {
+        let (asked, key) = (operation.f, &operation.key);
+        return Err(HistoryError::at(index, format!("process {} had invoked {asked:?} {key:?}", event.process)));
+    }
+    operation.outcome = match event.event_type {
+        EventType::Ok => Outcome::Done,
+        EventType::Fail => Outcome::Failed,
+        EventType::Info => Outcome::Unknown,
+        EventType::Invoke => unreachable!("an invocation is no answer"),
+    };
+    if operation.outcome != Outcome::Unknown {
+        operation.return_index = Some(index);
+        operation.return_time = Some(event.time);
+    }
+    match (&event.value, event.f, event.event_type) {
+        (Value::Text(found), Function::Get, EventType::Ok) => {
+            if found.is_none() && operation.value != event.value {
+                return Err(HistoryError::at(index, "a read was invoked with a value, and found none"));
+            }
+            operation.value = event.value.clone();
+        }
+        (Value::Text(Some(sum)), Function::Add, EventType::Ok) => {
+            if sum.parse::<i64>().is_err() {
+                return Err(HistoryError::at(index, "the answer to an add is not an integer"));
+            }
+            let Value::Text(by) = std::mem::replace(&mut operation.value, Value::Text(None)) else {
+                unreachable!("an add is invoked with a number")
+            };
+            operation.value = Value::Pair([by, Some(sum.clone())]);
+        }
+        (Value::Text(None), _, _) => {}
+        (value, _, _) if *value == operation.value => {}
+        _ => return Err(HistoryError::at(index, "the answer has a different value than its invocation")),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::linear;
+
+    const LINES: &str = r#"{"process":1,"type":"invoke","f":"cas","key":"k\n","value":[null,"a"],"time":5,"node":2}
+{"process":2,"type":"invoke","f":"get","key":"k\n","value":null,"time":6,"node":null}
+{"process":1,"type":"info","f":"cas","key":"k\n","value":[null,"a"],"time":7,"node":2}
+{"process":2,"type":"ok","f":"get","key":"k\n","value":"a","time":9,"node":null}
+"#;
+
+    fn read(text: &str) -> Result<Vec<Operation>, HistoryError> {
+        linear::History::parse(text).map(|history| history.operations)
+    }
+
+    #[test]
+    fn invocations_are_paired_with_their_answers() {
+        let found = read(LINES).unwrap();
+        assert_eq!((found[0].outcome, found[0].return_index), (Outcome::Unknown, None));
+        assert_eq!((found[1].outcome, found[1].return_index), (Outcome::Done, Some(3)));
+        assert_eq!(found[1].value, Value::Text(Some("a".into())));
+        let asked_with_it = LINES.replace(r#""value":null,"time":6"#, r#""value":"a","time":6"#);
+        assert_eq!(read(&asked_with_it).unwrap(), found);
+    }
+
+    #[test]
+    fn errors_name_the_line() {
+        let cases = [
+            (r#""f":"get","key":"k\n","value":null"#, r#""f":"got""#, "line 2: a register has no function `got`"),
+            (
+                r#""process":2,"type":"invoke""#,
+                r#""process":1,"type":"invoke""#,
+                "line 2: process 1 already has a pending",
+            ),
+            (r#""process":2,"type":"ok""#, r#""process":3,"type":"ok""#, "line 4: process 3 has no pending"),
+            (r#""time":9"#, r#""time":4"#, "line 4: time goes back"),
+            (r#"[null,"a"],"time":7"#, r#"[null,"b"],"time":7"#, "line 3: the answer has a different value"),
+            (
+                r#""f":"get","key":"k\n","value":"a""#,
+                r#""f":"get","key":"j","value":"a""#,
+                "line 4: process 2 had invoked",
+            ),
+        ];
+        for (right, wrong, expected) in cases {
+            assert!(LINES.contains(right), "{right}");
+            let error = read(&LINES.replace(right, wrong)).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}

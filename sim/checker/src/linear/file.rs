@@ -1,0 +1,119 @@
+//! Reads a history in whichever of the known formats it is.
+
+use std::{
+    fmt,
+    fs::File,
+    io::{self, BufWriter, Write},
+    path::{Path, PathBuf},
+};
+
+use super::{
+    edn::{self, Lines},
+    record::{Record, Spelling},
+};
+use crate::{
+    history::{Event, HistoryError, Operation, operations},
+    source::{Syntax, files},
+};
+
+/// The formats. The beginning of a file tells them apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Our own `history.jsonl`, or other JSON.
+    JsonLines,
+    /// Jepsen's `history.txt` or `jepsen.log`.
+    Jepsen,
+    /// A map with get, put and append.
+    KvMap,
+    /// Jepsen's `history.edn`.
+    Edn,
+}
+
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::JsonLines => "history.jsonl",
+            Self::Jepsen => "Jepsen register log",
+            Self::KvMap => "kv map history",
+            Self::Edn => "Jepsen history.edn",
+        })
+    }
+}
+
+/// A history of registers that was read, with at least one operation of a client.
+#[derive(Clone, Debug)]
+pub struct History {
+    /// The format.
+    pub format: Format,
+    /// All of it.
+    pub records: Vec<Record>,
+    /// The clients' requests and results.
+    pub events: Vec<Event>,
+    /// The same, each question with its answer.
+    pub operations: Vec<Operation>,
+}
+
+impl History {
+    /// Reads the file at `path`, or standard input where that is `-`.
+    pub fn open(path: &Path) -> Result<Self, HistoryError> {
+        Self::parse(&read_text(path)?)
+    }
+
+    /// Reads `text`. Comments may come first.
+    pub fn parse(text: &str) -> Result<Self, HistoryError> {
+        let (syntax, lines) = edn::read(text)?;
+        let format = match syntax {
+            Syntax::JsonLines | Syntax::JsonArray => Format::JsonLines,
+            Syntax::Text | Syntax::Log => Format::Jepsen,
+            Syntax::KvMap => Format::KvMap,
+            Syntax::Edn => Format::Edn,
+        };
+        Self::new(format, lines)
+    }
+
+    fn new(format: Format, lines: Lines) -> Result<Self, HistoryError> {
+        let (places, records): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
+        let spelling = Spelling::of(&records);
+        let mut events = Vec::<Event>::with_capacity(records.len());
+        let mut lines = Vec::with_capacity(records.len());
+        for (line, record) in places.into_iter().zip(&records) {
+            let before = events.last().map_or(0, |event| event.time);
+            if let Some(event) = record.event(before, &spelling).map_err(|why| HistoryError::at(line, why))? {
+                events.push(event);
+                lines.push(line);
+            }
+        }
+        match operations(&events) {
+            Err(HistoryError::Line { line, why }) => Err(HistoryError::at(lines[line - 1], why)),
+            Ok(operations) if operations.is_empty() => Err(HistoryError::Empty),
+            operations => Ok(Self { format, records, events, operations: operations? }),
+        }
+    }
+}
+
+/// The text of the file at `path`, or of standard input where that is `-`. It may be packed with gzip, or lie in the
+/// folder of a run of Jepsen.
+pub fn read_text(path: &Path) -> Result<String, HistoryError> {
+    Ok(files::read(path)?)
+}
+
+/// Writes a history: as Jepsen's EDN with a file for each key if `path` ends in `.edn`, otherwise as `history.jsonl`.
+/// Returns the files.
+pub fn write_file(path: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
+    if path.extension().is_some_and(|extension| extension == "edn") {
+        return edn::write_files(path, records);
+    }
+    let mut out = BufWriter::new(File::create(path)?);
+    for record in records {
+        serde_json::to_writer(&mut out, record)?;
+        out.write_all(b"\n")?;
+    }
+    out.flush()?;
+    Ok(vec![path.to_owned()])
+}
+
+/// As [`write_file`], of events.
+pub fn write_events(path: &Path, history: &[Event]) -> io::Result<()> {
+    let records: Vec<Record> = history.iter().map(Record::from).collect();
+    write_file(path, &records).map(drop)
+}

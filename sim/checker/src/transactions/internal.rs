@@ -1,0 +1,59 @@
+//! Reads that contradict the other operations of their own transaction.
+
+use std::collections::BTreeMap;
+
+use super::transaction::{Action, History, Operation, Value, or_nil};
+use crate::history::Outcome;
+
+/// The state of a key as a transaction knows it from its own operations.
+#[derive(Default)]
+struct Known<'h> {
+    /// The result of its last read.
+    read: Option<&'h [Value]>,
+    /// The values that it appended or wrote since.
+    written: Vec<&'h Value>,
+}
+
+impl Known<'_> {
+    /// Why the list cannot have `elements` now.
+    fn list_objection(&self, elements: &[Value]) -> Option<String> {
+        let start = elements.len().saturating_sub(self.written.len());
+        if !elements[start..].iter().eq(self.written.iter().copied()) {
+            return Some(format!("without {} at the end, which it had appended itself", self.written.last()?));
+        }
+        let is_other = self.read.is_some_and(|read| *read != elements[..start]);
+        is_other.then(|| "again and found other elements there".into())
+    }
+
+    /// Why the register cannot have `value` now.
+    fn register_objection(&self, value: Option<&Value>) -> Option<String> {
+        let (known, verb) = match self.written.last() {
+            Some(written) => (Some(*written), "written"),
+            None => (self.read?.first(), "read"),
+        };
+        (known != value).then(|| format!("and found {} after it had {verb} {} there", or_nil(value), or_nil(known)))
+    }
+}
+
+/// The first transaction that does not find what it read or wrote before, and a sentence about it.
+pub fn internal(history: &History) -> Option<(usize, String)> {
+    let mut done = history.transactions.iter().enumerate().filter(|(_, one)| one.outcome == Outcome::Done);
+    done.find_map(|(place, transaction)| Some((place, contradiction(&transaction.operations)?)))
+}
+
+fn contradiction(operations: &[Operation]) -> Option<String> {
+    let mut keys: BTreeMap<&Value, Known<'_>> = BTreeMap::new();
+    operations.iter().find_map(|Operation { key, action }| {
+        let known = keys.entry(key).or_default();
+        let objection = match action {
+            Action::Append(value) | Action::Write(value) => {
+                known.written.push(value);
+                return None;
+            }
+            Action::Read(elements) => known.list_objection(elements),
+            Action::ReadRegister(value) => known.register_objection(value.as_ref()),
+        };
+        *known = Known { read: action.found(), written: Vec::new() };
+        objection.map(|objection| format!("T1 read key {key} {objection}"))
+    })
+}
