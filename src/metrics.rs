@@ -69,8 +69,12 @@ pub struct Metrics {
 }
 
 /// From a quarter of a millisecond to eight seconds.
+fn time_limits() -> impl Iterator<Item = f64> {
+    exponential_buckets(0.000_25, 2.0, 16)
+}
+
 fn times() -> Histogram {
-    Histogram::new(exponential_buckets(0.000_25, 2.0, 16))
+    Histogram::new(time_limits())
 }
 
 impl Default for Metrics {
@@ -155,6 +159,25 @@ impl Metrics {
     /// A request of a client has ended.
     pub fn request(&self, kind: &'static str, outcome: &'static str, took: Duration) {
         self.requests.get_or_create(&RequestLabels { kind, outcome }).observe(took.as_secs_f64());
+    }
+
+    /// The number of all requests so far, and for each limit of the histogram the number of those within it.
+    pub fn request_counts(&self) -> (u64, Vec<(Duration, u64)>) {
+        // The library shows the buckets of a histogram only as text. Counters beside it would slow each request down.
+        let mut registry = Registry::default();
+        registry.register("requests", "", self.requests.clone());
+        let mut text = String::new();
+        encode(&mut text, &registry).expect("a string takes all text");
+        let buckets = text.lines().filter(|line| line.starts_with("requests_bucket"));
+        let buckets: Vec<u64> = buckets.filter_map(|line| line.rsplit_once(' ')?.1.parse().ok()).collect();
+        let mut within: Vec<_> = time_limits().map(|limit| (Duration::from_secs_f64(limit), 0)).collect();
+        let mut all = 0;
+        // Each kind and outcome has a bucket for each limit, and a last one without a limit.
+        for counts in buckets.chunks_exact(within.len() + 1) {
+            all += counts[within.len()];
+            within.iter_mut().zip(counts).for_each(|((_, sum), count)| *sum += count);
+        }
+        (all, within)
     }
 
     /// A commit has ended.
@@ -243,5 +266,23 @@ pub struct Scrape {
 fn set<const STATES: usize>(family: &States, states: [(&'static str, u64); STATES]) {
     for (state, count) in states {
         family.get_or_create(&StateLabel { state }).set(count as i64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_of_all_kinds_and_outcomes_are_counted_together() {
+        let metrics = Metrics::default();
+        assert_eq!(metrics.request_counts().0, 0);
+        metrics.request("get", "done", Duration::from_micros(100));
+        metrics.request("set", "done", Duration::from_micros(900));
+        metrics.request("set", "unknown", Duration::from_secs(60));
+        let (all, within) = metrics.request_counts();
+        let within: Vec<_> = within.iter().map(|(limit, count)| (limit.as_micros(), *count)).collect();
+        assert_eq!(within[..3], [(250, 1), (500, 1), (1000, 2)]);
+        assert_eq!((all, within.last()), (3, Some(&(8_192_000, 2))));
     }
 }

@@ -61,6 +61,11 @@ impl Diagnosis {
         self.call.stores.keys().copied().filter(|store| !self.call.answers(*store))
     }
 
+    /// The bytes of keys and values in each shard whose leader has answered.
+    pub fn sizes(&self) -> impl Iterator<Item = (ShardId, u64)> {
+        self.shards.iter().filter_map(|(shard, seen)| Some((*shard, seen.size?)))
+    }
+
     /// The reasons why the node with this name, or with this store, must not stop now. `None` if there is no such node.
     pub fn obstacles(&self, node: &str) -> Option<Vec<String>> {
         let number = node.strip_prefix("store-").unwrap_or(node).parse().ok().map(StoreId);
@@ -97,7 +102,7 @@ impl Diagnosis {
         let RollCall { leader, settings, .. } = &self.call;
         let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
         let mut replicas: BTreeMap<StoreId, u64> = BTreeMap::new();
-        for Seen { shard, has_leader, missing, lost } in self.shards.values() {
+        for Seen { shard, has_leader, missing, lost, .. } in self.shards.values() {
             let (runs, follows) = (|store| !lost.contains(&store), |store| !missing.contains(&store));
             shards.add_with_laggards(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
             shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);

@@ -18,6 +18,8 @@ pub(super) struct Seen {
     pub missing: Vec<StoreId>,
     /// Those of them whose replica is quarantined, or that no node hears.
     pub lost: Vec<StoreId>,
+    /// Bytes of keys and values, if its leader has answered.
+    pub size: Option<u64>,
 }
 
 impl Seen {
@@ -87,6 +89,7 @@ impl RollCall {
             has_leader,
             missing: missing.map(|peer| peer.store).collect(),
             lost: shard.voters().filter(|peer| is_lost(peer)).map(|peer| peer.store).collect(),
+            size: leader.map(|heartbeat| heartbeat.size),
         }
     }
 }

@@ -9,7 +9,7 @@ use axum::{
     http::{HeaderName, header},
     response::{IntoResponse, Redirect, Response},
 };
-use futures_util::{future::join3, stream};
+use futures_util::{StreamExt, future::join3, stream};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,7 +21,8 @@ use super::{
 use crate::{
     env::{Env, within},
     front::Front,
-    types::Role,
+    types::{Role, StoreId},
+    wire::Traffic,
 };
 
 /// The time between two looks at the cluster.
@@ -29,6 +30,13 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The page runs its own script only, and talks to its own node only.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// Each part uses only those before it.
+const SCRIPT: &str = concat!(
+    include_str!("ui/text.js"),
+    include_str!("ui/shards.js"),
+    include_str!("ui/charts.js"),
+    include_str!("ui/app.js")
+);
 
 /// The paths of the console.
 pub(super) fn routes<E: Env>() -> App<Front<E>> {
@@ -36,7 +44,7 @@ pub(super) fn routes<E: Env>() -> App<Front<E>> {
         "HTTP serves", Front<E>,
         "/ui": GET async || Redirect::permanent("/ui/");
         "/ui/": GET page::<E>;
-        "/ui/app.js": GET async || (headers("text/javascript; charset=utf-8"), include_str!("ui/app.js"));
+        "/ui/app.js": GET async || (headers("text/javascript; charset=utf-8"), SCRIPT);
         "/ui/style.css": GET async || (headers("text/css; charset=utf-8"), include_str!("ui/style.css"));
         "/ui/icon.svg": GET async || (headers("image/svg+xml"), include_str!("ui/icon.svg"));
         "/ui/events": GET events::<E>;
@@ -59,30 +67,68 @@ fn headers(kind: &'static str) -> [(HeaderName, &'static str); 3] {
 /// Hashes of the last events, by their names.
 type Sent = BTreeMap<&'static str, u64>;
 
+/// The counts of requests have a stream of their own, since a look at a cluster in trouble takes seconds. They come
+/// every second or two, so the page also knows by them that this node is not frozen.
 async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
-    let events = stream::unfold(Sent::new(), move |mut sent| {
-        let front = front.clone();
-        async move {
-            front.again().caller.demand(Role::Viewer).ok()?;
-            // A node that stops waits for no page.
-            if !sent.is_empty() && within(&front.env, PERIOD, front.stop.raised()).await.is_some() {
-                return None;
-            }
-            let text = changes(&front, &mut sent).await;
-            Some((Ok::<_, Infallible>(text), sent))
-        }
+    let state = stream::unfold((front.clone(), Sent::new()), async |(front, mut sent)| {
+        next_look(&front, sent.is_empty()).await?;
+        Some((changes(&front, &mut sent).await, (front, sent)))
+    });
+    let traffic = stream::unfold((front, true), async |(front, is_first)| {
+        next_look(&front, is_first).await?;
+        let nodes: Vec<_> = front.router.traffic().await.into_iter().map(NodeTraffic::new).collect();
+        Some((event("traffic", &nodes), (front, false)))
     });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
-    (headers, Body::from_stream(events)).into_response()
+    (headers, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
-/// Events for all that has changed. Begins with a comment, so that a page that is gone is noticed.
+/// Waits until the next look is due. `None` if the user was removed, or if the node stops: it waits for no page.
+async fn next_look<E: Env>(front: &Front<E>, is_first: bool) -> Option<()> {
+    front.again().caller.demand(Role::Viewer).ok()?;
+    (is_first || within(&front.env, PERIOD, front.stop.raised()).await.is_none()).then_some(())
+}
+
+/// An element of the event `traffic`.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct NodeTraffic {
+    store_id: u64,
+    /// `null` if the node does not answer.
+    counts: Option<Counts>,
+}
+
+/// A [`Traffic`], with times in milliseconds.
+#[derive(Serialize)]
+struct Counts {
+    incarnation: u64,
+    clock: f64,
+    requests: u64,
+    within: Vec<(f64, u64)>,
+}
+
+impl NodeTraffic {
+    fn new((store, traffic): (StoreId, Option<Traffic>)) -> NodeTraffic {
+        let millis = |time: Duration| time.as_micros() as f64 / 1000.0;
+        let counts = traffic.map(|Traffic { incarnation, clock, requests, within, .. }| Counts {
+            incarnation: incarnation.0,
+            clock: millis(clock),
+            requests,
+            within: within.into_iter().map(|(limit, count)| (millis(limit), count)).collect(),
+        });
+        NodeTraffic { store_id: store.0, counts }
+    }
+}
+
+/// Events for all that has changed. Begins with a comment, so that the text is never empty.
 async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
     let mut text = ":\n\n".to_owned();
     let (cluster, diagnosis, operators) =
         join3(front.router.status(), front.router.diagnose(), operate::known_operators(front)).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));
+    let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
+    add(&mut text, sent, "sizes", &sizes);
     add(&mut text, sent, "status", &Status::new(&diagnosis, None).expect("no node is named"));
     if let Ok(operators) = operators {
         add(&mut text, sent, "operators", &operators);
@@ -91,9 +137,14 @@ async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
 }
 
 fn add(text: &mut String, sent: &mut Sent, name: &'static str, content: &impl Serialize) {
-    let content = serde_json::to_string(content).expect("our answers are JSON");
-    let hash = xxh3_64(content.as_bytes());
+    let event = event(name, content);
+    let hash = xxh3_64(event.as_bytes());
     if sent.insert(name, hash) != Some(hash) {
-        text.push_str(&format!("event: {name}\ndata: {content}\n\n"));
+        text.push_str(&event);
     }
+}
+
+fn event(name: &str, content: &impl Serialize) -> String {
+    let content = serde_json::to_string(content).expect("our answers are JSON");
+    format!("event: {name}\ndata: {content}\n\n")
 }

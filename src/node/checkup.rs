@@ -9,7 +9,8 @@ use crate::{
     client::Discovery,
     env::{Env, Network},
     store,
-    wire::{Checkup, Response, StoreCheckup},
+    types::Instant,
+    wire::{Checkup, Response, StoreCheckup, Traffic},
 };
 
 /// The interval at which the node of Prophet's leader measures the cluster. It asks all stores for all shards.
@@ -36,6 +37,15 @@ impl<E: Env> Parts<E> {
             certificate_left: self.env.certificate_end().map(|end| end.saturating_sub(self.env.unix_time())),
         };
         self.store_tickets.answer(&self.network, ticket, Response::Checkup(Box::new(checkup)));
+    }
+
+    /// The counts of this node's requests.
+    pub fn traffic(&self) -> Response {
+        let identity = self.identity.get();
+        let (requests, within) = self.metrics.request_counts();
+        let clock = self.env.now().since(Instant::default());
+        let traffic = Traffic { store: identity.store, incarnation: identity.incarnation, clock, requests, within };
+        Response::Traffic(Box::new(traffic))
     }
 }
 

@@ -176,7 +176,12 @@ impl<E: Env> Dispatcher<E> {
             Request::Forward(_) => Response::NotForwarded,
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
-            Request::LastVersion | Request::NewVersion | Request::Checkup | Request::Ping | Request::Inventory => {
+            Request::LastVersion
+            | Request::NewVersion
+            | Request::Checkup
+            | Request::Ping
+            | Request::Inventory
+            | Request::Traffic => {
                 return;
             }
         };
@@ -209,6 +214,9 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
             (Channel::Client, Request::Inventory) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
+            }
+            (Channel::Client, Request::Traffic) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.parts.traffic() });
             }
             (Channel::Client, Request::LastVersion) => {
                 let response = match self.is_gone(sender.identity.node) {
@@ -286,6 +294,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Ping => drop(reply.send(Response::Pong)),
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::Inventory => drop(reply.send(self.inventory())),
+            Request::Traffic => drop(reply.send(self.parts.traffic())),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }
     }

@@ -17,6 +17,7 @@ mod nodes;
 mod prophet;
 mod snapshot;
 mod sound;
+mod traffic;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,7 @@ pub use prophet::{
     ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
+pub use traffic::Traffic;
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
@@ -188,6 +190,8 @@ pub enum Request {
         /// Its request.
         request: ProphetRequest,
     },
+    /// To a store: the counts of its node's requests. Since [`crate::types::ClusterVersion::REPORTS`].
+    Traffic,
 }
 
 impl From<Forwarded> for Request {
@@ -230,4 +234,6 @@ pub enum Response {
     Unanswered,
     /// To [`Request::Inventory`].
     Inventory(Box<Inventory>),
+    /// To [`Request::Traffic`].
+    Traffic(Box<Traffic>),
 }

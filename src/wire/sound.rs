@@ -36,7 +36,8 @@ impl Body {
                 | Request::NewVersion
                 | Request::Checkup
                 | Request::Ping
-                | Request::Inventory => true,
+                | Request::Inventory
+                | Request::Traffic => true,
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -47,7 +48,7 @@ impl Body {
                 Response::Checkup(checkup) => {
                     checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
                 }
-                Response::Pong | Response::NotForwarded | Response::Unanswered => true,
+                Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
                 Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },

@@ -9,7 +9,7 @@ use crate::{
     env::{Channel, Env, within},
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
     types::{ClusterVersion, StoreId},
-    wire::{Health, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
+    wire::{Health, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo, Traffic},
 };
 
 /// The time for Prophet. It is enough for some silent members and the leader's answer.
@@ -42,6 +42,21 @@ impl<E: Env> Router<E> {
         }
         by_heartbeats.into_iter().for_each(|health| diagnosis.add_heartbeats(health));
         diagnosis
+    }
+
+    /// The counts of requests of each store that is in use; `None` for one that does not answer. In a cluster with
+    /// older builds only this node is asked.
+    pub async fn traffic(&self) -> Vec<(StoreId, Option<Traffic>)> {
+        let may_ask_all = self.knows(ClusterVersion::REPORTS);
+        let mut stores: Vec<StoreInfo> = lock(&self.address_book).stores.values().cloned().collect();
+        stores.retain(|info| !info.state.is_gone() && (may_ask_all || self.rpc.is_own(&info.client_address)));
+        let answers = stores.into_iter().map(async |info| {
+            match self.rpc.call(Channel::Client, &info.client_address, Request::Traffic, PEER_PATIENCE).await {
+                Ok(Response::Traffic(traffic)) if traffic.store == info.id => (info.id, Some(*traffic)),
+                _ => (info.id, None),
+            }
+        });
+        join_all(answers).await
     }
 
     /// Prophet's part. In a cluster with older builds that is its own judgement by heartbeats, too.

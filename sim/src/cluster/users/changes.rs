@@ -201,10 +201,25 @@ impl Users {
         };
         let (called, ()): (Called, ()) = join(watching, removal).await;
         let has = |name: &&str| called.text().contains(&format!("event: {name}\n"));
-        if !["stores", "shards", "status", "operators"].iter().all(has) {
+        if !["stores", "shards", "sizes", "status", "operators"].iter().all(has) || !counts_all(&called.text()) {
             self.violation(format!(
                 "a console must show the cluster, and end with its user: node{node} sends {called}"
             ));
         }
     }
+}
+
+/// Whether the `events` of a console have the counts of requests of each store that is up and answers.
+fn counts_all(events: &str) -> bool {
+    let named = |name: &str| -> Vec<Value> {
+        let head = format!("event: {name}\ndata: ");
+        events.split("\n\n").filter_map(|event| serde_json::from_str(event.strip_prefix(&head)?).ok()).collect()
+    };
+    let (stores, status, traffic) = (named("stores"), named("status"), named("traffic"));
+    let is_silent = |id: &Value| status.iter().any(|status| elements(&status["silent-store-ids"]).contains(id));
+    let is_counted = |id: &Value| {
+        traffic.iter().flat_map(elements).any(|node| node["store-id"] == *id && node["counts"]["requests"].is_u64())
+    };
+    let up = stores.iter().take(1).flat_map(|first| elements(&first["stores"])).filter(|store| store["state"] == "up");
+    !traffic.is_empty() && up.map(|store| &store["store-id"]).all(|id| is_silent(id) || is_counted(id))
 }

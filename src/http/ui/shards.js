@@ -1,0 +1,132 @@
+// The shards: as blocks in the order of their keys, and as a list. Neither grows with their number.
+const BLOCKS_MAX = 100;
+const ROWS_IN_PAGE = 15;
+let shards = []; // in the order of their keys
+let sizes = {}; // by the number of the shard; a shard whose leader has not answered has none
+const list = { order: "keys", page: 0 };
+
+// A character for each byte of a key. Keys ascend by their bytes, but strings by UTF-16.
+const encoder = new TextEncoder();
+const sortable = key => (/^[\0-\x7f]*$/.test(key) ? key : Array.from(encoder.encode(key), byte => String.fromCharCode(byte)).join(""));
+
+function sortShards(answer) {
+  const all = (answer.shards ?? []).map(({ "shard-id": id, range, replicas }) => ({
+    id, range, replicas, start: sortable(range.start), end: sortable(range.end), leader: replicas.find(replica => replica.role === "L")?.["store-id"],
+  }));
+  return all.sort((a, b) => (a.start < b.start ? -1 : Number(a.start > b.start)));
+}
+
+const holds = (shard, key) => shard.start <= key && (!shard.end || key < shard.end);
+const sizeOf = shard => (shard.id in sizes ? bytes(sizes[shard.id]) : "unknown");
+const span = (first, last) => printable(`from ${first.range.start || "the first key"} to ${last.range.end || "the last key"}`);
+
+function describe(shard) {
+  const led = shard.leader ? `led by ${nameOf(shard.leader)}` : "without a leader";
+  const followers = shard.replicas.map(replica => replica["store-id"]).filter(store => store !== shard.leader).map(nameOf);
+  return `Shard ${shard.id}, ${span(shard, shard)}, ${led}; replicas on ${followers.join(", ") || "no other node"}`;
+}
+
+// The blocks by the number of their first shard, each with its last leaders and range.
+const blocks = new Map();
+
+function showBlocks() {
+  const isFirst = blocks.size === 0;
+  const inBlock = Math.ceil(shards.length / BLOCKS_MAX);
+  const row = new Map();
+  for (let place = 0; place < shards.length; place += inBlock) {
+    const own = shards.slice(place, place + inBlock);
+    const block = blocks.get(own[0].id) ?? { button: make("button"), state: "" };
+    showBlock(block, own, !isFirst && inBlock === 1);
+    block.button.value = place;
+    row.set(own[0].id, block);
+  }
+  blocks.clear();
+  row.forEach((block, id) => blocks.set(id, block));
+  const buttons = [...row.values()].map(block => block.button);
+  const keys = at("keys");
+  // Moving a block that has the focus would take it away.
+  if (buttons.length !== keys.children.length || buttons.some((button, nth) => keys.children[nth] !== button)) keys.replaceChildren(...buttons);
+}
+
+// A block of several shards has a stripe for each.
+function showBlock(block, own, mayLightUp) {
+  const leaderless = own.filter(shard => !shard.leader).length;
+  const range = span(own[0], own.at(-1));
+  const stripes = leaderless ? [] : own.map(({ leader }, nth) => `${colourOf(leader)} ${100 * nth / own.length}% ${100 * (nth + 1) / own.length}%`);
+  const state = `${stripes} ${range}`;
+  if (block.state !== state) {
+    block.button.className = leaderless ? "none" : "";
+    if (mayLightUp) requestAnimationFrame(() => block.button.classList.add("fresh"));
+    block.button.style.setProperty("--of", leaderless ? "" : `linear-gradient(${stripes})`);
+    block.state = state;
+  }
+  const several = `${own.length} shards, ${range}${leaderless ? `, ${leaderless} without a leader` : ""}`;
+  block.button.setAttribute("aria-label", own.length === 1 ? describe(own[0]) : several);
+}
+
+// The shard with this number, those with a replica on this node, and those that may hold keys with this prefix.
+function found(text) {
+  const prefix = sortable(text);
+  const isNamed = ({ "store-id": store }) => nameOf(store) === text || `store-${store}` === text;
+  return shards.filter(shard => `${shard.id}` === text || holds(shard, prefix) || shard.start.startsWith(prefix) || shard.replicas.some(isNamed));
+}
+
+const ORDERS = { keys: () => 0, shard: (a, b) => a.id - b.id, size: (a, b) => (sizes[b.id] ?? -1) - (sizes[a.id] ?? -1) };
+
+function showList() {
+  const all = found(at("find").value).sort(ORDERS[list.order]);
+  const lastPage = Math.max(0, Math.ceil(all.length / ROWS_IN_PAGE) - 1);
+  list.page = Math.min(list.page, lastPage);
+  const first = list.page * ROWS_IN_PAGE;
+  const shown = all.slice(first, first + ROWS_IN_PAGE);
+  const rows = at("shards").tBodies[0];
+  while (rows.children.length > shown.length) rows.lastChild.remove();
+  shown.forEach((shard, nth) => {
+    const row = rows.children[nth] ?? rows.insertRow();
+    cells(shard).forEach((text, column) => setText(row.cells[column] ?? row.insertCell(), text));
+    row.className = shard.leader ? "" : "none";
+  });
+  const known = all.filter(shard => shard.id in sizes);
+  const total = `${known.length < all.length ? "at least " : ""}${bytes(known.reduce((sum, shard) => sum + sizes[shard.id], 0))}`;
+  setText(at("listed"), all.length ? `${first + 1} to ${first + shown.length} of ${all.length}, which hold ${total}` : "No shard is known");
+  at("earlier").disabled = list.page === 0;
+  at("later").disabled = list.page === lastPage;
+  for (const button of at("shards").querySelectorAll("th button")) {
+    button.parentElement.ariaSort = button.value !== list.order ? null : list.order === "size" ? "descending" : "ascending";
+  }
+}
+
+// Range and replicas are written as in `ctl shards`.
+function cells(shard) {
+  const replicas = shard.replicas.map(({ "store-id": store, role, learner, quarantined }) =>
+    nameOf(store) + (role === "L" ? "*" : "") + (learner ? "+" : "") + (quarantined ? "!" : ""));
+  return [`${shard.id}`, printable(`[${shard.range.start}, ${shard.range.end})`), sizeOf(shard), replicas.join("  ")];
+}
+
+function showShards() {
+  showBlocks();
+  showList();
+}
+
+function changeList(change) {
+  Object.assign(list, change);
+  showList();
+}
+
+for (const event of ["mouseover", "focusin"]) {
+  at("keys").addEventListener(event, ({ target }) => {
+    if (target.tagName === "BUTTON") at("shard").textContent = target.getAttribute("aria-label");
+  });
+}
+at("keys").addEventListener("click", ({ target }) => {
+  if (target.tagName !== "BUTTON") return;
+  at("find").value = "";
+  changeList({ order: "keys", page: Math.floor(target.value / ROWS_IN_PAGE) });
+});
+at("shards").tHead.addEventListener("click", ({ target }) => {
+  if (target.tagName === "BUTTON") changeList({ order: target.value, page: 0 });
+});
+at("find").addEventListener("input", () => changeList({ page: 0 }));
+at("earlier").addEventListener("click", () => changeList({ page: list.page - 1 }));
+at("later").addEventListener("click", () => changeList({ page: list.page + 1 }));
+
