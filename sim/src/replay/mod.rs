@@ -9,6 +9,7 @@ mod bands;
 mod card;
 mod cycle;
 mod frames;
+mod lanes;
 mod lines;
 mod sheet;
 mod svg;
@@ -52,6 +53,8 @@ struct Run<'a> {
     card: Option<String>,
     nodes: usize,
     clients: usize,
+    /// The names of the clients' lanes.
+    lanes: Vec<String>,
     end: u64,
     missing: usize,
     words: Vec<String>,
@@ -117,6 +120,7 @@ pub fn page_of_history(name: &str, mut history: Vec<Event>, verdict: &linear::Ve
         card,
         nodes: history.iter().filter_map(|event| event.node).max().map_or(0, |node| node as usize + 1),
         clients: asks.iter().map(|ask| ask.0 + 1).max().unwrap_or_default(),
+        lanes: lanes::of_history(&history, lanes),
         end: history.iter().map(|event| event.time / 1000).max().unwrap_or_default() + 1,
         asks,
         words: words.into_list(),
@@ -178,6 +182,7 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
             .collect(),
         nodes: knobs.nodes,
         clients: asks.iter().map(|ask| ask.0 + 1).max().unwrap_or_default(),
+        lanes: lanes::of_run(knobs),
         end,
         missing: recording.missing,
         messages,
@@ -246,6 +251,7 @@ mod tests {
             of("states").iter().any(|away| away[2] == 1 && away[3] == false && away[0].as_u64() >= Some(4_000_000))
         );
         assert!(of("cuts").iter().any(|cut| cut[2] == 2) && of("cuts").iter().any(|cut| cut[3] == 2));
+        assert_eq!((&of("lanes")[0], of("lanes").len()), (&"client 0".into(), report.knobs.lanes()));
         assert!(of("asks").len() as u64 >= report.counters.operations().1);
         assert_eq!(
             page,

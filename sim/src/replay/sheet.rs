@@ -30,7 +30,12 @@ impl Sheet {
         let kind_width = kind.len() as f64 * IN_SMALL + 22.0;
         sheet.bar("wrong", MARGIN, 20.0, kind_width, 24.0);
         sheet.text("name", MARGIN + 9.0, 37.0, kind);
-        sheet.text("small", MARGIN + kind_width + 12.0, 37.0, about);
+        let beside = MARGIN + kind_width + 12.0;
+        if beside + about.chars().count() as f64 * IN_SMALL <= sheet.width - MARGIN {
+            sheet.text("small", beside, 37.0, about);
+        } else {
+            sheet.note(MARGIN, about);
+        }
         sheet.paragraph("sentence", MARGIN, IN_SENTENCE, &capital(sentence));
         sheet.bottom += 13.0;
         sheet
@@ -59,11 +64,7 @@ impl Sheet {
     }
 
     pub fn text(&mut self, class: &str, x: f64, y: f64, text: &str) {
-        let text = text
-            .replace('&', "&amp;")
-            .replace('<', "&lt;")
-            .replace('"', "&quot;")
-            .replace(char::is_control, "\u{fffd}");
+        let text = escape(text);
         self.write(format_args!(r#"<text class="{class}" x="{x:.1}" y="{y:.1}">{text}</text>"#));
     }
 
@@ -75,22 +76,28 @@ impl Sheet {
     }
 }
 
+/// `text` as the content of an element.
+pub(super) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;").replace(char::is_control, "\u{fffd}")
+}
+
 fn capital(sentence: &str) -> String {
     let mut characters = sentence.chars();
     let first = characters.next().map(|first| first.to_uppercase().to_string());
     first.unwrap_or_default() + characters.as_str()
 }
 
-/// Lines of about so many characters.
-fn wrap(text: &str, length: usize) -> Vec<String> {
+/// Lines of at most so many characters. Only a word that is longer than a line is broken.
+pub(super) fn wrap(text: &str, length: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
-    for word in text.split(' ') {
+    let words: Vec<Vec<char>> = text.split(' ').map(|word| word.chars().collect()).collect();
+    for word in words.iter().flat_map(|word| word.chunks(length)).map(String::from_iter) {
         let line = lines.last_mut().expect("there is one");
         if line.is_empty() || line.chars().count() + word.chars().count() < length {
             line.push_str(if line.is_empty() { "" } else { " " });
-            line.push_str(word);
+            line.push_str(&word);
         } else {
-            lines.push(word.to_owned());
+            lines.push(word);
         }
     }
     lines

@@ -1,0 +1,27 @@
+//! The names of the clients' lanes. Each has the number of its client, which histories and reports have too.
+
+use std::{collections::BTreeSet, iter::repeat_n};
+
+use crate::{
+    history::Event,
+    knobs::{Knobs, READERS},
+};
+
+/// The lanes of a run, each named for the work of its client, in the order that [`Knobs::prober`] describes.
+pub fn of_run(knobs: &Knobs) -> Vec<String> {
+    let first = repeat_n("client", knobs.clients).chain(["reader"; READERS]).chain(["watcher"]);
+    let beside = knobs.workloads.iter().flat_map(|workload| repeat_n(workload.name(), workload.clients()));
+    let names: Vec<_> = first.chain(beside).chain(["prober"]).zip(0..).map(|(work, n)| format!("{work} {n}")).collect();
+    assert_eq!(names.len(), knobs.lanes(), "each lane has a name");
+    names
+}
+
+/// The lanes of a history whose processes share `lanes` lanes.
+pub fn of_history(history: &[Event], lanes: u64) -> Vec<String> {
+    let processes: BTreeSet<u64> = history.iter().map(|event| event.process).collect();
+    let name = |lane| match processes.iter().filter(|process| *process % lanes == lane).collect::<Vec<_>>()[..] {
+        [process] => format!("client {process}"),
+        _ => format!("clients {lane}+{lanes}n"),
+    };
+    (0..lanes).map(name).collect()
+}
