@@ -1,0 +1,65 @@
+#!/usr/bin/env bash
+# Looks at the page of a run in a real browser: everything that the run had is on it, a click shows what was clicked, it needs
+# nothing beside itself, and 100,000 events are drawn. Status 77 where there is no browser.
+#   tests/soak/page.sh [SIMULATOR]
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+sim=${1:-target/release/matrixkv-sim}
+# shellcheck source=tests/support/browser.sh
+. tests/support/browser.sh
+
+page=$folder/run.html
+"$sim" replay --seed 7 --html "$page"
+if sed '/^<script id="run"/d' "$page" | grep -E '(src|href)=|https?://|@import|fetch\('; then
+    echo "the page asks for something beside itself"
+    exit 1
+fi
+
+dom "$page"
+demand 'data-counts="\{"messages":[0-9]{4,},"events":[0-9]{3,},"asks":[0-9]{3,},"violations":0\}"'
+demand '<span id="verdict" class="verdict passed">passed</span>'
+demand 'cargo run --release -p matrixkv-sim -- run --seed 7 --seconds 60'
+demand '<option value="[0-9]+">'
+echo "drawn of it: $(attribute drawn)"
+
+# A click shows what was hit, and what came before it there.
+for what in arrow dot bar; do
+    dom "$page#from=20&span=2&click=$what"
+    demand 'data-selected="\{"what":"[a-z]'
+    demand '<dt>what</dt><dd>[a-z]'
+    demand '<ol id="before"><li'
+    echo "clicked: $(attribute selected)"
+done
+
+# Size, time of a redraw, links, and a phone. These need the real clock, so the browser is driven.
+echo "the page has $(wc -c <"$page") bytes"
+[ "$(wc -c <"$page")" -lt 6000000 ]
+work=$folder
+say() { :; }
+fail() { echo "FAILED: $*"; exit 1; }
+cleanup() { kill "$load"; rm -rf "$folder"; }
+. tests/support/within.sh
+. tests/support/webdriver.sh
+start_driver
+open_browser "file://$page"
+value() { driver POST "$session/execute/sync" "$(jq -n --arg code "return $1" '{script: $code, args: []}')"; }
+holds() { [ "$(value "$1")" = true ]; }
+drawn='JSON.parse(document.documentElement.dataset.drawn)'
+within 20 "the overview has faults and plots" holds "$drawn.faults > 0 && $drawn.columns > 50"
+for zoom in 1 2 4 8 16 32 64 128; do
+    ms=$(for _ in $(seq 9); do value "onresize(), $drawn.ms"; done | sort -n | sed -n 5p)
+    echo "a redraw at zoom $zoom takes $ms ms, the median of 9; a frame has 16"
+    click '#in'
+done
+within 5 "the address names the moment" holds "location.hash.startsWith('#from=' + document.getElementById('from').value + '&span=0.')"
+driver POST "$session/goog/cdp/execute" \
+    '{"cmd": "Emulation.setDeviceMetricsOverride", "params": {"width": 390, "height": 844, "deviceScaleFactor": 2, "mobile": true}}' >/dev/null
+within 5 "the page fits a phone" holds "document.documentElement.scrollWidth <= 390 && canvas.parentElement.clientWidth >= 370"
+
+"$sim" replay --seed 7 --seconds 120 --html "$page"
+dom "$page"
+demand 'data-counts'
+counts=$(attribute counts)
+total=$(grep -oE '[0-9]+' <<<"$counts" | { sum=0; while read -r n; do sum=$((sum + n)); done; echo "$sum"; })
+echo "$counts: $total events; of the whole run was drawn: $(attribute drawn)"
+[ "$total" -ge 100000 ] || { echo "too few events to tell"; exit 1; }
