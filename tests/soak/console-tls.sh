@@ -27,3 +27,5 @@ type "#key" k1
 type "#value" "a written value"
 click "button[name=set]"
 within 10 "a key is written" shows "#answer" "k1 is written"
+within 10 "the charts have the node's requests" shows "#legend" "/s"
+within 10 "the shard has a size" shows "#shards" " 17 B"

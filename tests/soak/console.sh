@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Uses the console of a running cluster in a real browser: it says that all is well, shows a written key and a split, and names a
-# node that was killed, without an error in the browser. Needs a built `matrixkv`. Status 77 where there is no `chromedriver`.
+# node that was killed, without an error in the browser. Its charts count the requests of other nodes, and its list of shards reads
+# as `ctl` does, in a wide and a narrow window. Needs a built `matrixkv`. Status 77 where there is no `chromedriver`.
 #   PICTURE=FILE   keeps a picture of the last page
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/webdriver.sh
 . tests/support/nodes.sh
+checks=tests/soak/console.js
 start_all
 start_driver
 open_browser "http://$(http 0)/ui/"
@@ -20,13 +22,46 @@ within 10 "a written key appears" shows "#answer" "a written value"
 ctl "$all" split m
 shows_split() { click "button[name=where]" && shows "#answer" "from the first key to m,"; }
 within 20 "the split shows" shows_split
+
+# The page comes from node0, and only node1 gets requests.
+counts_other_node() {
+    curl -sf "http://$(http 1)/get?key=k1&[1-20]" && [[ $(text "#legend") =~ all\ nodes\ [1-9].*node0\ 0/s.*node1\ [1-9][0-9]*/s,\ p99 ]]
+}
+within 20 "the charts count the requests of another node" counts_other_node
+# The key and the value have 1,152 bytes, which is halfway between 1.12 and 1.13 KiB.
+ctl "$all" set z "$(printf '%01151d' 0)"
+within 10 "a shard has its exact size" shows "#shards tbody tr:last-child" "[m, ) 1.12 KiB"
+ctl "$all" split $'a\tb'
+lists_as_ctl() { finds_none "listFaults(text)" "$(ctl "$all" shards)"; }
+within 20 "ranges and replicas read as in ctl" lists_as_ctl
+nodes_read_as_ctl() {
+    local card
+    card=$(ctl "$all" stores | awk -F' *[|] *' '$3 == "node1" { print $3 " (store-" $2 ")\n" $7 " replicas, leads " $8 "\n" $9 " free" }')
+    [ -n "$card" ] && shows "#nodes" "$card"
+}
+within 20 "names and free space read as in ctl" nodes_read_as_ctl
+for width in 360 1100; do
+    window $width
+    expect_none "the charts have axes, and the page fits" "[...chartFaults(), ...widthFaults($width)]"
+done
+
 kill_hard 2
 within 30 "the lost node is named" shows "#problems" "node2 (store-"
 shows "#verdict" "not healthy" || fail "the console calls it healthy"
 shows "#nodes" "node2" || fail "the lost node is not among the nodes"
+within 10 "the charts say that it is not counted" shows "#legend" "node2 does not answer"
 [ -z "${PICTURE:-}" ] || driver GET "$session/screenshot" | base64 -d >"$PICTURE"
 errors=$(driver POST "$session/se/log" '{"type": "browser"}')
 [ "$errors" = "[]" ] || fail "errors in the browser: $errors"
 if shows "#nodes .away" "replicas"; then fail "the lost node has old figures"; fi
+expect_none "rates and percentiles are right" "arithmeticFaults()"
+for width in 360 1100; do
+    window $width
+    expect_none "5,000 shards can be paged, searched and sorted" "manyShardsFaults($width)"
+done
+kill -STOP "${pids[0]}"
+within 10 "the page notices that its node is frozen" shows "#away" "is unknown"
+kill -CONT "${pids[0]}"
+within 20 "the page goes on with its node" shows "#link" "live from"
 kill_hard 0
 within 10 "the page says that its own node is away" shows "#away" "is unknown"

@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
 # Looks at the page of a run in a real browser: everything that the run had is on it, a click shows what was clicked, it needs
-# nothing beside itself, and 100,000 events are drawn. Status 77 where there is no browser.
+# nothing beside itself, and 100,000 events are drawn. On pages and pictures no label is cut or overlapped, and each lane has a name.
+# Status 77 where there is no browser.
 #   tests/soak/page.sh [SIMULATOR]
+#   SEEDS="4 5"   the seeds whose labels are checked
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 sim=${1:-target/release/matrixkv-sim}
@@ -55,6 +57,27 @@ within 5 "the address names the moment" holds "location.hash.startsWith('#from='
 driver POST "$session/goog/cdp/execute" \
     '{"cmd": "Emulation.setDeviceMetricsOverride", "params": {"width": 390, "height": 844, "deviceScaleFactor": 2, "mobile": true}}' >/dev/null
 within 5 "the page fits a phone" holds "document.documentElement.scrollWidth <= 390 && canvas.parentElement.clientWidth >= 370"
+
+# Labels: of runs, of a history whose clients share lanes and whose key is long, and of the pictures of both.
+checks=tests/soak/page.js
+visit() { driver POST "$session/url" "{\"url\": \"file://$folder/$1\"}" >/dev/null; }
+jq -nc '("k" * 150) as $key | range(70) as $n | ("invoke", "ok") as $type | {process: (1000000 + $n), $type, $key, node: 0}
+    + if $n < 69 then {f: "set", value: "v\($n)"} else {f: "get", value: (if $type == "ok" then "v0" else null end)} end' >"$folder/history.jsonl"
+"$sim" check "$folder/history.jsonl" --html "$folder/history.html" --svg "$folder/history.svg" >/dev/null || [ $? -eq 1 ]
+seeds=${SEEDS:-1 3 7}
+for seed in $seeds; do
+    "$sim" replay --seed "$seed" --seconds 30 --html "$folder/$seed.html" --svg "$folder/$seed.svg" --from 5 --until 30
+done
+for name in history $seeds; do
+    visit "$name.html"
+    within 20 "the page is drawn" holds "'counts' in document.documentElement.dataset"
+    for width in 360 1600; do
+        window $width
+        expect_none "the labels of $name.html at $width pixels are whole and apart" "[...await labelFaults(), ...widthFaults($width)]"
+    done
+    visit "$name.svg"
+    expect_none "the labels of $name.svg are whole and apart" "pictureFaults()"
+done
 
 "$sim" replay --seed 7 --seconds 120 --html "$page"
 dom "$page"

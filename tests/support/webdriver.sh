@@ -12,6 +12,25 @@ text() { driver GET "$session/element/$(element "$1")/text"; }
 click() { driver POST "$session/element/$(element "$1")/click" '{}' >/dev/null; }
 type() { driver POST "$session/element/$(element "$1")/value" "$(jq -n --arg text "$2" '{text: $text}')" >/dev/null; }
 shows() { [[ $(text "$1") = *"$2"* ]]; }
+# window WIDTH: the page gets a window of this width.
+window() {
+    driver POST "$session/goog/cdp/execute" "{\"cmd\": \"Emulation.setDeviceMetricsOverride\",
+        \"params\": {\"width\": $1, \"height\": 1300, \"deviceScaleFactor\": 1, \"mobile\": false}}" >/dev/null
+    within 5 "the window is $1 pixels wide" finds_none "innerWidth === $1 ? [] : [innerWidth]"
+}
+# finds_none CHECK [TEXT]: the check, a call of a function in layout.js or in the file $checks, returns an empty list.
+# It gets the text as `text`, and runs after the next frame.
+finds_none() {
+    local script="await new Promise(requestAnimationFrame); const [text] = arguments; return $1"
+    found=$(driver POST "$session/execute/sync" "$(cat tests/support/layout.js "$checks" - <<<"$script" |
+        jq -Rs --arg text "${2:-}" '{script: ., args: [$text]}')")
+    [ "$found" = "[]" ]
+}
+# expect_none WHAT CHECK [TEXT]
+expect_none() {
+    finds_none "$2" "${3:-}" || fail "not so: $1: $(head -n 12 <<<"${found:-the check throws an error}")"
+    say "$1"
+}
 
 start_driver() {
     # The browser keeps its files below $HOME.

@@ -1,0 +1,56 @@
+// Checks of the console, after tests/support/layout.js.
+
+const texts = (selector, parent) => all(selector, parent).map(element => element.textContent);
+const expect = (what, found, wanted) => (JSON.stringify(found) === JSON.stringify(wanted) ? [] : [`${what}: ${JSON.stringify(found)}, not ${JSON.stringify(wanted)}`]);
+// Hands the page an event as if its node had sent it.
+const send = (name, data) => events.dispatchEvent(new MessageEvent(name, { data: JSON.stringify(data) }));
+
+// Each chart has both axes, and its lines stay between the first and the last value of its axis.
+function chartFaults() {
+  return [...pictureFaults(), ...all("figure svg").flatMap(chart => {
+    const levels = all("text.value", chart).map(boxOf);
+    if (levels.length < 3 || all("text.time", chart).length < 3) return [`${chart.id} lacks an axis`];
+    const frame = { ...boxOf(chart), left: levels[0].right, top: levels.at(-1).top, bottom: levels[0].bottom };
+    return all("path", chart).filter(line => line.getAttribute("d") && !isInside(boxOf(line), frame)).map(line => `${line.textContent} leaves ${chart.id}`);
+  })];
+}
+
+// The rows of the list have the number, range and replicas that `ctl shards` has printed.
+function listFaults(printed) {
+  const rows = printed.split("\n").filter(line => /^\| \d/.test(line)).map(line => line.split("|").slice(1, -1).map(cell => cell.trim()));
+  const listed = all("#shards tbody tr").map(row => texts("td", row));
+  return expect("the list", listed.map(row => [row[0], row[1], row[3]]).sort(), rows.map(row => [row[0], row[1], row[3]]).sort());
+}
+
+// Rates and percentiles of known counts: store 1 has 990 fast requests in two seconds, store 2 has 30 slow ones.
+function arithmeticFaults() {
+  const node = (store, incarnation, clock, fast, slow) =>
+    ({ "store-id": store, counts: { incarnation, clock, requests: fast + slow, within: [[1, fast], [64, fast + slow]] } });
+  send("traffic", [node(1, 0, 1000, 10, 0), node(2, 0, 7000, 0, 5), node(3, 0, 0, 9, 0)]);
+  send("traffic", [node(1, 0, 3000, 1000, 0), node(2, 0, 9000, 0, 35), node(3, -1, 2000, 1, 0)]);
+  return expect("the legend, with a restarted node", texts("#legend span").sort(), ["15/s, p99 64 ms", "495/s, p99 1 ms", "510/s, p99 64 ms", "…"]);
+}
+
+// 5,000 shards with long keys, of which the last is the largest.
+function manyShardsFaults(width) {
+  const key = nth => (nth % 5000 ? `key/${String(nth).padStart(4, "0")}/<b>${"long".repeat(20)}` : "");
+  const numbers = Array.from({ length: 5000 }, (_, nth) => nth);
+  const replicas = nth => [0, 1, 2].map(place => ({ "store-id": 900_000 + (nth + place) % 4, role: place ? "F" : "L" }));
+  send("shards", { shards: numbers.map(nth => ({ "shard-id": 10_000 + nth, range: { start: key(nth), end: key(nth + 1) }, replicas: replicas(nth) })) });
+  send("sizes", Object.fromEntries(numbers.map(nth => [10_000 + nth, nth * 1024])));
+  const first = () => texts("#shards tbody tr:first-child td");
+  const find = text => Object.assign(document.getElementById("find"), { value: text }).dispatchEvent(new Event("input"));
+  const after = (action, what, wanted) => (action(), expect(what, first()[0], wanted));
+  const click = selector => () => document.querySelector(selector).click();
+  return [
+    ...(all("*").length < 1000 ? [] : [`the page has ${all("*").length} elements`]),
+    ...widthFaults(width),
+    ...after(click("#keys button:first-child"), "the first page", "10000"),
+    ...after(click("#later"), "the second page", "10015"),
+    ...after(click("#keys button:last-child"), "the page of the last block", "14950"),
+    ...after(() => find("key/4321/x"), "the shard of a key", "14321"),
+    ...expect("its row", first().slice(1), [`[${key(4321)}, ${key(4322)})`, "4.22 MiB", "store-900001*  store-900002  store-900003"]),
+    ...after(() => find("store-900003"), "the first shard of a store", "10001"),
+    ...after(() => { find(""); click("th button[value=size]")(); }, "the largest shard", "14999"),
+  ];
+}
