@@ -24,10 +24,11 @@ shows_split() { click "button[name=where]" && shows "#answer" "from the first ke
 within 20 "the split shows" shows_split
 
 # The page comes from node0, and only node1 gets requests.
-counts_other_node() {
-    curl -sf "http://$(http 1)/get?key=k1&[1-20]" && [[ $(text "#legend") =~ all\ nodes\ [1-9].*node0\ 0/s.*node1\ [1-9][0-9]*/s,\ p99 ]]
-}
+curl -s --fail-early --rate 10/s "http://$(http 1)/kv/k[1-10000]" >/dev/null &
+requests=$!
+counts_other_node() { [[ $(text "#legend") =~ all\ nodes\ [1-9].*node0\ 0/s.*node1\ [1-9][0-9]*/s,\ p99 ]]; }
 within 20 "the charts count the requests of another node" counts_other_node
+kill $requests
 # The key and the value have 1,152 bytes, which is halfway between 1.12 and 1.13 KiB.
 ctl "$all" set z "$(printf '%01151d' 0)"
 within 10 "a shard has its exact size" shows "#shards tbody tr:last-child" "[m, ) 1.12 KiB"
