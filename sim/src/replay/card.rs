@@ -96,7 +96,9 @@ impl Card<'_> {
         ));
         self.sheet.text("", MARGIN, middle + 5.0, &format!("client {}", one.process));
         if let Some(node) = one.node {
-            self.sheet.text("small", MARGIN + 104.0, middle + 5.0, &format!("node{node}"));
+            // The node stands below a number that leaves it no space.
+            let (right, down) = if one.process < 100_000 { (104.0, 5.0) } else { (0.0, 22.0) };
+            self.sheet.text("small", MARGIN + right, middle + down, &format!("node{node}"));
         }
         let class = match one.return_index {
             _ if is_wrong => "wrong",

@@ -20,7 +20,7 @@ const CLIENT_HEIGHT: f64 = 15.0;
 const STYLE: &str = "text{font:12px system-ui,sans-serif;fill:#24292f}.paper{fill:#fff}.lane{stroke:#d0d7de}.away{fill:#ffd7d5}\
                      .leads{fill:#1a7f37}.fault{fill:#cf222e}.message{stroke:#0969da;stroke-opacity:.28;stroke-width:.8}\
                      .lost{stroke:#cf222e;stroke-opacity:.5}.done{fill:#4ac26b}.failed,.unknown{fill:#d4a72c}.time{fill:#57606a}\
-                     .middle{text-anchor:middle}";
+                     .label{paint-order:stroke;stroke:#fff;stroke-width:4;stroke-linejoin:round}.middle{text-anchor:middle}";
 
 /// A stretch of time with a label.
 struct Span {
@@ -78,7 +78,7 @@ impl Picture<'_> {
             let mut baseline = self.bottom + ROW_HEIGHT * row as f64 - 3.0;
             for line in &lines {
                 baseline += 15.0;
-                self.text("time", left, baseline, line);
+                self.text("label", left, baseline, line);
             }
             let bar = self.bar(class, (from, until), baseline + 4.0, 4.0);
             self.shapes += &bar;
@@ -148,7 +148,9 @@ impl Picture<'_> {
         for client in asks.iter().map(|ask| ask.0).collect::<BTreeSet<_>>() {
             self.text("", 10.0, self.bottom + 9.0, &run.lanes[client]);
             for ask in asks.iter().filter(|ask| ask.0 == client) {
-                let bar = self.bar(ask.3, (ask.1, ask.2.unwrap_or(run.end)), self.bottom, 9.0);
+                // An operation without an end, such as the expiry of a key, must not hide the later ones.
+                let height = if ask.2.is_some() { 9.0 } else { 1.0 };
+                let bar = self.bar(ask.3, (ask.1, ask.2.unwrap_or(run.end)), self.bottom, height);
                 self.shapes += &bar;
             }
             self.bottom += CLIENT_HEIGHT;

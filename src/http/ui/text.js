@@ -19,7 +19,9 @@ function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+// The first counts of requests come before the names, and must not use up the colours.
 function colourOf(store) {
+  if (!names.has(store)) return "grey";
   const name = nameOf(store);
   if (!colours.has(name)) colours.set(name, COLOURS[colours.size % COLOURS.length]);
   return colours.get(name);
