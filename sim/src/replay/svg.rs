@@ -3,10 +3,9 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
-use super::{
-    Run,
-    sheet::{escape, wrap},
-};
+use matrixkv_checker::card::{escape, wrap};
+
+use super::Run;
 
 const WIDTH: f64 = 920.0;
 /// The ends of the time axis. The names of the lanes stand before it.

@@ -77,7 +77,7 @@ impl Sheet {
 }
 
 /// `text` as the content of an element.
-pub(super) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;").replace(char::is_control, "\u{fffd}")
 }
 
@@ -88,7 +88,7 @@ fn capital(sentence: &str) -> String {
 }
 
 /// Lines of at most so many characters. Only a word that is longer than a line is broken.
-pub(super) fn wrap(text: &str, length: usize) -> Vec<String> {
+pub fn wrap(text: &str, length: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     let words: Vec<Vec<char>> = text.split(' ').map(|word| word.chars().collect()).collect();
     for word in words.iter().flat_map(|word| word.chunks(length)).map(String::from_iter) {
