@@ -120,7 +120,8 @@ mod tests {
             unreachable: Vec::new(),
         };
         let spares_a_fourth = |missing: &[StoreId]| {
-            let seen = Seen { shard: shard.clone(), has_leader: true, missing: missing.into(), lost: Vec::new() };
+            let (shard, missing) = (shard.clone(), missing.into());
+            let seen = Seen { shard, has_leader: true, size: None, missing, lost: Vec::new() };
             seen.can_spare(&[StoreId(4)], &call)
         };
         assert!(spares_a_fourth(&[StoreId(1)]));
