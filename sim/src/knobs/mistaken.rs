@@ -14,7 +14,7 @@ const CONTRADICTIONS: [(&str, &str, &str); 7] = [
     ("prophet.prophet-node", "false", "prophet.external-etcd"),
     ("security.ca-path", "'ca.pem'", "security.cert-path"),
     ("addr-advertise-raft", "'0.0.0.0:10000'", "addr-advertise-raft"),
-    ("addr-raft", "'0.0.0.0:2379'", "addr-raft"),
+    ("addr-raft", "'127.0.0.1:20002'", "addr-raft"),
     ("raft.max-entry-bytes", "'1GB'", "raft.max-entry-bytes"),
 ];
 
