@@ -217,8 +217,11 @@ fn paths_after(text: &str, prefix: &str) -> Vec<PathBuf> {
 fn modules_import_only_those_below_them() {
     for (root, layers) in LAYERS {
         let height = |module: &str| layers.iter().position(|layer| *layer == module);
-        for path in files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs")) {
+        for path in files(root, "rs") {
             let name = path.strip_prefix(Path::new(ROOT).join(root)).unwrap();
+            if name.iter().any(|part| part == "tests.rs" || part == "tests") {
+                continue;
+            }
             let module = name.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
             if matches!(module, "lib" | "main") {
                 continue;

@@ -57,7 +57,7 @@ fn invalid_requests_get_an_error_and_change_nothing() {
         ("GET", "/get?key=k&consistency=stale", b"", 400, "unknown parameter \"consistency\""),
         ("GET", "/shards?local=maybe", b"", 400, "true or false are valid"),
         ("GET", "/nothing", b"", 404, "there is no path /nothing"),
-        ("GET", "/", b"", 404, "there is no path /"),
+        ("GET", "/nothing/here", b"", 404, "there is no path /nothing/here"),
         ("GET", "/set", b"", 405, "this path takes POST"),
         ("DELETE", "/delete", b"{\"key\":\"k\"}", 405, "this path takes POST"),
         ("POST", "/get?key=k", b"", 405, "this path takes GET"),

@@ -38,7 +38,7 @@ impl Options {
         self.initial.as_deref().map(value)
     }
 
-    /// A note for each option that means nothing to `model`. One that asks for a weaker guarantee than the model
+    /// A note for each option that means nothing to `model`. An option for a weaker guarantee than the model
     /// checks is an error, since the verdict could accuse a store that keeps its promise.
     pub(super) fn unused_by(&self, model: Model) -> Result<Vec<String>, String> {
         let has_levels = matches!(model, Model::RwRegister | Model::ListAppend);
