@@ -233,8 +233,10 @@ fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
 /// Closes `operation` with its answer.
 fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<(), HistoryError> {
     if event.f != operation.f || event.key != operation.key {
-        let (asked, key) = (operation.f, &operation.key);
-        return Err(HistoryError::at(index, format!("process {} had invoked {asked:?} {key:?}", event.process)));
+        return Err(HistoryError::at(
+            index,
+            format!("process {} had invoked another function, key or value", event.process),
+        ));
     }
     operation.outcome = match event.event_type {
         EventType::Ok => Outcome::Done,
@@ -309,7 +311,7 @@ mod tests {
             (
                 r#""f":"get","key":"k\n","value":"a""#,
                 r#""f":"get","key":"j","value":"a""#,
-                "line 4: process 2 had invoked",
+                "line 4: process 2 had invoked another function, key or value",
             ),
         ];
         for (right, wrong, expected) in cases {

@@ -83,6 +83,18 @@ impl<'t> Edn<'t> {
         self.word().map_or_else(|| self.to_string(), str::to_owned)
     }
 
+    /// Whether Clojure printed `...` in place of some elements, as it does past `*print-length*`.
+    pub fn is_shortened(&self) -> bool {
+        match self {
+            Self::Symbol(word) => word == "...",
+            Self::Vector(all) => all.iter().any(Self::is_shortened),
+            Self::Set(all) => all.iter().any(Self::is_shortened),
+            Self::Map(fields) => fields.values().any(Self::is_shortened),
+            Self::Tagged(_, inner) => inner.is_shortened(),
+            _ => false,
+        }
+    }
+
     /// The beginning of the value, for a message.
     pub fn excerpt(&self) -> String {
         excerpt(&self.to_string())
@@ -95,6 +107,11 @@ pub fn excerpt(text: &str) -> String {
         Some((end, _)) => crate::text::printable(&text[..end]) + "...",
         None => crate::text::printable(text),
     }
+}
+
+/// A number with its noun, which takes an s in the plural.
+pub fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl fmt::Display for Edn<'_> {

@@ -1,6 +1,6 @@
 //! The verdict on a history of mutexes, counters, sets, banks or multi-registers. Each key is judged by itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
 
@@ -12,11 +12,11 @@ use super::{
 };
 use crate::{
     card::card_of_bars,
-    edn::Edn,
+    edn::{Edn, counted, excerpt},
     history::HistoryError,
     linear::Budget,
     models::{Call, Found, Violation, bank, calls_by_key, counter, multi_register, mutex, set},
-    source::Syntax,
+    source::{Syntax, is_read},
     timeline,
 };
 
@@ -45,7 +45,12 @@ pub fn check(name: &str, text: &str, survey: &Survey, model: Model, options: &Op
     let final_only = model == Model::Counter && survey.has_final_reads && !options.linearizable;
     let case = Case { keys: &keys, model, options, budget: options.budget(), final_only };
     let initial = options.initial().unwrap_or(Edn::Nil);
-    let worst = case.judge(&initial)?;
+    let mut worst = case.judge(&initial)?;
+    // Jepsen passes a counter that no client tried to read. A note says that it shows nothing.
+    let has_reads = survey.functions.keys().any(|f| is_read(f));
+    if model == Model::Counter && has_reads && survey.tally.reads_done == 0 {
+        (worst.key, worst.found) = (&Edn::Nil, Found::Undecided("no read of the counter succeeded".into()));
+    }
     let mut draft = draft(&worst, model, survey.tally.operations, keys.len());
     draft.json["file"] = name.into();
     draft.json["format"] = survey.syntax.to_string().into();
@@ -89,28 +94,48 @@ impl<'c> Case<'c> {
         }
     }
 
-    /// The reads that were done, and that the model does not look at.
-    fn left_out(&self) -> Option<LeftOut> {
+    /// The operations that did not fail, and that the model does not look at.
+    fn left_out(&self) -> Vec<LeftOut> {
         let early = |calls: &Vec<Call>| {
-            let reads = calls.iter().filter(|call| call.is_read() && call.is_done());
-            if self.final_only { reads.filter(|read| !read.is_final).count() } else { reads.skip(1).count() }
+            calls.iter().filter(|call| call.is_read() && call.is_done()).count() - set::final_reads(calls).len()
         };
-        let has_final = self.final_only || self.model == Model::Set;
-        has_final.then(|| (self.keys.values().map(early).sum(), "early-reads", "reads that are not final"))
+        let unread = |calls: &Vec<Call>| {
+            let last = calls.iter().filter(|call| call.is_read() && call.is_done()).map(Call::ended).max();
+            calls.iter().filter(|call| !call.is_read() && !call.is_failed() && Some(call.began()) > last).count()
+        };
+        let mut left_out = Vec::new();
+        if self.model == Model::Set {
+            let words = ["read that is not final", "reads that are not final"];
+            left_out.push((self.keys.values().map(early).sum(), "early-reads", words));
+        }
+        if matches!(self.model, Model::Set | Model::SetFull | Model::Counter) {
+            let words = ["add that no read came after", "adds that no read came after"];
+            left_out.push((self.keys.values().map(unread).sum(), "unread-adds", words));
+        }
+        left_out
     }
 
     fn notes(&self, worst: &Worst, survey: &Survey) -> Vec<String> {
         let mut notes = Vec::new();
         if worst.stale_reads > 0 {
-            let count = worst.stale_reads;
-            notes.push(format!("{count} reads were stale, which --linearizable makes a violation"));
+            let (reads, verb) =
+                (counted(worst.stale_reads, "read"), if worst.stale_reads == 1 { "was" } else { "were" });
+            notes.push(format!("{reads} {verb} stale, which --linearizable makes a violation"));
         }
         if self.final_only {
-            notes.push("The history marks final reads, so the others may be stale; --linearizable judges all".into());
+            notes.push("The history marks final reads, so the others may be stale; --linearizable forbids that".into());
         }
         match &worst.found {
             Found::Valid if self.model == Model::Counter && survey.tally.reads_done == 0 => {
                 notes.push("No read succeeded, so nothing shows the value of the counter".into());
+            }
+            Found::Valid if self.model == Model::Bank && self.options.total_amount.is_none() => {
+                let totals: BTreeSet<i128> = self.keys.values().filter_map(|calls| bank::first_total(calls)).collect();
+                let totals = excerpt(&Vec::from_iter(totals.iter().map(i128::to_string)).join(" or "));
+                notes.push(format!("The total of {totals} was assumed from the reads; --total-amount sets it"));
+            }
+            Found::Violation(Violation { kind: bank::DIFFERENT, .. }) => {
+                notes.push("Either read may be the wrong one; --total-amount gives the true total".into());
             }
             Found::Violation(Violation { kind: bank::NEGATIVE, .. }) => {
                 notes.push("If the test lets accounts be overdrawn, add --allow-negative-balances".into());
@@ -148,7 +173,8 @@ fn draft(worst: &Worst, model: Model, operations: usize, keys: usize) -> Draft {
     match &worst.found {
         Found::Valid => {
             let json = json!({ "verdict": word, "keys": keys, "operations": operations });
-            Draft::new(Status::Valid, format!("{word}: {operations} operations on {keys} keys"), json)
+            let text = format!("{word}: {} on {}", counted(operations, "operation"), counted(keys, "key"));
+            Draft::new(Status::Valid, text, json)
         }
         Found::Undecided(why) => {
             let json = json!({ "verdict": "undecided", "key": key, "why": why });

@@ -69,6 +69,12 @@ fn judge(name: &str, text: &str, options: &Options) -> Result<Report, String> {
         _ => by_key::check(name, text, &survey, model, options),
     };
     let mut draft = draft.map_err(|error| error.to_string())?;
+    if draft.status == Status::Violation
+        && options.model.is_none()
+        && let Some(why) = recognise::doubt(&survey, model)
+    {
+        return Err(why);
+    }
     draft.notes.extend(unused);
     Ok(draft.finish(name, model, &survey))
 }

@@ -7,6 +7,8 @@ use crate::{edn::excerpt, source::Syntax};
 /// Functions that a message names.
 const FUNCTIONS_SHOWN: usize = 8;
 
+const UNCLEAR: &str = "the workload is unclear, so nothing was judged";
+
 /// The model of the history, which the user may have `named`.
 pub fn model(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
     if let Some((with, without)) = survey.keys.mixed() {
@@ -16,7 +18,7 @@ pub fn model(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
         ));
     }
     let Some(model) = named else {
-        return recognise(survey).map_err(|why| format!("the workload is unclear, so nothing was judged: {why}"));
+        return recognise(survey).map_err(|why| format!("{UNCLEAR}: {why}"));
     };
     match survey.functions.iter().filter(|(f, _)| !model.has(f)).min_by_key(|(_, line)| **line) {
         Some((f, line)) => Err(format!("line {}: the model {model} has no function `{}`", line + 1, excerpt(f))),
@@ -31,7 +33,7 @@ fn recognise(survey: &Survey) -> Result<Model, String> {
     let is_bank = has("transfer") || shapes.reads_map && survey.functions.len() == 1;
     match () {
         () if has("txn") || !shapes.operations.is_empty() => Ok(of_transactions(survey)),
-        () if fits(Model::Mutex) => Ok(Model::Mutex),
+        () if fits(Model::Mutex) => of_locks(survey),
         () if fits(Model::Bank) && is_bank => Ok(Model::Bank),
         () if fits(Model::SetFull) && has("broadcast") => Ok(Model::SetFull),
         () if fits(Model::Counter) && has("add") => of_adds(survey),
@@ -40,6 +42,32 @@ fn recognise(survey: &Survey) -> Result<Model, String> {
         }
         () if fits(Model::Register) => Ok(if has("cas") { Model::CasRegister } else { Model::Register }),
         () => Err(unknown(survey)),
+    }
+}
+
+/// Why a violation of the recognised `model` may be none: pairs were taken for plain values, and may have keys. A
+/// history that is valid with plain values needs no such doubt.
+pub fn doubt(survey: &Survey, model: Model) -> Option<String> {
+    let keys_min = match model {
+        Model::Set | Model::SetFull => 1,
+        // With one key, both meanings give the same verdict.
+        Model::Register | Model::CasRegister => 2,
+        _ => return None,
+    };
+    let line = survey.read_with_key.filter(|_| survey.keys.only_in_writes() >= keys_min)? + 1;
+    Some(format!(
+        "{UNCLEAR}: the writes and the read on line {line} look like [key value], but reads are invoked without a key; \
+         invoke them with [key nil], or add --model {model} if the pairs are plain values"
+    ))
+}
+
+fn of_locks(survey: &Survey) -> Result<Model, String> {
+    match Vec::from_iter(&survey.shapes().lock_values)[..] {
+        [one, other] => Err(format!(
+            "{one} and {other} may name two locks; write such values as [name nil], or add --model mutex if there is \
+             one lock"
+        )),
+        _ => Ok(Model::Mutex),
     }
 }
 

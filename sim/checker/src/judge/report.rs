@@ -3,7 +3,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{model::Model, survey::Survey};
-use crate::{history::Event, linear::Verdict, text::printable};
+use crate::{edn::counted, history::Event, linear::Verdict, text::printable};
 
 /// The kinds of verdicts, each with the exit status of `matrixkv-sim check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,11 +43,11 @@ pub(super) struct Draft {
     pub registers: Option<(Vec<Event>, Verdict)>,
     pub notes: Vec<String>,
     /// The operations that the model left out for reasons of its own.
-    pub left_out: Option<LeftOut>,
+    pub left_out: Vec<LeftOut>,
 }
 
-/// A count, its field in JSON, and its words.
-pub(super) type LeftOut = (usize, &'static str, &'static str);
+/// A count, its field in JSON, and its words in the singular and the plural.
+pub(super) type LeftOut = (usize, &'static str, [&'static str; 2]);
 
 impl Report {
     /// The report on a history that was not judged.
@@ -67,7 +67,7 @@ impl Report {
 
 impl Draft {
     pub fn new(status: Status, text: String, json: Json) -> Self {
-        Self { status, text, json, card: None, registers: None, notes: Vec::new(), left_out: None }
+        Self { status, text, json, card: None, registers: None, notes: Vec::new(), left_out: Vec::new() }
     }
 
     pub fn finish(mut self, name: &str, model: Model, survey: &Survey) -> Report {
@@ -80,21 +80,29 @@ impl Draft {
         if let Some(line) = survey.unfinished_line {
             self.notes.push(format!("Line {line} has no line end, so the file may have been cut off there"));
         }
-        let mut left_out = vec![(tally.failed, "failed", "that failed")];
+        let mut left_out = vec![(tally.failed, "failed", ["that failed"; 2])];
         if !matches!(model, Model::RwRegister | Model::ListAppend) {
-            left_out.push((tally.unanswered_reads, "unanswered-reads", "reads without an answer"));
+            left_out.push((
+                tally.unanswered_reads,
+                "unanswered-reads",
+                ["read without an answer", "reads without an answer"],
+            ));
         }
         left_out.extend(self.left_out);
         let judged = tally.operations.saturating_sub(left_out.iter().map(|(count, ..)| count).sum());
-        left_out.push((tally.nemesis_events, "nemesis-events", "events of a nemesis"));
-        left_out.push((tally.other_lines, "other-lines", "lines that are no events"));
+        left_out.push((tally.nemesis_events, "nemesis-events", ["event of a nemesis", "events of a nemesis"]));
+        left_out.push((tally.other_lines, "other-lines", ["line that is no event", "lines that are no events"]));
         let counts: Map<_, _> = left_out.iter().map(|(count, field, _)| (field.to_string(), json!(count))).collect();
         self.json["model"] = model.name().into();
         self.json["judged"] = judged.into();
         self.json["left-out"] = counts.into();
         self.json["notes"] = self.notes.clone().into();
         let mut text = format!("{} ({}): {}\n", printable(name), survey.syntax, self.text);
-        text += &format!("  Judged {judged} of {} operations as {model}{}", tally.operations, in_words(&left_out));
+        text += &format!(
+            "  Judged {judged} of {} as {model}{}",
+            counted(tally.operations, "operation"),
+            in_words(&left_out)
+        );
         self.notes.iter().for_each(|note| text += &format!("\n  {}", printable(note)));
         let text = text.split('\n').map(printable).collect::<Vec<_>>().join("\n");
         Report { status: self.status, text, json: self.json, card: self.card, registers: self.registers }
@@ -102,7 +110,10 @@ impl Draft {
 }
 
 fn in_words(left_out: &[LeftOut]) -> String {
-    let parts = left_out.iter().filter(|(count, ..)| *count > 0).map(|(count, _, words)| format!("{count} {words}"));
+    let parts = left_out
+        .iter()
+        .filter(|(count, ..)| *count > 0)
+        .map(|(count, _, words)| format!("{count} {}", words[usize::from(*count > 1)]));
     let parts: Vec<String> = parts.collect();
     if parts.is_empty() { String::new() } else { format!("; left out: {}", parts.join(", ")) }
 }

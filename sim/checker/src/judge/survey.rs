@@ -33,6 +33,8 @@ pub struct Shapes {
     pub reads_map: bool,
     pub writes_collection: bool,
     pub adds_no_integer: bool,
+    /// The values with which a lock is acquired or released, up to two.
+    pub lock_values: BTreeSet<String>,
 }
 
 /// The counts and the signs of a history.
@@ -47,6 +49,8 @@ pub struct Survey<'t> {
     shapes: [Shapes; 2],
     /// The line of the first read that returned something else than a key and a value.
     pub read_without_key: Option<usize>,
+    /// The line of the first read that returned what may be a key and a value.
+    pub read_with_key: Option<usize>,
     pub has_key_field: bool,
     pub has_index_field: bool,
     pub has_final_reads: bool,
@@ -70,6 +74,7 @@ impl<'t> Survey<'t> {
             functions: BTreeMap::new(),
             shapes: Default::default(),
             read_without_key: None,
+            read_with_key: None,
             has_key_field: false,
             has_index_field: false,
             has_final_reads: false,
@@ -108,6 +113,12 @@ impl<'t> Survey<'t> {
             && source::key_and_value(event).is_none()
         {
             self.read_without_key.get_or_insert(line);
+        }
+        if event_type == EventType::Ok
+            && source::is_read(f)
+            && source::key_and_value(event).is_some_and(|(key, _)| key.list().is_none())
+        {
+            self.read_with_key.get_or_insert(line);
         }
         self.has_key_field |= event.get("key").is_some();
         self.has_index_field |= event.get("index").is_some();
@@ -165,6 +176,10 @@ impl Shapes {
                 self.reads_map |= matches!(value, Edn::Map(_));
             }
             EventType::Invoke if f == "add" => self.adds_no_integer |= value.whole().is_none(),
+            EventType::Invoke if matches!(f, "acquire" | "release") => {
+                let is_wanted = *value != Edn::Nil && self.lock_values.len() < 2;
+                self.lock_values.extend(is_wanted.then(|| value.excerpt()));
+            }
             EventType::Invoke if f == "cas" => {
                 self.writes_collection |= value.list().unwrap_or_default().iter().any(is_collection);
             }

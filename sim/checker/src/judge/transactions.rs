@@ -25,6 +25,6 @@ pub fn check(name: &str, text: &str, model: Model, options: &Options) -> Result<
         Finding::Undecided(_) => (Status::Undecided, None),
     };
     let notes = std::mem::take(&mut report.notes);
-    let left_out = Some((report.unobserved, "unobserved", "without an answer whose writes no read shows"));
+    let left_out = vec![(report.unobserved, "unobserved", ["without an answer whose writes no read shows"; 2])];
     Ok(Draft { card, notes, left_out, ..Draft::new(status, report.to_string(), report.json(name)) })
 }

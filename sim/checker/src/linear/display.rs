@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::{Spent, Verdict, explain::explain, text::short};
 use crate::{
+    edn::counted,
     history::{Function, Operation, Value},
     timeline::{self, Bar},
 };
@@ -12,7 +13,7 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Linearizable { keys, operations } => {
-                write!(f, "linearizable: {operations} operations on {keys} keys")
+                write!(f, "linearizable: {} on {}", counted(*operations, "operation"), counted(*keys, "key"))
             }
             Self::Undecided { key, why } => write!(f, "undecided: key {key:?} ran out of {why}"),
             Self::Violation { key, kind, operations, shortest, is_minimal } => {

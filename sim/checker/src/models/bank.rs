@@ -1,9 +1,6 @@
 //! Jepsen's bank: clients move money between accounts, and each read of all balances must show the same total.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::BTreeSet;
 
 use super::{Call, Found};
 use crate::{
@@ -17,48 +14,66 @@ const TRANSFERS_SHOWN: usize = 5;
 /// The kind of violation that `allows_negative` removes.
 pub const NEGATIVE: &str = "negative balance";
 
+/// The kind of violation in which two reads disagree, and no total is given that shows which is wrong.
+pub const DIFFERENT: &str = "different totals";
+
 /// Each account's name, and its balance unless that is `nil`.
 type Balances = Vec<(String, Option<i128>)>;
 
-/// Judges the reads of a bank. Without a `total`, it is the sum that most reads show.
+/// Judges the reads of a bank. Without a `total`, they must agree with each other.
 pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Result<Found, HistoryError> {
     let reads = calls.iter().filter(|call| call.is_read() && call.is_done());
-    let mut sums: BTreeMap<i128, (usize, Reverse<usize>)> = BTreeMap::new();
-    let mut accounts: BTreeSet<String> = calls.iter().flat_map(parties).collect();
-    for (place, read) in reads.clone().enumerate() {
-        let balances = balances(read)?;
-        sums.entry(sum(&balances)).or_insert((0, Reverse(place))).0 += 1;
-        accounts.extend(balances.into_iter().filter(|_| place == 0).map(|(account, _)| account));
-    }
-    let Some((usual, (_, Reverse(example)))) = sums.into_iter().max_by_key(|(_, count)| *count) else {
+    let Some(first) = reads.clone().next() else {
         return Ok(Found::Undecided("no read of the balances succeeded".into()));
     };
-    let example = reads.clone().nth(example).filter(|_| total.is_none());
-    let total = total.unwrap_or(usual);
+    let at_first = balances(first)?;
+    let expected = total.unwrap_or(sum(&at_first));
+    let mut accounts: BTreeSet<String> = calls.iter().flat_map(parties).collect();
+    accounts.extend(at_first.into_iter().map(|(account, _)| account));
     // A negative balance may be allowed by the test, so any other violation comes first.
     let mut negative = None;
-    for read in reads {
+    let mut has_balances = false;
+    for read in reads.clone() {
         let balances = balances(read)?;
-        if let Some((kind, why)) = fault(&balances, &accounts, total) {
-            return Ok(violation(kind, &why, read, example, calls));
+        has_balances |= !balances.is_empty();
+        if let Some((account, _)) = balances.iter().find(|(_, balance)| balance.is_none()) {
+            let why = format!("no balance in account {}", excerpt(account));
+            return Ok(violation("missing balance", &why, read, None, calls));
+        }
+        let found = sum(&balances);
+        if found != expected && total.is_some() {
+            return Ok(violation("wrong total", &format!("a total of {found}, and not {expected}"), read, None, calls));
+        }
+        if found != expected {
+            let why = format!("a total of {found}, and {} one of {expected}, so two reads disagree", first.client());
+            return Ok(violation(DIFFERENT, &why, read, Some(first), calls));
+        }
+        // An empty account may have been opened after the first read. Money gets into one only by a transfer.
+        let stranger = balances.iter().find(|(account, balance)| *balance != Some(0) && !accounts.contains(account));
+        if let Some((account, _)) = stranger {
+            let why = format!("money in account {}, which neither the first read nor a transfer has", excerpt(account));
+            return Ok(violation("unexpected account", &why, read, Some(first), calls));
         }
         let below = balances.into_iter().find_map(|(account, balance)| Some((account, balance.filter(|it| *it < 0)?)));
         negative = negative.or(below.filter(|_| !allows_negative).map(|below| (read, below)));
     }
-    Ok(negative.map_or(Found::Valid, |(read, (account, balance))| {
-        violation(NEGATIVE, &format!("a balance of {balance} in account {}", excerpt(&account)), read, None, calls)
-    }))
+    if let Some((read, (account, balance))) = negative {
+        let why = format!("a balance of {balance} in account {}", excerpt(&account));
+        return Ok(violation(NEGATIVE, &why, read, None, calls));
+    }
+    let has_transfers = calls.iter().any(|call| !call.is_read() && !call.is_failed());
+    Ok(match total {
+        None if !has_balances => Found::Undecided("no read shows an account; add --total-amount".into()),
+        None if has_transfers && reads.count() == 1 => {
+            Found::Undecided("only one read succeeded, so its total is compared with none; add --total-amount".into())
+        }
+        _ => Found::Valid,
+    })
 }
 
-fn fault(balances: &Balances, accounts: &BTreeSet<String>, total: i128) -> Option<(&'static str, String)> {
-    if let Some((account, _)) = balances.iter().find(|(account, _)| !accounts.contains(account)) {
-        let why = format!("account {}, which neither the first read nor a transfer has", excerpt(account));
-        return Some(("unexpected account", why));
-    }
-    if let Some((account, _)) = balances.iter().find(|(_, balance)| balance.is_none()) {
-        return Some(("missing balance", format!("no balance in account {}", excerpt(account))));
-    }
-    (sum(balances) != total).then(|| ("wrong total", format!("a total of {}, and not {total}", sum(balances))))
+/// The total of the first read, which the others must show where none is given.
+pub fn first_total(calls: &[Call]) -> Option<i128> {
+    Some(sum(&balances(calls.iter().find(|call| call.is_read() && call.is_done())?).ok()?))
 }
 
 fn violation(kind: &'static str, why: &str, read: &Call, example: Option<&Call>, calls: &[Call]) -> Found {

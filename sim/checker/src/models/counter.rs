@@ -10,8 +10,8 @@ const ADDS_SHOWN: usize = 6;
 /// Ranges of possible sums that are kept apart. More of them become one range, which allows more.
 const RANGES_MAX: usize = 256;
 
-/// Judges the reads of a counter that begins at `initial`. With `final_only` it is eventually consistent, and only the
-/// reads that are marked as final count.
+/// Judges the reads of a counter that begins at `initial`. With `final_only` it is eventually consistent, and a read
+/// that is not marked as final may lack any of the adds.
 pub fn check(calls: &[Call], initial: i128, final_only: bool) -> Result<Found, HistoryError> {
     let mut adds = Vec::new();
     for call in calls.iter().filter(|call| !call.is_read() && !call.is_failed()) {
@@ -21,16 +21,17 @@ pub fn check(calls: &[Call], initial: i128, final_only: bool) -> Result<Found, H
     let done = Sums::new(adds.iter().map(|(add, amount)| (add.ended(), *amount)));
     let last = adds.iter().map(|(add, _)| if add.is_done() { add.ended() } else { add.began() }).max();
     let final_sums = if final_only { possible_sums(&adds, initial) } else { Vec::new() };
-    let reads = calls.iter().filter(|call| call.is_read() && call.is_done() && (call.is_final || !final_only));
+    let reads = calls.iter().filter(|call| call.is_read() && call.is_done());
     for read in reads.clone() {
         let value = value(read)?;
-        let ([must_fall, must_rise], [may_fall, may_rise]) = (done.before(read.began()), begun.before(read.ended()));
+        let [must_fall, must_rise] = if final_only && !read.is_final { [0, 0] } else { done.before(read.began()) };
+        let [may_fall, may_rise] = begun.before(read.ended());
         let (least, most) = (initial + must_rise + may_fall, initial + must_fall + may_rise);
         let is_possible = || final_sums.iter().any(|(from, to)| (*from..=*to).contains(&value));
         let (kind, why) = match value {
             _ if value < least => ("counter too low", format!("the adds until then make at least {least}")),
             _ if value > most => ("counter too high", format!("the adds until then make at most {most}")),
-            _ if final_only && last < Some(read.began()) && !is_possible() => {
+            _ if final_only && read.is_final && last < Some(read.began()) && !is_possible() => {
                 ("impossible sum", "no choice of the adds without an answer makes that sum".into())
             }
             _ => continue,
@@ -39,7 +40,8 @@ pub fn check(calls: &[Call], initial: i128, final_only: bool) -> Result<Found, H
         let shown = earlier.take(ADDS_SHOWN).map(|(add, _)| add.bar()).collect();
         return Ok(Found::violation(kind, format!("{} read {value}, but {why}", read.client()), read.bar(), shown));
     }
-    Ok(if final_only && reads.count() == 0 { Found::Undecided("no final read succeeded".into()) } else { Found::Valid })
+    let has_final = reads.into_iter().any(|read| read.is_final);
+    Ok(if final_only && !has_final { Found::Undecided("no final read succeeded".into()) } else { Found::Valid })
 }
 
 /// The value of a read that ended before the first add began, which may be where the counter started.

@@ -7,6 +7,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use super::{Call, Found};
+use crate::edn::counted;
 
 /// Judges the calls on a lock that is free at first.
 pub fn check(calls: &[Call]) -> Found {
@@ -53,16 +54,19 @@ fn violation(calls: &[&Call], wrong: &Call) -> Found {
     stretch.truncate(length.map_or(usize::MAX, |length| length + 1));
     let same = stretch.iter().filter(|call| is_same(call)).count();
     let (kind, done, other) = match acquires(wrong) {
-        true => ("lock held twice", "acquired", "releases"),
-        false => ("release of a free lock", "released", "acquires"),
+        true => ("lock held twice", "acquired", "release"),
+        false => ("release of a free lock", "released", "acquire"),
     };
     let why = match &stretch[..] {
         [_] => ", which no client had acquired".into(),
         [first, second] if same == 2 => {
             let rival = if first.began() == wrong.began() { second } else { first };
-            format!(", and so did {}, with no {} between the two", rival.client(), other.trim_end_matches('s'))
+            format!(", and so did {}, with no {other} between the two", rival.client())
         }
-        _ => format!(", so it was {done} {same} times, and only {} {other} can lie between", stretch.len() - same),
+        _ => {
+            let (same, others) = (counted(same, "time"), counted(stretch.len() - same, other));
+            format!(", so it was {done} {same}, and only {others} can lie between")
+        }
     };
     let sentence = format!("{} {done} the lock{why}", wrong.client());
     Found::violation(kind, sentence, wrong.bar(), stretch.iter().map(|call| call.bar()).collect())

@@ -2,7 +2,7 @@
 //!
 //! An element is *known* from the moment at which its add was acknowledged, or a read that has it ended. It is *lost*
 //! if the last read began after that and lacks it, and *stale* if an earlier read did. Eventual consistency allows
-//! stale elements.
+//! stale elements, but a read that the test marked as final must have all that were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,9 @@ use crate::{edn::Edn, history::HistoryError, timeline::Bar};
 /// The reads that count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
-    /// Only the one that ended last.
+    /// Only the [`final_reads`].
     Last,
-    /// All, and only the last must be complete.
+    /// All, and only the last and those marked as final must be complete.
     All,
     /// All, and each must be complete.
     AllFresh,
@@ -45,11 +45,14 @@ type Elements<'c> = BTreeMap<&'c Edn<'c>, Element<'c>>;
 
 /// Judges a set. Adds to `stale` the reads that lack a known element and are allowed to.
 pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Result<Found, HistoryError> {
-    let mut elements = added(calls);
-    let mut reads: Vec<&Call> = calls.iter().filter(|call| call.is_read() && call.is_done()).collect();
-    if which == Reads::Last {
-        reads = reads.into_iter().max_by_key(|read| read.ended()).into_iter().collect();
+    if let Some(add) = calls.iter().find(|call| !call.is_read() && !call.is_failed() && call.asked == Edn::Nil) {
+        return Err(add.bad_request("an add to a set is invoked with its element"));
     }
+    let mut elements = added(calls);
+    let reads = match which {
+        Reads::Last => final_reads(calls),
+        _ => calls.iter().filter(|call| call.is_read() && call.is_done()).collect(),
+    };
     let Some(last) = reads.last() else { return Ok(Found::Undecided("no read of the set succeeded".into())) };
     for read in &reads {
         if let Some(found) = observe(read, &mut elements, which)? {
@@ -58,6 +61,12 @@ pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Resu
     }
     if let Some(found) = missing(last, &elements, "lost element")? {
         return Ok(found);
+    }
+    let acknowledged = added(calls);
+    for read in reads.iter().filter(|read| read.is_final) {
+        if let Some(found) = missing(read, &acknowledged, "lost element")? {
+            return Ok(found);
+        }
     }
     let mut known: Vec<usize> = elements.values().filter_map(|element| Some(element.known?.ended())).collect();
     known.sort_unstable();
@@ -69,10 +78,19 @@ pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Resu
         if which == Reads::AllFresh {
             return Ok(missing(read, &elements, "stale read")?.expect("the read lacks an element"));
         }
-        *stale += 1;
+        *stale += usize::from(which == Reads::All);
     }
-    let shows_nothing = members(last)?.is_empty() && (which != Reads::Last || !known.is_empty());
+    let shows_nothing = members(last)?.is_empty();
     Ok(if shows_nothing { Found::Undecided("no read came after an add that succeeded".into()) } else { Found::Valid })
+}
+
+/// The reads that are marked as final, and the one that ended last, in the order of their ends.
+pub fn final_reads<'c>(calls: &'c [Call<'c>]) -> Vec<&'c Call<'c>> {
+    let mut reads: Vec<&Call> = calls.iter().filter(|call| call.is_read() && call.is_done()).collect();
+    reads.sort_unstable_by_key(|read| read.ended());
+    let last = reads.last().map(|read| read.ended());
+    reads.retain(|read| read.is_final || Some(read.ended()) == last);
+    reads
 }
 
 fn added<'c>(calls: &'c [Call<'c>]) -> Elements<'c> {
@@ -133,6 +151,7 @@ fn missing<'c>(read: &'c Call<'c>, elements: &Elements<'c>, kind: &'static str) 
     let (verb, shown) = if known.is_read() { ("read", bar(known, "with", member)) } else { ("added", known.bar()) };
     let more = match missing.count() {
         0 => String::new(),
+        1 => "; 1 more is missing".into(),
         more => format!("; {more} more are missing"),
     };
     let (reader, member_text) = (read.client(), member.excerpt());

@@ -8,8 +8,22 @@ use crate::{
 };
 
 /// A process that invokes one of these is a client, whatever its name.
-const CLIENT_FUNCTIONS: [&str; 13] =
-    ["read", "get", "write", "put", "set", "delete", "cas", "append", "add", "broadcast", "acquire", "transfer", "txn"];
+const CLIENT_FUNCTIONS: [&str; 14] = [
+    "read",
+    "get",
+    "write",
+    "put",
+    "set",
+    "delete",
+    "cas",
+    "append",
+    "add",
+    "broadcast",
+    "acquire",
+    "release",
+    "transfer",
+    "txn",
+];
 
 /// The names of the operations inside a transaction.
 const IN_TRANSACTION: [&str; 5] = ["r", "w", "append", "read", "write"];
@@ -36,6 +50,9 @@ pub fn normal(value: Edn<'_>) -> Result<Edn<'_>, String> {
             name.excerpt(),
             excerpt(function(&event)),
         )),
+        _ if client(&event).is_some() && event.get("value").is_some_and(Edn::is_shortened) => {
+            Err("Clojure printed `...` in place of a part of this value; check a file that has all of it".into())
+        }
         _ => Ok(event),
     }
 }

@@ -13,6 +13,9 @@ use crate::text;
 /// The files of a run that have its history, the most complete first. Each may have `.gz` behind its name.
 const NAMES: [&str; 5] = ["history.edn", "history.jsonl", "history.json", "history.txt", "jepsen.log"];
 
+/// Jepsen's binary record of a run. A run that broke off may have left nothing else.
+const RECORD: &str = "test.jepsen";
+
 /// Folders between a store and a run: `store/lin-kv/20240101T120000.000Z`, and a spare.
 const FOLDER_DEPTH_MAX: usize = 3;
 
@@ -44,7 +47,8 @@ pub fn find(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The histories of the runs at most `depth` folders below. Links such as `latest` would name a run twice.
+/// The histories of the runs at most `depth` folders below. Links such as `latest` would name a run twice. A run
+/// without a history is listed with its [`RECORD`], so that it gets a refusal and is not passed over.
 fn runs(folder: &Path, depth: usize) -> io::Result<Vec<PathBuf>> {
     let mut files = NAMES.iter().flat_map(|name| [folder.join(name), folder.join(format!("{name}.gz"))]);
     if let Some(file) = files.find(|file| file.is_file()) {
@@ -57,6 +61,9 @@ fn runs(folder: &Path, depth: usize) -> io::Result<Vec<PathBuf>> {
             found.extend(runs(&entry.path(), depth - 1)?);
         }
     }
+    if found.is_empty() && folder.join(RECORD).is_file() {
+        found.push(folder.join(RECORD));
+    }
     found.sort();
     Ok(found)
 }
@@ -64,6 +71,10 @@ fn runs(folder: &Path, depth: usize) -> io::Result<Vec<PathBuf>> {
 /// The text of the only history at `path`, or of standard input where that is `-`.
 pub fn read(path: &Path) -> io::Result<String> {
     match &find(path)?[..] {
+        [file] if file.ends_with(RECORD) => Err(invalid(format!(
+            "Jepsen's binary {RECORD} cannot be checked; the run needs one of {}",
+            NAMES.join(", ")
+        ))),
         [file] => decode(text::open(file)?),
         files => Err(invalid(format!("the folder has {} runs; name one of them", files.len()))),
     }

@@ -11,7 +11,36 @@ pub const EDN: &str = "edn";
 pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
     let mut values = Deserializer::from_str(text).into_iter::<Json>();
     let value = values.next().ok_or(Fault::CutOff)?.map_err(|error| fault(text, &error))?;
-    Ok((from_json(value, 0)?, &text[values.byte_offset()..]))
+    let (source, rest) = text.split_at(values.byte_offset());
+    let value = match with_exact_integers(source) {
+        Some(exact) => serde_json::from_str(&exact).map_err(|_| Fault::TooDeep)?,
+        None => value,
+    };
+    Ok((from_json(value, 0)?, rest))
+}
+
+/// The valid JSON `source` with its integers beyond 64 bits as [`EDN`], if it has any. The library would round them.
+fn with_exact_integers(source: &str) -> Option<String> {
+    let (mut exact, mut copied, mut at, mut is_in_string) = (String::new(), 0, 0, false);
+    while let Some(byte) = source.as_bytes().get(at) {
+        let mut length = 1;
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => length = 2,
+            b'-' | b'0'..=b'9' if !is_in_string => {
+                length = source[at..].bytes().take_while(|byte| b"+-.eE0123456789".contains(byte)).count();
+                let number = &source[at..at + length];
+                if number.parse::<i64>().is_err() && number.parse::<u64>().is_err() && !number.contains(['.', 'e', 'E'])
+                {
+                    exact += &format!(r#"{}{{"{EDN}":"{number}"}}"#, &source[copied..at]);
+                    copied = at + length;
+                }
+            }
+            _ => {}
+        }
+        at += length;
+    }
+    (copied > 0).then(|| exact + &source[copied..])
 }
 
 /// The error of the library in our words.

@@ -11,11 +11,24 @@ pub struct Keys {
     without: Option<usize>,
     /// The line of the first that makes sense only with a key.
     with: Option<usize>,
+    /// The first part of the first pair that was written, and whether a later pair has another.
+    written: Option<(String, bool)>,
+    /// Whether anything else than a read was invoked without what may be a key.
+    has_plain_write: bool,
 }
 
 impl Keys {
     /// Takes note of a client's invocation.
     pub fn observe(&mut self, line: usize, event: &Edn) {
+        if !is_read(function(event)) && !self.has_plain_write {
+            match key_and_value(event).filter(|(key, _)| key.list().is_none()) {
+                Some((key, _)) => {
+                    let (first, differs) = self.written.get_or_insert_with(|| (key.to_string(), false));
+                    *differs = *differs || *first != key.to_string();
+                }
+                None => self.has_plain_write = true,
+            }
+        }
         match key_and_value(event) {
             None => _ = self.without.get_or_insert(line),
             Some((_, Edn::Nil)) if is_read(function(event)) => _ = self.with.get_or_insert(line),
@@ -27,6 +40,12 @@ impl Keys {
     /// Whether each invocation has a key in its value.
     pub fn are_independent(&self) -> bool {
         self.without.is_none()
+    }
+
+    /// The number of keys, up to 2, that the writes have if only reads were invoked without one; otherwise 0.
+    pub fn only_in_writes(&self) -> usize {
+        let written = self.written.as_ref().filter(|_| !self.has_plain_write && !self.are_independent());
+        written.map_or(0, |(_, differs)| 1 + usize::from(*differs))
     }
 
     /// The lines of an invocation with a key and of one without, if there are both.

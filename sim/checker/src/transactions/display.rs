@@ -8,18 +8,22 @@ use super::{
     report::{Finding, Report},
     transaction::{Action, Operation, Transaction, or_nil},
 };
-use crate::history::Outcome;
+use crate::{edn::counted, history::Outcome};
 
 /// Transactions of a violation, operations of a transaction and elements of a list that are shown.
 const TRANSACTIONS_MAX: usize = 20;
 const OPERATIONS_MAX: usize = 12;
 const ELEMENTS_MAX: usize = 8;
 
+fn size(transactions: usize, keys: usize) -> String {
+    format!("{} on {}", counted(transactions, "transaction"), counted(keys, "key"))
+}
+
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::StrictlySerializable { transactions, keys } => {
-                write!(f, "strictly serializable: {transactions} transactions on {keys} keys")
+                write!(f, "strictly serializable: {}", size(*transactions, *keys))
             }
             Self::Violation(violation) => violation.fmt(f),
         }
@@ -30,7 +34,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.finding {
             Finding::Valid => {
-                write!(f, "{}: {} transactions on {} keys", self.consistency.verdict(), self.transactions, self.keys)?;
+                write!(f, "{}: {}", self.consistency.verdict(), size(self.transactions, self.keys))?;
             }
             Finding::Violation(violation) => violation.write(f, self.consistency)?,
             Finding::Undecided(why) => write!(f, "undecided: {why}")?,

@@ -98,6 +98,18 @@ fn a_store_has_runs_and_a_run_has_one_history() {
 }
 
 #[test]
+fn a_run_without_a_history_is_named() {
+    let store = folder("broken-off");
+    let files = ["kv/1/history.txt", "kv/2/test.jepsen", "kv/1/test.jepsen"].map(|file| store.join(file));
+    for file in &files {
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, "").unwrap();
+    }
+    assert_eq!(find(&store).unwrap(), files[..2]);
+    assert_refused(&check_file(&files[1], &Options::default()), "test.jepsen cannot be checked");
+}
+
+#[test]
 fn a_last_line_that_is_cut_off_is_reported_with_its_number() {
     for format in FORMATS {
         let text = stale(format);

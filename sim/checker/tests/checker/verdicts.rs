@@ -89,8 +89,8 @@ fn a_history_in_which_nothing_succeeded_is_no_pass() {
 fn the_verdict_counts_what_it_left_out() {
     let steps =
         "0 :write 1 | :nemesis :info :start nil | 1 :invoke :write 2 | 1 :fail :write 2\tno | 2 :invoke :read nil";
-    let words = "Judged 1 of 3 operations as register; left out: 1 that failed, 1 reads without an answer, 1 events of a \
-                 nemesis, 1 lines that are no events";
+    let words = "Judged 1 of 3 operations as register; left out: 1 that failed, 1 read without an answer, 1 event of a \
+                 nemesis, 1 line that is no event";
     assert_text(&history(steps).replace("\tno", "\tno\nleader"), Valid, words);
     let json = check_text("file", &history("0 :write 1 | 1 :invoke :read nil"), &Options::default()).json;
     assert_eq!((&json["judged"], &json["left-out"]["unanswered-reads"]), (&1.into(), &1.into()));
@@ -167,7 +167,7 @@ fn a_counter_stays_between_its_bounds() {
 }
 
 #[test]
-fn only_the_final_reads_of_maelstroms_counter_count() {
+fn only_the_final_reads_of_maelstroms_counter_must_be_fresh() {
     let log = |last: u8| {
         let logged =
             |steps: &str| history(steps).lines().map(|line| format!("INFO jepsen.util: {line}\n")).collect::<String>();
@@ -175,7 +175,9 @@ fn only_the_final_reads_of_maelstroms_counter_count() {
             (logged("0 :add 1 | 2 :invoke :add 5 | 1 :read nil > 0"), logged(&format!("1 :read nil > {last}")));
         format!("INFO maelstrom.net: Starting\n{early}INFO jepsen.generator: Waiting for recovery...\n{last}")
     };
-    assert_text(&log(6), Valid, "1 reads that are not final");
+    assert_text(&log(6), Valid, "the others may be stale");
+    assert_text(&log(6).replace(":read 0", ":read 7"), Violation, "make at most 6");
+    assert_text(&log(6).replace(":read 0", ":read -1"), Violation, "make at least 0");
     assert_text(&log(0), Violation, "counter too low");
     assert_text(&log(3), Violation, "impossible sum");
     assert_with(|options| options.linearizable = true, &log(6), Violation, "client 1 read 0");
@@ -202,7 +204,7 @@ fn a_set_keeps_its_elements_and_has_no_others() {
         assert_steps(steps, status, words);
     }
     let stale = history("0 :add 7 | 1 :read nil > [] | 1 :read nil > [7]");
-    assert_text(&stale, Valid, "1 reads were stale");
+    assert_text(&stale, Valid, "1 read was stale");
     assert_with(|options| options.linearizable = true, &stale, Violation, "stale read");
     assert_with(|options| options.model = Some(Model::Set), &stale, Valid, "Judged 2 of 3");
 }
@@ -213,7 +215,7 @@ fn a_bank_keeps_its_total() {
         history(&format!("0 :read nil > {first} | 1 :transfer {{:from 0 :to 1 :amount 2}} | 2 :read nil > {second}"))
     };
     assert_text(&bank("{0 5, 1 0}", "{0 3M, 1 2.0}"), Valid, "as bank");
-    assert_text(&bank("[5 0]", "[5 2]"), Violation, "client 2 read a total of 7, and not 5");
+    assert_text(&bank("[5 0]", "[5 2]"), Violation, "a total of 7, and client 0 one of 5, so two reads disagree");
     assert_text(&bank("{0 5, 1 0}", "{0 5, 1 nil}"), Violation, "no balance in account 1");
     assert_text(&bank("{0 5, 1 0}", "{0 3, 9 2}"), Violation, "unexpected account");
     assert_with(
@@ -228,13 +230,89 @@ fn a_bank_keeps_its_total() {
 }
 
 #[test]
+fn a_bank_without_a_given_total_claims_only_what_its_reads_show() {
+    let transfer = "1 :transfer {:from 0 :to 1 :amount 2}";
+    let once = history(&format!("{transfer} | 0 :read nil > [3 0]"));
+    assert_text(&once, Undecided, "only one read succeeded");
+    assert_with(|options| options.total_amount = Some(3), &once, Valid, "");
+    assert_with(|options| options.total_amount = Some(5), &once, Violation, "wrong total");
+    assert_steps(
+        &format!("{transfer} | 0 :read nil > {{}} | 0 :read nil > {{}}"),
+        Undecided,
+        "no read shows an account",
+    );
+    let opened = format!("0 :read nil > {{0 5}} | {transfer} | 0 :read nil > {{0 3, 1 2, 2 0}}");
+    assert_steps(&opened, Valid, "The total of 5 was assumed from the reads; --total-amount");
+}
+
+#[test]
+fn each_final_read_of_a_set_has_all_acknowledged_elements() {
+    let event = |kind, f, value| format!("{{:process 0 :type :{kind} :f :{f} :value {value} :final? true}}\n");
+    let call = |f, asked, answer| event("invoke", f, asked) + &event("ok", f, answer);
+    let text = [call("add", "7", "7"), call("read", "nil", "[]"), call("read", "nil", "[7]")].concat();
+    for model in [None, Some(Model::Set)] {
+        assert_with(|options| options.model = model, &text, Violation, "lost element");
+    }
+    assert_text(&text.replace(":final? true", ""), Valid, "1 read was stale");
+}
+
+#[test]
+fn adds_that_no_read_saw_are_not_judged() {
+    assert_steps("0 :add 1 | 0 :add 1 | 1 :invoke :read nil | 1 :fail :read nil", Undecided, "no read of the counter");
+    assert_steps("0 :invoke :add 1 | 1 :read nil > #{}", Undecided, "no read came after an add");
+    let words = "Judged 2 of 4 operations as set; left out: 2 adds that no read came after";
+    assert_steps("0 :add 1 | 1 :read nil > #{1} | 0 :add 2 | 0 :add 3", Valid, words);
+}
+
+#[test]
+fn large_integers_of_json_stay_exact() {
+    let event = |kind, f, value: &str| format!(r#"{{"note":"\"1","type":"{kind}","f":"{f}","value":{value}}}"#);
+    let call = |f, asked: &str, answer: &str| event("invoke", f, asked) + &event("ok", f, answer);
+    for start in ["1844674407370955161", "-922337203685477581", "1000000000000000000000000000000000000000000"] {
+        let (written, other) = (format!("{start}6"), format!("{start}7"));
+        let text = |read: &str| call("write", &written, &written) + &call("read", "null", read);
+        assert_text(&text(&written), Valid, "");
+        assert_text(&text(&other), Violation, "value from nowhere");
+    }
+}
+
+#[test]
+fn a_history_with_two_meanings_is_refused_and_not_accused() {
+    let pairs = "0 :write [1 3] | 0 :write [2 4] | 1 :read nil > [1 3]";
+    let locks = r#"0 :acquire "a" | 1 :acquire "b""#;
+    for (steps, words) in [
+        (pairs, "reads are invoked without a key"),
+        ("0 :add [1 1] | 1 :read nil > [1 #{1}]", "reads are invoked without a key"),
+        (locks, r#""a" and "b" may name two locks"#),
+        ("0 :add nil > 3 | 1 :read nil > #{3}", "line 1: an add to a set is invoked with its element"),
+        ("0 :add 1 | 0 :add 2 | 1 :read nil > #{1 ...}", "line 6: Clojure printed `...`"),
+        ("0 :txn [[:r 1 nil]] > [[:r 1 [...]]]", "line 2: Clojure printed `...`"),
+        ("0 :acquire nil | :c1 :release nil | 1 :acquire nil", "process :c1 asks for release"),
+    ] {
+        assert_steps(steps, Unreadable, words);
+    }
+    assert_with(|options| options.model = Some(Model::Register), &history(pairs), Violation, "stale read");
+    assert_with(|options| options.model = Some(Model::Mutex), &history(locks), Violation, "lock held twice");
+    assert_steps("0 :write [1 3] | 0 :write [2 4] | 1 :read nil > [2 4]", Valid, "");
+    assert_steps("0 :write [1 3] | 0 :write [1 4] | 1 :read nil > [1 3]", Violation, "stale read");
+    assert_steps("0 :add [1 1] | 0 :add [1 2] | 0 :add [1 3] | 1 :read nil > [[1 1] [1 2]]", Violation, "lost element");
+}
+
+#[test]
+fn a_count_of_one_is_in_the_singular() {
+    assert_steps("0 :write 1", Valid, "1 operation on 1 key\n  Judged 1 of 1 operation as");
+    assert_steps("0 :acquire nil", Valid, "1 operation on 1 key\n");
+    assert_steps("0 :txn [[:append 1 1]]", Valid, "1 transaction on 1 key\n");
+}
+
+#[test]
 fn a_lock_has_one_holder() {
     let twice = "client 1 acquired the lock, and so did client 0, with no release between the two";
     assert_steps("2 :acquire nil | 2 :release nil | 0 :acquire nil | 1 :acquire nil", Violation, twice);
     assert_steps("0 :release nil", Violation, "which no client had acquired");
     let unanswered = "0 :acquire nil | 0 :invoke :release nil | 1 :acquire nil";
     assert_steps(unanswered, Valid, "as mutex");
-    assert_steps(&format!("{unanswered} | 2 :acquire nil"), Violation, "acquired 3 times, and only 1 releases");
+    assert_steps(&format!("{unanswered} | 2 :acquire nil"), Violation, "acquired 3 times, and only 1 release can");
 }
 
 #[test]
