@@ -1,5 +1,7 @@
 //! Most members of Prophet lose their disks, after the other one has been away. The administrator asks its node.
 
+use std::collections::BTreeSet;
+
 use matrixkv_sim::{
     fault::{LoseMajority, Loss},
     knobs::Knobs,
@@ -7,7 +9,7 @@ use matrixkv_sim::{
     run::{LENGTH, Options},
 };
 
-use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
+use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
 
 /// Aims at `stopped` and `access`. Seen to fail: `recover-from-own-knowledge`.
 #[test]
@@ -26,7 +28,10 @@ pub fn the_last_member_has_missed_a_store() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_moves() {
-    // Few disasters split and move a shard while the member is away. This seed draws one.
-    let Options { knobs, plan, .. } = Options::of_seed(116, LENGTH);
-    at_least(&must_hold(Knobs { ages: false, ..knobs }, plan), "majorities lost: forgotten", 1);
+    // Few disasters move a shard while the member is away, so the seed changes with each try of a planted bug.
+    let (seed, Options { knobs, .. }) = (busy(2).seed, Options::of_seed(116, LENGTH));
+    let knobs = Knobs { seed, clients: 2, replicas: 3, ages: false, migrates: false, ..knobs };
+    let knobs = Knobs { workloads: BTreeSet::new(), last_faults: Vec::new(), ..knobs };
+    let disaster = LoseMajority { pick: seed as usize, loss: Loss::Forgotten, down: millis(161) };
+    at_least(&must_hold(knobs, Plan::empty(secs(40)).with(secs(8), disaster)), "majorities lost: forgotten", 1);
 }
