@@ -248,6 +248,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Seen to fail when a sync that failed is tried again and believed, and when the journal begins anew before a
 /// checkpoint is durable.
 #[test]
+#[ignore = "long: run by `.ci/run`"]
 fn a_commit_is_atomic_and_durable() {
     let (mut kills, mut decided, mut failed_opens, mut lost) = (BTreeMap::new(), (0, 0), 0, (0, 0));
     let mut compacted = 0;

@@ -34,7 +34,7 @@ fn few_keys(seed: u64) -> Knobs {
 /// Nothing applies twice, nothing acknowledged is lost. Aims at linearizability and identical replicas. Seen to fail
 /// with the planted bugs `acknowledge-before-commit` and `apply-twice-after-restart`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn leader_killed_with_proposals_in_flight() {
     let kill = |n| Kill { node: Target::Leader(n as u64), down: millis(300) };
     must_hold(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
@@ -52,7 +52,7 @@ pub fn power_lost_inside_disk_operations() {
 /// A node loses power when its vote is durable and on its way. Aims at election safety. Seen to fail with the planted
 /// bug `forget-vote`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn power_lost_right_after_a_vote() {
     for seed in [4, 104] {
         let crash = |n| {
@@ -89,7 +89,7 @@ fn power_lost_inside_the_commit_of_a_vote() {
 /// durability. Seen to fail with the planted bug `skip-sync`, and when the journal begins anew before the checkpoint is
 /// durable.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn power_lost_inside_a_checkpoint() {
     for seed in [302, 402] {
         let crash = |n: u32| {
@@ -105,7 +105,7 @@ fn power_lost_inside_a_checkpoint() {
 /// goes on; then that node, or every node, loses power. Aims at durability and election safety. Seen to fail when a
 /// sync that failed is tried again and believed.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn power_lost_after_a_sync_that_failed_and_a_restart() {
     // Slow enough that a start has not got to its disk yet when the error is armed.
     let disk_latency = (millis(6), millis(12));
@@ -216,7 +216,7 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
 /// A leader stops receiving as it begins a leadership transfer, so it does not learn of the new leader; its clients go
 /// on asking it. Aims at linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn a_leader_that_hands_over_is_deaf() {
     for seed in [311, 411] {
         let deaf = |n| {
@@ -264,7 +264,7 @@ pub fn a_storm_of_duplicate_and_late_envelopes() {
 /// linearizability. Seen to fail with the planted bug `acknowledge-before-commit`; `read-without-quorum` alone does no
 /// harm here, since a leader that wakes gives up first.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_paused_leader_goes_on() {
     for seed in [22, 122] {
         let knobs = few_keys(seed);
@@ -277,7 +277,7 @@ pub fn a_paused_leader_goes_on() {
 /// The process of a leader dies. The others see that nothing listens at its address, and each key is read and written
 /// long before an election time-out is over. Aims at liveness. Seen to fail when followers wait for their time-out.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_dead_leader_is_replaced_before_the_time_out() {
     let (tick, heartbeat_ticks, election_ticks) = (millis(50), 2, 100);
     let knobs = Knobs { tick, heartbeat_ticks, election_ticks, transport: Transport::Streams, ..everywhere(26) };
@@ -305,7 +305,7 @@ pub fn a_leaders_disk_stands_still() {
 /// A disk stalls for longer than `disk-stall-max`: the node acknowledges nothing meanwhile and exits, other nodes lead
 /// at once, and it rejoins after a restart. Seen to fail without the watchdog on the driver's commits.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_disk_that_hangs_ends_its_node() {
     for seed in [124, 125] {
         let knobs = Knobs { disk_stall_max: secs(2), ..busy(seed) };
@@ -329,6 +329,7 @@ pub fn nodes_start_in_any_order() {
 
 /// A Prophet node and a store that come when the rest of the cluster has settled.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn late_joiners_are_taken_in() {
     let mut knobs = busy(61);
     knobs.starts = vec![Duration::ZERO; knobs.nodes];
@@ -373,7 +374,7 @@ fn returns_empty(seed: u64, node: usize) -> Report {
 /// one that calls it. Aims at linearizability, consistent ranges and members. Seen to fail with the planted bug
 /// `found-second-cluster`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn the_first_prophet_node_returns_empty() {
     for seed in [56, 156] {
         returns_empty(seed, 0);
@@ -409,7 +410,7 @@ pub fn a_known_node_returns_empty() {
 /// the other replicas. Every run ends with the loss of a leader, and in these runs no earlier fault refreshes the
 /// routes. Seen to fail when the router does not refresh a route none of whose replicas answers.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_stale_route_to_a_lost_node_is_refreshed() {
     for seed in 0..3 {
         let report = run(Options::of_plan(Knobs { replicas: 3, ..Knobs::draw_plain(seed) }, Plan::empty(LENGTH)));

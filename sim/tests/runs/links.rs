@@ -49,7 +49,7 @@ pub fn a_ring_of_overlapping_majorities() {
 /// The links of a node come and go at the period of the election time-out; the others serve every key every two
 /// seconds. Aims at liveness. Seen to fail without pre-vote.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn links_that_flap_at_the_period_of_elections() {
     for seed in [15, 115] {
         let knobs = everywhere(seed);
@@ -79,7 +79,7 @@ pub fn swizzles_over_subsets() {
 /// Connections break in the middle of a frame, and no partial frame is accepted. Aims at linearizability. Seen to fail
 /// when a partial frame is padded with zeros and accepted, and with the planted bug `retry-unknown-write`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn connections_break_in_mid_frame() {
     // Frames of many segments, so that most breaks are inside of one.
     let knobs = Knobs { transport: Transport::Streams, value_bytes_max: 4000, ..busy(18) };
@@ -92,6 +92,7 @@ pub fn connections_break_in_mid_frame() {
 /// Writes time out and commit late, while others come between; nothing acts twice. Aims at linearizability. Seen to
 /// fail with the planted bug `retry-unknown-write`.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn writes_that_time_out_commit_late() {
     let knobs = Knobs { keys: 5, request_deadline: millis(500), ..crowd(patient(splitting(19))) };
     let links = matrixkv_sim::knobs::Links { late: 0.3, late_by: secs(2), ..knobs.links };
@@ -103,7 +104,7 @@ pub fn writes_that_time_out_commit_late() {
 /// Writes are on their way to a leader that hands over, again and again. Aims at linearizability. Seen to fail with the
 /// planted bug `retry-unknown-write`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn forwarded_writes_while_leaders_change() {
     let moves = |n: u32| Move { what: MoveKind::Leader, group: n as u64, node: n as usize % 5 };
     let knobs = Knobs { shards: 2, shard_capacity: 64 << 20, ..crowd(patient(splitting(20))) };
@@ -115,7 +116,7 @@ pub fn forwarded_writes_while_leaders_change() {
 /// Leaders die one after the other, on slow links: each new leader gets reads before it has committed anything. Aims at
 /// linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn reads_on_a_leader_that_has_committed_nothing() {
     let kill = |n: u32| match n % 2 {
         0 => Fault::from(Isolate { node: Target::Leader(n as u64), lasts: millis(1800) }),
@@ -129,7 +130,7 @@ pub fn reads_on_a_leader_that_has_committed_nothing() {
 /// of the handshake: each complete handshake is refused, and the cluster is unaffected. Aims at consistent ranges and
 /// members. Seen to fail when clusters are not compared, and when protocol versions are not.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn strangers_are_refused_and_nothing_changes() {
     let knobs = Knobs { transport: Transport::Streams, ..patient(splitting(50)) };
     let all = [Who::Cluster, Who::Protocol, Who::HalfFrame];

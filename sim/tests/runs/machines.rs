@@ -106,7 +106,7 @@ pub fn disks_err_as_all_is_healed() {
 /// liveness. Seen to fail with the planted bug `check-space-once`, and when a store refuses removals as early as
 /// writes.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn disks_are_full() {
     for seed in [26, 126] {
         let full = |n: u32| {
@@ -217,7 +217,7 @@ pub fn a_bit_flips_at_rest() {
 /// A node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice. The
 /// planted bug lets it take part. Aims at durability, election safety, consistent ranges and members.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_node_returns_with_an_old_copy() {
     // In the last case the node dies once before it has written down where the others are, and starts without
     // asking them.
@@ -259,7 +259,7 @@ pub fn most_replicas_are_lost_for_good() {
 /// A tenfold load of clients on slow disks: an overloaded node refuses further requests at once, and recovers when the
 /// load ends. Aims at linearizability and liveness. Seen to fail when every request is admitted.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn ten_times_the_clients_on_slow_disks() {
     let knobs = Knobs { clients: 80, requests_max: 6, ..crowd(patient(splitting(52))) };
     let overload = Overload { latency: millis(15), lasts: secs(15) };

@@ -23,6 +23,7 @@ fn learners_come_to_node_4(at: u64) -> Plan {
 /// still has a majority of its voters, so every key is still read and written. Aims at liveness. Seen to fail when a
 /// learner is promoted before it has caught up.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn a_learner_dies_before_it_has_caught_up() {
     let (moment, harm) = (Moment::Receiving, Harm::Kill);
     let dies = AtMoment { moment, delay: Duration::ZERO, victim: None, harm, lasts: secs(14) };
@@ -42,7 +43,7 @@ pub fn a_learner_dies_before_it_has_caught_up() {
 /// safety and liveness. Seen to fail with the planted bug `honour-any-destroy`. (That a leader hands over before it
 /// goes was not seen to matter here: the news that its removal is committed leaves before it does.)
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn leaders_are_removed() {
     let mut plan = Plan::empty(LENGTH);
     for n in 0..60 {
@@ -59,6 +60,7 @@ pub fn leaders_are_removed() {
 /// comes back, votes, or stays. Aims at election safety, durability, liveness. Seen to fail with the planted bug
 /// `honour-any-destroy`.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn removed_replicas_are_gone_whatever_they_heard() {
     let mut plan = Plan::empty(LENGTH);
     for n in 0..8 {
@@ -82,6 +84,7 @@ pub fn removed_replicas_are_gone_whatever_they_heard() {
 /// Two of the three replicas of every shard are replaced, and all nodes lose power in between, again and again. Aims at
 /// election safety and durability. Seen to fail when a replica forgets at a restart which membership it had applied.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn two_of_three_replicas_are_replaced() {
     for seed in [42, 142] {
         let mut plan = Plan::empty(LENGTH);
@@ -117,7 +120,7 @@ pub fn a_learner_is_removed_while_it_is_away() {
 /// is still read and written. Aims at liveness and linearizability. Seen to fail when stores are held to be equally far
 /// apart.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_zone_dies() {
     for seed in [401, 402] {
         let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], zones: 3, ..fair(patient(moving(seed))) };
@@ -133,7 +136,7 @@ pub fn a_zone_dies() {
 /// election, and the store is used again. The same with its power cut. Aims at liveness, consistent ranges and members.
 /// Seen to fail when neither peers nor Prophet notify a removed replica.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_store_returns_after_it_was_replaced() {
     for (seed, node) in [(45, 4), (46, 3), (47, 0)] {
         let down = secs(12);
@@ -151,7 +154,7 @@ pub fn a_store_returns_after_it_was_replaced() {
 /// alone. (In `a_learner_is_removed_while_it_is_away` it learns from Prophet alone.) Aims at liveness, consistent
 /// ranges and members. Seen to fail when peers do not report the removal.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn peers_notify_a_replica_that_was_replaced() {
     for (seed, node) in [(245, 4), (246, 3)] {
         let knobs = Knobs { membership_check: LONG_DOWN_TIME, ..moving(seed) };
@@ -168,7 +171,7 @@ pub fn peers_notify_a_replica_that_was_replaced() {
 /// Splits, moves of replicas and leaders, a drain, kills and a late store, all at once. Seen to fail with the planted
 /// bug `give-id-twice`.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn everything_moves_at_once() {
     let what = [MoveKind::Leader, MoveKind::Add, MoveKind::Remove];
     let mut plan = repeated(secs(4), millis(400), 40, |n| Move {

@@ -14,7 +14,7 @@ use matrixkv_sim::{
 /// liveness. Seen to fail with the planted bug `give-id-twice`. (The story `a_stale_order_is_void` checks that an order
 /// for an older membership is ignored. Obeying one would do no lasting harm here, since ids are never reused.)
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn the_orders_of_an_old_prophet_come_late() {
     let mut void = 0;
     for seed in [46, 146, 246, 346] {
@@ -42,7 +42,7 @@ pub fn the_orders_of_an_old_prophet_come_late() {
 /// quorum of Prophet's, every key is still read and written. Aims at linearizability and liveness. Seen to fail when a
 /// router asks Prophet before it believes its routes.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn the_data_path_goes_on_without_prophet() {
     let lasts = secs(14);
     let dead = (0..2).map(|node| Fault::from(Kill { node: Target::Node(node), down: lasts })).collect();
@@ -89,6 +89,7 @@ pub fn strangers_stay_out() {
 /// shard loses a replica, since the settings belong to the cluster. Aims at consistent ranges and members, liveness.
 /// Seen to fail when the leader of Prophet follows its own file, as it did before Prophet's group held the settings.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn a_member_whose_file_says_one_replica_leads_prophet() {
     for seed in [61, 161] {
         let knobs = Knobs { nodes: 3, starts: vec![secs(0); 3], joiners_replicas: Some(1), ..patient(moving(seed)) };
@@ -102,7 +103,7 @@ pub fn a_member_whose_file_says_one_replica_leads_prophet() {
 /// fewer again, while Prophet's leader is cut off or dies again and again: no store is marked Down. Aims at liveness.
 /// Seen to fail when a down-time counts before the stores have heard of it.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn settings_change_while_prophet_changes_hands() {
     for seed in [62, 162] {
         let knobs = Knobs { store_heartbeat: secs(4), ..patient(moving(seed)) };
@@ -128,6 +129,7 @@ pub fn settings_change_while_prophet_changes_hands() {
 /// at liveness. Seen to fail when Prophet's new leader counts silence from before its election (the planted bug
 /// `down-from-saved-heartbeats`).
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn a_long_power_cut_makes_no_store_down() {
     for seed in [54, 154] {
         let down = vec![secs(14); 5];
@@ -142,6 +144,7 @@ pub fn a_long_power_cut_makes_no_store_down() {
 /// ranges and members, liveness. Seen to fail when Prophet refuses a member that lost its data folder, and with the
 /// planted bug `revive-lost-member`.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn members_return_empty_again_and_again() {
     let knobs = Knobs { starts: vec![secs(0); 5], shards: 2, ..moving(62) };
     let mut plan = Plan::empty(secs(80));
@@ -162,7 +165,7 @@ pub fn members_return_empty_again_and_again() {
 /// moved would never elect a leader again, and no store would hear where the others are. Aims at linearizability and
 /// liveness.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn nodes_come_back_at_other_ports() {
     let down = secs(1);
     for seed in [63, 163] {

@@ -70,7 +70,7 @@ fn a_damaged_replica_is_replaced_on_another_store() {
 /// Where every store has a replica already, the damaged one goes first and its store gets a new one. Seen to fail when
 /// a store does not destroy a replica whose group does not run.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 fn a_damaged_replica_is_made_anew_on_its_own_store() {
     for (seed, what) in [(84, Broken::Entry), (85, Broken::Contradiction), (86, Broken::Row)] {
         must_heal(calm(seed, 3), damage_at(15, seed as usize % 3, seed, what));
@@ -81,6 +81,7 @@ fn a_damaged_replica_is_made_anew_on_its_own_store() {
 /// replicated. Nothing else is damaged before it is replaced, so that no shard loses two replicas. Seen to fail
 /// (panicked) when the simulator relies on the nodes' reports alone.
 #[test]
+#[ignore = "long: run by `just soak`"]
 fn nothing_is_damaged_while_a_damaged_replica_is_not_replaced() {
     for seed in 87..90 {
         let knobs = Knobs { clients: 2, think_max: Duration::from_secs(4), ..calm(seed, 5) };

@@ -25,6 +25,7 @@ fn chunky(seed: u64) -> Knobs {
 /// when an installation that was interrupted is forgotten at the next start, and when it clears the range again after
 /// rows had been moved into it.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
     for (seed, chunks_max) in [(32, 8), (132, 1)] {
         let plan = (0..11).fold(Plan::empty(LENGTH), |plan, n| {
@@ -53,7 +54,7 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
 /// meet. Aims at log matching and identical replicas. Seen to fail when a chunk of another snapshot is accepted (no
 /// convergence), and when a stale snapshot is installed (replicas differ).
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_snapshot_is_overtaken() {
     for (seeds, chunk_bytes, chunks_min) in [(133..136, 64, 150), (233..235, 1 << 20, 3)] {
         let (mut installed, mut chunks) = (0, 0);
@@ -73,7 +74,7 @@ pub fn a_snapshot_is_overtaken() {
 /// absent replica, not the number of entries. Aims at liveness and identical replicas. Seen to fail when bytes are not
 /// counted: then only four snapshots are installed.
 #[test]
-#[ignore = "long: run by `.ci/run`"]
+#[ignore = "long: run by `just soak`"]
 pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
     let knobs = Knobs { compact_threshold: 1 << 20, compact_bytes: 4 << 10, value_bytes_max: 4000, ..chunky(134) };
     let plan = (0..6).fold(Plan::empty(LENGTH), |plan, n| {

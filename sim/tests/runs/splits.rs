@@ -48,6 +48,7 @@ pub fn leaders_die_while_their_shards_split() {
 /// shards and unknown child shards reach them as entries and as snapshots, in any order. Aims at consistent ranges and
 /// members, identical replicas. Seen to fail when a replica is created where another one still holds its keys.
 #[test]
+#[ignore = "long: run by `just soak`"]
 fn shards_split_while_a_follower_is_away() {
     for seed in [36, 136] {
         let knobs = Knobs { compact_threshold: 4, ..patient(splitting(seed)) };
@@ -87,6 +88,7 @@ pub fn stale_routes_everywhere() {
 /// Splits in quick succession while replicas of the same shards come and go, and messages about them come late and
 /// twice. Aims at consistent ranges and members. Seen to fail when a destroyed replica leaves no tombstone.
 #[test]
+#[ignore = "long: run by `just soak`"]
 pub fn splits_in_quick_succession_while_replicas_move() {
     let what = [MoveKind::Add, MoveKind::Remove];
     let knobs = splitting(38);
