@@ -174,6 +174,7 @@ fn a_node_keeps_its_certificate_until_a_good_one_comes() {
     let authority = company(&folder);
     let (mut node, dir) = (authority.start(&folder), &authority.dir);
     let host = node.plan.host.clone();
+    within("the metric has the first certificate", || days_left(&node, dir).is_some());
     for (params, cause) in [(of_node(&host, (-3, -2)), "has expired"), (of_node("other", (-1, 5)), "does not name")] {
         authority.sign("node", &params);
         node.wait_for_log(cause);

@@ -67,7 +67,12 @@ impl Session<'_> {
         for (name, pointer) in [("$STORE", "/store-id"), ("$SHARD", "/shards/0/shard-id")] {
             if request.contains(name) {
                 let shards = asked(&self.nodes[0], "/shards?local=true");
-                request = request.replace(name, &shards.pointer(pointer).unwrap().to_string());
+                let id = shards.pointer(pointer).unwrap().to_string();
+                if name == "$SHARD" {
+                    let explain = || self.nodes[0].request("GET", &format!("/explain?shard={id}"), b"");
+                    within("Prophet has a heartbeat of the shard", || explain().status == 200);
+                }
+                request = request.replace(name, &id);
             }
         }
         request
