@@ -12,6 +12,16 @@ impl<M: Machine> Group<M> {
         log.commit_to(log.last_index());
     }
 
+    /// As [`Self::commit_all`], and the replica leaves its group: a membership change in the log could give it a
+    /// majority among those that are left, and it would lead them in place of its successor.
+    pub fn leave_with_all(&mut self) {
+        self.commit_all();
+        let term = self.raft.raft.term;
+        self.raft.raft.become_follower(term, raft::INVALID_ID);
+        self.has_left = true;
+        self.notice_role_change();
+    }
+
     /// Whether every entry of the log is applied.
     pub fn has_applied_all(&self) -> bool {
         self.row.applied == self.raft.raft.raft_log.last_index()

@@ -13,7 +13,8 @@ impl<M: Machine> Group<M> {
 
     /// As [`Self::step`], for a caller that has decoded raft-rs's part of the message already.
     pub fn step_decoded(&mut self, message: &RaftMessage, mut inner: Message) {
-        if inner.to != self.row.replica.0 || inner.from != message.from.replica.0 || self.is_harmful(&inner) {
+        let is_misaddressed = inner.to != self.row.replica.0 || inner.from != message.from.replica.0;
+        if is_misaddressed || self.has_left || self.is_harmful(&inner) {
             return;
         }
         self.remember_sender(message.from);

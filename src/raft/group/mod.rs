@@ -180,6 +180,8 @@ pub struct Group<M: Machine> {
     reported_commit: u64,
     /// Whether a replica has joined, returned or got a snapshot since [`Self::take_has_newcomer`] was called.
     has_newcomer: bool,
+    /// Whether it applies its log for a recovery. Then it takes no messages, and does not campaign.
+    has_left: bool,
     /// On a follower: the last appends, the older one first.
     arrivals: [Arrival; 2],
     fence: Fence,
@@ -321,6 +323,7 @@ impl<M: Machine> Group<M> {
             snapshots: Snapshots::default(),
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),
+            has_left: false,
         })
     }
 
@@ -383,7 +386,7 @@ impl<M: Machine> Group<M> {
         if self.now.replace(now).is_none() {
             self.reads.count_anew(now);
         }
-        if self.quiescence.is_quiet {
+        if self.quiescence.is_quiet || self.has_left {
             return;
         }
         // raft-rs draws its own time-out whenever it resets; ours is set over it before it can be looked at.

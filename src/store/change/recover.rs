@@ -95,7 +95,7 @@ impl Store {
         for shard in sources {
             let recovers = |shard: &Shard| Fact::Recovers { range: shard.range.clone(), epoch: shard.epoch };
             self.out.facts.extend(self.replicas.descriptor(shard).map(recovers));
-            self.with_group(shard, Group::commit_all);
+            self.with_group(shard, Group::leave_with_all);
             self.touch(shard);
         }
         self.recoveries.insert(recovery.shard, recovery);
