@@ -21,7 +21,7 @@ impl<M: Machine> Group<M> {
         let kind = inner.get_msg_type();
         let is_quiesce = message.quiet.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiet);
         match kind {
-            _ if is_quiesce => {}
+            _ if is_quiesce || self.sleeps_through(&inner) => {}
             // They start the ticks again, but the group still counts as idle.
             MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.tick_again(),
             _ => self.wake(),

@@ -4,7 +4,7 @@
 //! Its last heartbeat says so, and followers whose log ends at the same committed entry go quiet too. A follower that
 //! missed the heartbeat goes on ticking, campaigns in the end, and so wakes the group.
 //!
-//! A proposal, a read, or any other message wakes a group. Stores watch each other in place of their groups
+//! A proposal, a read, or any message but a late one wakes a group. Stores watch each other in place of their groups
 //! ([`crate::store`]): when a store is lost, the groups wake that it led, and so do the leaders that have a follower
 //! there.
 //!
@@ -51,6 +51,17 @@ impl<M: Machine> Group<M> {
         if self.leads() {
             self.raft.raft.election_elapsed = 0;
         }
+    }
+
+    /// Whether this is a quiet follower, and the message a late one whose answer would not wake the leader. Two
+    /// followers that ticked without their leader would elect another one.
+    pub(super) fn sleeps_through(&self, message: &Message) -> bool {
+        use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot, MsgTimeoutNow};
+        if !self.quiescence.is_quiet || self.leads() {
+            return false;
+        }
+        let is_order = matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgSnapshot | MsgTimeoutNow);
+        message.term < self.raft.raft.term || message.term == self.raft.raft.term && !is_order
     }
 
     /// The leader's store has been silent for an election time-out. The replica campaigns as if it had counted that
