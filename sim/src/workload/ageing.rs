@@ -10,9 +10,11 @@ use matrixkv::client::http::Answer;
 use super::client::Client;
 use crate::{cluster::Cluster, show};
 
-/// The key whose lifetime is watched. A split there gives it a new leader, and leaves the other key where it is.
+/// The key whose lifetime is watched.
 const LEASE: &str = "ageing/ttl";
 const ONCE: &str = "/kv/ageing/once";
+/// A split between the two keys gives the first one a new leader. No row is here, so no shard splits here by itself.
+const BETWEEN: &str = "ageing/split";
 
 /// The writes with an id that a key takes in ten minutes.
 const IDS_MAX: usize = 256;
@@ -29,7 +31,7 @@ pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     client.demand(503, "PUT", ONCE, Some(IDS_MAX), "one too many").await?;
 
     client.wait_until(170).await;
-    client.demand(200, "POST", "/split", None, &format!(r#"{{"key":"{LEASE}"}}"#)).await?;
+    client.demand(200, "POST", "/split", None, &format!(r#"{{"key":"{BETWEEN}"}}"#)).await?;
     client.wait_until(238).await;
     client.demand(200, "GET", &lease, None, "").await?;
     client.wait_until(240 + 2).await;
