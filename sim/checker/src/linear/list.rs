@@ -4,9 +4,14 @@
 //! Operations that were invoked before the first remaining return may be placed next, and no others: that return
 //! belongs to an operation that came wholly before them.
 //!
+//! An operation without an answer stays available for ever, so a long history would have thousands to look at in each
+//! step. Equal ones therefore form a queue, of which only the first is in the list.
+//!
 //! Invariants:
-//! - Node 0 is both ends. The others keep the order of the history.
+//! - Node 0 is both ends. From the first return on, the others keep the order of the history.
 //! - Operations are let back in the opposite order of their lifting; so each node still knows its neighbours.
+
+use std::collections::BTreeMap;
 
 /// Where an operation begins and, if its outcome is known, where it ends.
 pub(super) type Span = (usize, Option<usize>);
@@ -15,6 +20,7 @@ pub(super) type Span = (usize, Option<usize>);
 struct Node {
     operation: usize,
     is_return: bool,
+    is_linked: bool,
     before: usize,
     after: usize,
 }
@@ -23,6 +29,8 @@ struct Node {
 pub(super) struct List {
     nodes: Vec<Node>,
     places: Vec<(usize, Option<usize>)>,
+    /// For each operation, the node of the next one in its queue.
+    successors: BTreeMap<usize, usize>,
 }
 
 impl List {
@@ -36,16 +44,27 @@ impl List {
         events.sort_unstable();
         let count = events.len() + 1;
         let mut places = vec![(0, None); spans.len()];
-        let mut nodes = vec![Node { operation: usize::MAX, is_return: true, before: count - 1, after: 1 % count }];
+        let node = |operation, is_return, place| {
+            let (before, after) = ((place + count - 1) % count, (place + 1) % count);
+            Node { operation, is_return, is_linked: true, before, after }
+        };
+        let mut nodes = vec![node(usize::MAX, true, 0)];
         for (_, operation, is_return) in events {
             let place = nodes.len();
             match is_return {
                 true => places[operation].1 = Some(place),
                 false => places[operation].0 = place,
             }
-            nodes.push(Node { operation, is_return, before: place - 1, after: (place + 1) % count });
+            nodes.push(node(operation, is_return, place));
         }
-        Self { nodes, places }
+        Self { nodes, places, successors: BTreeMap::new() }
+    }
+
+    /// Keeps `later` out until `earlier` is lifted. Neither has an answer, and nothing was lifted so far.
+    pub(super) fn queue(&mut self, earlier: usize, later: usize) {
+        let (place, _) = self.places[later];
+        self.unlink(place);
+        self.successors.insert(earlier, place);
     }
 
     /// Takes an operation out.
@@ -54,6 +73,8 @@ impl List {
         self.unlink(invoke);
         if let Some(answer) = answer {
             self.unlink(answer);
+        } else if let Some(successor) = self.successors.get(&operation) {
+            self.insert(*successor);
         }
     }
 
@@ -62,11 +83,13 @@ impl List {
         let (invoke, answer) = self.places[operation];
         if let Some(answer) = answer {
             self.link(answer);
+        } else if let Some(successor) = self.successors.get(&operation) {
+            self.unlink(*successor);
         }
         self.link(invoke);
     }
 
-    /// Operations that may be placed next, in the order of invocation.
+    /// Operations that may be placed next; those with an answer in the order of invocation.
     pub(super) fn available(&self) -> impl Iterator<Item = usize> + '_ {
         self.events().take_while(|(_, is_return)| !is_return).map(|(operation, _)| operation)
     }
@@ -80,8 +103,18 @@ impl List {
         })
     }
 
+    /// Links an invocation that has waited in a queue: where it happened, or as the last of the available ones.
+    fn insert(&mut self, place: usize) {
+        let first_return = self.events().find(|(_, is_return)| *is_return);
+        let first_return = first_return.and_then(|(operation, _)| self.places[operation].1).unwrap_or(usize::MAX);
+        let after = (place.max(first_return)..self.nodes.len()).find(|next| self.nodes[*next].is_linked).unwrap_or(0);
+        self.nodes[place] = Node { before: self.nodes[after].before, after, ..self.nodes[place] };
+        self.link(place);
+    }
+
     fn unlink(&mut self, place: usize) {
         let Node { before, after, .. } = self.nodes[place];
+        self.nodes[place].is_linked = false;
         self.nodes[before].after = after;
         self.nodes[after].before = before;
     }
@@ -89,6 +122,7 @@ impl List {
     fn link(&mut self, place: usize) {
         let Node { before, after, .. } = self.nodes[place];
         assert!(self.nodes[before].after == after && self.nodes[after].before == before, "restored out of order");
+        self.nodes[place].is_linked = true;
         self.nodes[before].after = place;
         self.nodes[after].before = place;
     }
@@ -109,5 +143,20 @@ mod tests {
         list.restore(1);
         assert_eq!(list.available().collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!(list.events().count(), 7);
+    }
+
+    #[test]
+    fn a_queue_shows_one_operation_at_a_time_and_none_before_its_invocation() {
+        let mut list = List::new(&[(0, None), (1, None), (2, Some(3)), (4, None), (5, Some(6))]);
+        list.queue(0, 1);
+        list.queue(1, 3);
+        let available = |list: &List| list.available().collect::<Vec<_>>();
+        assert_eq!(available(&list), [0, 2]);
+        for (lifted, left) in [(0, &[2, 1][..]), (1, &[2]), (2, &[3, 4])] {
+            list.lift(lifted);
+            assert_eq!(available(&list), left);
+        }
+        [2, 1, 0].into_iter().for_each(|operation| list.restore(operation));
+        assert_eq!(list.events().map(|(operation, _)| operation).collect::<Vec<_>>(), [0, 2, 2, 4, 4]);
     }
 }

@@ -149,6 +149,12 @@ impl Search {
             model,
         };
         (0..spans.len()).for_each(|step| search.count(step, 1));
+        let mut last_of_call = BTreeMap::new();
+        for (later, step) in search.model.steps.iter().enumerate().filter(|(_, step)| !step.is_known()) {
+            if let Some(earlier) = last_of_call.insert(step.call, later) {
+                search.list.queue(earlier, later);
+            }
+        }
         search
     }
 
