@@ -62,10 +62,12 @@ fn fuzz(formats: &[Format], seed: u64, counts: &mut [usize; 4]) {
         options.initial = rng.choice(["0", "{1 2}", "a b"]).filter(|_| rng.u8(..8) == 0).map(String::from);
         let report = std::panic::catch_unwind(|| check_text("file", &text, &options));
         let report = report.unwrap_or_else(|_| panic!("seed {seed}, {options:?}: {text:?}"));
+        // The one pass that judges nothing is Jepsen's for a counter that no client tried to read, and it says so.
+        let shows_nothing = report.text.contains("nothing shows the value of the counter");
         let is_clean = !report.text.contains(|letter: char| letter.is_control() && letter != '\n')
             && !RAW.iter().any(|raw| report.text.contains(raw))
             && (report.status != Status::Unreadable || report.text.len() < 3000)
-            && (report.status != Status::Valid || report.json["judged"] != 0)
+            && (report.status != Status::Valid || report.json["judged"] != 0 || shows_nothing)
             && (report.status == Status::Violation) == report.card.is_some();
         assert!(is_clean, "seed {seed}, {options:?}: {}\n{text:?}", report.text);
         counts[report.status as usize] += 1;
