@@ -105,6 +105,14 @@ impl Store {
         });
     }
 
+    /// Nothing listens at the address of that store. Voters whose leader was there ask for votes at once, instead of
+    /// after an election time-out.
+    pub(super) fn gone(&mut self, store: StoreId) {
+        // Its last messages may have arrived after the connection to it broke, and made it seem reachable again.
+        self.unreachable(store);
+        self.with_each_active_group(|group| group.leader_is_gone(store));
+    }
+
     /// A leader of this store gave up because it was answered too late. The quiet leaders check whether they are
     /// answered in time.
     pub(super) fn check_leaderships(&mut self) {

@@ -46,8 +46,7 @@ impl Store {
             Input::Checkup(ticket) => self.check_up(ticket),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
-            // Voters whose leader was there ask for votes at once, instead of after an election time-out.
-            Input::Gone(store) => self.with_each_active_group(|group| group.leader_is_gone(store)),
+            Input::Gone(store) => self.gone(store),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
             Input::HandOver => {
                 self.write_times();
