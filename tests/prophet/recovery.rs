@@ -11,6 +11,17 @@ impl Member {
     /// A store's heartbeat with its replicas that know no leader; then a second one, which says that it has no others.
     /// Returns the recoveries that Prophet orders.
     fn report(&mut self, id: StoreId, node: u64, leaderless: &[Leaderless]) -> Vec<Recovery> {
+        self.report_receiving(id, node, leaderless, None)
+    }
+
+    /// The same of a store that may be `receiving` the snapshot of a shard, of which it says neither.
+    fn report_receiving(
+        &mut self,
+        id: StoreId,
+        node: u64,
+        leaderless: &[Leaderless],
+        receiving: Option<ShardId>,
+    ) -> Vec<Recovery> {
         let mut send = |without| {
             let newest = ClusterVersion::BUILD;
             let info = StoreInfo { build: newest, folder: newest, ..store(id.0, node, 1) };
@@ -21,7 +32,7 @@ impl Member {
             }
         };
         let mut sought = send(vec![]).seek;
-        sought.retain(|shard| leaderless.iter().all(|replica| replica.shard.id != *shard));
+        sought.retain(|shard| Some(*shard) != receiving && leaderless.iter().all(|replica| replica.shard.id != *shard));
         send(sought).recover
     }
 
@@ -183,6 +194,33 @@ fn a_half_goes_on_with_a_replica_that_the_other_half_does_not_choose() {
         ordered = prophet.report(stores[3], 40, std::slice::from_ref(&longest));
     }
     assert_eq!(ordered.iter().map(|recovery| recovery.replica).collect::<Vec<_>>(), [longest.replica]);
+}
+
+/// The left half waits for a store that receives a snapshot of it. The right half would take the only rows of both.
+#[test]
+fn a_half_waits_while_the_other_one_may_need_the_same_replica() {
+    let mut prophet = Member::found();
+    let (stores, unsplit, right) = four_stores(&mut prophet);
+    let (ranges, epoch) = (KeyRange::all().cut(&[b"m".to_vec()]), Epoch { conf_ver: 7, version: 3 });
+    let mut left = Shard { range: ranges[0].clone(), epoch, ..unsplit.clone() };
+    left.peers.push(Peer { replica: ReplicaId(903), store: stores[3], role: PeerRole::Learner });
+    let peers = unsplit.peers.iter().map(|peer| Peer { replica: ReplicaId(peer.replica.0 + 10), ..*peer }).collect();
+    let right = Shard { id: right, range: ranges[1].clone(), epoch, peers };
+    (1..5).for_each(|n| assert_eq!(prophet.report(stores[n - 1], 10 * n as u64, &[]), []));
+    [&left, &right].into_iter().for_each(|shard| drop(prophet.shard_heartbeat(shard, &[])));
+    let last = Leaderless { replica: ReplicaId(902), shard: unsplit, log_end: (7, 100) };
+    let mut ordered = Vec::new();
+    for round in 0..40 {
+        prophet.wait(10);
+        if round == 5 {
+            stores[..2].iter().for_each(|lost| assert_eq!(prophet.give_up(*lost), ProphetReply::Accepted));
+        }
+        prophet.report_receiving(stores[3], 40, &[], (round < 25).then_some(left.id));
+        ordered = prophet.report(stores[2], 30, std::slice::from_ref(&last));
+        assert!(round >= 25 || ordered.is_empty(), "{ordered:?}");
+    }
+    let [Recovery { into, .. }] = &ordered[..] else { panic!("{ordered:?}") };
+    assert_eq!(into.iter().map(|shard| shard.id).collect::<Vec<_>>(), [left.id, right.id]);
 }
 
 /// Two of the four stores are given up, and the third has `last`. Returns the orders that it gets in the end.

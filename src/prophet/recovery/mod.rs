@@ -56,11 +56,14 @@ impl Prophet {
         let is_confirmed = self.open_recoveries().next().is_none();
         let last = self.search.take().expect("it was made above");
         self.report_overdue(&last);
-        let Plan { recoveries, blocked, gaps, is_done } = self.plan(&last);
+        let Plan { recoveries, blocked, outvoted, gaps, is_done } = self.plan(&last);
         // A store takes no vote for a sought shard that it lacks, so no leader is elected before the order arrives.
         let orders = recoveries.iter().chain(self.open_recoveries());
         let ordered: Vec<_> = orders.flat_map(|recovery| &recovery.into).cloned().collect();
-        let sought = blocked.iter().map(|(shard, _)| *shard).chain(ordered.iter().map(|shard| shard.id)).collect();
+        // Two shards may wait for each other, so the stores must report on both in the same round.
+        let mut sought = outvoted;
+        sought.extend(blocked.iter().map(|(shard, _)| *shard).chain(ordered.iter().map(|shard| shard.id)));
+        let sought = sought.into_iter().collect();
         self.search = Some(Search { since: self.now, sought, gaps, ordered, withheld: self.withheld() });
         self.view.blocked.extend(blocked);
         for recovery in recoveries {

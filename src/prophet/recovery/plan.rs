@@ -19,6 +19,8 @@ pub(super) struct Plan {
     pub recoveries: Vec<Recovery>,
     /// Shards that must wait, with the reasons.
     pub blocked: Vec<(ShardId, String)>,
+    /// All shards without a majority.
+    pub outvoted: BTreeSet<ShardId>,
     /// Keys without a known shard, although every store has reported.
     pub gaps: Vec<KeyRange>,
     /// Whether all keys are in shards that have a majority.
@@ -76,6 +78,7 @@ impl Prophet {
             }
         }
         plan.is_done = outvoted.is_empty() && plan.blocked.is_empty() && gaps.is_empty();
+        plan.outvoted = outvoted.clone();
         // The recovery of one shard frees keys on the stores of others. These stores must have been asked before.
         if plan.blocked.iter().any(|(shard, _)| !outvoted.contains(shard) && !search.sought.contains(shard)) {
             let waiting = drafts.iter().flat_map(|draft: &Draft| &draft.shards).chain(&without_data);
@@ -114,7 +117,9 @@ impl Prophet {
         drafts.retain(|draft| busy.insert(draft.source.shard.id));
         let has_open_rows = |replica: &&Leaderless| open.iter().any(|range| range.overlaps(&replica.shard.range));
         let needed = reports.iter().map(|(_, replica)| *replica).filter(has_open_rows);
-        let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).collect();
+        // A shard that waits keeps its replicas, since a source is destroyed with all rows that do not go on.
+        let waiting = plan.blocked.iter().map(|(shard, _)| *shard);
+        let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.source.shard.id));
         let drafts = drafts.into_iter().rev().map(|draft| (draft.store, Some(draft.source), draft.shards));
         let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
