@@ -104,6 +104,15 @@ impl Cluster {
         self.input(id, Input::StoreOrders(orders));
     }
 
+    /// Store `id` is to begin the first shard anew, since no replica with data is left.
+    pub(super) fn recover_empty(&mut self, id: u64) {
+        let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
+        let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_loss(), peers };
+        let recovery = Recovery { shard: SHARD, replica: ReplicaId::NONE, into: vec![shard] };
+        let orders = StoreOrders { recover: vec![recovery], ..self.orders(ClusterVersion::FIRST) };
+        self.input(id, Input::StoreOrders(orders));
+    }
+
     /// Store `id` gets an order for its first shard at once, about a replica with a fixed id on store `on`.
     pub(super) fn order(&mut self, id: u64, what: &str, on: u64, conf_ver: Option<u64>) {
         let second = Peer { replica: ReplicaId(on * 10 + 7), ..peer(on, PeerRole::Learner) };

@@ -143,6 +143,18 @@ impl Store {
         Ok(())
     }
 
+    /// Before `shard` begins empty: destroys a replica of its lost group that never got data.
+    pub(in crate::store) fn make_way_for_empty(&mut self, shard: &Shard, batch: &mut Batch) {
+        let replica = shard.peers[0].replica;
+        let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
+        let is_in_the_way = is_older && self.replicas.is(shard.id, State::AwaitingSnapshot);
+        if is_in_the_way && shard.epoch.losses() > 0 && self.keys.is_free(shard.id, &shard.range) {
+            self.out.facts.push(Fact::Described { replica, shard: shard.clone(), voters: Some(vec![replica]) });
+            let old = self.erase(shard.id, batch).replica();
+            self.write_tombstone(shard.id, old, batch);
+        }
+    }
+
     /// Destroys the replica of `source`, and creates one of each of `shards` over its rows.
     fn replace_by_successors(
         &mut self,

@@ -56,6 +56,9 @@ impl Store {
     /// Writes the replicas that were ordered since the last turn.
     pub(super) fn write_creations(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.creations) {
+            if let PendingCreation::First(shard) = &creation {
+                self.make_way_for_empty(shard, batch);
+            }
             match creation {
                 PendingCreation::First(Shard { id, .. }) | PendingCreation::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
