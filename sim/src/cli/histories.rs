@@ -46,7 +46,7 @@ pub struct Check {
     /// Count a stale read as a violation in set-full, and in a counter with final reads
     #[arg(long)]
     linearizable: bool,
-    /// The money in a bank [default: the total that most reads show]
+    /// The money in a bank [default: the total of the first read]
     #[arg(long, value_name = "AMOUNT", allow_negative_numbers = true)]
     total_amount: Option<i64>,
     /// Let the accounts of a bank be overdrawn
@@ -111,13 +111,14 @@ fn check_file(file: &Path, arguments: &Check) -> (Status, junit::Case) {
     let (name, began) = (name(file), Instant::now());
     let mut report = judge::check_file(file, &arguments.options());
     let status = report.status;
+    // A closed pipe ends the process, so the files come first.
+    let page = (arguments.html.is_some() && status != Status::Unreadable).then(|| page(&name, &mut report));
+    let is_written = write(&arguments.svg, report.card.take()) && write(&arguments.html, page);
     match status {
         _ if arguments.json => println!("{}", report.json),
         Status::Unreadable => eprintln!("{}", report.text),
         _ => println!("{}", report.text),
     }
-    let page = (arguments.html.is_some() && status != Status::Unreadable).then(|| page(&name, &mut report));
-    let is_written = write(&arguments.svg, report.card) && write(&arguments.html, page);
     let failure = (status != Status::Valid).then_some(report.text);
     let case = junit::Case { name, seconds: began.elapsed().as_secs_f64(), failure };
     (if is_written { status } else { Status::Unreadable }, case)

@@ -39,7 +39,8 @@ fn number<'t>(sign: &str, unsigned: &str) -> Option<Edn<'t>> {
         let decimal = if has_zeros { decimal.trim_end_matches('0').trim_end_matches('.') } else { decimal };
         return Some(Edn::Number(format!("{sign}{decimal}M")));
     }
-    let float: f64 = format!("{sign}{unsigned}").parse().ok()?;
+    // The sum makes -0.0 the same as 0.0.
+    let float = format!("{sign}{unsigned}").parse::<f64>().ok()? + 0.0;
     Some(Edn::Number(if float.is_finite() { format!("{float:?}") } else { format!("##{sign}Inf") }))
 }
 

@@ -183,7 +183,10 @@ fn draft(worst: &Worst, model: Model, operations: usize, keys: usize) -> Draft {
         Found::Violation(Violation { kind, sentence, bars, wrong }) => {
             let piece: Vec<Json> = bars.iter().map(bar_json).collect();
             let json = json!({ "verdict": "violation", "key": key, "kind": kind, "why": sentence, "piece": piece });
-            let note = format!("The marked operation begins on line {}", bars[*wrong].0 + 1);
+            let (shown, line) = (bars.len(), bars[*wrong].0 + 1);
+            let part =
+                if shown < operations { format!("; {shown} of {operations} operations are shown") } else { "".into() };
+            let note = format!("The marked operation begins on line {line}{part}");
             let bars: Vec<_> = bars.iter().map(|(_, bar)| bar.clone()).collect();
             let rows = timeline::rows(&bars, *wrong, kind);
             let text = format!("not {word}: {about}\n\n  {sentence}\n\n{rows}  {note}");

@@ -71,7 +71,7 @@ fn judge(name: &str, text: &str, options: &Options) -> Result<Report, String> {
     let mut draft = draft.map_err(|error| error.to_string())?;
     if draft.status == Status::Violation
         && options.model.is_none()
-        && let Some(why) = recognise::doubt(&survey, model)
+        && let Some(why) = recognise::doubt(&survey, model, draft.notes.contains(&options::suggestion("0")))
     {
         return Err(why);
     }

@@ -68,7 +68,7 @@ impl Model {
             Self::Mutex => &["acquire", "release"],
             Self::Counter => &["read", "get", "add"],
             Self::Set | Self::SetFull => &["read", "get", "add", "broadcast"],
-            Self::Bank => &["read", "transfer"],
+            Self::Bank => &["read", "transfer", "init"],
             Self::MultiRegister | Self::RwRegister | Self::ListAppend => return true,
         };
         functions.contains(&function)

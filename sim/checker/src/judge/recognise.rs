@@ -21,7 +21,11 @@ pub fn model(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
         return recognise(survey).map_err(|why| format!("{UNCLEAR}: {why}"));
     };
     match survey.functions.iter().filter(|(f, _)| !model.has(f)).min_by_key(|(_, line)| **line) {
-        Some((f, line)) => Err(format!("line {}: the model {model} has no function `{}`", line + 1, excerpt(f))),
+        Some((f, line)) => Err(format!(
+            "line {}: the model {model} has no function `{}`; if that changes no value, remove its events",
+            line + 1,
+            excerpt(f)
+        )),
         None => Ok(model),
     }
 }
@@ -32,6 +36,10 @@ fn recognise(survey: &Survey) -> Result<Model, String> {
     let fits = |model: Model| survey.functions.keys().all(|f| model.has(f));
     let is_bank = has("transfer") || shapes.reads_map && survey.functions.len() == 1;
     match () {
+        () if shapes.operations.contains("append") && survey.keys.are_independent() => {
+            Err("these are lists under independent keys; check the transactions of each key in a file of their own"
+                .into())
+        }
         () if has("txn") || !shapes.operations.is_empty() => Ok(of_transactions(survey)),
         () if fits(Model::Mutex) => of_locks(survey),
         () if fits(Model::Bank) && is_bank => Ok(Model::Bank),
@@ -45,9 +53,40 @@ fn recognise(survey: &Survey) -> Result<Model, String> {
     }
 }
 
-/// Why a violation of the recognised `model` may be none: pairs were taken for plain values, and may have keys. A
-/// history that is valid with plain values needs no such doubt.
-pub fn doubt(survey: &Survey, model: Model) -> Option<String> {
+/// Why a violation of the recognised `model` may be none. A history that is valid needs no such doubt.
+/// `begins_at_zero` says that a first value of 0 explains the violation.
+pub fn doubt(survey: &Survey, model: Model, begins_at_zero: bool) -> Option<String> {
+    let is_register = matches!(model, Model::Register | Model::CasRegister);
+    let may_be_counter = survey.has_sums && survey.functions.keys().all(|f| Model::Counter.has(f));
+    if is_register && may_be_counter && begins_at_zero {
+        let ways = "add --initial 0 if this is a counter, or --model register if it had no value at first";
+        return Some(format!("{UNCLEAR}: adds return their sums, and a read finds 0; {ways}"));
+    }
+    let other_keys = || sign_of_keys(survey).filter(|_| is_register);
+    let advice = |sign| {
+        format!(
+            "{UNCLEAR}: {sign}; write the values of several keys as [key value], or add --model {model} for one key"
+        )
+    };
+    pairs_as_keys(survey, model).or_else(|| other_keys().map(advice))
+}
+
+/// A sign that the values of a register name keys in a way of their own.
+fn sign_of_keys(survey: &Survey) -> Option<String> {
+    let shapes = survey.shapes();
+    match survey.read_with_argument {
+        _ if survey.keys.are_independent() => None,
+        Some(line) => Some(format!("the read that ends on line {} has an argument, which may be a key", line + 1)),
+        None if shapes.writes_collection && !shapes.writes_scalar && shapes.reads_scalar => {
+            Some("clients write collections and read single values".into())
+        }
+        None if shapes.written_fields.len() > 1 => Some("clients write maps with different keys".into()),
+        None => None,
+    }
+}
+
+/// Pairs were taken for plain values, and may have keys.
+fn pairs_as_keys(survey: &Survey, model: Model) -> Option<String> {
     let keys_min = match model {
         Model::Set | Model::SetFull => 1,
         // With one key, both meanings give the same verdict.

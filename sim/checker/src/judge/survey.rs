@@ -32,6 +32,9 @@ pub struct Shapes {
     pub reads_collection: bool,
     pub reads_map: bool,
     pub writes_collection: bool,
+    pub writes_scalar: bool,
+    /// The keys of the maps that are written, up to two sets.
+    pub written_fields: BTreeSet<Vec<String>>,
     pub adds_no_integer: bool,
     /// The values with which a lock is acquired or released, up to two.
     pub lock_values: BTreeSet<String>,
@@ -51,6 +54,8 @@ pub struct Survey<'t> {
     pub read_without_key: Option<usize>,
     /// The line of the first read that returned what may be a key and a value.
     pub read_with_key: Option<usize>,
+    /// The line of the first read that was invoked with another value than it returned.
+    pub read_with_argument: Option<usize>,
     pub has_key_field: bool,
     pub has_index_field: bool,
     pub has_final_reads: bool,
@@ -59,7 +64,7 @@ pub struct Survey<'t> {
     /// Whether an amount is added twice.
     pub repeats_an_add: bool,
     added: BTreeSet<(Option<Edn<'t>>, Edn<'t>)>,
-    /// The clients that wait for an answer, and the amount of those that add.
+    /// The clients that wait for an answer, and the value of those that add or read.
     open: BTreeMap<u64, Option<Edn<'t>>>,
 }
 
@@ -75,6 +80,7 @@ impl<'t> Survey<'t> {
             shapes: Default::default(),
             read_without_key: None,
             read_with_key: None,
+            read_with_argument: None,
             has_key_field: false,
             has_index_field: false,
             has_final_reads: false,
@@ -129,7 +135,7 @@ impl<'t> Survey<'t> {
         if event_type == EventType::Invoke || !self.open.contains_key(&client) {
             self.invoke(client, line, event);
         }
-        let Some(amount) = (event_type != EventType::Invoke).then(|| self.open.remove(&client)).flatten() else {
+        let Some(asked) = (event_type != EventType::Invoke).then(|| self.open.remove(&client)).flatten() else {
             return;
         };
         self.tally.done += usize::from(event_type == EventType::Ok);
@@ -138,8 +144,12 @@ impl<'t> Survey<'t> {
         if source::is_read(f) && event_type != EventType::Info {
             self.tally.unanswered_reads = self.tally.unanswered_reads.saturating_sub(1);
         }
-        if let Some(amount) = amount.filter(|_| event_type == EventType::Ok) {
-            self.has_sums |= event.get(SUM).is_some() || *value != Edn::Nil && *value != amount;
+        match asked.filter(|_| event_type == EventType::Ok) {
+            Some(amount) if f == "add" => {
+                self.has_sums |= event.get(SUM).is_some() || *value != Edn::Nil && *value != amount;
+            }
+            Some(asked) if asked != Edn::Nil && asked != *value => _ = self.read_with_argument.get_or_insert(line),
+            _ => {}
         }
     }
 
@@ -148,11 +158,11 @@ impl<'t> Survey<'t> {
         self.tally.operations += 1;
         self.tally.unanswered_reads += usize::from(source::is_read(f));
         self.keys.observe(line, event);
-        let amount = event.get("value").filter(|_| f == "add").cloned();
-        if let Some(amount) = amount.as_ref().filter(|_| !self.repeats_an_add) {
+        let asked = event.get("value").filter(|_| f == "add" || source::is_read(f)).cloned();
+        if let Some(amount) = asked.as_ref().filter(|_| f == "add" && !self.repeats_an_add) {
             self.repeats_an_add = !self.added.insert((event.get("key").cloned(), amount.clone()));
         }
-        self.open.insert(client, amount);
+        self.open.insert(client, asked);
     }
 }
 
@@ -183,7 +193,13 @@ impl Shapes {
             EventType::Invoke if f == "cas" => {
                 self.writes_collection |= value.list().unwrap_or_default().iter().any(is_collection);
             }
-            EventType::Invoke if !source::is_read(f) => self.writes_collection |= is_collection(value),
+            EventType::Invoke if !source::is_read(f) => {
+                self.writes_collection |= is_collection(value);
+                self.writes_scalar |= is_scalar(value);
+                if let (Edn::Map(fields), 0 | 1) = (value, self.written_fields.len()) {
+                    self.written_fields.insert(fields.keys().map(Edn::excerpt).collect());
+                }
+            }
             _ => {}
         }
     }

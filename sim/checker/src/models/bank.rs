@@ -107,6 +107,7 @@ fn balances(read: &Call) -> Result<Balances, HistoryError> {
     match &read.answer {
         Edn::Map(all) => all.iter().map(|(account, balance)| entry(account.name(), balance)).collect(),
         Edn::Vector(all) => all.iter().enumerate().map(|(place, balance)| entry(place.to_string(), balance)).collect(),
+        Edn::Nil => Ok(Vec::new()),
         _ => Err(error()),
     }
 }

@@ -56,6 +56,7 @@ pub fn calls_by_key(text: &str, has_keys: bool) -> Result<BTreeMap<Edn<'_>, Vec<
             return Err(error(&format!("had invoked another function or key, on line {}", call.lines[0] + 1)));
         }
         (call.outcome, call.lines[1]) = (outcome, line);
+        call.is_final |= is_final(&event);
         if outcome != Outcome::Unknown {
             (call.span.return_index, call.span.return_time) = (Some(index), Some(now));
         }
@@ -64,6 +65,10 @@ pub fn calls_by_key(text: &str, has_keys: bool) -> Result<BTreeMap<Edn<'_>, Vec<
         }
     }
     Ok(keys)
+}
+
+fn is_final(event: &Edn) -> bool {
+    event.get("final?") == Some(&Edn::Bool(true))
 }
 
 fn take_key_and_value<'t>(event: &mut Edn<'t>, has_keys: bool) -> (Edn<'t>, Edn<'t>) {
@@ -82,7 +87,7 @@ impl<'t> Call<'t> {
             asked,
             answer: Edn::Nil,
             outcome: Outcome::Unknown,
-            is_final: event.get("final?") == Some(&Edn::Bool(true)),
+            is_final: is_final(event),
             span: Bar { node, ..span },
             lines: [line; 2],
         }

@@ -97,13 +97,15 @@ impl Log {
         }
         let error = Some(error.trim()).filter(|error| !error.is_empty());
         (self.has_events, self.is_in_text) = (true, error.is_some());
+        // An answer may come late to a read that began before the recovery.
+        let is_final = self.is_final && event_type.word() == Some("invoke");
         for (name, value) in [("process", process), ("type", event_type), ("f", f), ("value", value)] {
             add(name, value);
         }
         if let Some(error) = error {
             add("error", edn::read_all(error).unwrap_or(Edn::Str(error.into())));
         }
-        if self.is_final {
+        if is_final {
             add("final?", Edn::Bool(true));
         }
         Ok(Edn::Map(fields))

@@ -63,8 +63,8 @@ fn cpu_seconds() -> f64 {
 }
 
 /// Allocations, peak bytes with the text, and seconds of a check.
-fn cost(plan: Plan) -> [f64; 3] {
-    let text = write(&history(plan, 1), Format::Edn);
+fn cost(plan: Plan, seed: u64) -> [f64; 3] {
+    let text = write(&history(plan, seed), Format::Edn);
     let began = cpu_seconds();
     HEAP.set(Heap::default());
     let report = check_text("history", &text, &Options::default());
@@ -74,13 +74,19 @@ fn cost(plan: Plan) -> [f64; 3] {
     [heap.allocations as f64, heap.peak as f64 + text.len() as f64, seconds]
 }
 
+/// The medians of five histories.
+fn median_cost(plan: Plan) -> [f64; 3] {
+    let mut costs = [1, 2, 3, 4, 5].map(|seed| cost(plan, seed));
+    [0, 1, 2].map(|measure| costs.select_nth_unstable_by(2, |a, b| a[measure].total_cmp(&b[measure])).1[measure])
+}
+
 /// Vectors double, so only a power of two compares their capacities fairly. Histories as short as these have too few
 /// timeouts to compare, which the benchmark has.
 #[test]
 fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
     for model in Model::ALL {
         let [small, large] = [150, 1200]
-            .map(|operations| cost(Plan { model, operations, clients: 3, unknown_percent: 0, has_anomaly: false }));
+            .map(|operations| cost(Plan { model, operations, clients: 3, unknown_percent: 0, has_anomaly: false }, 1));
         let growth = [0, 1].map(|measure| large[measure] / small[measure]);
         assert!(growth.iter().all(|growth| *growth <= 8.0 * 1.2), "{model}: allocations and bytes grow by {growth:?}");
     }
@@ -96,7 +102,7 @@ fn benchmark() {
     let models = std::env::var("MODEL").map_or(Model::ALL.to_vec(), |name| vec![name.parse().unwrap()]);
     for (model, has_anomaly) in models.into_iter().flat_map(|model| [(model, false), (model, true)]) {
         let [[_, bytes, seconds], [_, more_bytes, more_seconds]] = [operations, 10 * operations]
-            .map(|operations| cost(Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly }));
+            .map(|operations| median_cost(Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly }));
         let cell = |seconds: f64, bytes: f64| format!("{seconds:.3} s, {:.0} MB", bytes / 1e6);
         let (kind, small, large) =
             (if has_anomaly { "violation" } else { "valid" }, cell(seconds, bytes), cell(more_seconds, more_bytes));

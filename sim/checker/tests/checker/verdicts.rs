@@ -46,6 +46,7 @@ fn values_are_equal_as_in_clojure() {
     assert_steps(r#"0 :write 4 | 1 :read nil > "4""#, Violation, r#"client 1 read "4" before any write"#);
     assert_steps(r#"0 :write ":a" | 1 :read nil > :a"#, Violation, "which differ");
     assert_steps("0 :write 4 | 1 :read nil > 4.0", Violation, "");
+    assert_steps("0 :write 0.0 | 1 :read nil > -0.0", Valid, "");
     assert_steps(r#"0 :write 4 | 0 :write "4" | 1 :read nil > "4""#, Valid, "");
     assert_steps("0 :write 4N | 1 :cas [4 5] | 1 :write (1 {:a 1 :b 2}) | 1 :read nil > [1 {:b 2, :a 1}]", Valid, "");
     assert_steps(r#"0 :write [1 4] | 0 :write ["1" 5] | 1 :read [1 nil] > [1 4]"#, Valid, "on 2 keys");
@@ -94,6 +95,46 @@ fn the_verdict_counts_what_it_left_out() {
     assert_text(&history(steps).replace("\tno", "\tno\nleader"), Valid, words);
     let json = check_text("file", &history("0 :write 1 | 1 :invoke :read nil"), &Options::default()).json;
     assert_eq!((&json["judged"], &json["left-out"]["unanswered-reads"]), (&1.into(), &1.into()));
+}
+
+#[test]
+fn a_store_with_keys_or_sums_of_its_own_is_not_accused() {
+    for (steps, words) in [
+        ("0 :write [:a 1] | 0 :write [:b 2] | 1 :read :a > 1", "ends on line 6 has an argument"),
+        ("0 :write [:a 1] | 0 :write [:b 2] | 1 :read nil > 1", "write collections and read single values"),
+        ("0 :write {:k 1 :v 1} | 0 :write {:k 2 :v 2} | 1 :read {:k 1} > {:k 1 :v 1}", "has an argument"),
+        ("0 :write {:a 1} | 0 :write {:b 2} | 1 :read nil > {:a 1 :b 2}", "maps with different keys"),
+        ("0 :read nil > 0 | 0 :add 1 | 0 :add 1 > 2", "add --initial 0 if this is a counter"),
+    ] {
+        assert_steps(steps, Unreadable, words);
+        assert_with(|options| options.model = Some(Model::Register), &history(steps), Violation, "");
+    }
+    assert_steps("0 :write {:a 1} | 0 :write {:a 2} | 1 :read nil > {:a 1}", Violation, "stale read");
+    assert_steps("0 :txn [1 [[:append 1 1]]] | 0 :txn [2 [[:r 1 nil]]]", Unreadable, "lists under independent keys");
+}
+
+#[test]
+fn a_final_read_may_be_marked_on_its_answer_alone() {
+    let read = |value| {
+        format!("{{:process 1 :type :invoke :f :read}} {{:process 1 :type :ok :f :read :value {value} :final? true}}")
+    };
+    let add = "{:process 0 :type :invoke :f :add :value 1} {:process 0 :type :ok :f :add :value 1}";
+    assert_text(&format!("{add} {} {}", read("#{}"), read("#{1}")), Violation, "lost element");
+    assert_text(&format!("{add} {}", read("1")), Valid, "as counter");
+}
+
+#[test]
+fn a_bank_may_be_opened_by_a_client_and_read_as_nil() {
+    let opened = "0 :init {0 5 1 5} | 0 :transfer {:from 0 :to 1 :amount 1} | 1 :read nil > {0 4 1 6}";
+    assert_steps(&format!("{opened} | 1 :read nil > {{0 4 1 6}}"), Valid, "as bank");
+    assert_steps(&format!("{opened} | 1 :read nil"), Violation, "a total of 0");
+}
+
+#[test]
+fn a_torn_transaction_without_an_answer_is_shown() {
+    let steps = "0 :txn [[:write :x 1] [:write :y 1]] | 2 :invoke :txn [[:write :x 2] [:write :y 2]] | \
+                 1 :txn [[:read :x nil] [:read :y nil]] > [[:read :x 2] [:read :y 1]]";
+    assert_steps(steps, Violation, "write x = 2");
 }
 
 #[test]

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use self::{
     sweep::{End, Unknowns, sweep},
-    transactions::{Transactions, operations},
+    transactions::{Operation, Transactions, operations},
 };
 use super::{Call, Found};
 use crate::{
     edn::{Edn, excerpt},
-    history::HistoryError,
+    history::{HistoryError, Outcome},
     linear::Budget,
     timeline::Bar,
 };
@@ -82,6 +82,10 @@ fn violation(calls: &[Call], wrong: &Call) -> Found {
     let done = calls.iter().rev().filter(|call| call.is_done() && call.began() < wrong.ended());
     let beside = done.clone().filter(|call| call.ended() > wrong.began() && touches(call, false));
     let before = done.filter(|call| call.ended() < wrong.began() && touches(call, true)).take(WRITES_SHOWN);
+    let is_read = |write: &Operation| own.iter().any(|own| (own.key, own.value) == (write.key, write.value));
+    let is_source = |call: &&Call| operations(call).unwrap_or_default().iter().any(is_read);
+    let unanswered = calls.iter().rev().filter(|call| call.outcome == Outcome::Unknown && call.began() < wrong.ended());
+    let before = before.chain(unanswered.filter(is_source).take(WRITES_SHOWN));
     let reads = own.iter().filter(|one| !one.is_write).map(|one| one.to_string());
     let sentence = format!(
         "{} read {}, which no order of the transactions until then allows",
