@@ -153,15 +153,16 @@ enum Why {
 /// follower may be the only one to notice it.
 fn wake(group: &mut Group<KvMachine>, store: StoreId, why: Why) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
-    let Some(peer) = peer.copied().filter(|_| group.is_quiet()) else { return false };
+    let Some(peer) = peer.copied() else { return false };
     let is_leader = group.leadership().0 == peer.replica;
-    if !is_leader && !group.leads() && why != Why::Back {
-        return false;
-    }
+    // A request may have woken this follower a moment ago, and it has counted only since then.
     if is_leader && why == Why::Lost {
         group.wake_to_campaign();
-    } else {
+        return true;
+    }
+    let must_wake = group.is_quiet() && (is_leader || group.leads() || why == Why::Back);
+    if must_wake {
         group.wake();
     }
-    true
+    must_wake
 }

@@ -67,13 +67,11 @@ impl<M: Machine> Group<M> {
     /// The leader's store has been silent for an election time-out. The replica campaigns as if it had counted that
     /// time itself.
     pub fn wake_to_campaign(&mut self) {
-        if !self.quiescence.is_quiet {
-            return;
-        }
+        probe!(self.quiescence.is_quiet && !self.leads(), "a quiet follower wakes to campaign");
         self.wake();
         if !self.leads() {
-            probe!("a quiet follower wakes to campaign");
-            self.raft.raft.election_elapsed = self.config.election_ticks.min(self.election_ticks - 1);
+            let elapsed = &mut self.raft.raft.election_elapsed;
+            *elapsed = self.config.election_ticks.min(self.election_ticks - 1).max(*elapsed);
         }
     }
 
