@@ -193,6 +193,12 @@ impl Observed {
         self.stores.values().filter(|store| store.contact == Contact::Answers && store.info.state == StoreState::Up)
     }
 
+    /// The store that runs in place of a silent one: its node has another data folder.
+    fn successor(&self, store: StoreId) -> Option<&ObservedStore> {
+        let old = self.stores.get(&store).filter(|old| old.contact != Contact::Answers)?;
+        self.usable().find(|new| new.info.seat() == old.info.seat())
+    }
+
     fn unavailable(&self) -> Option<Problem> {
         let Troubled { count, missing, .. } = &self.shards.unavailable;
         let what = format!(
@@ -203,12 +209,20 @@ impl Observed {
         );
         // Without Prophet a node may not have heard of a store that is new.
         let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
+        let recover;
         let (under_way, remedy) = if missing.iter().any(is_given_up) {
             (
                 "Prophet lets them go on without the stores that were given up, once it has heard from all others",
                 "never start a store that was given up; start each other node, and if it lasts, `matrixkv ctl operators` \
                  names the shards that wait",
             )
+        } else if missing.iter().all(|store| self.successor(*store).is_some()) {
+            let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
+            recover = format!(
+                "start these nodes with their old data folders; if those are lost, `matrixkv ctl recover {numbers}`, as in \
+                 docs/disasters.md"
+            );
+            ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {
             (
                 "they are served again as soon as most of their replicas are back",
@@ -311,19 +325,25 @@ impl Observed {
     fn silent(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
         let Contact::Silent(silence) = store.contact else { return None };
         let (id, replicas, name) = (store.info.id.0, store.replicas, store.info.full_name());
-        if let Some(new) = self.usable().find(|new| new.info.seat() == store.info.seat()) {
+        let replaced = match self.leader {
+            Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
+            _ if self.shards.unavailable.missing.contains(&store.info.id) => {
+                format!("its replicas are replaced only in shards that have a majority; {replicas} are left")
+            }
+            _ => format!("its replicas are being replaced; {replicas} are left"),
+        };
+        if let Some(new) = self.successor(store.info.id) {
             return (replicas > 0).then(|| Problem {
                 severity: Severity::Risk,
                 what: format!("{name} is gone: its node runs with another data folder, as {}", new.info.id),
                 since_ms: None,
-                under_way: format!("its replicas are being replaced; {replicas} are left"),
+                under_way: replaced,
                 remedy: String::new(),
             });
         }
         let (severity, under_way) = match (&self.leader, store.info.state) {
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
-            (Leader::Waits | Leader::Silent(_), _) => (Severity::Risk, UNREPAIRED.into()),
-            (_, StoreState::Down) => (Severity::Risk, format!("its replicas are being replaced; {replicas} are left")),
+            (Leader::Waits | Leader::Silent(_), _) | (_, StoreState::Down) => (Severity::Risk, replaced),
             _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
         };
         Some(Problem {
@@ -545,6 +565,19 @@ mod tests {
         assert!(cluster.health().problems[0].remedy.starts_with("start these nodes again"));
         cluster.stores.retain(|_, store| store.contact == Contact::Answers);
         assert!(cluster.health().problems[0].remedy.starts_with("never start a store that was given up"));
+    }
+
+    #[test]
+    fn a_majority_on_replaced_disks_needs_a_recovery() {
+        let mut cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], acts());
+        for node in [0, 1] {
+            let mut new = store(node, Contact::Answers);
+            new.info.id = StoreId(node + 11);
+            cluster.stores.insert(new.info.id, new);
+        }
+        let problems = cluster.health().problems;
+        assert!(problems[0].remedy.contains("`matrixkv ctl recover 1 2`"), "{problems:?}");
+        assert!(problems.iter().all(|problem| !problem.under_way.contains("being replaced")), "{problems:?}");
     }
 
     #[test]
