@@ -212,14 +212,19 @@ impl Prophet {
 
     /// A new leader of Prophet waits for the first heartbeat of a store.
     fn may_live(&self, store: StoreId) -> Option<String> {
-        let is_new = !self.view.stores.contains_key(&store) && self.contact(store) == Contact::Answers;
+        let is_new = !self.view.stores.contains_key(&store) && self.may_run(store);
         is_new.then(|| format!("Prophet's leader is new and waits for a heartbeat of {}", self.name_of(store)))
+    }
+
+    /// Whether the store is not overdue, and no other one runs in its place.
+    fn may_run(&self, store: StoreId) -> bool {
+        self.contact(store) == Contact::Answers && !self.successors().contains_key(&store)
     }
 
     /// A store that answers has its data.
     fn check_loss(&self, store: StoreId) -> Result<(), String> {
         self.known_store(store)?;
-        if self.contact(store) != Contact::Answers {
+        if !self.may_run(store) {
             return Ok(());
         }
         let (name, silence) = (self.name_of(store), self.view.silence(store, self.now));
@@ -253,8 +258,8 @@ impl Prophet {
                 return Ok(vec![format!("nothing can be done: {blocked}")]);
             }
         };
-        let mut lines =
-            vec![format!("{:?}, {} bytes, led by {:?}", heartbeat.route.shard, heartbeat.size, heartbeat.route.leader)];
+        let leader = heartbeat.route.leader.map_or_else(|| "no replica".into(), |leader| self.name_of(leader.store));
+        let mut lines = vec![format!("{shard} has {}, and is led by {leader}", indicatif::HumanBytes(heartbeat.size))];
         if let Some(operator) = self.view.operators.get(shard) {
             let info = operator.describe(shard, "", 0);
             let next = &info.steps[operator.done.min(info.steps.len() - 1)];

@@ -38,7 +38,8 @@ impl Prophet {
     /// Whether this leader has most heartbeats. It waits for them only for a limited time.
     pub(super) fn has_heard_enough(&self) -> bool {
         let Some(meta) = self.meta() else { return false };
-        let stores = || meta.stores().values().filter(|store| !store.state.is_gone()).count();
+        let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
+        let stores = || meta.stores().values().filter(is_expected).count();
         let most = |heard: usize, all: usize| heard as f64 >= all as f64 * HEARD_ENOUGH;
         // Each heartbeat of a shard asks, so the stores are counted last.
         self.now.since(self.view.since) > self.patience()

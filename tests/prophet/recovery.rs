@@ -282,3 +282,22 @@ fn an_order_that_is_not_carried_out_is_reported_once() {
     prophet.shard_heartbeat(&recovered, &[]);
     assert!(!is_explained(&mut prophet));
 }
+
+#[test]
+fn a_store_in_whose_place_another_one_runs_is_given_up_at_once() {
+    let mut prophet = Member::found();
+    let (stores, shard, _) = four_stores(&mut prophet);
+    let new = prophet.register(50);
+    prophet.shard_heartbeat(&shard, &[]);
+    for _ in 0..5 {
+        prophet.wait(10);
+        (1..5).for_each(|n| drop(prophet.report(stores[n - 1], 10 * n as u64, &[])));
+    }
+    assert!(matches!(prophet.give_up(stores[2]), ProphetReply::Refused(why) if why.contains("drain it if it lives")));
+    prophet.wait(1);
+    let newest = ClusterVersion::BUILD;
+    let info = StoreInfo { id: new, node: NodeToken(50), build: newest, folder: newest, ..store(0, 30, 1) };
+    let heartbeat = StoreHeartbeat { info, quarantined: vec![], leaderless: vec![], without: vec![] };
+    prophet.ask(50, ProphetRequest::StoreHeartbeat(Box::new(heartbeat)));
+    assert_eq!(prophet.give_up(stores[2]), ProphetReply::Accepted);
+}
