@@ -159,7 +159,9 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Shard { id, explain } => {
             let names = names(env, nodes).await;
             match print_answer(get("/shards").await, |shards| show::shard(shards, id, &names)) {
-                End::Done if explain => print_answer(get(&format!("/explain?shard={id}")).await, show::explanation),
+                End::Done if explain => {
+                    print_answer(get(&format!("/explain?shard={id}")).await, |lines| show::explanation(lines, &names))
+                }
                 end => end,
             }
         }
@@ -210,7 +212,10 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Config { command: ConfigCommand::Set { key, value, wait } } => {
             wait.asker(env, nodes).set_setting(&key, &value).await
         }
-        CtlCommand::Operators => print_answer(get("/operators").await, show::operators),
+        CtlCommand::Operators => {
+            let names = names(env, nodes).await;
+            print_answer(get("/operators").await, |operators| show::operators(operators, &names))
+        }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
         CtlCommand::Stores => print_answer(get("/stores").await, show::stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {

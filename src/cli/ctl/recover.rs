@@ -32,8 +32,8 @@ const FINAL_PATIENCE: Duration = Duration::from_secs(5);
 struct Toll {
     /// A majority: nothing is lost.
     replicated: usize,
-    /// Some replica.
-    outvoted: usize,
+    /// The keys of those with some replica.
+    outvoted: Vec<String>,
     /// The keys of those without a replica.
     gone: Vec<String>,
 }
@@ -47,7 +47,7 @@ impl Toll {
             if 2 * voters().filter(is_left).count() > voters().count() {
                 toll.replicated += 1;
             } else if replicas.iter().any(|replica| is_left(&replica)) {
-                toll.outvoted += 1;
+                toll.outvoted.push(span(&range.start, &range.end));
             } else {
                 toll.gone.push(span(&range.start, &range.end));
             }
@@ -57,13 +57,17 @@ impl Toll {
 
     fn of_preview(preview: &Recovery) -> Toll {
         let with = |fate| preview.shards.iter().filter(move |shard| shard.fate == fate);
-        let gone = with(Fate::Empty).map(|shard| span(&shard.start, &shard.end));
-        Toll { replicated: with(Fate::Kept).count(), outvoted: with(Fate::OneReplica).count(), gone: gone.collect() }
+        let spans = |fate| with(fate).map(|shard| span(&shard.start, &shard.end)).collect();
+        Toll { replicated: with(Fate::Kept).count(), outvoted: spans(Fate::OneReplica), gone: spans(Fate::Empty) }
     }
 
     fn print_line(&self) {
         print_line!("{} shards keep a majority and lose nothing", self.replicated);
-        print_line!("{} shards go on with the data of one replica, which may lack their last writes", self.outvoted);
+        print_line!(
+            "{} shards go on with the data of one replica, which may lack their last writes",
+            self.outvoted.len()
+        );
+        self.outvoted.iter().for_each(|range| print_line!("  the keys {range}"));
         print_line!(
             "{} shards have no replica left, and begin empty unless another shard has their rows",
             self.gone.len()
@@ -276,6 +280,7 @@ mod tests {
             shard("d", &voters(&[1, 2])),
         ];
         let toll = Toll::new(&shards, &BTreeSet::from([1, 2]));
-        assert_eq!(toll, Toll { replicated: 1, outvoted: 2, gone: vec!["from \"d\" to \"z\"".into()] });
+        let outvoted = vec![span("b", "z"), span("c", "z")];
+        assert_eq!(toll, Toll { replicated: 1, outvoted, gone: vec!["from \"d\" to \"z\"".into()] });
     }
 }

@@ -99,8 +99,9 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
     let others = demand.stores.filter(|wanted| *wanted != up.len() as u64);
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
-    let wrong = others.or(replicated).or(busy).or_else(|| judge_shares(&shards, &up, demand.even));
-    let wrong = wrong.or_else(|| judge_health(health, replicas));
+    // The diagnosis names the cause of most other findings, so it comes before them.
+    let wrong = others.or_else(|| judge_health(health, replicas)).or(replicated).or(busy);
+    let wrong = wrong.or_else(|| judge_shares(&shards, &up, demand.even));
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })
 }
 

@@ -51,6 +51,22 @@ impl Names {
         Names(stores.iter().map(|store| (store.store_id, printable(&store.name))).collect())
     }
 
+    /// `text` with the name of its node before each store that lacks it: `node0 (store-7)`.
+    fn add_to(&self, text: &str) -> String {
+        let mut parts = text.split("store-");
+        let mut named = printable(parts.next().unwrap_or_default());
+        for part in parts {
+            let (number, rest) =
+                part.split_at(part.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(part.len()));
+            let name = number.parse().ok().and_then(|store| self.0.get(&store));
+            named += &match name.filter(|name| !name.is_empty() && !named.ends_with('(')) {
+                Some(name) => format!("{name} (store-{number}){}", printable(rest)),
+                None => format!("store-{}", printable(part)),
+            };
+        }
+        named
+    }
+
     fn of(&self, store: u64) -> String {
         self.0.get(&store).filter(|name| !name.is_empty()).cloned().unwrap_or_else(|| format!("store-{store}"))
     }
@@ -127,28 +143,28 @@ fn first_shard(shards: &Shards, names: &Names, is_wanted: impl Fn(&Shard) -> boo
 }
 
 /// `/explain`.
-pub(super) fn explanation(Explained { explanation, .. }: Explained) -> Shown {
-    explanation.iter().map(|line| printable(line)).collect::<Vec<_>>().into()
+pub(super) fn explanation(Explained { explanation, .. }: Explained, names: &Names) -> Shown {
+    explanation.iter().map(|line| names.add_to(line)).collect::<Vec<_>>().into()
 }
 
 /// `/operators`.
-pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators) -> Shown {
+pub(super) fn operators(Operators { running, recent, decisions, .. }: Operators, names: &Names) -> Shown {
     let mut table = table(&["shard", "kind", "steps", "why", "outcome", "age"]);
     for operator in running.iter().chain(&recent) {
         let steps = (0..).zip(&operator.steps).map(|(step, what)| {
             let mark = if step < operator.done { "x" } else { " " };
-            format!("[{mark}] {}", printable(what))
+            format!("[{mark}] {}", names.add_to(what))
         });
         table.add_row(vec![
             operator.shard.to_string(),
             printable(&operator.kind),
             steps.collect::<Vec<_>>().join("\n"),
-            printable(&operator.reason),
+            names.add_to(&operator.reason),
             if operator.outcome.is_empty() { "under way".into() } else { printable(&operator.outcome) },
             seconds(operator.age_ms),
         ]);
     }
-    let decisions = decisions.iter().map(|one| format!("{} ago: {}", seconds(one.age_ms), printable(&one.what)));
+    let decisions = decisions.iter().map(|one| format!("{} ago: {}", seconds(one.age_ms), names.add_to(&one.what)));
     [table.to_string()].into_iter().chain(decisions).collect::<Vec<_>>().into()
 }
 
@@ -233,4 +249,16 @@ fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.set_header(header.to_vec());
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stores_in_a_text_get_their_names_once() {
+        let names = Names(BTreeMap::from([(7, "a".into())]));
+        let text = names.add_to("store-7, a (store-7), store-78 and store-\n");
+        assert_eq!(text, format!("a (store-7), a (store-7), store-78 and store-{}", printable("\n")));
+    }
 }
