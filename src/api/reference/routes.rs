@@ -64,7 +64,11 @@ impl Route<'_> {
     }
 
     fn reads(self) -> Self {
-        self.conditions().ends(304, "`If-None-Match` does not hold.").answers::<Read>(412, "`If-Match` does not hold.")
+        self.conditions()
+            .ends(304, "`If-None-Match` does not hold.")
+            .header(304, "ETag", "The version of the value.")
+            .answers::<Read>(412, "`If-Match` does not hold.")
+            .header(412, "ETag", "The version of the value, if the key is there.")
     }
 
     fn writes(self) -> Self {
@@ -122,6 +126,8 @@ fn binary_keys(api: &mut Description) {
         .sends(200, BYTES, "The value.")
         .reads_value()
         .sends(206, BYTES, "The part of the value that `Range` names.")
+        .header(206, "ETag", "The version of the value.")
+        .header(206, "Content-Range", "The bytes that are sent, and the length of the value.")
         .answers::<Read>(404, "The key is missing.")
         .answers::<Written>(416, "The range begins behind the end of the value.");
     api.route("HEAD /kv/{key}", "head", "Reads the version, the length and the lifetime of a value.")
@@ -265,8 +271,12 @@ fn node(api: &mut Description) {
 
 fn console(api: &mut Description) {
     api.group("The console", "The console is a page that shows the cluster live.");
-    api.route("GET /", "root", "Leads to the console.").ends(307, "The console is at `/ui/`.");
-    api.route("GET /ui", "consoleWithoutSlash", "Leads to the console.").ends(308, "The console is at `/ui/`.");
+    api.route("GET /", "root", "Leads to the console.")
+        .ends(307, "The console is at `/ui/`.")
+        .header(307, "Location", "`/ui/`");
+    api.route("GET /ui", "consoleWithoutSlash", "Leads to the console.")
+        .ends(308, "The console is at `/ui/`.")
+        .header(308, "Location", "`/ui/`");
     api.route("GET /ui/", "console", "Gives the page.").needs(Role::Viewer).sends(200, "text/html", "The page.");
     api.route("GET /ui/app.js", "consoleScript", "Gives its script.").sends(200, "text/javascript", "The script.");
     api.route("GET /ui/style.css", "consoleStyle", "Gives its style sheet.").sends(200, "text/css", "The styles.");
