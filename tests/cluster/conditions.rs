@@ -1,6 +1,6 @@
 //! `/kv/KEY`: raw bytes, versions and conditions.
 
-use crate::support::{Answer, Folder, Line, Node, single, within};
+use crate::support::{Answer, Folder, Line, Node, PATIENCE, lives, single, within};
 
 /// Asks for `/kv/KEY` with the header lines `headers`.
 fn kv(node: &Node, method: &str, key: &str, headers: &str, body: &str) -> Answer {
@@ -164,9 +164,9 @@ fn a_value_has_a_lifetime() {
     within("the cluster knows lifetimes", || put("1h").status == 200);
     let read = kv(&node, "GET", "k", "", "");
     let left = read.head.lines().find_map(|line| line.strip_prefix("ttl: ")?.strip_suffix("ms")?.parse::<u64>().ok());
-    assert!(left.is_some_and(|left| (3_590_000..=3_600_000).contains(&left)), "{read:?}");
-    assert_eq!(put("300ms").status, 200);
-    assert!(node.reads("k", "v"));
+    assert!(left.is_some_and(|left| (3_600_000 - PATIENCE.as_millis() as u64..=3_600_000).contains(&left)), "{read:?}");
+    let demand = lives(300, || assert_eq!(put("300ms").status, 200));
+    demand(node.reads("k", "v"));
     within("the key is gone", || node.has_nothing_at("k"));
     assert!(put("soon").body.contains("such as 30s"));
     node.stop();

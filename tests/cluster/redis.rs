@@ -2,7 +2,7 @@
 
 use std::{io::Read, thread::sleep, time::Duration};
 
-use crate::support::{Folder, Line, Node, Plan, next_host, within};
+use crate::support::{Folder, Line, Node, Plan, lives, next_host, within};
 
 pub fn start(folder: &Folder) -> Node {
     start_with(folder, "")
@@ -127,18 +127,18 @@ fn a_key_is_removed_after_its_lifetime() {
     let folder = Folder::new();
     let node = start(&folder);
     let mut line = connect(&node);
-    assert_eq!(line.ask("SET short 1 PX 400"), "+OK\r\n");
+    let short = lives(400, || assert_eq!(line.ask("SET short 1 PX 400"), "+OK\r\n"));
     assert_eq!(line.ask("SET long 1 EX 100"), "+OK\r\n");
     assert_eq!(line.ask("SET kept 1 PX 400"), "+OK\r\n");
     assert_eq!(line.ask("SET kept 2"), "+OK\r\n");
-    assert_eq!(line.ask("EXISTS short"), ":1\r\n");
+    short(line.ask("EXISTS short") == ":1\r\n");
     within("the key is gone", || line.ask("GET short") == "$-1\r\n");
     // The node starts again, and knows the lifetimes that are left.
-    assert_eq!(line.ask("SET later 1 PX 2000"), "+OK\r\n");
+    let later = lives(2000, || assert_eq!(line.ask("SET later 1 PX 2000"), "+OK\r\n"));
     let mut node = node.stop().start();
     node.wait_until_ready();
     let mut line = connect(&node);
-    assert_eq!(line.ask("EXISTS later long kept"), ":3\r\n");
+    later(line.ask("EXISTS later") == ":1\r\n");
     within("the key is gone", || line.ask("GET later") == "$-1\r\n");
     assert_eq!(line.ask("EXISTS long kept"), ":2\r\n");
     node.stop();

@@ -1,7 +1,7 @@
 //! Processes with a folder and a loopback address of their own, and a client that can also misbehave.
 
 use std::{
-    fs,
+    env, fs,
     io::{Read, Write},
     net::{TcpStream, ToSocketAddrs},
     path::{Path, PathBuf},
@@ -10,6 +10,8 @@ use std::{
     thread::sleep,
     time::{Duration, Instant},
 };
+
+use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
 
 /// The time-out for an event that must happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -22,10 +24,19 @@ impl Folder {
     pub fn new() -> Folder {
         static NUMBER: AtomicU8 = AtomicU8::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("matrixkv-cluster-{}-{number}", std::process::id()));
+        let path = scratch().join(format!("matrixkv-cluster-{}-{number}", std::process::id()));
         fs::create_dir_all(&path).unwrap();
         Folder(path)
     }
+}
+
+/// The place for the folders: `TMPDIR`, or else memory where there is enough. A sync on a disk waits for the writes of
+/// other tests and of the build, and can take longer than a request may. These tests kill processes and cut no power.
+fn scratch() -> PathBuf {
+    const MEMORY: &str = "/dev/shm";
+    const NEEDED: u64 = 6 << 30;
+    let suits = |it: StatVfs| it.f_bavail * it.f_frsize >= NEEDED && !it.f_flag.contains(StatVfsMountFlags::NOEXEC);
+    if env::var_os("TMPDIR").is_none() && statvfs(MEMORY).is_ok_and(suits) { MEMORY.into() } else { env::temp_dir() }
 }
 
 impl Drop for Folder {
@@ -352,6 +363,16 @@ pub fn within(what: &str, mut condition: impl FnMut() -> bool) {
         assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
         sleep(POLL);
     }
+}
+
+/// Writes a key with a lifetime of `millis`. Returns a check of whether a later read found the key: it must, unless that
+/// time has passed.
+pub fn lives(millis: u64, write: impl FnOnce()) -> Box<dyn Fn(bool)> {
+    let end = Instant::now() + Duration::from_millis(millis);
+    write();
+    Box::new(move |is_found| {
+        assert!(is_found || Instant::now() >= end, "the key is gone before its {millis} ms are over")
+    })
 }
 
 /// A cluster of one node that is ready, with `before` in front of its configuration's sections.
