@@ -84,6 +84,11 @@ impl Diagnosis {
             obstacles
                 .push(format!("without {name}, too few replicas are in service and connected of {}", list(&needy)));
         }
+        let short = self.shards.values().filter(|seen| seen.may_come_to_need(&own, &self.call));
+        let short: Vec<_> = short.map(|seen| seen.shard.id.to_string()).collect();
+        if needy.is_empty() && !short.is_empty() {
+            obstacles.push(format!("{name} may get a replica that is missing, and is needed then by {}", list(&short)));
+        }
         let others = self.call.members.iter();
         let others = others.filter(|(member, answer, _)| member.name != name && *answer == MemberAnswer::TakesPart);
         // Followers of Prophet send each other nothing, but their stores do.

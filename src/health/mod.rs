@@ -498,7 +498,7 @@ mod tests {
         Observed { leader, stores, members, shards, down_time: Duration::from_secs(60) }
     }
 
-    fn store(node: u64, contact: Contact) -> ObservedStore {
+    pub(super) fn store(node: u64, contact: Contact) -> ObservedStore {
         let info = StoreInfo {
             id: StoreId(node + 1),
             node: NodeToken(node),

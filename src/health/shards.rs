@@ -33,6 +33,16 @@ impl Seen {
         }
         self.has_leader && 2 * call.most_connected(&left) > voters
     }
+
+    /// Whether a repair may make a voter on one of `stores`, and the shard has no majority without that one. The
+    /// missing voter counts until the new one votes.
+    pub fn may_come_to_need(&self, stores: &[StoreId], call: &RollCall) -> bool {
+        let is_there = |peer: &Peer| stores.contains(&peer.store);
+        let may_get_one = !self.missing.is_empty() && stores.iter().any(|store| call.answers(*store));
+        let may_vote = !self.shard.voters().any(is_there) && (may_get_one || self.shard.peers.iter().any(is_there));
+        let voters = self.shard.voters().count();
+        may_vote && 2 * (voters - self.missing.len()) <= voters + 1
+    }
 }
 
 impl RollCall {
@@ -101,16 +111,22 @@ impl RollCall {
 mod tests {
     use super::*;
     use crate::{
-        health::Leader,
+        health::{Answer, Contact, Leader, tests::store},
         types::{Epoch, KeyRange, PeerRole, ReplicaId},
     };
 
-    #[test]
-    fn a_shard_without_a_majority_spares_no_store() {
-        let voter = |id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter };
-        let peers = [1, 2, 3].map(voter).into();
+    /// A shard with voters on the stores 1 to 3, and with these `learners`.
+    fn seen(missing: &[u64], learners: &[u64]) -> Seen {
+        let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
+        let learners = learners.iter().map(|id| peer(*id, PeerRole::Learner));
+        let peers = (1..4).map(|id| peer(id, PeerRole::Voter)).chain(learners).collect();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
-        let call = RollCall {
+        let missing = missing.iter().copied().map(StoreId).collect();
+        Seen { shard, has_leader: true, size: None, missing, lost: Vec::new() }
+    }
+
+    fn call() -> RollCall {
+        RollCall {
             leader: Leader::Acts { repairs: 0, blocked: None },
             prophet_cause: None,
             settings: None,
@@ -118,13 +134,23 @@ mod tests {
             members: Vec::new(),
             routes: Vec::new(),
             unreachable: Vec::new(),
-        };
-        let spares_a_fourth = |missing: &[StoreId]| {
-            let (shard, missing) = (shard.clone(), missing.into());
-            let seen = Seen { shard, has_leader: true, size: None, missing, lost: Vec::new() };
-            seen.can_spare(&[StoreId(4)], &call)
-        };
-        assert!(spares_a_fourth(&[StoreId(1)]));
-        assert!(!spares_a_fourth(&[StoreId(1), StoreId(2)]));
+        }
+    }
+
+    #[test]
+    fn a_shard_without_a_majority_spares_no_store() {
+        assert!(seen(&[1], &[]).can_spare(&[StoreId(4)], &call()));
+        assert!(!seen(&[1, 2], &[]).can_spare(&[StoreId(4)], &call()));
+    }
+
+    #[test]
+    fn a_shard_that_lacks_a_voter_needs_the_store_of_its_next_one() {
+        let mut call = call();
+        let needs_a_fourth = |seen: Seen, call: &RollCall| seen.may_come_to_need(&[StoreId(4)], call);
+        assert!(needs_a_fourth(seen(&[1], &[4]), &call));
+        assert!(!needs_a_fourth(seen(&[1], &[]), &call), "a silent store gets no replica");
+        call.stores.insert(StoreId(4), (store(3, Contact::Answers).info, Answer::Present));
+        assert!(needs_a_fourth(seen(&[1], &[]), &call));
+        assert!(!needs_a_fourth(seen(&[], &[4]), &call), "three of four are a majority");
     }
 }
