@@ -199,6 +199,8 @@ fn a_surplus_replica_is_removed_an_unhealthy_one_first() {
     }
     let mut heartbeat = made.shard(1, &[1, 2, 3, 4]);
     assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 3)), "its store carries most");
+    heartbeat.caught_up.retain(|other| *other != replica(1, 2));
+    assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 2)), "it may have died a moment ago");
     heartbeat.down = vec![(replica(1, 4), Duration::from_secs(601))];
     assert_eq!(draft(made.check(&heartbeat)).remove, Some(replica(1, 4)));
 }

@@ -2,7 +2,7 @@
 //!
 //! 1. A learner without an operator is promoted if a voter is missing. It is removed if none is, or if its store is
 //!    lost: it carries nothing yet, so it is not waited for like a voter.
-//! 2. A surplus replica is removed: one in trouble first, else the nearest to its peers on the fullest store.
+//! 2. A surplus replica is removed: one in trouble or behind first, else the nearest to its peers on the fullest store.
 //! 3. A missing voter is added.
 //! 4. A voter in trouble is replaced. (Its store is Down, drained or removed, or the replica is quarantined or silent
 //!    for `max-peer-down-time`.) The new one votes before the old one goes. If no store can take the new one, nothing
@@ -30,7 +30,8 @@ pub fn check(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Verdict {
     }
     if voters > wanted {
         probe!("Prophet finds a shard with a voter too many");
-        let surplus = shard.voters().find(lost).or_else(|| least_useful(cluster, heartbeat));
+        let lagging = || shard.voters().find(|peer| !heartbeat.caught_up.contains(&peer.replica));
+        let surplus = shard.voters().find(lost).or_else(lagging).or_else(|| least_useful(cluster, heartbeat));
         return surplus.map_or(Verdict::Fine, |peer| {
             let reason = format!("{voters} voters, {wanted} are wanted");
             Verdict::Do(OperatorDraft { remove: Some(peer.replica), ..OperatorDraft::new(Kind::Repair, reason) })
