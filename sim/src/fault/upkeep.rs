@@ -14,7 +14,7 @@ use crate::{
     cluster::{Cluster, call::Call, health},
     knobs::Knobs,
     show, span,
-    world::World,
+    world::{State, World},
 };
 
 /// Nodes go one after the other, each as soon as the cluster says that it may.
@@ -72,6 +72,9 @@ impl FaultType for Upkeep {
         site.report(Duration::ZERO, &format!("an administrator {what} {}, one after the other", self.words()));
         Procedure::begin(world, async move |mut procedure| {
             for node in &upkeep.nodes {
+                while procedure.world.nodes_in(State::NotStarted).contains(node) {
+                    procedure.wait(format!("waits for the first start of node{node}")).await;
+                }
                 procedure.wait_for_leave(upkeep.asks_for_node.then_some(*node)).await;
                 upkeep.take_down(&procedure, *node).await;
                 procedure.wait_until_ready(*node).await;

@@ -125,8 +125,8 @@ impl Record {
         lock(&self.history).len()
     }
 
-    /// The first of `rows` that a client began to write after so many events. Each value but the empty one is written
-    /// once.
+    /// The first of `rows` that a client began to write after so many events. Each value but the empty one has one
+    /// write, which may be sent again with its id.
     pub fn written_after(&self, events: usize, rows: &BTreeMap<String, String>) -> Option<String> {
         let history = lock(&self.history);
         let is_in_rows = |event: &&Event| {
@@ -134,7 +134,8 @@ impl Record {
             let is_write = event.event_type == EventType::Invoke && event.f == Function::Set;
             is_write && !value.is_empty() && rows.get(&event.key) == Some(value)
         };
-        history[events..].iter().find(is_in_rows).map(|event| event.key.clone())
+        let is_first = |event: &&Event| !history[..events].iter().any(|old| is_in_rows(&old) && old.key == event.key);
+        history[events..].iter().filter(is_in_rows).find(is_first).map(|event| event.key.clone())
     }
 
     /// The keys that begin with `prefix` and were asked for so far.

@@ -356,23 +356,25 @@ impl Disaster {
         if self.is_survivable(lost, is_witness) {
             self.kept_until = world.now();
         }
-        if let Some(half) = self.half_at_risk(lost) {
+        if let Some(half) = self.half_at_risk(lost, behind) {
             world.record().observer.lost_shard(half);
             self.may_lose_half = true;
         }
         true
     }
 
-    /// The second half of the witness, if no node that is left has a replica of it, and the first half has moved and
-    /// keeps its majority. Then a snapshot of the first half may replace the rows of the node that is behind.
-    fn half_at_risk(&self, lost: &[usize]) -> Option<ShardId> {
+    /// The second half of the witness, if no node that is left has a replica of it, and the first half may take the
+    /// rows of the node that is `behind` before anyone knows of the loss. It does so with a snapshot if it keeps its
+    /// majority, or by telling that node of its removal.
+    fn half_at_risk(&self, lost: &[usize], behind: usize) -> Option<ShardId> {
         let shards = self.world.record().observer.descriptors();
         let [first, second] = KEYS.map(|key| shards.iter().find(|shard| shard.range.contains(key.as_bytes())));
         let (voters, second) = (self.voters(first?), second?.id);
         let is_left = |node: &usize| !lost.contains(node);
         let has_majority = 2 * voters.iter().copied().filter(is_left).count() > voters.len();
+        let tells_removal = !voters.contains(&behind) && voters.iter().any(is_left);
         let has_replica = |node| self.world.truth().progress.has_data(node, second);
-        (has_majority && !(0..self.stores.len()).filter(is_left).any(has_replica)).then_some(second)
+        ((has_majority || tells_removal) && !(0..self.stores.len()).filter(is_left).any(has_replica)).then_some(second)
     }
 
     /// The `lost` nodes lose power and their disks, and stay silent until the administrator starts them.
