@@ -471,6 +471,11 @@ impl Observer {
         (violations, story)
     }
 
+    /// Forgets all facts when the run is over, since tasks that are never dropped hold the observer.
+    pub(crate) fn release(&self) {
+        *self.lock() = Inner::default();
+    }
+
     /// The time of the last fact or event.
     pub fn last_seen(&self) -> Duration {
         self.lock().last_seen

@@ -146,6 +146,8 @@ fn run_here(options: Options) -> Report {
     let (violations, story) = record.observer.finish();
     let recorded =
         trace.take_recording().map(|recording| Recorded { recording, faults: record.observer.faults(), history });
+    let reached = record.observer.take_reached();
+    record.observer.release();
     Report {
         knobs: options.knobs,
         plan: options.plan,
@@ -158,7 +160,7 @@ fn run_here(options: Options) -> Report {
         asked: record.take_asked(),
         recorded,
         counters: record.counters(),
-        reached: record.observer.take_reached(),
+        reached,
         trace_hash: Some(trace.hash()),
         simulated: end.simulated,
         wall: began.elapsed(),
@@ -169,14 +171,16 @@ fn simulate(options: &Options, record: &Record, trace: &Trace) -> End {
     let runtime = Runtime::with_seed_and_config(options.knobs.seed, madsim::Config::default());
     // After a panic it is left as it is: dropping what is half broken would panic again, and end the process.
     let runtime = ManuallyDrop::new(runtime);
-    let end = runtime.block_on(async {
+    let (world, end) = runtime.block_on(async {
         let world = World::new(options.knobs.clone(), trace.clone(), record.clone());
         let course = drive::drive(&world, &options.plan);
-        match options.until {
+        let end = match options.until {
             Until::End => course.await,
             Until::FirstViolation => early::until_violated(&world, course).await,
-        }
+        };
+        (world, end)
     });
+    world.release();
     drop(ManuallyDrop::into_inner(runtime));
     end
 }

@@ -120,6 +120,13 @@ struct Inner {
 }
 
 impl World {
+    /// Frees disks and messages when the run is over. madsim never drops the tasks that still wait, and they hold the
+    /// world.
+    pub(crate) fn release(&self) {
+        self.nodes().clear();
+        self.0.net.release();
+    }
+
     /// A world in which nothing was started yet. To be called inside the runtime.
     pub fn new(knobs: Knobs, trace: Trace, record: Record) -> Self {
         let net = Net::new(knobs.seed, trace.clone());

@@ -73,6 +73,12 @@ impl Net {
         net
     }
 
+    /// Frees all that the network holds. Nothing may use it afterwards.
+    pub fn release(&self) {
+        let old = std::mem::replace(&mut *self.0.fabric(), Fabric::new(0, Trace::new()));
+        drop(old);
+    }
+
     /// Does `work` on the network at this moment.
     fn with<T>(&self, work: impl FnOnce(&mut Fabric, u64) -> T) -> T {
         let now = self.0.now();
