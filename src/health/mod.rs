@@ -219,8 +219,8 @@ impl Observed {
         } else if missing.iter().all(|store| self.successor(*store).is_some()) {
             let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
             recover = format!(
-                "start these nodes with their old data folders; if those are lost, `matrixkv ctl recover {numbers}`, as in \
-                 docs/disasters.md"
+                "start these nodes with their old data folders; if those are lost, `matrixkv ctl recover {numbers}`, \
+                 as in docs/disasters.md"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {

@@ -189,7 +189,7 @@ pub enum CtlCommand {
     },
     /// Wait until the cluster is healthy, every shard has its voters, shards and leaders are even, and nothing moves
     Settled {
-        /// Voters of each shard; 0 for the cluster's max-replicas, or one on each store if those are fewer and at least three
+        /// Voters of each shard; 0 for the cluster's max-replicas, or fewer with fewer stores, but at least three
         #[arg(long, default_value_t = 0)]
         replicas: u64,
         /// Stores in use, if it matters how many
