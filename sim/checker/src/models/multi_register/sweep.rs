@@ -10,6 +10,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    rc::Rc,
     time::Instant,
 };
 
@@ -56,8 +57,8 @@ struct Configuration {
     placed: Vec<usize>,
 }
 
-/// How many of each group of equal writes without an answer have acted.
-type Used = BTreeMap<usize, usize>;
+/// How many of each group of equal writes without an answer have acted. Most steps pass it on unchanged.
+type Used = Rc<BTreeMap<usize, usize>>;
 
 /// Equal writes without an answer.
 #[derive(Clone)]
@@ -87,7 +88,9 @@ struct Sweep<'t> {
     common: Vec<Cell>,
     /// Transactions that have begun and will be done.
     pending: Vec<usize>,
-    groups: BTreeMap<&'t [(Register, Cell)], Group>,
+    groups: Rc<BTreeMap<&'t [(Register, Cell)], Group>>,
+    /// Up to this place a transaction may read a value of each group.
+    groups_last_until: usize,
     steps: u64,
     has_dropped: bool,
 }
@@ -103,11 +106,12 @@ pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget:
         now: 0,
         explained: 0,
         begun: 0,
-        frontier: Frontier(BTreeMap::from([(Configuration::default(), vec![Used::new()])])),
+        frontier: Frontier(BTreeMap::from([(Configuration::default(), vec![Used::default()])])),
         hasty_from: if is_hasty { 0 } else { usize::MAX },
         common: transactions.initial.clone(),
         pending: Vec::new(),
-        groups: BTreeMap::new(),
+        groups: Rc::default(),
+        groups_last_until: usize::MAX,
         steps: 0,
         has_dropped: false,
     };
@@ -142,9 +146,16 @@ impl Sweep<'_> {
         while let Some(one) = self.transactions.all.get(self.begun).filter(|one| one.began < now) {
             match one.ended {
                 Some(_) => self.pending.push(self.begun),
-                None => self.groups.entry(&one.writes).or_insert(Group { first: self.begun, count: 0 }).count += 1,
+                None => {
+                    let new = Group { first: self.begun, count: 0 };
+                    Rc::make_mut(&mut self.groups).entry(&one.writes).or_insert(new).count += 1;
+                    self.groups_last_until = self.groups_last_until.min(self.last_read(&one.writes));
+                }
             }
             self.begun += 1;
+        }
+        if now > self.groups_last_until {
+            self.forget_unread_groups();
         }
         let frontier = std::mem::take(&mut self.frontier);
         let mut next = Frontier::default();
@@ -160,20 +171,30 @@ impl Sweep<'_> {
         Ok(())
     }
 
+    /// The end of the last transaction that read one of `writes`.
+    fn last_read(&self, writes: &[(Register, Cell)]) -> usize {
+        writes.iter().map(|(_, cell)| self.transactions.last_read[*cell]).max().unwrap_or(0)
+    }
+
+    fn forget_unread_groups(&mut self) {
+        let mut groups = Rc::unwrap_or_clone(std::mem::take(&mut self.groups));
+        groups.retain(|writes, _| self.last_read(writes) >= self.now);
+        self.groups_last_until = groups.keys().map(|writes| self.last_read(writes)).min().unwrap_or(usize::MAX);
+        for used in self.frontier.0.values_mut().flatten() {
+            Rc::make_mut(used).retain(|first, _| groups.contains_key(&self.transactions.all[*first].writes[..]));
+        }
+        self.groups = Rc::new(groups);
+    }
+
     fn is_hasty(&self) -> bool {
         self.explained >= self.hasty_from
     }
 
     /// The configurations that follow from `frontier` and in which `answered` has acted.
     fn explain(&mut self, frontier: Frontier, answered: usize, with_unknown: bool) -> Result<Frontier, Spent> {
-        let (now, last_read) = (self.now, &self.transactions.last_read);
-        self.groups.retain(|writes, _| writes.iter().any(|(_, cell)| last_read[*cell] >= now));
         let mut queue = VecDeque::new();
         for (configuration, choices) in frontier.0 {
-            for mut used in choices {
-                used.retain(|first, _| self.groups.contains_key(&self.transactions.all[*first].writes[..]));
-                queue.push_back((self.after(&configuration, &[]), used));
-            }
+            queue.extend(choices.into_iter().map(|used| (self.after(&configuration, &[]), used)));
         }
         let (mut seen, mut next) = (Frontier::default(), Frontier::default());
         while let Some((mut configuration, used)) = queue.pop_front() {
@@ -207,7 +228,9 @@ impl Sweep<'_> {
 
     /// Adds a configuration, unless it is there with a choice that is as good. Returns whether it was added.
     fn keep(&mut self, frontier: &mut Frontier, configuration: &Configuration, used: &Used) -> bool {
-        let is_within = |part: &Used, whole: &Used| part.iter().all(|(group, count)| whole.get(group) >= Some(count));
+        let is_within = |part: &Used, whole: &Used| {
+            Rc::ptr_eq(part, whole) || part.iter().all(|(group, count)| whole.get(group) >= Some(count))
+        };
         let choices = frontier.0.entry(configuration.clone()).or_default();
         if choices.iter().any(|old| is_within(old, used)) {
             return false;
@@ -277,14 +300,14 @@ impl Sweep<'_> {
         };
         let is_read = |write| self.unplaced(configuration).any(|(_, one)| one.reads.contains(write));
         let mut successors = Vec::new();
-        for (writes, group) in &self.groups {
+        for (writes, group) in self.groups.iter() {
             let is_left = used.get(&group.first).is_none_or(|count| *count < group.count);
             if is_left
                 && writes.iter().any(|write| is_new(write) && (writes.len() > 1 && !self.is_hasty() || is_read(write)))
             {
                 let mut used = used.clone();
                 if !matches!(self.unknowns, Unknowns::Often) {
-                    *used.entry(group.first).or_default() += 1;
+                    *Rc::make_mut(&mut used).entry(group.first).or_default() += 1;
                 }
                 successors.push((self.after(configuration, writes), used));
             }
