@@ -95,7 +95,7 @@ fn ctl_waits_until_each_command_has_taken_effect() {
     }
     let output = done(node, &["shard", &shard, "--explain"]);
     for store in &all {
-        assert!(output.contains(&format!("store-{store} (score")), "{output}");
+        assert!(output.contains(&format!("(store-{store}) (score")), "{output}");
     }
     assert!(done(node, &["where", "n"]).contains("[m, )") && done(node, &["where", "a"]).contains("[, m)"));
     assert!(done(node, &["shard", &shard]).contains("[m, )"));
