@@ -11,6 +11,9 @@ use crate::history::{Function, Operation, Outcome};
 pub(super) const STALE_READ: &str = "stale read";
 pub(super) const FROM_NOWHERE: &str = "value from nowhere";
 
+/// Reads at the end of a piece that are tried as the one to blame. A piece that the budget left long has thousands.
+const READS_TRIED: usize = 64;
+
 /// A violation in words.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
@@ -36,6 +39,7 @@ pub fn explain(piece: &[Operation]) -> Explanation {
     }
     let (wrong, found, (name, why)) = readers
         .clone()
+        .take(READS_TRIED)
         .find_map(|(place, found)| Some((place, found, reason(piece, &piece[place], found)?)))
         .or_else(|| {
             let why = format!(", which no order of these {} operations allows", piece.len());
@@ -67,10 +71,11 @@ fn sources<'a>(piece: &'a [Operation], reader: &Operation, found: Text<'_>) -> V
 /// The last operation before `reader` which shows that what it `found` had been replaced.
 pub(super) fn newer<'a>(piece: &'a [Operation], reader: &Operation, found: Text<'_>) -> Option<&'a Operation> {
     let sources = sources(piece, reader, found);
+    let last_end = sources.iter().map(|source| source.return_index.unwrap_or(usize::MAX)).max();
     // A cas that found the same came after the only write of it, even where the two overlap.
     let came_after = |one: &Operation| match &sources[..] {
         [_] if found.is_some() && seen(one) == Some(found) => true,
-        sources => sources.iter().all(|source| source.return_index.is_some_and(|end| end < one.invoke_index)),
+        _ => last_end.is_none_or(|end| end < one.invoke_index),
     };
     let newer = piece.iter().filter(|one| one.return_index.is_some_and(|end| end < reader.invoke_index));
     let newer = newer.filter(|one| shown(one).is_some_and(|text| text != found) && came_after(one));

@@ -131,10 +131,12 @@ impl Work {
     /// The last few operations, with those that may have left what they saw, if they fail by themselves.
     fn failing_end<'a>(&mut self, operations: &[&'a Operation]) -> Option<Vec<&'a Operation>> {
         let grows = grows(operations);
-        let mut count = END_OPERATIONS_MIN;
-        while count <= END_OPERATIONS_MAX.min(operations.len()) {
-            let start = operations.len() - count;
-            let found: BTreeSet<Text<'_>> = operations[start..].iter().filter_map(|one| seen(one)).collect();
+        // Each value that was seen brings all of its writes along, which are most of a history with few values. So the
+        // values of fewer operations are tried first.
+        let mut count = 1;
+        while count <= END_OPERATIONS_MAX {
+            let start = operations.len().checked_sub(count.max(END_OPERATIONS_MIN))?;
+            let found: BTreeSet<Text<'_>> = operations.iter().rev().take(count).filter_map(|one| seen(one)).collect();
             let is_seen = |made: Made<'_>| found.iter().any(|found| shows(made, *found, grows));
             let is_gone = |(place, one): (usize, &&Operation)| place < start && !made(one).is_some_and(is_seen);
             let rest = without(operations, operations.iter().enumerate().map(is_gone).collect());

@@ -92,6 +92,17 @@ fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
     }
 }
 
+/// The values repeat, and a hundred writes have no answer, so the whole history is too hard to cut down.
+#[test]
+fn a_stale_read_in_a_long_history_is_shown_by_three_operations() {
+    for seed in 1..=5 {
+        let plan =
+            Plan { model: Model::CasRegister, operations: 10_000, clients: 5, unknown_percent: 2, has_anomaly: true };
+        let report = check_text("history", &write(&history(plan, seed), Format::Edn), &Options::default());
+        assert_eq!(report.json["piece"].as_array().map(Vec::len), Some(3), "seed {seed}");
+    }
+}
+
 #[test]
 #[ignore = "a benchmark; run by `just soak`"]
 fn benchmark() {
