@@ -74,10 +74,17 @@ fn cost(plan: Plan, seed: u64) -> [f64; 3] {
     [heap.allocations as f64, heap.peak as f64 + text.len() as f64, seconds]
 }
 
-/// The medians of five histories.
-fn median_cost(plan: Plan) -> [f64; 3] {
-    let mut costs = [1, 2, 3, 4, 5].map(|seed| cost(plan, seed));
-    [0, 1, 2].map(|measure| costs.select_nth_unstable_by(2, |a, b| a[measure].total_cmp(&b[measure])).1[measure])
+/// Peak bytes and seconds of a history and of one ten times as long: of five such pairs, the one with the median growth
+/// of time. The short one runs before and after the long one, since the speed of a machine drifts.
+fn median_pair(plan: Plan) -> [[f64; 2]; 2] {
+    let mut pairs = [1, 2, 3, 4, 5].map(|seed| {
+        let seconds = || (0..3).map(|_| cost(plan, seed)[2]).sum::<f64>();
+        let (before, [_, bytes, seconds_of_long]) =
+            (seconds(), cost(Plan { operations: 10 * plan.operations, ..plan }, seed));
+        [[cost(plan, seed)[1], (before + seconds()) / 6.0], [bytes, seconds_of_long]]
+    });
+    let growth = |[short, long]: &[[f64; 2]; 2]| long[1] / short[1];
+    *pairs.select_nth_unstable_by(2, |a, b| growth(a).total_cmp(&growth(b))).1
 }
 
 /// Vectors double, so only a power of two compares their capacities fairly. Histories as short as these have too few
@@ -112,8 +119,8 @@ fn benchmark() {
     );
     let models = std::env::var("MODEL").map_or(Model::ALL.to_vec(), |name| vec![name.parse().unwrap()]);
     for (model, has_anomaly) in models.into_iter().flat_map(|model| [(model, false), (model, true)]) {
-        let [[_, bytes, seconds], [_, more_bytes, more_seconds]] = [operations, 10 * operations]
-            .map(|operations| median_cost(Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly }));
+        let [[bytes, seconds], [more_bytes, more_seconds]] =
+            median_pair(Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly });
         let cell = |seconds: f64, bytes: f64| format!("{seconds:.3} s, {:.0} MB", bytes / 1e6);
         let (kind, small, large) =
             (if has_anomaly { "violation" } else { "valid" }, cell(seconds, bytes), cell(more_seconds, more_bytes));
