@@ -1,20 +1,22 @@
-# Reads the rows of bench.sh. Prints the median of each figure over the rounds, and the sum of wrong answers. Then it prints the first
-# store's figures over each other's: the median of the rounds' ratios. With `-v plot=1` it prints an SVG plot of the requests a second.
-BEGIN { FS = " *[|] *" }
-NF == 11 && $3 ~ /^[sg]et$/ {
-    if (!($2 in rounds)) stores[++store_count] = $2
-    test = $3 " " $4
-    if (!(test in seen)) tests[++test_count] = test
-    seen[test]
-    rounds[$2]
-    round = ++rounds[$2, test]
-    for (column = 5; column <= 10; column++) figures[$2, test, round, column] = $column
+# Reads the rows of bench.sh. Prints ratios (the median of the rounds' ratios), then the median of each figure and the sum of
+# wrong answers, then memory and disk. With `-v plot=1` it prints an SVG plot of the requests a second.
+BEGIN { FS = " *[|] *"; RATE = 5; WRONG = 8 }
+NF == 11 && $2 != "case" {
+    cluster = $2 " " $3
+    if (!(cluster in rounds)) clusters[++cluster_count] = cluster
+    if (!($4 in rounds)) tests[++test_count] = $4
+    rounds[cluster]; rounds[$4]
+    round = ++rounds[cluster, $4]
+    for (column = RATE; column <= 10; column++) figures[cluster, $4, round, column] = $column
 }
+NF == 6 { sizes = sizes sprintf("| %-11s | %-9s | %14s | %7s |\n", $2, $3, $4, $5) }
 END {
     if (plot) draw()
     else {
+        compare()
         summarize()
-        if (store_count > 1) compare()
+        print "\n| case        | store     | most memory MB | disk MB |\n| ---         | ---       |           ---: |    ---: |"
+        printf "%s", sizes
     }
 }
 
@@ -26,49 +28,61 @@ function median(numbers, count,    at, before, number) {
     }
     return (numbers[int((count + 1) / 2)] + numbers[int(count / 2) + 1]) / 2
 }
-function typical(store, test, column,    round, numbers) {
-    for (round = 1; round <= rounds[store, test]; round++) numbers[round] = figures[store, test, round, column] + 0
-    return median(numbers, round - 1)
+function typical(cluster, test, column, form,    round, numbers) {
+    if (figures[cluster, test, 1, column] == "-") return "-"
+    for (round = 1; round <= rounds[cluster, test]; round++) numbers[round] = figures[cluster, test, round, column] + 0
+    return sprintf(form, median(numbers, round - 1))
 }
-function summarize(    at, number, store, test, parts, round, wrong) {
-    print "| store          |     | conns | a second |  p50 ms |  p99 ms | 99.9 ms | wrong | CPU µs |"
-    print "| ---            | --- |  ---: |     ---: |    ---: |    ---: |    ---: |  ---: |   ---: |"
-    for (at = 1; at <= store_count; at++) for (number = 1; number <= test_count; number++) {
-        store = stores[at]
+function summarize(    row, at, number, cluster, test, parts, round, wrong) {
+    row = "| %-11s | %-9s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n"
+    printf "\n" row, "case", "store", "test", "a second", "p50 ms", "p99 ms", "wrong", "CPU µs", "written"
+    printf row, "---", "---", "---", "---:", "---:", "---:", "---:", "---:", "---:"
+    for (at = 1; at <= cluster_count; at++) for (number = 1; number <= test_count; number++) {
+        cluster = clusters[at]
         test = tests[number]
-        split(test, parts, " ")
+        if (!rounds[cluster, test]) continue
+        split(cluster, parts, " ")
         wrong = 0
-        for (round = 1; round <= rounds[store, test]; round++) wrong += figures[store, test, round, 9]
-        printf "| %-14s | %-3s | %5d | %8.0f | %7.2f | %7.2f | %7.2f | %5d | %6.0f |\n", store, parts[1], parts[2], typical(store, test, 5),
-            typical(store, test, 6), typical(store, test, 7), typical(store, test, 8), wrong, typical(store, test, 10)
+        for (round = 1; round <= rounds[cluster, test]; round++) wrong += figures[cluster, test, round, WRONG]
+        printf row, parts[1], parts[2], test, typical(cluster, test, RATE, "%.0f"), typical(cluster, test, 6, "%.2f"),
+            typical(cluster, test, 7, "%.2f"), wrong, typical(cluster, test, 9, "%.0f"), typical(cluster, test, 10, "%.1f")
     }
 }
-function ratio(store, test, column,    round, count, ours, other, numbers) {
-    for (round = 1; round <= rounds[stores[1], test]; round++) {
-        ours = figures[stores[1], test, round, column]
-        other = figures[store, test, round, column]
-        if (ours > 0 && other > 0) numbers[++count] = ours / other
-    }
-    return count ? sprintf("%.2f", median(numbers, count)) : "-"
+function ratio(ours, other, test,    round, numbers) {
+    if (!rounds[ours, test] || !rounds[other, test]) return "-"
+    for (round = 1; round <= rounds[ours, test]; round++)
+        numbers[round] = figures[ours, test, round, RATE] / figures[other, test, round, RATE]
+    return sprintf("%.2f", median(numbers, round - 1))
 }
-function compare(    at, test, parts) {
-    row = "| %-14s | %-3s | %5s | %8s | %6s | %6s | %6s |\n"
-    printf "\n" row, stores[1] " to", "", "conns", "a second", "p50", "p99", "CPU"
-    printf row, "---", "---", "---:", "---:", "---:", "---:", "---:"
-    for (at = 2; at <= store_count; at++) for (test = 1; test <= test_count; test++) {
-        split(tests[test], parts, " ")
-        printf row, stores[at], parts[1], parts[2], ratio(stores[at], tests[test], 5), ratio(stores[at], tests[test], 6),
-            ratio(stores[at], tests[test], 7), ratio(stores[at], tests[test], 10)
+function compare_one(ours, other) {
+    if (ours == other || !(ours in rounds) || !(other in rounds)) return
+    printf RATIOS, ours, other, ratio(ours, other, "set"), ratio(ours, other, "get"), ratio(ours, other, "mixed"), ratio(ours, other, "scan")
+}
+# MatrixKV over each other store of a case, and each case over the one before it in size.
+function compare(    at, parts) {
+    RATIOS = "| %-20s | %-17s | %5s | %5s | %5s | %5s |\n"
+    printf RATIOS, "requests a second of", "over those of", "set", "get", "mixed", "scan"
+    printf RATIOS, "---", "---", "---:", "---:", "---:", "---:"
+    for (at = 1; at <= cluster_count; at++) {
+        split(clusters[at], parts, " ")
+        compare_one(parts[1] " matrixkv", clusters[at])
+    }
+    for (at = 1; at <= cluster_count; at++) {
+        split(clusters[at], parts, " ")
+        if (parts[1] != "slow") compare_one(clusters[at], (parts[1] == "ten-million" ? "million " : "small ") parts[2])
     }
 }
 
-# A group of bars for each operation and number of connections, a bar for each store: the median of the rounds.
-function draw(    test, at, rates, most, y, parts, width, bar) {
-    for (test = 1; test <= test_count; test++) for (at = 1; at <= store_count; at++) {
-        rates[at, test] = typical(stores[at], tests[test], 5)
+# A group of bars for sets, gets and both mixed, a bar for each cluster: the median of the rounds.
+function draw(    shown, test, at, rates, bars, most, y, width, bar) {
+    split("set get mixed", shown, " ")
+    for (test = 1; test <= 3; test++) for (at = 1; at <= cluster_count; at++) {
+        if (!rounds[clusters[at], shown[test]]) continue
+        bars++
+        rates[at, test] = typical(clusters[at], shown[test], RATE, "%.0f") + 0
         if (rates[at, test] > most) most = rates[at, test]
     }
-    y = 34 + test_count * (store_count * 18 + 14)
+    y = 34 + bars * 18 + 3 * 14
     printf "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 %d\" role=\"img\">", y
     print "<title>Requests a second</title><style>"
     print "text{font:12px system-ui,sans-serif;fill:#24292f}.paper{fill:#fff}.first{fill:#0969da}.other{fill:#8c959f}"
@@ -78,12 +92,12 @@ function draw(    test, at, rates, most, y, parts, width, bar) {
     y = 34
     bar = "<text x=\"250\" y=\"%d\" text-anchor=\"end\">%s</text>" \
         "<rect class=\"%s\" x=\"260\" y=\"%d\" width=\"%.1f\" height=\"14\"/><text x=\"%.1f\" y=\"%d\">%d</text>\n"
-    for (test = 1; test <= test_count; test++) {
-        split(tests[test], parts, " ")
-        printf "<text x=\"12\" y=\"%d\">%s, %d connection%s</text>\n", y + 11, parts[1], parts[2], parts[2] == 1 ? "" : "s"
-        for (at = 1; at <= store_count; at++) {
+    for (test = 1; test <= 3; test++) {
+        printf "<text x=\"12\" y=\"%d\">%s</text>\n", y + 11, shown[test]
+        for (at = 1; at <= cluster_count; at++) {
+            if (!((at, test) in rates)) continue
             width = 430 * rates[at, test] / most
-            printf bar, y + 11, stores[at], at == 1 ? "first" : "other", y, width, 266 + width, y + 11, rates[at, test]
+            printf bar, y + 11, clusters[at], clusters[at] ~ /matrixkv/ ? "first" : "other", y, width, 266 + width, y + 11, rates[at, test]
             y += 18
         }
         y += 14

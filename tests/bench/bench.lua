@@ -1,9 +1,12 @@
--- Requests for wrk, the same for each store: BENCH_STORE is matrixkv or etcd, BENCH_OP set or get. Keys and values follow
--- from a number, so that each value that is read can be checked. BENCH_LOAD=1 writes each key once, in order.
-local store, op = os.getenv("BENCH_STORE"), os.getenv("BENCH_OP")
+-- Requests for wrk, the same for each store, and the same as those of grpc.c. BENCH_OP is set, get, mixed (half and half)
+-- or scan. `load` writes each key once, and `age` writes as many random keys. A value follows from its key, so that each
+-- one that is read can be checked. With BENCH_SKEWED=1 half of the requests go to a thousandth of the keys.
+local is_etcd, op = os.getenv("BENCH_STORE") == "etcd", os.getenv("BENCH_OP")
+local keys, thread_count = tonumber(os.getenv("BENCH_KEYS")), tonumber(os.getenv("BENCH_THREADS"))
+local power = os.getenv("BENCH_SKEWED") == "1" and 10 or 1
+local VALUES, SCAN_ROWS, PRIME = 997, 100, 7919
 local addresses = {}
 for address in os.getenv("BENCH_NODES"):gmatch("[^,]+") do addresses[#addresses + 1] = address end
-local keys, is_load = tonumber(os.getenv("BENCH_KEYS")), os.getenv("BENCH_LOAD") == "1"
 
 local alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 local function base64(text)
@@ -20,96 +23,96 @@ local function base64(text)
     end
     return table.concat(out)
 end
+local encode = is_etcd and base64 or tostring
 
--- Eight digits 8 to 128 times, and the same as base64: three times eight bytes are 32 characters.
-local function value_of(n)
-    local piece, times = string.format("%08d", n * 7919 % 99999989), 8 + n * 31 % 121
-    if store ~= "etcd" then return piece:rep(times) end
-    return base64(piece:rep(3)):rep(math.floor(times / 3)) .. base64(piece:rep(times % 3))
+-- A key is "bench-" and nine digits. Three bytes are four characters of base64, so its parts are encoded one by one.
+local prefix, triples, numbers, values = encode("bench-"), {}, {}, {}
+for n = 0, 999 do
+    triples[n] = encode(string.format("%03d", n))
+    numbers[triples[n]] = n
+end
+for n = 0, VALUES - 1 do values[n] = encode(string.format("%08d", n * PRIME):rep(125)) end
+local function key_of(n) return prefix .. triples[math.floor(n / 1e6)] .. triples[math.floor(n / 1e3) % 1000] .. triples[n % 1000] end
+local function number_of(key)
+    local n, width = 0, #triples[0]
+    for at = #prefix + 1, #key, width do n = n * 1000 + (numbers[key:sub(at, at + width - 1)] or 0 / 0) end
+    return n
 end
 
-local requests, expected = {}, {}
-local function prepare()
-    for n = 0, keys - 1 do
-        local key, value = string.format("bench%09d", n), value_of(n)
-        local path, body
-        if store == "etcd" then
-            key = base64(key)
-            path = op == "set" and "/v3/kv/put" or "/v3/kv/range"
-            body = op == "set" and '{"key":"' .. key .. '","value":"' .. value .. '"}' or '{"key":"' .. key .. '"}'
-            requests[n] = wrk.format("POST", path, { ["content-type"] = "application/json" }, body)
-        elseif op == "set" then
-            requests[n] = wrk.format("POST", "/set", nil, '{"key":"' .. key .. '","value":"' .. value .. '"}')
-        else
-            requests[n] = wrk.format("GET", "/get?key=" .. key)
-        end
-        expected[key] = value
-    end
+local function post(path, body) return "POST " .. path .. " HTTP/1.1\r\nHost: bench\r\nContent-Length: " .. #body .. "\r\n\r\n" .. body end
+local function fetch(path) return "GET " .. path .. " HTTP/1.1\r\nHost: bench\r\n\r\n" end
+local function set(n) return post(is_etcd and "/v3/kv/put" or "/set", '{"key":"' .. key_of(n) .. '","value":"' .. values[n % VALUES] .. '"}') end
+local function get(n) return is_etcd and post("/v3/kv/range", '{"key":"' .. key_of(n) .. '"}') or fetch("/get?key=" .. key_of(n)) end
+local function scan(n)
+    n = math.min(n, keys - SCAN_ROWS)
+    local first, last = key_of(n), key_of(n + SCAN_ROWS)
+    return is_etcd and post("/v3/kv/range", '{"key":"' .. first .. '","range_end":"' .. last .. '"}')
+        or fetch("/scan?start=" .. first .. "&end=" .. last .. "&limit=" .. SCAN_ROWS)
 end
 
-local count = 0
+local threads = {}
 function setup(thread)
-    count = count + 1
-    local host, port = addresses[(count - 1) % #addresses + 1]:match("(.*):(%d+)")
+    local host, port = addresses[#threads % #addresses + 1]:match("(.*):(%d+)")
     thread.addr = wrk.lookup(host, port)[1]
-    thread:set("number", count)
+    thread:set("number", #threads)
     thread:set("wrong", 0)
-    threads = threads or {}
     threads[#threads + 1] = thread
 end
 
--- wrk starts each thread as soon as its requests are prepared, and its clock after the last one. Requests from before would count
--- as well, so all threads wait for a file that the last one creates.
-local ffi, start_file = require("ffi"), os.getenv("BENCH_START_FILE")
-ffi.cdef("int usleep(unsigned);")
-local function wait_for_all_threads()
-    for _ = 1, 60000 do
-        if io.open(start_file) then return end
-        ffi.C.usleep(1000)
-    end
-end
-
-local next_key, calls
-function init()
-    prepare()
-    math.randomseed(number)
-    next_key = number - 1
-    -- wrk asks the first thread for a request that it does not send, before it prepares the others.
-    calls = number == 1 and -1 or 0
-    if number == tonumber(os.getenv("BENCH_THREADS")) then io.open(start_file, "w"):close() end
-end
+local sent, answered = 0, 0
+function init() math.randomseed(os.time() * 3 + number) end
 
 function request()
-    calls = calls + 1
-    if calls == 1 then wait_for_all_threads() end
-    if is_load then
-        next_key = (next_key + #addresses) % keys
-        return requests[next_key]
-    end
-    return requests[math.random(0, keys - 1)]
+    sent = sent + 1
+    -- wrk asks the first thread for one request that it does not send, so key 0 comes second.
+    if op == "load" then return set(((sent - 2) * thread_count + number) % keys) end
+    local n = math.floor(math.random() ^ power * keys) * PRIME % keys
+    if op == "scan" then return scan(n) end
+    return (op == "get" or op == "mixed" and sent % 2 == 0) and get(n) or set(n)
 end
 
--- The text from `start` to the next quote. A pattern would take more CPU, which the client shares with the stores.
-local function field(body, start)
-    local _, before = body:find(start, 1, true)
+-- The text from `start` to the next quote, and its end. A pattern would take more CPU, which the client shares with the stores.
+local function field(body, start, from)
+    local _, before = body:find(start, from, true)
     local after = before and body:find('"', before + 1, true)
-    return after and body:sub(before + 1, after - 1)
+    return after and body:sub(before + 1, after - 1), after
+end
+
+-- The number of rows with the right value, or -1 if one has another.
+local function right_rows(body)
+    local rows, key, value, at = 0, nil, nil, 1
+    while true do
+        key, at = field(body, '"key":"', at)
+        if key then value, at = field(body, '"value":"', at) end
+        if not at then return rows end
+        if value ~= values[number_of(key) % VALUES] then return -1 end
+        rows = rows + 1
+    end
+end
+
+-- wrk ends at its time or at SIGINT. The threads of a load count themselves in the environment, which they share.
+local ffi = require("ffi")
+ffi.cdef("int setenv(const char *, const char *, int); int getpid(void); int kill(int, int);")
+local function end_load()
+    ffi.C.setenv("BENCH_LOADED_" .. number, "1", 1)
+    for other = 0, thread_count - 1 do
+        if not os.getenv("BENCH_LOADED_" .. other) then return end
+    end
+    ffi.C.kill(ffi.C.getpid(), 2)
 end
 
 function response(status, headers, body)
-    if status ~= 200 then
-        wrong = wrong + 1
-    elseif op == "get" then
-        local key, value = field(body, '"key":"'), field(body, '"value":"')
-        if not key or not value or expected[key] ~= value then wrong = wrong + 1 end
-    end
+    answered = answered + 1
+    local is_set = op ~= "get" and op ~= "scan" and #body < 500
+    if status ~= 200 or not is_set and right_rows(body) ~= (op == "scan" and SCAN_ROWS or 1) then wrong = wrong + 1 end
+    if (op == "load" or op == "age") and answered == math.ceil(keys / thread_count) + 1000 then end_load() end
 end
 
 function done(summary, latency)
-    local errors, bad = summary.errors, 0
+    local errors = summary.errors
+    local bad = errors.connect + errors.read + errors.write + errors.timeout
     for _, thread in ipairs(threads) do bad = bad + thread:get("wrong") end
-    bad = bad + errors.connect + errors.read + errors.write + errors.timeout
     local ms = function(part) return latency:percentile(part) / 1000 end
     local rate = summary.requests / (summary.duration / 1e6)
-    io.write(string.format("RESULT %d %d %.3f %.3f %.3f %d\n", summary.requests, rate, ms(50), ms(99), ms(99.9), bad))
+    io.write(string.format("RESULT %d %d %.3f %.3f %d\n", summary.requests, rate, ms(50), ms(99), bad))
 end

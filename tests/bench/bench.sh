@@ -1,98 +1,137 @@
 #!/usr/bin/env bash
-# Three nodes of MatrixKV and three of etcd in turn, on this machine, with the same requests: random keys of 20,000, values
-# of 64 to 1,024 bytes, linearizable reads, every answer checked. Needs the release binary and the Debian packages below.
-# Other work on the machine shows in the figures, so compare only what one run measured.
-#   ROUNDS=N          how often each store has its turn (default 3)
-#   LASTS=N           seconds of each measurement (default 8)
-#   CONNECTIONS=...   numbers of connections (default "1 64 256")
-#   OPS=...           some of "set get"
-#   STORES=...        some of "matrixkv etcd etcd-grpc" (default: all); the first is compared with each other.
-#                     `matrixkv=PATH` is a binary of its own, `matrixkv-split` has a thousand shards. `etcd-grpc` has one key
-#   SYNC_MS=N         each sync takes N ms longer, as on a slow disk. etcd makes its own system calls and does not notice, so
-#                     only MatrixKV is measured
-#   WRITE=NAME        puts the medians into docs/benchmarks.md at the mark NAME; for `bench` also a plot into docs/bench.svg
+# Clusters of three nodes on this machine, MatrixKV beside etcd, with the same requests: values of 1,000 bytes, synced
+# writes, linearizable reads, every answer checked. All clusters are loaded first. Then each test goes through all of them,
+# so that figures which are compared were measured within a minute. Needs the release binary and the Debian packages below.
+#   ROUNDS=N      how often each test runs (default 3)
+#   LASTS=N       seconds of each measurement (default 8)
+#   CASES=...     some of "small shards million slow" (the default) and "ten-million", which needs 70 GB of disk
+#   STORES=...    some of "matrixkv etcd etcd-grpc" (the default). `NAME=PATH` is another binary of MatrixKV
+#   TESTS=...     some of the tests that `tests_of` names
+#   WRITE=bench   puts the medians into docs/benchmarks.md, and a plot into docs/bench.svg
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages="wrk etcd-server nghttp2-client"
+packages="wrk etcd-server libnghttp2-dev strace"
 binary=${MATRIXKV:-target/release/matrixkv}
-rounds=${ROUNDS:-3}
+rounds=${ROUNDS:-3} lasts=${LASTS:-8}
 # The command as the page shows it.
 command="just bench"
-for name in WRITE LASTS CONNECTIONS OPS STORES SYNC_MS; do
+for name in WRITE ROUNDS LASTS CASES STORES TESTS; do
     value=${!name:-}
     [[ $value != *' '* ]] || value="\"$value\""
     [ -z "$value" ] || command="$name=$value $command"
 done
-work=$(mktemp -d)
-pids=()
+work=$(mktemp -d) cluster=
+declare -A pids_of=() port_of=()
 stop_all() {
-    for pid in ${pids[@]+"${pids[@]}"}; do kill -9 "$pid" 2>/dev/null || true; done
+    for pid in ${pids_of[*]}; do kill -9 "$pid" 2>/dev/null || true; done
     wait 2>/dev/null || true
-    pids=()
-    rm -rf "$work"/node?
 }
 trap 'stop_all; rm -rf "$work"' EXIT
 trap 'exit 1' INT TERM
-fail() { echo "FAILED: $*" >&2; tail -n 5 "$work"/*.log >&2 2>/dev/null || true; exit 1; }
+fail() { echo "FAILED: $*" >&2; tail -n 5 "$work/$cluster"/*.log >&2 2>/dev/null || true; exit 1; }
 say() { :; }
 . tests/support/within.sh
 . tests/bench/stores.sh
 
-# CPU of all nodes, in hundredths of a second.
-cpu() { cat $(printf '/proc/%s/stat ' "${pids[@]}") | awk '{ sum += $14 + $15 } END { print sum }'; }
-# run STORE OP CONNECTIONS SECONDS: requests a second, latencies, errors, server CPU a request in µs.
-run() {
-    local before found
-    before=$(cpu)
-    found=$("ask_$1" "$2" "$3" "$4") && [ -n "$found" ] || fail "no result of $1"
-    echo "$found $(($(cpu) - before))" | awk '{ printf "%s %s %s %s %s %.0f\n", $2, $3, $4, $5, $6, $7 * 10000 / $1 }'
+keys_of() {
+    case $1 in
+        small | shards | slow) echo 20000 ;;
+        million) echo 1000000 ;;
+        ten-million) echo 10000000 ;;
+        *) fail "there is no case \"$1\"" ;;
+    esac
+}
+# tests_of CASE STORE. A test has 256 connections, unless its name has another number.
+tests_of() {
+    case $1/$2 in
+        shards/etcd* | ten-million/etcd*) ;;
+        slow/*) echo set set-1 get-beside-6 get-beside-256 ;;
+        small/*) echo set get mixed scan skewed-set skewed-get skewed-mixed set-1 get-1 ;;
+        *) echo set get mixed scan skewed-set skewed-get skewed-mixed ;;
+    esac
+}
+has_test() { [[ " $(tests_of "$1" "$2") " == *" $3 "* ]]; }
+# Makes the variables name the cluster of this case and store. Both ways to ask etcd share one.
+choose() {
+    case=$1 store=${2%%=*} keys=$(keys_of "$1")
+    cluster=$1.${store%-grpc}
 }
 
-slow=()
-if [ -n "${SYNC_MS:-}" ]; then
-    STORES=${STORES:-matrixkv}
-    cc -shared -fPIC -o "$work/slow-sync.so" tests/bench/slow-sync.c
-    slow=(env "SYNC_MS=$SYNC_MS" "LD_PRELOAD=$work/slow-sync.so")
+# CPU of all nodes in hundredths of a second, and the bytes that they have written to the disk.
+used() {
+    local pid files=()
+    for pid in ${pids_of[$cluster]}; do files+=("/proc/$pid/stat" "/proc/$pid/io"); done
+    awk 'NF > 15 { cpu += $14 + $15 } $1 == "write_bytes:" { bytes += $2 } END { printf "%d %.0f", cpu, bytes }' "${files[@]}"
+}
+# measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
+measure() {
+    local op=${1#skewed-} connections=256 before found writers=
+    case $op in
+        get-beside-*)
+            ask set "${op##*-}" $((lasts + 1)) >/dev/null &
+            op=get connections=3 writers=$!
+            ;;
+        *-1) op=${op%-1} connections=1 ;;
+    esac
+    before=$(used)
+    found=$(BENCH_SKEWED=$([[ $1 != skewed-* ]] || echo 1) ask "$op" "$connections" "$lasts")
+    [ -n "$found" ] || fail "no result of $store"
+    echo "$found $before $(used)" | awk -v op="$op" -v beside="$writers" '{
+        written = op == "set" ? sprintf("%.1f", ($9 - $7) / 3 / ($1 * 1000)) : "-"
+        print $2, $3, $4, $5, beside ? "-" : sprintf("%.0f", ($8 - $6) * 10000 / $1), written
+    }'
+    [ -z "$writers" ] || wait "$writers"
+}
+# The most memory that a node has had, and the mean size of a node's folder, in MB.
+sizes() {
+    local pid
+    for pid in ${pids_of[$cluster]}; do awk '$1 == "VmHWM:" { printf "%.0f\n", $2 / 1024 }' "/proc/$pid/status"; done | sort -n | tail -n 1
+    du -smc --exclude=ballast "$work/$cluster"/node? | awk 'END { printf "%.0f\n", $1 / 3 }'
+}
+
+for tool in wrk curl strace; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
+read -ra cases <<<"${CASES:-small shards million slow}"
+read -ra stores <<<"${STORES:-matrixkv etcd etcd-grpc}"
+peers=()
+if [[ " ${stores[*]}" == *" etcd"* ]]; then
+    peers=(etcd)
+    command -v etcd >/dev/null && cc -O2 -o "$work/grpc" tests/bench/grpc.c -lnghttp2 || fail "apt-get install $packages"
 fi
-stores=()
-for store in ${STORES:-matrixkv etcd etcd-grpc}; do
-    needed=$(tools "${store%%=*}")
-    for tool in $needed; do
-        command -v "$tool" >/dev/null && continue
-        echo "LEFT OUT: $store, since there is no $tool here: apt-get install $packages" >&2
-        continue 2
+for one in "${cases[@]}"; do
+    for named in "${stores[@]}"; do
+        choose "$one" "$named"
+        [ -n "$(tests_of "$case" "$store")" ] && [ -z "${pids_of[$cluster]:-}" ] || continue
+        began=$SECONDS
+        start "$([[ $named == *=* ]] && echo "${named#*=}" || echo "$binary")"
+        load
+        echo "$cluster has $keys keys after $((SECONDS - began)) s" >&2
     done
-    stores+=("$store")
 done
-[ ${#stores[@]} -gt 0 ] || fail "nothing is left to measure"
 
 table=$work/table
-row() { printf '| %-14s | %-3s | %5s | %8s | %7s | %7s | %7s | %5s | %6s |\n' "$@" | tee -a "$table"; }
-row store "" conns "a second" "p50 ms" "p99 ms" "99.9 ms" wrong "CPU µs"
-row --- --- ---: ---: ---: ---: ---: ---: ---:
+row() { printf '| %-11s | %-9s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n' "$@" | tee -a "$table"; }
+row case store test "a second" "p50 ms" "p99 ms" wrong "CPU µs" written
 for _ in $(seq "$rounds"); do
-    for store in "${stores[@]}"; do
-        kind=${store%%=*} program=$binary
-        [ "$kind" = "$store" ] || program=${store#*=}
-        "start_$kind" "$program"
-        BENCH_LOAD=1 run "${kind%-grpc}" set 48 $((20 + ${SYNC_MS:-0})) >/dev/null
-        for op in ${OPS:-set get}; do
-            for connections in ${CONNECTIONS:-1 64 256}; do
-                read -r rate p50 p99 p999 wrong cpu < <(run "$kind" $op "$connections" "${LASTS:-8}")
-                row "$store" $op "$connections" "$rate" "$p50" "$p99" "$p999" "$wrong" "$cpu"
+    for test in ${TESTS:-$(tests_of small matrixkv) get-beside-6 get-beside-256}; do
+        for one in "${cases[@]}"; do
+            for named in "${stores[@]}"; do
+                choose "$one" "$named"
+                has_test "$case" "$store" "$test" || continue
+                figures=$(measure "$test")
+                row "$case" "$store" "$test" $figures
             done
         done
-        stop_all
     done
 done
-peers=()
-[[ " ${stores[*]}" != *" etcd"* ]] || peers=(etcd)
+for cluster in $(printf '%s\n' "${!pids_of[@]}" | sort); do echo "| ${cluster/./ | } |" $(sizes | sed 's/$/ |/') >>"$table"; done
 echo
 {
     bash tests/bench/conditions.sh "$command" "$rounds" ${peers[@]+"${peers[@]}"}
     echo
     awk -f tests/bench/bench.awk "$table"
 } | tee "$work/medians"
-[ "${WRITE:-}" != bench ] || awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/bench.svg
-[ -z "${WRITE:-}" ] || bash tests/bench/insert.sh "$WRITE" <"$work/medians"
-[ "${WRITE:-}" != bench ] || bash tests/bench/readme.sh
+if [ "${WRITE:-}" = bench ]; then
+    awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/bench.svg
+    bash tests/bench/insert.sh bench <"$work/medians"
+    bash tests/bench/readme.sh
+fi
