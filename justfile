@@ -72,15 +72,16 @@ figures:
     cargo build --release
     bash tests/bench/record.sh figures "just figures"
 
-# Three nodes of MatrixKV beside three of etcd, with the same requests; tests/bench/bench.sh names its options and the packages it needs
+# MatrixKV beside etcd: small, a thousand shards, a million keys, slow disks; tests/bench/bench.sh names its options and the packages it needs
 bench:
     cargo build --release
     bash tests/bench/bench.sh
 
-# What docs/benchmarks.md says of slow disks, failover, a thousand shards and Prophet alone, measured here and written there
+# What docs/benchmarks.md says of failover and of Prophet alone, measured here and written there
 tables:
     cargo build --release --workspace
-    bash tests/bench/tables.sh
+    bash tests/bench/record.sh failover "just tables"
+    bash tests/bench/record.sh prophet "just tables"
 
 # Two million keys on nodes with 512 MB each
 large:

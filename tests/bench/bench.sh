@@ -10,7 +10,7 @@
 #   WRITE=bench   puts the medians into docs/benchmarks.md, and a plot into docs/bench.svg
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages="wrk etcd-server libnghttp2-dev strace"
+packages="wrk etcd-server libnghttp2-dev strace python3"
 binary=${MATRIXKV:-target/release/matrixkv}
 rounds=${ROUNDS:-3} lasts=${LASTS:-8}
 # The command as the page shows it.
@@ -63,9 +63,16 @@ used() {
     for pid in ${pids_of[$cluster]}; do files+=("/proc/$pid/stat" "/proc/$pid/io"); done
     awk 'NF > 15 { cpu += $14 + $15 } $1 == "write_bytes:" { bytes += $2 } END { printf "%d %.0f", cpu, bytes }' "${files[@]}"
 }
+# Reads files without reading ahead: Linux would cache them in large units, and count a whole unit for each later write.
+READ='import os, sys
+for file in map(lambda name: open(name, "rb", 0), sys.argv[1:]):
+    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+    while file.read(8 << 20): pass'
 # measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
 measure() {
     local op=${1#skewed-} connections=256 before found writers=
+    # The tests of other clusters may have pushed these files out of the page cache.
+    [ "$case" != million ] || find "$work/$cluster" -type f \( -name 'store.*' -o -name db \) -exec python3 -c "$READ" {} +
     case $op in
         get-beside-*)
             ask set "${op##*-}" $((lasts + 1)) >/dev/null &
@@ -89,7 +96,7 @@ sizes() {
     du -smc --exclude=ballast "$work/$cluster"/node? | awk 'END { printf "%.0f\n", $1 / 3 }'
 }
 
-for tool in wrk curl strace; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
+for tool in wrk curl strace python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
 read -ra cases <<<"${CASES:-small shards million slow}"
 read -ra stores <<<"${STORES:-matrixkv etcd etcd-grpc}"
 peers=()

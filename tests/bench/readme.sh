@@ -1,14 +1,23 @@
 #!/usr/bin/env bash
-# Copies three figures from docs/benchmarks.md into README.md. The scripts that measure them call this.
+# Copies the headline figures from docs/benchmarks.md into README.md. The scripts that measure them call this.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 awk -F ' *[|] *' '
-    NF == 9 && $4 == 256 { ratio[$2, $3] = $5 }
+    NF == 8 { sets[$2, $3] = $4; gets[$2, $3] = $5 }
+    NF == 11 && $3 == "matrixkv" { rate[$2, $4] = $5; median[$2, $4] = $6 }
     sub(/^kill -9 .*: median /, "") { failover = $0 + 0 }
+    function row(name, one, peer,    ours, etcd, grpc) {
+        ours = one " matrixkv"; etcd = peer " etcd"; grpc = peer " etcd-grpc"
+        printf "| %s | %d", name, rate[one, "set"]
+        if (peer) printf " (%.1f, %.1f)", sets[ours, grpc], sets[ours, etcd]
+        printf " | %d", rate[one, "get"]
+        if (peer) printf " (%.1f, %.1f)", gets[ours, grpc], gets[ours, etcd]
+        print " |"
+    }
     END {
-        row = "| %s a second, 256 connections | %.1f times etcd by gRPC, %.1f times by HTTP |\n"
-        print "| | |\n|---|---|"
-        printf row, "writes", ratio["etcd-grpc", "set"], ratio["etcd", "set"]
-        printf row, "linearizable reads", ratio["etcd-grpc", "get"], ratio["etcd", "get"]
-        printf "| `kill -9` of a leader to the next write, median | %.0f ms |\n", failover
+        print "| a second (times etcd by gRPC, by HTTP) | writes | linearizable reads |\n|---|---|---|"
+        row("20,000 keys", "small", "small")
+        row("the same in 1,000 shards", "shards", "")
+        row("1,000,000 keys", "million", "million")
+        printf "\nAfter `kill -9` of a leader the next write is done in %.0f ms.\n", failover
     }' docs/benchmarks.md | bash tests/bench/insert.sh figures README.md
