@@ -197,6 +197,32 @@ bugs! {
     WaitForSlowName = "wait-for-slow-name",
     /// No request goes through a third node.
     NeverForward = "never-forward",
+    /// A follower acknowledges entries that are staged and not synced.
+    AcknowledgeBeforeSync = "acknowledge-before-sync",
+    /// A leader counts itself for entries that are staged and not synced.
+    CountOwnBeforeSync = "count-own-before-sync",
+    /// A sync counts for the batches that were staged while it ran.
+    SyncCoversLater = "sync-covers-later",
+    /// A follower confirms the reads of a leader of another term.
+    AgreeInAnyTerm = "agree-in-any-term",
+    /// A leader takes itself and the follower that asks for a majority, however many voters there are.
+    AskerIsMajority = "asker-is-majority",
+    /// A leader confirms reads directly before it has committed an entry of its term.
+    ConfirmTooSoon = "confirm-too-soon",
+    /// The answer to a direct round confirms the reads of the last one.
+    ConfirmLaterReads = "confirm-later-reads",
+    /// redb gets the places of long values that are not synced.
+    PlaceBeforeValue = "place-before-value",
+    /// The collector of garbage writes a value again that the same flush replaces.
+    CollectReplaced = "collect-replaced",
+    /// The runs of earlier flushes are removed while their rows are deferred.
+    ForgetRuns = "forget-runs",
+    /// An extent is freed while only deferred rows have places in it.
+    FreeDeferred = "free-deferred",
+    /// The space of an extent returns to the disk while a view can read it.
+    ReleaseUnderView = "release-under-view",
+    /// A copy of redb's file lacks what flushes write meanwhile.
+    RewriteWithoutFlushes = "rewrite-without-flushes",
 }
 
 /// Whether this build can plant bugs.

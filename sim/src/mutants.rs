@@ -107,6 +107,15 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             &[Linearizable, Durable, Applied, LogMatching, Election, Quarantined, Stopped]
         }
+        Bug::AcknowledgeBeforeSync | Bug::CountOwnBeforeSync | Bug::SyncCoversLater => &[Durable],
+        Bug::AgreeInAnyTerm | Bug::AskerIsMajority | Bug::ConfirmTooSoon | Bug::ConfirmLaterReads => &[Linearizable],
+        // Values are missing or old, or a node ends since it finds its disk damaged.
+        Bug::PlaceBeforeValue
+        | Bug::CollectReplaced
+        | Bug::ForgetRuns
+        | Bug::FreeDeferred
+        | Bug::ReleaseUnderView
+        | Bug::RewriteWithoutFlushes => &[Linearizable, Durable, Applied, Keys, LogMatching, Quarantined, Stopped],
         // Chosen without reading the code of the checks: whichever notices one of these counts.
         Bug::ForgetSnapshotTerm
         | Bug::AskTooSoon

@@ -9,6 +9,8 @@
 
 #[path = "engine_crash/migration.rs"]
 mod migration;
+#[path = "engine_crash/space.rs"]
+mod space;
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Sizes, Table},
+    engine::{Batch, Engine, EngineError, Shrinking, Sizes, Table},
     env::Disk,
     planted::{Bug, plant},
     types::Rng,
@@ -70,6 +72,8 @@ struct Victim {
     lost: u64,
     failed_opens: u64,
     compacted: u64,
+    /// Whether it raises the file to format 12 at some time.
+    may_raise: bool,
 }
 
 impl Victim {
@@ -86,6 +90,7 @@ impl Victim {
             lost: 0,
             failed_opens: 0,
             compacted: 0,
+            may_raise: !seed.is_multiple_of(3),
         }
     }
 
@@ -93,7 +98,8 @@ impl Victim {
     fn run_incarnation(&mut self) {
         let kill_kind = [KillKind::Power, KillKind::Power, KillKind::Power, KillKind::Error, KillKind::Kill]
             [self.random.below(5) as usize];
-        let operation = self.random.between(1, OPERATIONS_MAX);
+        let is_long = self.may_raise && self.random.chance(0.1);
+        let operation = self.random.between(1, if is_long { 10 * OPERATIONS_MAX } else { OPERATIONS_MAX });
         match kill_kind {
             KillKind::Power => self.disk.arm_crash(operation),
             KillKind::Error => self.disk.arm_error(operation),
@@ -114,7 +120,7 @@ impl Victim {
                 self.commit_until_killed(engine, kill_kind);
             }
             Err(error) => {
-                assert!(kill_kind != KillKind::Kill, "opening failed without a fault: {error}");
+                assert!(self.has_met_fault(), "opening failed without a fault: {error}");
                 self.failed_opens += 1;
             }
         }
@@ -139,19 +145,24 @@ impl Victim {
         // Often no commit at all: recovered rows must survive the next crash even if nothing was written since.
         let commits = if kill_kind == KillKind::Kill { self.random.below(4) } else { OPERATIONS_MAX };
         let mut held = (engine.view(), self.states.last().expect("there is one").clone());
+        let mut shrinking = None;
         for _ in 0..commits {
             // Now and then there is no time for a flush between two commits.
             let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
             let ends_segment = self.random.chance(0.1);
-            if ends_segment && engine.end_segment().is_err() || (0..parts).any(|_| engine.flush().is_err()) {
-                assert!(kill_kind != KillKind::Kill, "a flush failed without a fault");
+            if ends_segment && engine.end_segment().is_err()
+                || (0..parts).any(|_| engine.flush().is_err())
+                || self.upkeep(engine, &mut shrinking).is_err()
+            {
+                assert!(self.has_met_fault(), "a flush failed without a fault");
                 let (next, _) = self.batch(engine);
                 assert!(engine.commit(next).is_err(), "a commit succeeded after a failed flush");
                 return;
             }
             if self.random.chance(0.2) {
-                if let Ok(found) = held.0.scan(Table::Data, &[], &[]).and_then(Iterator::collect::<Result<Rows, _>>) {
-                    assert!(found == held.1, "a view has changed");
+                match held.0.scan(Table::Data, &[], &[]).and_then(Iterator::collect::<Result<Rows, _>>) {
+                    Ok(found) => assert!(found == held.1, "a view has changed"),
+                    Err(error) => assert!(self.has_met_fault(), "a view cannot be read: {error}"),
                 }
                 held = (engine.view(), self.states.last().expect("there is one").clone());
             }
@@ -160,11 +171,17 @@ impl Victim {
             if may_be_lost {
                 batch.skip_sync();
             }
-            match engine.commit(batch) {
-                Ok(()) if may_be_lost => self.states.push(after),
+            let must_sync = !may_be_lost;
+            let (committed, is_durable) = match if self.random.chance(0.5) { engine.stage(batch) } else { Err(batch) } {
+                Ok(_) if self.random.chance(0.4) => (Ok(()), false),
+                Ok(_) => (engine.sync(must_sync), must_sync),
+                Err(batch) => (engine.commit(batch), must_sync),
+            };
+            match committed {
+                Ok(()) if !is_durable => self.states.push(after),
                 Ok(()) => self.states = vec![after],
                 Err(_) => {
-                    assert!(kill_kind != KillKind::Kill, "a commit failed without a fault");
+                    assert!(self.has_met_fault(), "a commit failed without a fault");
                     self.states.push(after);
                     self.is_undecided = true;
                     // A flush that was under way may go on.
@@ -177,7 +194,26 @@ impl Victim {
         }
         // redb swallows an error that it meets while it closes a new file; the sync that follows has made the file
         // durable all the same.
-        assert!(kill_kind != KillKind::Power, "it commits without power");
+        assert!(kill_kind != KillKind::Power || !self.disk.crashed(), "it commits without power");
+    }
+
+    fn has_met_fault(&self) -> bool {
+        self.disk.crashed() || self.disk.failed()
+    }
+
+    /// Now and then it raises the format, or gives space back between the commits.
+    fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<Shrinking>) -> Result<(), EngineError> {
+        let disk = self.disk.mount();
+        if self.may_raise && self.random.chance(0.02) {
+            engine.raise_format(&disk, &path())?;
+        }
+        if shrinking.is_none_or(|last| last.free_pages_max().is_some()) {
+            *shrinking = self.random.chance(0.2).then(|| Shrinking::new(0, 1, 0));
+        }
+        for _ in 0..self.random.below(10) {
+            *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
+        }
+        engine.release()
     }
 
     /// A batch, and the rows after it.
@@ -191,7 +227,13 @@ impl Victim {
                 batch.delete(Table::Data, key);
             } else {
                 let byte = self.random.below(256) as u8;
-                let value = Bytes::from(vec![byte; self.random.below(self.value_bytes_max) as usize]);
+                let bytes_max = if self.may_raise && self.random.chance(0.3) { 40 } else { self.value_bytes_max };
+                let mut value = vec![byte; self.random.below(bytes_max) as usize];
+                if engine.is_format_raised() && self.random.chance(0.1) {
+                    // The beginning of a place of a long value.
+                    value.splice(..0, [0xff, 0]);
+                }
+                let value = Bytes::from(value);
                 after.insert(key.clone(), value.clone());
                 batch.put(Table::Data, key, value);
             }
@@ -283,6 +325,12 @@ fn a_bug_in_the_flush_is_found() {
         Bug::ReuseSegment,
         Bug::TrustPageCache,
         Bug::ReplayEmptyAsRemoved,
+        Bug::PlaceBeforeValue,
+        Bug::CollectReplaced,
+        Bug::ForgetRuns,
+        Bug::FreeDeferred,
+        Bug::ReleaseUnderView,
+        Bug::RewriteWithoutFlushes,
     ];
     for bug in bugs {
         let breaks = |seed: &u64| std::panic::catch_unwind(|| run(*seed, Some(bug))).is_err();

@@ -9,7 +9,7 @@ use std::{fs::read_to_string, path::Path};
 const MOST: u64 = 4 << 30;
 
 /// A node with less than this spares memory, at the price of more page faults.
-const SMALL: u64 = 1 << 30;
+const SMALL: u64 = 500_000_000;
 
 /// mimalloc's `mi_option_purge_delay`, in milliseconds. Its crate has no name for it.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;

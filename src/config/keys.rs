@@ -242,7 +242,7 @@ pub const KEYS: &[KeyInfo] = &[
     key("limits.journal-bytes-max", r#""16MB""#, Size(1, 64 * MB),
         "size of each of the two segments of the journal (write-ahead log), limited to 1/32 of memory-max. The rows of a full segment are flushed to the data file in the background, and stay in memory until then. A higher value applies to new data folders only"),
     key("limits.file-slack-max", r#""64MB""#, Size(1, TB),
-        "free bytes of a data file over which it is compacted at the start, if more than half of it is free"),
+        "bytes of deleted data over which a node gives their space back to the disk. A data file is rewritten if more than this and most of it is free"),
     found("limits.memory-max", "half of the memory of the machine or container, 4GB at most", Size(64 * MB, 1024 * TB),
         "memory for request bodies, logs, caches and queues; what the process uses beside them is not counted"),
     key("limits.disk-stall-max", r#""60s""#, Duration(SECOND, DAY),

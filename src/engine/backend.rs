@@ -20,7 +20,10 @@
 use std::{
     io,
     ops::Range,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use redb::StorageBackend;
@@ -44,9 +47,30 @@ const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
 const MARK: [u8; 8] = *b"MKV-0010";
 const MARK_AT: usize = SUM_BYTES + BLOCK_BYTES;
 
-/// The first error of a file's disk. redb swallows errors when it closes a file or writes pages early, so each commit
-/// checks this.
-pub(super) type Failure = Arc<OnceLock<String>>;
+/// The experience with an engine's disk. Cheap to clone.
+pub(super) type Failure = Arc<Troubles>;
+
+/// The troubles of a disk.
+#[derive(Debug, Default)]
+pub(super) struct Troubles {
+    /// The first error. redb swallows errors when it closes a file or writes pages early, so each commit checks this.
+    error: OnceLock<String>,
+    /// The reads of pages, and of long values, that had to wait for the disk.
+    pub cold_pages: AtomicU64,
+    pub cold_values: AtomicU64,
+}
+
+impl Troubles {
+    /// The first error.
+    pub fn get(&self) -> Option<&String> {
+        self.error.get()
+    }
+
+    /// Keeps `error` if it is the first.
+    pub fn keep(&self, error: &impl ToString) {
+        self.error.get_or_init(|| error.to_string());
+    }
+}
 
 /// Adapts a [`File`] to redb.
 #[derive(Debug)]
@@ -126,19 +150,13 @@ pub(super) fn check(first: usize, blocks: &[u8], sums: &[u8]) -> io::Result<()> 
 }
 
 impl<F: File> Backend<F> {
-    pub fn new(file: F) -> Backend<F> {
-        Backend { file, failure: Failure::default() }
-    }
-
-    /// The place for the disk's first error.
-    pub fn failure(&self) -> Failure {
-        self.failure.clone()
+    pub fn new(file: F, failure: Failure) -> Backend<F> {
+        file.expect_scattered_use();
+        Backend { file, failure }
     }
 
     fn kept<T>(&self, result: io::Result<T>) -> io::Result<T> {
-        result.inspect_err(|error| {
-            self.failure.get_or_init(|| error.to_string());
-        })
+        result.inspect_err(|error| self.failure.keep(error))
     }
 
     fn blocks(&self) -> io::Result<usize> {
@@ -153,7 +171,10 @@ impl<F: File> Backend<F> {
         for run in runs(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (Place { sum, block }, mut sums) = (place(run.start), vec![0; run.len() * SUM_BYTES]);
-            self.file.read_at(block as u64, part)?;
+            if !self.file.read_cached_at(block as u64, part)? {
+                self.failure.cold_pages.fetch_add(1, Ordering::Relaxed);
+                self.file.read_at(block as u64, part)?;
+            }
             self.file.read_at(sum as u64, &mut sums)?;
             check(run.start, part, &sums)?;
         }
@@ -282,7 +303,7 @@ mod tests {
     }
 
     fn backend(count: u64) -> Backend<Memory> {
-        let backend = Backend::new(Memory::default());
+        let backend = Backend::new(Memory::default(), Failure::default());
         backend.set_len(count * BLOCK_BYTES as u64).unwrap();
         assert_eq!(backend.len().unwrap(), count * BLOCK_BYTES as u64);
         backend

@@ -3,37 +3,16 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use redb::{Database, ReadOnlyTable, ReadableDatabase as _, TableDefinition};
 
 use super::{
-    EngineError, Table,
+    EngineError, Outline, Table,
+    flushed::Tables,
     key::Key,
     layers::{self, Layer, Merged, end_of},
     record::{AllChanges, Changes},
 };
 
-type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
-
 static NONE: Changes = Changes::new();
-
-/// redb's tables, as of one of its transactions.
-pub(super) struct Tables(Vec<Rows>);
-
-impl Tables {
-    pub fn open(database: &Database) -> Result<Arc<Tables>, EngineError> {
-        Self::open_as(database, Table::definition)
-    }
-
-    /// As [`Self::open`], where the tables have other names.
-    pub fn open_as(
-        database: &Database,
-        definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
-    ) -> Result<Arc<Tables>, EngineError> {
-        let transaction = database.begin_read().map_err(EngineError::disk)?;
-        let open = |table: &Table| transaction.open_table(definition(*table)).map_err(EngineError::disk);
-        Ok(Arc::new(Tables(Table::ALL.iter().map(open).collect::<Result<_, _>>()?)))
-    }
-}
 
 /// The state right after a commit. Cheap to clone.
 #[derive(Clone)]
@@ -50,17 +29,29 @@ impl View {
         View(Arc::new(State { tables, layers }))
     }
 
-    fn rows(&self, table: Table) -> &Rows {
-        &self.0.tables.0[table as usize]
-    }
-
     /// The value at `key`.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if let Some(change) = layers::find(&self.0.layers, table, &Key::new(key)) {
-            return Ok(change.clone());
+        let key = Key::new(key);
+        match layers::find(&self.0.layers, table, &key) {
+            Some(change) => Ok(change.clone()),
+            None => self.0.tables.get(table, &key),
         }
-        let found = self.rows(table).get(key).map_err(EngineError::disk)?;
-        Ok(found.map(|value| Bytes::copy_from_slice(value.value())))
+    }
+
+    /// As [`Self::get`], without a read of a long value.
+    pub(crate) fn outline(&self, table: Table, key: &[u8]) -> Result<Option<Outline>, EngineError> {
+        let key = Key::new(key);
+        match layers::find(&self.0.layers, table, &key) {
+            Some(change) => Ok(change.clone().map(|row| Outline::of(&key, row))),
+            None => self.0.tables.outline(table, &key),
+        }
+    }
+
+    /// False if [`Self::get`] would wait for the disk to read a long value.
+    pub(crate) fn is_value_cached(&self, table: Table, key: &[u8]) -> bool {
+        let (key, State { tables, layers }) = (Key::new(key), &*self.0);
+        let place = || tables.place(table, &key).ok().flatten().zip(tables.values.as_ref());
+        layers::find(layers, table, &key).is_some() || place().is_none_or(|(place, values)| values.is_cached(&place))
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
@@ -72,14 +63,20 @@ impl View {
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
         // redb accepts a reversed range, but it is a mistake of ours.
         assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
-        let range = (Bound::Included(start), end_of(end));
-        let rows = self.rows(table).range::<&[u8]>(range).map_err(EngineError::disk)?;
-        let rows = rows.map(|row| {
-            let (key, value) = row.map_err(EngineError::disk)?;
-            Ok((key.value().to_vec(), Bytes::copy_from_slice(value.value())))
-        });
+        let rows = self.0.tables.clone().scan(table, start, end)?;
         Ok(Merged::new(&self.0.layers, table, start, end, rows))
     }
+}
+
+/// When the changes of a batch must be durable.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    /// See [`Batch::skip_sync`].
+    None,
+    /// See [`Batch::defer_sync`].
+    Soon,
+    /// Before the machine takes another input.
+    Now,
 }
 
 /// Changes that are committed together. Its reads see them.
@@ -87,14 +84,24 @@ pub struct Batch {
     view: View,
     changes: AllChanges,
     bytes: u64,
-    /// Whether the changes must be durable before anything depends on them, see [`Batch::skip_sync`].
-    must_sync: bool,
+    urgency: Urgency,
+    /// Bytes and urgency before the part under way, see [`Batch::begin_part`].
+    before_part: Option<(u64, Urgency)>,
+    /// The rows of that part, each with the change that it has replaced.
+    undo: Vec<(Table, Key, Option<Option<Bytes>>)>,
 }
 
 impl Batch {
     /// An empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
-        Batch { view, changes: AllChanges::new(), bytes: 0, must_sync: false }
+        Batch {
+            view,
+            changes: AllChanges::new(),
+            bytes: 0,
+            urgency: Urgency::None,
+            before_part: None,
+            undo: Vec::new(),
+        }
     }
 
     /// The committed state, without the changes.
@@ -119,13 +126,24 @@ impl Batch {
 
     /// Whether the commit must sync. True unless [`Batch::skip_sync`] was called after the last change.
     pub fn must_sync(&self) -> bool {
-        self.must_sync
+        self.urgency > Urgency::None
+    }
+
+    /// Whether the machine has to wait for the commit. True unless the last change was followed by
+    /// [`Batch::skip_sync`] or [`Batch::defer_sync`].
+    pub fn must_wait(&self) -> bool {
+        self.urgency == Urgency::Now
+    }
+
+    /// Lets the machine go on while the changes made so far are synced. Only their acknowledgement has to wait.
+    pub fn defer_sync(&mut self) {
+        self.urgency = Urgency::Soon;
     }
 
     /// Lets the commit do without a sync. A power cut may lose the changes made so far: they follow from durable ones,
     /// and are made again from them. They become durable with the next batch that is synced.
     pub fn skip_sync(&mut self) {
-        self.must_sync = false;
+        self.urgency = Urgency::None;
     }
 
     /// The value at `key`, changes included.
@@ -136,18 +154,54 @@ impl Batch {
         }
     }
 
+    /// As [`Self::get`], without a read of a long value.
+    pub(crate) fn outline(&self, table: Table, key: &[u8]) -> Result<Option<Outline>, EngineError> {
+        match self.changes.get(&table).and_then(|changes| changes.get(&Key::new(key))) {
+            Some(change) => Ok(change.clone().map(|row| Outline::of(key, row))),
+            None => self.view.outline(table, key),
+        }
+    }
+
     /// Writes a row.
     pub fn put(&mut self, table: Table, key: Vec<u8>, value: Bytes) {
-        self.bytes += (key.len() + value.len()) as u64;
-        self.must_sync = true;
-        self.changes.entry(table).or_default().insert(Key::new(&key), Some(value));
+        self.change(table, &key, Some(value));
     }
 
     /// Removes a row, if it exists.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        self.bytes += key.len() as u64;
-        self.must_sync = true;
-        self.changes.entry(table).or_default().insert(Key::new(&key), None);
+        self.change(table, &key, None);
+    }
+
+    fn change(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
+        self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        self.urgency = Urgency::Now;
+        let before = self.changes.entry(table).or_default().insert(Key::new(key), value);
+        if self.before_part.is_some() {
+            self.undo.push((table, Key::new(key), before));
+        }
+    }
+
+    /// The changes from here on can be taken back, and they alone count for [`Self::must_sync`] until their end.
+    pub(crate) fn begin_part(&mut self) {
+        self.before_part = Some((self.bytes, std::mem::replace(&mut self.urgency, Urgency::None)));
+    }
+
+    /// Keeps the changes since [`Self::begin_part`], or takes them back.
+    pub(crate) fn end_part(&mut self, is_kept: bool) {
+        let (bytes, urgency) = self.before_part.take().expect("a part has begun");
+        if is_kept {
+            self.urgency = self.urgency.max(urgency);
+            return self.undo.clear();
+        }
+        (self.bytes, self.urgency) = (bytes, urgency);
+        while let Some((table, key, before)) = self.undo.pop() {
+            let changes = self.changes.entry(table).or_default();
+            match before {
+                Some(before) => changes.insert(key, before),
+                None => changes.remove(&key),
+            };
+        }
+        self.changes.retain(|_, changes| !changes.is_empty());
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending, changes included.
@@ -179,13 +233,6 @@ impl Batch {
                 }
             }
         }))
-    }
-
-    /// Adds the changes of `other`, which has the same view and changes other rows.
-    pub fn absorb(&mut self, other: Batch) {
-        self.bytes += other.bytes;
-        self.must_sync |= other.must_sync;
-        layers::add(&mut self.changes, other.changes);
     }
 
     pub(super) fn changes(&self) -> &AllChanges {

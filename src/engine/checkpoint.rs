@@ -1,50 +1,37 @@
-//! Writes to redb that are durable when they return.
+//! The mark in redb, and the flush that is durable when it returns.
 
-use redb::{ReadTransaction, Table, TableDefinition, WriteTransaction};
+use redb::{ReadTransaction, TableDefinition, WriteTransaction};
 
 use super::{
-    EngineError,
+    Engine, EngineError,
     journal::{Journal, Mark},
     layers::Layer,
+    memory::Memory,
 };
 
 /// The mark of the last batch in the file.
-const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
+pub(super) const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
-/// Makes these changes and all earlier ones durable in redb, and empties the journal.
-pub(super) fn checkpoint<'a>(
-    mut transaction: WriteTransaction,
-    journal: &mut Journal,
-    layers: impl IntoIterator<Item = &'a Layer>,
-) -> Result<(), EngineError> {
-    layers.into_iter().try_for_each(|layer| apply(&transaction, layer))?;
-    let mark = journal.next_mark();
-    put_mark(&transaction, mark)?;
-    // With quick repair the file opens at once after a crash, however large it is.
-    transaction.set_quick_repair(true);
-    transaction.commit().map_err(EngineError::disk)?;
-    journal.begin(mark).map_err(EngineError::disk)
-}
-
-fn apply(transaction: &WriteTransaction, layer: &Layer) -> Result<(), EngineError> {
-    for (table, rows) in layer {
-        let mut table = transaction.open_table(table.definition()).map_err(EngineError::disk)?;
-        rows.iter().try_for_each(|(key, value)| change(&mut table, key, value.as_deref()))?;
+impl Engine {
+    /// Makes all rows in memory and these later ones durable in the files at once, and empties the journal.
+    pub(super) fn checkpoint<'a>(
+        &self,
+        journal: &mut Journal,
+        later: impl IntoIterator<Item = &'a Layer>,
+    ) -> Result<(), EngineError> {
+        let mut tree = self.tree();
+        // The flush under way must not write its older rows over these. A copy would lack its parts.
+        if self.under_way().take().is_some() {
+            tree.rewrite = None;
+        }
+        let (layers, mark) = (self.memory().layers(), journal.next_mark());
+        let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
+        let tables = self.begin_flush(&mut tree, layers, Some(mark)).at_once(&mut tree);
+        let tables = tables.and_then(|tables| journal.begin(mark).map(|()| tables).map_err(EngineError::disk));
+        let tables = tables.inspect_err(|error| self.fail(error))?;
+        *self.memory() = Memory::new(tables);
+        tree.release().inspect_err(|error| self.fail(error))
     }
-    Ok(())
-}
-
-/// Writes a row, or removes it.
-pub(super) fn change(
-    table: &mut Table<'_, &'static [u8], &'static [u8]>,
-    key: &[u8],
-    value: Option<&[u8]>,
-) -> Result<(), EngineError> {
-    let changed = match value {
-        Some(value) => table.insert(key, value).map(drop),
-        None => table.remove(key).map(drop),
-    };
-    changed.map_err(EngineError::disk)
 }
 
 pub(super) fn put_mark(transaction: &WriteTransaction, mark: Mark) -> Result<(), EngineError> {

@@ -1,5 +1,5 @@
-//! Compaction of a data file. redb reuses freed pages, but returns almost none to the disk. Rewriting the file needs
-//! exclusive access, so a node does it at the start, and only if most of the file is free and more than a limit.
+//! Compaction of a data file. redb reuses freed pages, but returns almost none to the disk. A node rewrites the file
+//! at its start if most of it is free, and more than a limit. For a running node see [`super::shrink`].
 //!
 //! The rows go into a new file, which replaces the old one when it is complete and durable. A power cut leaves one of
 //! the two. (redb's own compaction now and then commits in one phase. After a power cut it would read pages that were
@@ -11,13 +11,13 @@
 
 use std::{path::Path, sync::Arc};
 
-use redb::{ReadableDatabase as _, ReadableTable as _};
+use redb::ReadableDatabase as _;
 
 use super::{
     Engine, EngineError, Inner, Sizes, Table, View,
     backend::on_disk,
-    checkpoint::{mark, put_mark},
     files::{folder_of, make},
+    rewrite::{copy, copy_own_tables},
 };
 use crate::{
     env::{Disk, File},
@@ -55,7 +55,7 @@ impl Engine {
         }
         // redb doubles its file as it grows, and the part that it has not written yet takes no space.
         let occupied = || disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk);
-        let used_min = used_min(&engine.view())?;
+        let used_min = engine.rows_in_tree(&engine.tree(), used_min(&engine.view())?)?;
         if !is_wasteful(used_min) || used_min > occupied()? / 2 {
             return Ok((engine, None));
         }
@@ -83,17 +83,9 @@ impl Engine {
     /// Replaces the file at `path`, which is this one, by a new one with the same rows.
     fn copy_over<D: Disk>(self, disk: &D, path: &Path) -> Result<(), EngineError> {
         make(disk, path, |transaction| {
-            let read = self.0.database.begin_read().map_err(EngineError::disk)?;
-            put_mark(transaction, mark(&read)?)?;
-            for table in Table::ALL {
-                let rows = read.open_table(table.definition()).map_err(EngineError::disk)?;
-                let mut copy = transaction.open_table(table.definition()).map_err(EngineError::disk)?;
-                for row in rows.iter().map_err(EngineError::disk)? {
-                    let (key, value) = row.map_err(EngineError::disk)?;
-                    copy.insert(key.value(), value.value()).map_err(EngineError::disk)?;
-                }
-            }
-            Ok(())
+            let read = self.tree().database.begin_read().map_err(EngineError::disk)?;
+            copy_own_tables(&read, transaction)?;
+            Table::ALL.iter().try_for_each(|table| copy(table.definition(), &read, transaction))
         })?;
         self.close()
     }
@@ -116,7 +108,7 @@ impl Engine {
 
     /// Bytes of the disk that are in use. Reads all pages.
     pub fn bytes_used(&self) -> Result<u64, EngineError> {
-        let transaction = self.0.database.begin_write().map_err(EngineError::disk)?;
+        let transaction = self.tree().database.begin_write().map_err(EngineError::disk)?;
         let stats = transaction.stats().map_err(EngineError::disk)?;
         transaction.abort().map_err(EngineError::disk)?;
         Ok(on_disk(stats.allocated_pages() * stats.page_size() as u64))

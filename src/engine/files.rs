@@ -14,12 +14,10 @@ use crate::env::{Disk, File};
 /// Bytes of redb's page cache by default.
 pub(super) const CACHE_BYTES: usize = 16 << 20;
 
-/// Opens redb on `file`. Gives the place for the disk's first error too.
-pub(super) fn attach<F: File>(file: F, cache_bytes: usize) -> Result<(Database, Failure), EngineError> {
-    let backend = Backend::new(file);
-    let failure = backend.failure();
-    let database = Database::builder().set_cache_size(cache_bytes).create_with_backend(backend);
-    Ok((database.map_err(EngineError::disk)?, failure))
+/// Opens redb on `file`. The disk's first error goes to `failure`.
+pub(super) fn attach<F: File>(file: F, cache_bytes: usize, failure: Failure) -> Result<Database, EngineError> {
+    let backend = Backend::new(file, failure);
+    Database::builder().set_cache_size(cache_bytes).create_with_backend(backend).map_err(EngineError::disk)
 }
 
 /// Creates a file at `path` with the content that `fill` writes. Until it is complete and durable the old file, or
@@ -46,7 +44,8 @@ pub(super) fn make_aside<D: Disk>(
     fill: impl FnOnce(&Database) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
     let aside = aside(path);
-    let (database, failure) = attach(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES)?;
+    let failure = Failure::default();
+    let database = attach(disk.create(&aside).map_err(EngineError::disk)?, CACHE_BYTES, failure.clone())?;
     fill(&database)?;
     drop(database);
     failure.get().map_or(Ok(()), |why| Err(EngineError::Disk(why.clone())))?;

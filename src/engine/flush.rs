@@ -1,54 +1,81 @@
-//! The flush writes the batches of a full segment of the journal to redb, beside the commits. Each call writes a part,
-//! so that no other work on the disk waits for long. The last part raises the mark, and the segment can be used again.
+//! The flush writes the batches of a full segment of the journal to the files, beside the commits. Each call writes a
+//! part, so that no other work on the disk waits for long. The last part raises the mark, and the segment can be used
+//! again. If the process ends before that, the next start reads the whole segment from the journal again.
 //!
-//! If the process ends before that, the next start reads the whole segment from the journal again.
+//! In format 12 a flush has four steps; in format 11 only the last one.
+//! 1. It reads [extents](super::extents) that are mostly garbage, and adds their live values to its rows.
+//! 2. It writes the long [values](super::values), and syncs them.
+//! 3. It exchanges its users' keys for a slice of the [deferred](super::deferred) ones.
+//! 4. It writes its rows to redb. Only the first and the last part are durable commits, whose cost grows with the file:
+//!    the first frees the pages that the flush before has replaced.
 
-use std::{
-    collections::VecDeque,
-    ops::Bound,
-    sync::{Arc, PoisonError},
-};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use redb::WriteTransaction;
+use redb::Durability;
 
 use super::{
     Engine, EngineError, Table,
-    batch::Tables,
-    checkpoint::{change, put_mark},
-    journal::{Journal, Mark},
+    checkpoint::put_mark,
+    deferred::{self, Deferred},
+    flushed::Tables,
+    journal::Mark,
     key::Key,
-    layers::Layer,
+    layers::{self, Layer},
+    rows::{ROW_BYTES, Row, write_rows},
+    tree::Tree,
+    values::{self, Values},
 };
 use crate::{
     planted::{Bug, planted},
     probe::probe,
 };
 
-/// Bytes that a row costs beside its key and its value, about.
-const ROW_BYTES: usize = 64;
-
 /// A paced flush is done when this share of the other segment is full.
 const DONE_AT: f64 = 0.7;
+/// A flush writes a segment in about so many parts.
+const PARTS: usize = 8;
+/// Bytes of rows in a part for redb at most.
+const TREE_PART_BYTES_MAX: usize = 256 << 10;
+/// A value is long from this many bytes on, or from this part of a small segment.
+const LONG_BYTES: usize = 256;
+const LONG_PER_SEGMENT: usize = 1024;
+/// A flush collects extents with at most this share of live bytes. A higher one saves space, and costs writes.
+const LIVE_SHARE: f64 = 0.375;
+/// One in so many keys of the tree may be deferred. Then a page gets more than ten rows of a slice.
+const KEYS_PER_DEFERRED: f64 = 8.0;
+/// The rows of so many flushes may be deferred however small the tree is.
+const RUNS_MIN: f64 = 3.0;
 
 /// A flush under way.
 pub(super) struct Flush {
-    /// The layers that are not written yet, the oldest first.
-    layers: VecDeque<Arc<Layer>>,
+    number: u64,
+    /// The state that the flush before has left.
+    before: Arc<Tables>,
+    /// Ascending. Step 2 turns values into rows as redb has them.
+    rows: Vec<Row>,
     /// The first row of the next part.
-    next: Place,
-    /// The mark of the last batch.
-    mark: Mark,
-    /// The bytes of all its rows, and of those that are written, by [`cost`].
-    bytes: usize,
-    written: usize,
+    next: usize,
+    step: Step,
+    /// The mark of the last batch; `None` if it writes no batches.
+    mark: Option<Mark>,
+    /// Offset and bytes of the extents to collect.
+    sparse: Vec<(u64, u64)>,
+    /// Rows of the slice at least.
+    pub slice_min: usize,
+    /// The parts that are done, and all of them, about.
+    parts: (usize, usize),
+    segment_bytes: usize,
 }
 
-/// A row of a layer.
-type Place = (Table, Vec<u8>);
-
-/// The start of a layer.
-const START: Place = (Table::ALL[0], Vec::new());
+enum Step {
+    /// The number of extents that are collected.
+    Collect(usize),
+    /// The offset of the extent, and the end of its part that is written.
+    Values(u64, u64),
+    /// The run of this flush, and all rows that are deferred afterwards.
+    Tree(Deferred, Arc<Deferred>),
+}
 
 impl Engine {
     /// Whether [`Self::flush`] has something to write.
@@ -59,93 +86,255 @@ impl Engine {
     /// Writes a part of a full segment. Whether there is more. It blocks: call it through
     /// [`Disk::offload`](crate::env::Disk::offload). After an error all commits fail.
     pub fn flush(&self) -> Result<bool, EngineError> {
-        let mut slot = self.0.flush.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tree = self.tree();
         self.check()?;
-        self.flush_part(&mut slot).inspect_err(|error| self.fail(error))
+        let frozen = self.memory().frozen();
+        if let Some((layers, mark)) = frozen.filter(|_| self.under_way().is_none()) {
+            let mut flush = self.begin_flush(&mut tree, layers.iter().map(|layer| &**layer), Some(mark));
+            flush.collect_sparse(&tree, LIVE_SHARE, u64::MAX);
+            *self.under_way() = Some(flush);
+        }
+        let goes_on = self.flush_part(&mut tree).inspect_err(|error| self.fail(error))?;
+        // A flush without batches may have come first.
+        Ok(goes_on || self.must_flush())
     }
 
-    /// Whether the flush under way may pause: a larger share of it is done than of the segment in use is full. It
-    /// blocks while a commit runs.
+    /// Whether the flush under way may pause: a larger share of it is done than of the segment in use is full.
     pub fn is_flush_ahead(&self) -> bool {
-        let by_bytes =
-            self.0.journal.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map_or(1.0, Journal::share_used);
-        let by_rows = self.memory().rows() as f64 / self.0.segment_rows as f64;
-        let flush = self.0.flush.lock().unwrap_or_else(PoisonError::into_inner);
-        flush.as_ref().is_some_and(|flush| DONE_AT * flush.written as f64 > by_bytes.max(by_rows) * flush.bytes as f64)
+        let by_bytes = self.journal().as_ref().map_or(1.0, |journal| journal.share_used());
+        let by_rows = self.memory().rows() as f64 / self.0.sizes.segment_rows as f64;
+        let _between_parts = self.tree();
+        let parts = self.under_way().as_ref().map(|flush| flush.parts);
+        parts.is_some_and(|(done, all)| DONE_AT * done as f64 > by_bytes.max(by_rows) * all.max(done + 1) as f64)
     }
 
-    fn flush_part(&self, slot: &mut Option<Flush>) -> Result<bool, EngineError> {
-        if slot.is_none() {
-            let frozen = self.memory().frozen();
-            *slot = frozen.map(|(layers, mark)| Flush::new(layers, mark));
-        }
-        let Some(flush) = slot else { return Ok(false) };
-        let mut transaction = self.0.database.begin_write().map_err(EngineError::disk)?;
-        flush.write(&transaction, self.0.flush_bytes)?;
-        let is_done = flush.layers.is_empty();
-        probe!(!is_done, "a flush takes several parts");
-        let raises_mark = is_done || planted(Bug::MarkTooSoon);
-        if raises_mark {
-            put_mark(&transaction, flush.mark)?;
-        }
-        transaction.set_quick_repair(true);
-        transaction.commit().map_err(EngineError::disk)?;
-        if is_done {
-            let tables = Tables::open(&self.0.database)?;
-            self.memory().flushed(tables);
-            *slot = None;
-        }
-        Ok(!is_done)
+    /// A flush of these layers, the oldest of which comes first.
+    pub(super) fn begin_flush<'a>(
+        &self,
+        tree: &mut Tree,
+        layers: impl IntoIterator<Item = &'a Layer>,
+        mark: Option<Mark>,
+    ) -> Flush {
+        let mut all = Layer::new();
+        layers.into_iter().for_each(|layer| layers::add(&mut all, layer.clone()));
+        let rows = all.into_iter().flat_map(|(table, rows)| rows.into_iter().map(move |(key, row)| (table, key, row)));
+        let before = self.memory().tables();
+        let step =
+            if before.values.is_some() { Step::Collect(0) } else { Step::Tree(Deferred::default(), Arc::default()) };
+        tree.last_flush += 1;
+        let (number, rows, segment_bytes) = (tree.last_flush, rows.collect(), self.0.sizes.segment_bytes);
+        let mut flush = Flush {
+            number,
+            before,
+            rows,
+            next: 0,
+            step,
+            mark,
+            sparse: Vec::new(),
+            slice_min: 0,
+            parts: (0, 0),
+            segment_bytes,
+        };
+        let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.is_long(row));
+        let in_tree = short.into_iter().map(cost).sum::<usize>() + long.len() * 2 * ROW_BYTES;
+        let apart = long.into_iter().map(cost).sum::<usize>();
+        flush.parts.1 = apart.div_ceil(flush.part_bytes()) + in_tree.div_ceil(flush.tree_part_bytes());
+        flush
+    }
+
+    /// Does the next part of the flush under way, if there is one. Whether it has more.
+    pub(super) fn flush_part(&self, tree: &mut Tree) -> Result<bool, EngineError> {
+        let Some(mut flush) = self.under_way().take() else { return Ok(false) };
+        let Some(tables) = flush.part(tree, true)? else {
+            probe!("a flush takes several parts");
+            *self.under_way() = Some(flush);
+            return Ok(true);
+        };
+        self.memory().flushed(tables, flush.mark.is_some());
+        drop(flush);
+        tree.release().map(|()| false)
     }
 }
 
 /// The bytes that a row counts for.
-fn cost((key, value): (&Key, &Option<Bytes>)) -> usize {
+fn cost((_, key, value): &Row) -> usize {
     ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
 impl Flush {
-    fn new(layers: Vec<Arc<Layer>>, mark: Mark) -> Flush {
-        let bytes = layers.iter().flat_map(|layer| layer.values().flatten()).map(cost).sum();
-        Flush { layers: layers.into(), next: START, mark, bytes, written: 0 }
+    fn part_bytes(&self) -> usize {
+        (self.segment_bytes / PARTS).max(1)
     }
 
-    /// Writes rows of about `bytes`.
-    fn write(&mut self, transaction: &WriteTransaction, mut bytes: usize) -> Result<(), EngineError> {
-        self.written += bytes;
-        while let Some(layer) = self.layers.front() {
-            if let Some(next) = write_layer(transaction, layer, &self.next, &mut bytes)? {
-                self.next = next;
-                return Ok(());
+    fn tree_part_bytes(&self) -> usize {
+        self.part_bytes().min(TREE_PART_BYTES_MAX)
+    }
+
+    fn is_long(&self, (table, _, value): &Row) -> bool {
+        let least = LONG_BYTES.min(self.segment_bytes / LONG_PER_SEGMENT);
+        self.before.values.is_some()
+            && table.has_long_values()
+            && value.as_ref().is_some_and(|value| value.len() > least)
+    }
+
+    /// Lets it collect extents of flushes before `before` with at most this share of live bytes. Whether there are any.
+    pub fn collect_sparse(&mut self, tree: &Tree, share: f64, before: u64) -> bool {
+        let before = self.before.deferred.oldest.unwrap_or(self.number).min(before);
+        // The live bytes are those of a segment at most.
+        self.sparse = tree.extents.sparse(before, share, (self.segment_bytes as f64 / share / 2.0) as u64);
+        self.parts.1 += 2 * self.sparse.len();
+        !self.sparse.is_empty()
+    }
+
+    /// Does all of it, in one transaction of redb. Gives the state afterwards.
+    pub fn at_once(mut self, tree: &mut Tree) -> Result<Arc<Tables>, EngineError> {
+        loop {
+            if let Some(tables) = self.part(tree, false)? {
+                return Ok(tables);
             }
-            self.layers.pop_front();
-            self.next = START;
         }
+    }
+
+    /// Does a part. After the last one it gives the new state.
+    fn part(&mut self, tree: &mut Tree, is_divided: bool) -> Result<Option<Arc<Tables>>, EngineError> {
+        self.parts.0 += 1;
+        if let Some(values) = self.before.values.clone() {
+            if let Step::Collect(done) = self.step {
+                if let Some(extent) = self.sparse.get(done) {
+                    self.step = Step::Collect(done + 1);
+                    return self.collect(*extent, &values).map(|()| None);
+                }
+                let long = self.rows.iter().filter(|row| self.is_long(row));
+                let bytes = long.map(|(_, key, value)| values::record_bytes(key, value.as_ref().map_or(0, Bytes::len)));
+                let offset = tree.extents.find_gap(bytes.sum::<u64>().max(1));
+                self.step = Step::Values(offset, offset);
+            }
+            if let Step::Values(offset, at) = self.step {
+                let end = self.write_values(at, &values).map_err(EngineError::disk)?;
+                self.step = Step::Values(offset, end);
+                if self.next < self.rows.len() {
+                    return Ok(None);
+                }
+                if end > offset {
+                    tree.extents.add(offset, end - offset, self.number);
+                }
+                self.defer()?;
+            }
+        }
+        self.write_tree(tree, if is_divided { self.tree_part_bytes() } else { usize::MAX })
+    }
+
+    /// Adds the values of an extent that are live, and that this flush does not replace.
+    fn collect(&mut self, (offset, bytes): (u64, u64), values: &Values) -> Result<(), EngineError> {
+        let mut extent = vec![0; bytes as usize];
+        values.file.read_at(offset, &mut extent).map_err(EngineError::disk)?;
+        let mut live = Vec::new();
+        for record in values::records(&extent, offset) {
+            let (table, key) = (record.table, Key::new(record.key));
+            let place = self.before.place(table, &key)?;
+            let Some(place) = place.filter(|place| place.offset == record.offset) else { continue };
+            values.check(&key, record.value, &place)?;
+            let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
+            if !is_replaced || planted(Bug::CollectReplaced) {
+                live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
+            }
+        }
+        probe!(!live.is_empty(), "a flush writes long values again, out of an extent that is mostly garbage");
+        self.rows.append(&mut live);
+        self.rows.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
         Ok(())
     }
-}
 
-/// Writes rows from `from` on, removals included: an earlier flush that ended in the middle may have written the row.
-/// Gives the first row for which no bytes are left.
-fn write_layer(
-    transaction: &WriteTransaction,
-    layer: &Layer,
-    from: &Place,
-    bytes: &mut usize,
-) -> Result<Option<Place>, EngineError> {
-    for (table, rows) in layer.range(from.0..) {
-        let from = if *table == from.0 { &from.1[..] } else { &[] };
-        let mut open = transaction.open_table(table.definition()).map_err(EngineError::disk)?;
-        for (key, value) in rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded)) {
-            if *bytes == 0 {
-                return Ok(Some((*table, key.to_vec())));
-            }
-            *bytes = bytes.saturating_sub(cost((key, value)));
-            let is_skipped = value.is_none() && planted(Bug::FlushNoRemovals);
-            if !is_skipped {
-                change(&mut open, key, value.as_deref())?;
+    /// Writes a part of the long values at `offset`, and gives its end.
+    fn write_values(&mut self, offset: u64, values: &Values) -> std::io::Result<u64> {
+        let mut records = Vec::new();
+        while self.next < self.rows.len() && records.len() < self.part_bytes() {
+            let is_long = self.is_long(&self.rows[self.next]);
+            let (table, key, value) = &mut self.rows[self.next];
+            *value = match value.take() {
+                Some(value) if is_long => Some(values::put_record(&mut records, offset, *table, key, &value)),
+                short if table.has_long_values() => short.map(values::escape),
+                other => other,
+            };
+            self.next += 1;
+        }
+        if !records.is_empty() {
+            values.file.write_at(offset, &records)?;
+            if !planted(Bug::PlaceBeforeValue) {
+                values.file.sync()?;
             }
         }
+        Ok(offset + records.len() as u64)
     }
-    Ok(None)
+
+    /// Exchanges the users' keys for a slice. Its share is such that the deferred rows come to their limit: a part of
+    /// the tree, and no more bytes than a segment.
+    fn defer(&mut self) -> Result<(), EngineError> {
+        let keys =
+            self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
+        let mut run = Deferred::default();
+        let flush = self.number;
+        run.extend(self.rows[keys.clone()].iter().map(|(_, key, value)| deferred::Row {
+            key,
+            value: value.as_deref(),
+            flush,
+        }));
+        let by_rows = run.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
+        let share = by_rows.min(1.0 / RUNS_MIN).max(run.bytes() as f64 / self.segment_bytes as f64);
+        let (left, slice) = self.before.deferred.exchange(&run, share, self.slice_min);
+        probe!(left.oldest.is_some_and(|oldest| oldest < flush), "rows of several flushes are deferred");
+        let slice =
+            slice.into_iter().map(|row| (Table::Data, Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
+        self.rows.splice(keys, slice);
+        (self.next, self.step) = (0, Step::Tree(run, Arc::new(left)));
+        Ok(())
+    }
+
+    /// Writes rows of about `bytes` to redb. After the last one it gives the new state.
+    fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<Option<Arc<Tables>>, EngineError> {
+        let Step::Tree(run, left) = &self.step else { unreachable!("the steps before are done") };
+        let fits = |row: &&Row| {
+            let fits = bytes > 0;
+            bytes = bytes.saturating_sub(cost(row));
+            fits
+        };
+        let part = self.next..self.next + self.rows[self.next..].iter().take_while(fits).count();
+        let (is_first, is_last) = (part.start == 0, part.end == self.rows.len());
+        self.next = part.end;
+        let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
+        let has_places = self.before.values.is_some();
+        write_rows(&transaction, &self.rows[part], |table, key, old, new| {
+            let rows = [(new, 1), (old, -1)].into_iter().filter(|_| has_places && table.has_long_values());
+            rows.filter_map(|(row, sign)| Some((row?, sign)))
+                .try_for_each(|(row, sign)| tree.extents.count(key, row, sign))
+        })?;
+        let raises_mark = is_last || planted(Bug::MarkTooSoon);
+        if let Some(mark) = self.mark.filter(|_| raises_mark) {
+            put_mark(&transaction, mark)?;
+        }
+        let mut free = Vec::new();
+        if has_places && is_last {
+            let oldest = left.oldest.unwrap_or(u64::MAX);
+            run.save(self.number, &transaction).map_err(EngineError::disk)?;
+            let needed = if planted(Bug::ForgetRuns) { oldest.max(self.number) } else { oldest };
+            Deferred::remove_runs(needed, &transaction).map_err(EngineError::disk)?;
+            free = tree.extents.free_empty(if planted(Bug::FreeDeferred) { u64::MAX } else { oldest });
+        }
+        if has_places {
+            tree.extents.save(&transaction).map_err(EngineError::disk)?;
+        }
+        match is_first || raises_mark {
+            // With quick repair the file opens at once after a crash, however large it is.
+            true => transaction.set_quick_repair(true),
+            false => transaction.set_durability(Durability::None).map_err(EngineError::disk)?,
+        }
+        transaction.commit().map_err(EngineError::disk)?;
+        if !is_last {
+            return Ok(None);
+        }
+        self.sparse.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset));
+        tree.rewrite.iter().try_for_each(|rewrite| rewrite.follow(&self.rows))?;
+        tree.retire(&self.before, free, None);
+        Tables::open(&tree.database, left.clone(), self.before.values.clone()).map(Some)
+    }
 }

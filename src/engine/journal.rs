@@ -23,7 +23,7 @@
 //!   write, and so does an older journal beside the newest redb file;
 //! - an append rewrites the sector in which the last record ends. Disks write a sector of 512 bytes as a whole.
 
-use std::{io, path::Path};
+use std::{io, path::Path, sync::Arc};
 
 use bytes::{Buf, BufMut};
 
@@ -70,7 +70,7 @@ pub(super) struct Found {
 /// The journal of an engine.
 #[derive(Debug)]
 pub(super) struct Journal {
-    file: Box<dyn File>,
+    file: Arc<dyn File>,
     /// The segment in use, 0 or 1.
     segment: usize,
     /// The position of the next record in it.
@@ -81,6 +81,32 @@ pub(super) struct Journal {
     limit: usize,
     last: Mark,
     is_synced: bool,
+    /// The last records, which the file lacks.
+    unwritten: Vec<u8>,
+}
+
+/// Records on their way to the file.
+pub(super) struct Unwritten {
+    file: Arc<dyn File>,
+    position: usize,
+    records: Vec<u8>,
+    /// The number of the last batch.
+    pub last: u64,
+}
+
+impl Unwritten {
+    /// Writes them. With `must_sync` they are durable afterwards, and so are all earlier ones.
+    pub fn write(&self, must_sync: bool) -> io::Result<()> {
+        if !self.records.is_empty() {
+            self.file.write_at(self.position as u64, &self.records)?;
+        }
+        if !must_sync {
+            return Ok(());
+        }
+        self.file.sync()?;
+        // The next sync makes the head durable, which is soon enough.
+        self.file.write_at(0, &head(self.last))
+    }
 }
 
 impl Journal {
@@ -117,6 +143,7 @@ impl Journal {
             io::ErrorKind::NotFound => error("it is missing, and the latest commits with it"),
             _ => EngineError::disk(found),
         })?;
+        file.expect_scattered_use();
         let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
         file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
         let lacks = || error("it lacks batches that were synced: the disk is damaged");
@@ -125,8 +152,9 @@ impl Journal {
         let segment_bytes = segments.len() / 2;
         let durable = durable(head).ok_or_else(lacks)?;
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
-        let (file, at, limit) = (Box::new(file), segment_bytes, segment_bytes);
-        let mut journal = Journal { file, segment: 0, at, segment_bytes, limit, last: held, is_synced: false };
+        let (file, at, limit) = (Arc::new(file), segment_bytes, segment_bytes);
+        let mut journal =
+            Journal { file, segment: 0, at, segment_bytes, limit, last: held, is_synced: false, unwritten: Vec::new() };
         let mut found = Vec::new();
         while let Some((segment, records)) = next_records(segments, journal.last) {
             let (mut rows, mut synced) = (Layer::new(), 0);
@@ -158,8 +186,8 @@ impl Journal {
             probe!("a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
         }
-        self.append(first)?;
-        self.sync()
+        self.append(first);
+        self.write(true)
     }
 
     /// The position in the file of byte `at` of the segment in use.
@@ -187,28 +215,32 @@ impl Journal {
         self.at + bytes <= self.limit
     }
 
-    /// Writes the changes under the next number.
-    pub fn append(&mut self, changes: &AllChanges) -> io::Result<()> {
-        let number = self.last.number + 1;
-        let (record, sum) = record::encode(self.last.sum, number, changes);
-        assert!(self.has_space(record.len()), "a record beyond the end of its segment");
-        self.file.write_at(self.position(self.at) as u64, &record)?;
+    /// Adds the changes under the next number, in memory.
+    pub fn append(&mut self, changes: &AllChanges) {
+        let (number, before) = (self.last.number + 1, self.unwritten.len());
+        let sum = record::encode(self.last.sum, number, changes, &mut self.unwritten);
+        self.at += self.unwritten.len() - before;
+        assert!(self.has_space(0), "a record beyond the end of its segment");
         self.last = Mark { number, sum };
-        self.at += record.len();
         self.is_synced = false;
+    }
+
+    pub fn has_unwritten(&self) -> bool {
+        !self.unwritten.is_empty()
+    }
+
+    /// The records that the file lacks. The caller writes them before any others.
+    pub fn take_unwritten(&mut self) -> Unwritten {
+        let records = std::mem::take(&mut self.unwritten);
+        let position = self.position(self.at - records.len());
+        Unwritten { file: self.file.clone(), position, records, last: self.last.number }
+    }
+
+    /// Writes all appended records. With `must_sync` they are durable afterwards.
+    pub fn write(&mut self, must_sync: bool) -> io::Result<()> {
+        self.take_unwritten().write(must_sync)?;
+        self.is_synced |= must_sync;
         Ok(())
-    }
-
-    /// Makes all appended records durable.
-    pub fn sync(&mut self) -> io::Result<()> {
-        self.file.sync()?;
-        self.is_synced = true;
-        self.write_head()
-    }
-
-    /// Writes the last durable number into the head. The next sync makes that durable, which is soon enough.
-    fn write_head(&mut self) -> io::Result<()> {
-        self.file.write_at(0, &head(self.last.number))
     }
 
     /// The mark of the last batch.
@@ -218,11 +250,8 @@ impl Journal {
 
     /// Goes on in the other segment, whose batches redb holds. All records of this one are durable afterwards.
     pub fn switch_segment(&mut self) -> io::Result<()> {
-        self.is_synced |= planted(Bug::FlushTooSoon);
-        if !self.is_synced {
-            probe!("a segment ends with batches that are not synced");
-            self.sync()?;
-        }
+        probe!(!self.is_synced, "a segment ends with batches that are not synced");
+        self.write(!self.is_synced && !planted(Bug::FlushTooSoon))?;
         (self.segment, self.at) = (1 - self.segment, 0);
         Ok(())
     }
@@ -237,7 +266,8 @@ impl Journal {
     pub fn begin(&mut self, checkpoint: Mark) -> io::Result<()> {
         assert_eq!(checkpoint, self.next_mark(), "nothing came between");
         (self.segment, self.at, self.last) = (0, 0, checkpoint);
-        self.write_head()
+        self.unwritten.clear();
+        self.file.write_at(0, &head(checkpoint.number))
     }
 }
 

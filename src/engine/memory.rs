@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     View,
-    batch::Tables,
+    flushed::Tables,
     journal::Mark,
     layers::{self, Layer},
     record::AllChanges,
@@ -74,10 +74,17 @@ impl Memory {
         self.frozen.map(|Frozen { layers, mark }| (self.layers[..layers].to_vec(), mark))
     }
 
-    /// All frozen layers are durable in `tables`.
-    pub fn flushed(&mut self, tables: Arc<Tables>) {
-        let frozen = self.frozen.take().expect("a flush has ended");
-        self.layers.drain(..frozen.layers);
+    /// The flushed rows.
+    pub fn tables(&self) -> Arc<Tables> {
+        self.tables.clone()
+    }
+
+    /// The flushed rows are `tables` now. With `has_frozen` these have all frozen layers, durably.
+    pub fn flushed(&mut self, tables: Arc<Tables>, has_frozen: bool) {
+        if has_frozen {
+            let frozen = self.frozen.take().expect("a flush has ended");
+            self.layers.drain(..frozen.layers);
+        }
         self.tables = tables;
     }
 }

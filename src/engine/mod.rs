@@ -1,12 +1,12 @@
 //! Storage. This is the only module that uses redb. An [`Engine`] is one file of ordered tables. State machines read it
 //! through a [`View`] and change it through a [`Batch`]. The driver commits one batch in a turn: a record in the
 //! [`journal`], at most one sync, and then its rows are in [`memory`]. When a segment of the journal is full, a
-//! [`flush`] writes them to redb, beside later commits.
+//! [`flush`] writes them to redb and to the file of long [`values`], beside later commits.
 //!
 //! Invariants:
 //! - a power cut leaves a batch complete or absent. A batch that may be lost becomes durable with the next one that
 //!   must not;
-//! - an open engine shows durable data only, except for its own batches that may be lost;
+//! - an open engine shows durable data only, except for its own batches that may be lost or are staged;
 //! - a view never changes, and shows the state right after a commit;
 //! - a damaged block is noticed when it is read, see [`backend`];
 //! - a redb file appears under its name when it is complete, after its journal, see [`files`].
@@ -17,9 +17,13 @@
 mod backend;
 mod batch;
 mod checkpoint;
+mod commit;
 mod compact;
+mod deferred;
+mod extents;
 mod files;
 mod flush;
+mod flushed;
 #[doc(hidden)]
 pub mod format6;
 mod journal;
@@ -27,8 +31,13 @@ mod key;
 mod layers;
 mod memory;
 mod record;
+mod rewrite;
+mod rows;
+mod shrink;
 mod start;
 mod tables;
+mod tree;
+mod values;
 
 use std::{
     path::{Path, PathBuf},
@@ -38,45 +47,36 @@ use std::{
     },
 };
 
-use redb::{Database, ReadTransaction, ReadableDatabase, WriteTransaction};
+use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 pub use batch::{Batch, View};
 pub use compact::Compaction;
+pub use shrink::Shrinking;
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};
+pub(crate) use values::{Outline, row_hash};
 
 use self::{
-    backend::Failure,
-    batch::Tables,
-    checkpoint::{checkpoint, mark, put_mark},
+    backend::{Failure, Troubles},
+    checkpoint::{mark, put_mark},
     files::{CACHE_BYTES, aside, attach, beside, folder_of, make},
     flush::Flush,
     journal::{Journal, Mark},
     memory::Memory,
-    record::AllChanges,
+    tree::Tree,
 };
-use crate::{
-    env::{Disk, SharedLock},
-    planted::{Bug, planted},
-    probe::probe,
-};
+use crate::env::{Disk, SharedLock};
 
-/// The version of all rows and files. An engine refuses another one; a node migrates [`format6`] first.
-pub const FORMAT_VERSION: u64 = 11;
+/// The newest version of rows and files. An engine opens it and the one before; a node migrates [`format6`] first.
+pub const FORMAT_VERSION: u64 = 12;
+
+/// The format of a file until [`Engine::raise_format`]: all rows are in redb's tables.
+const PLAIN_FORMAT: u64 = 11;
 
 /// Bytes of a segment of the journal, unless another number is asked for.
 const SEGMENT_BYTES: usize = 1 << 20;
 
 /// Rows for one flush, unless another number is asked for.
 const SEGMENT_ROWS: usize = 2048;
-
-/// A flush writes a segment in about so many parts.
-const FLUSH_PARTS: usize = 8;
-
-/// Bytes of such a part at most. A commit's sync waits while the disk writes it.
-const FLUSH_BYTES_MAX: usize = 256 << 10;
-
-/// Bytes of a batch that is written in a fraction of a millisecond.
-const BRIEF_BYTES_MAX: u64 = 256 << 10;
 
 const FORMAT_KEY: &[u8] = b"format";
 
@@ -112,7 +112,7 @@ pub enum EngineError {
     #[error("{0}")]
     Disk(String),
     /// Another version of MatrixKV wrote the file.
-    #[error("{path}: data format {found}; this build reads format {FORMAT_VERSION}. {}", remedy(*found))]
+    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} and {FORMAT_VERSION}. {}", remedy(*found))]
     Format {
         /// The file.
         path: PathBuf,
@@ -148,20 +148,31 @@ impl From<crate::wire::CodecError> for EngineError {
     }
 }
 
+/// Numbers of reads that had to wait for the disk.
+#[derive(Clone, Copy)]
+pub(crate) struct ColdReads {
+    /// Of redb's pages.
+    pub pages: u64,
+    /// Of long values.
+    pub values: u64,
+}
+
 /// A file of tables with its journal. Cheap to clone.
 #[derive(Clone)]
 pub struct Engine(Arc<Inner>);
 
 struct Inner {
-    database: Database,
-    failure: Failure,
-    /// `None` after a failed commit, so that nothing is written on top of it.
-    journal: Mutex<Option<Journal>>,
-    /// The flush under way. It is locked after `journal`, and before `memory`.
+    /// It is locked after `writing`, and before `memory`.
+    tree: Mutex<Tree>,
+    /// The flush under way. It is locked only while `tree` is.
     flush: Mutex<Option<Flush>>,
-    /// Bytes that a call of [`Engine::flush`] writes, about.
-    flush_bytes: usize,
-    segment_rows: usize,
+    failure: Failure,
+    /// Held while the journal's file is written. It is locked first.
+    writing: Mutex<()>,
+    /// `None` during a commit, and after a failed one. It is locked for moments only, before `memory`.
+    journal: Mutex<Option<Journal>>,
+    /// With the bytes of a segment that the journal really has.
+    sizes: Sizes,
     memory: Mutex<Memory>,
     /// The number of the last batch when the file was opened.
     found: u64,
@@ -169,9 +180,9 @@ struct Inner {
     free_pages: u64,
     /// The number of the last batch that is durable.
     durable: Arc<AtomicU64>,
-    /// The number of calls of [`Engine::write_through`].
+    /// The number of commits that were checkpoints.
     writes_through: AtomicU64,
-    /// The lock of the folder. It is the last field, since `database` writes when it is dropped.
+    /// The lock of the folder. It is the last field, since redb writes when it is dropped.
     lock: Option<SharedLock>,
 }
 
@@ -205,38 +216,41 @@ impl Engine {
             return Err(EngineError::Format { path: path.to_owned(), found: format6::format_of(file, path)? });
         }
         // The disk names the file in its errors; redb does not.
-        let (database, failure) = attach(file, sizes.cache_bytes).map_err(|error| match error {
+        let failure = Failure::default();
+        let database = attach(file, sizes.cache_bytes, failure.clone()).map_err(|error| match error {
             EngineError::Disk(why) => EngineError::Disk(format!("{} cannot be opened: {why}", path.display())),
             other => other,
         })?;
         let read = database.begin_read().map_err(EngineError::disk)?;
-        match format_in(&read)? {
-            FORMAT_VERSION => {}
-            found => return Err(EngineError::Format { path: path.to_owned(), found }),
+        let format = format_in(&read)?;
+        if !(PLAIN_FORMAT..=FORMAT_VERSION).contains(&format) {
+            return Err(EngineError::Format { path: path.to_owned(), found: format });
         }
         let (mut journal, batches) = Journal::open(disk, &beside(path), mark(&read)?)?;
         drop(read);
         journal.limit_segments(sizes.segment_bytes);
-        let found = journal.mark().number;
-        let memory = Mutex::new(start::recover(&database, &mut journal, batches, sizes)?);
-        let durable = Arc::new(AtomicU64::new(journal.mark().number));
-        let flush_bytes = (journal.limit() / FLUSH_PARTS).min(FLUSH_BYTES_MAX);
-        let (journal, flush) = (Mutex::new(Some(journal)), Mutex::new(None));
-        let free_pages = 0;
-        Ok(Engine(Arc::new(Inner {
-            database,
+        let (mut tree, mut tables) = Tree::plain(database)?;
+        if format == FORMAT_VERSION {
+            tables = tree.open_values(disk, path, &failure)?;
+        }
+        let engine = Engine(Arc::new(Inner {
+            tree: Mutex::new(tree),
+            flush: Mutex::default(),
             failure,
-            journal,
-            flush,
-            flush_bytes,
-            segment_rows: sizes.segment_rows,
-            memory,
-            found,
-            free_pages,
-            durable,
+            writing: Mutex::default(),
+            journal: Mutex::default(),
+            sizes: Sizes { segment_bytes: journal.limit(), ..*sizes },
+            memory: Mutex::new(Memory::new(tables)),
+            found: journal.mark().number,
+            free_pages: 0,
+            durable: Arc::default(),
             writes_through: AtomicU64::new(0),
             lock: None,
-        })))
+        }));
+        engine.recover(&mut journal, batches)?;
+        engine.0.durable.store(journal.mark().number, Ordering::Release);
+        *engine.journal() = Some(journal);
+        Ok(engine)
     }
 
     /// Makes an engine that was just opened hold `lock` until its files are closed. A commit or a flush on another
@@ -284,6 +298,24 @@ impl Engine {
         self.0.writes_through.load(Ordering::Relaxed)
     }
 
+    /// The reads that had to wait for the disk, since the file was opened.
+    pub(crate) fn cold_reads(&self) -> ColdReads {
+        let Troubles { cold_pages, cold_values, .. } = &*self.0.failure;
+        ColdReads { pages: cold_pages.load(Ordering::Relaxed), values: cold_values.load(Ordering::Relaxed) }
+    }
+
+    fn tree(&self) -> MutexGuard<'_, Tree> {
+        self.0.tree.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn under_way(&self) -> MutexGuard<'_, Option<Flush>> {
+        self.0.flush.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn journal(&self) -> MutexGuard<'_, Option<Journal>> {
+        self.0.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn memory(&self) -> MutexGuard<'_, Memory> {
         self.0.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -298,97 +330,9 @@ impl Engine {
         self.0.failure.get().map_or(Ok(()), |why| Err(EngineError::Disk(why.clone())))
     }
 
-    /// Commits `batch`. It is durable afterwards, unless it may be lost. After a failed commit all others fail. It
-    /// blocks: call it through [`Disk::offload`].
-    pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
-        let Inner { journal, failure, durable, .. } = &*self.0;
-        let mut slot = journal.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(mut journal) = slot.take().filter(|_| failure.get().is_none()) else {
-            let why = failure.get().map_or("an earlier commit failed", |why| why);
-            return Err(EngineError::Disk(why.to_owned()));
-        };
-        if self.write(&mut journal, batch)? {
-            durable.store(journal.mark().number, Ordering::Release);
-        }
-        *slot = Some(journal);
-        Ok(())
-    }
-
-    /// Whether a commit of `batch` would only append a short record to the journal, without a sync.
-    pub fn is_brief(&self, batch: &Batch) -> bool {
-        let fits =
-            |journal: &Journal| self.fits(journal, record::length(batch.changes()), layers::rows(batch.changes()));
-        !batch.must_sync()
-            && batch.bytes() <= BRIEF_BYTES_MAX
-            && self.0.journal.try_lock().is_ok_and(|journal| journal.as_ref().is_some_and(fits))
-    }
-
-    /// Whether the segment in use takes so much more.
-    fn fits(&self, journal: &Journal, bytes: usize, rows: usize) -> bool {
-        journal.has_space(bytes) && self.memory().rows() + rows <= self.0.segment_rows
-    }
-
-    /// Lets the next flush write all rows that wait in memory, though their segment is not full. It blocks like
-    /// [`Self::commit`], and after an error all commits fail.
-    pub fn end_segment(&self) -> Result<(), EngineError> {
-        let mut slot = self.0.journal.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_rows = !self.must_flush() && self.memory().rows() > 0;
-        let Some(mut journal) = slot.take_if(|_| has_rows) else { return Ok(()) };
-        journal.switch_segment().map_err(EngineError::disk)?;
-        self.memory().freeze(journal.mark());
-        *slot = Some(journal);
-        Ok(())
-    }
-
-    /// Whether this batch is durable now, and with it all earlier ones.
-    fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
-        let must_sync = batch.must_sync();
-        let must_sync = must_sync && !planted(Bug::SkipSync);
-        // The view of the batch is dropped here, so that the newest layer can change in place.
-        let changes = batch.into_changes();
-        let (bytes, rows) = (record::length(&changes), layers::rows(&changes));
-        if !self.fits(journal, bytes, rows) {
-            let is_other_free = !self.must_flush();
-            let may_switch = is_other_free || planted(Bug::ReuseSegment);
-            if !may_switch || bytes > journal.limit() || rows > self.0.segment_rows {
-                probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");
-                probe!(bytes > journal.limit(), "a batch is longer than a segment of the journal");
-                return self.write_through(journal, changes).map(|()| true);
-            }
-            journal.switch_segment().map_err(EngineError::disk)?;
-            if is_other_free {
-                self.memory().freeze(journal.mark());
-            }
-        }
-        journal.append(&changes).map_err(EngineError::disk)?;
-        if must_sync {
-            journal.sync().map_err(EngineError::disk)?;
-        }
-        probe!(self.must_flush(), "a batch is committed beside a flush");
-        self.memory().add(changes);
-        Ok(must_sync)
-    }
-
-    /// Writes all rows in memory and these changes to redb at once. A batch longer than a segment needs that, and so
-    /// does one that comes when both segments are full, because the flush is too slow.
-    fn write_through(&self, journal: &mut Journal, changes: AllChanges) -> Result<(), EngineError> {
-        let mut flush = self.0.flush.lock().unwrap_or_else(PoisonError::into_inner);
-        let layers = self.memory().layers();
-        let transaction = self.0.database.begin_write().map_err(EngineError::disk);
-        let rows = layers.iter().map(|layer| &**layer).chain([&changes]);
-        let written = transaction.and_then(|transaction| checkpoint(transaction, journal, rows));
-        let tables = written.and_then(|()| Tables::open(&self.0.database));
-        // The flush under way must not write its older rows over these.
-        let tables = tables.inspect_err(|error| self.fail(error))?;
-        *flush = None;
-        *self.memory() = Memory::new(tables);
-        self.0.writes_through.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    }
-
     /// Nothing is committed or flushed after this error.
     fn fail(&self, error: &EngineError) {
-        self.0.failure.get_or_init(|| error.to_string());
+        self.0.failure.keep(error);
     }
 }
 
@@ -398,8 +342,12 @@ fn initialise(transaction: &WriteTransaction, mark: Mark) -> Result<(), EngineEr
         transaction.open_table(table.definition()).map_err(EngineError::disk)?;
     }
     put_mark(transaction, mark)?;
+    put_format(transaction, PLAIN_FORMAT)
+}
+
+fn put_format(transaction: &WriteTransaction, format: u64) -> Result<(), EngineError> {
     let mut meta = transaction.open_table(Table::Meta.definition()).map_err(EngineError::disk)?;
-    meta.insert(FORMAT_KEY, &FORMAT_VERSION.to_be_bytes()[..]).map(drop).map_err(EngineError::disk)
+    meta.insert(FORMAT_KEY, &format.to_be_bytes()[..]).map(drop).map_err(EngineError::disk)
 }
 
 /// The format of a file; zero if it names none.

@@ -46,10 +46,10 @@ pub(super) fn length(changes: &AllChanges) -> usize {
     PREFIX_BYTES + tables.sum::<usize>()
 }
 
-/// A record and its checksum.
-pub(super) fn encode(seed: u64, number: u64, changes: &AllChanges) -> (Vec<u8>, u64) {
-    let length = length(changes);
-    let mut record = Vec::with_capacity(length);
+/// Appends a record to `record`, and gives its checksum.
+pub(super) fn encode(seed: u64, number: u64, changes: &AllChanges, record: &mut Vec<u8>) -> u64 {
+    let (start, length) = (record.len(), length(changes));
+    record.reserve(length);
     record.put_u64_le(0);
     record.put_u64_le(number);
     record.put_u32_le((length - PREFIX_BYTES) as u32);
@@ -63,10 +63,11 @@ pub(super) fn encode(seed: u64, number: u64, changes: &AllChanges) -> (Vec<u8>, 
             record.put_slice(value.as_deref().unwrap_or_default());
         }
     }
+    let record = &mut record[start..];
     assert_eq!(record.len(), length, "a record has its computed length");
     let sum = sum(seed, &record[8..]);
     record[..8].copy_from_slice(&sum.to_le_bytes());
-    (record, sum)
+    sum
 }
 
 /// The valid records of a segment with this seed.
@@ -125,7 +126,8 @@ mod tests {
         for &table in Table::ALL {
             let rows = Changes::from([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = AllChanges::from([(table, rows)]);
-            let (bytes, sum) = encode(7, 9, &changes);
+            let mut bytes = Vec::new();
+            let sum = encode(7, 9, &changes, &mut bytes);
             let records = found(&bytes, 7);
             assert_eq!((records.len(), records[0].number, records[0].sum), (1, 9, sum));
             assert_eq!(records[0].decode().unwrap(), changes);

@@ -9,9 +9,8 @@
 use redb::{Database, ReadableTable, TableDefinition};
 
 use super::{
-    EngineError, Sizes, Table,
-    batch::Tables,
-    checkpoint::checkpoint,
+    Engine, EngineError, Sizes, Table,
+    flushed::Tables,
     journal::{Found, Journal},
     key::Key,
     layers,
@@ -26,33 +25,38 @@ use crate::{
 /// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
 const SHARE_MAX: f64 = 0.75;
 
-/// The number of starts that went on in the journal. A compaction drops it, after a checkpoint has changed the chain.
-const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
+/// The number of starts that went on in the journal.
+pub(super) const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
 
-/// The state with the batches that were `found`, all of them durable.
-pub(super) fn recover(
-    database: &Database,
-    journal: &mut Journal,
-    found: Vec<Found>,
-    sizes: &Sizes,
-) -> Result<Memory, EngineError> {
-    if !may_resume(journal, &found, sizes) {
-        checkpoint(database.begin_write().map_err(EngineError::disk)?, journal, found.iter().map(|found| &found.rows))?;
-        return Ok(Memory::new(Tables::open(database)?));
-    }
-    let start = count_start(database).map_err(EngineError::disk)?;
-    journal.resume(&found, &first_batch(start)).map_err(EngineError::disk)?;
-    let mut memory = Memory::new(Tables::open(database)?);
-    let mut segments = found.into_iter().peekable();
-    while let Some(Found { rows, mark, .. }) = segments.next() {
-        memory.add(rows);
-        if segments.peek().is_some() {
-            probe!("a start goes on with an interrupted flush");
-            let mark = if planted(Bug::ResumeWithLastMark) { journal.mark() } else { mark };
-            memory.freeze(mark);
+impl Engine {
+    /// Adds the batches that were `found`, and makes them durable.
+    pub(super) fn recover(&self, journal: &mut Journal, found: Vec<Found>) -> Result<(), EngineError> {
+        if !may_resume(journal, &found, &self.0.sizes) {
+            self.checkpoint(journal, found.iter().map(|found| &found.rows))?;
+            // The view before the checkpoint has kept its pages in use. The next commit frees them.
+            return if self.0.sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
         }
+        journal.resume(&found, &first_batch(self.count_start()?)).map_err(EngineError::disk)?;
+        let mut memory = self.memory();
+        let mut segments = found.into_iter().peekable();
+        while let Some(Found { rows, mark, .. }) = segments.next() {
+            memory.add(rows);
+            if segments.peek().is_some() {
+                probe!("a start goes on with an interrupted flush");
+                let mark = if planted(Bug::ResumeWithLastMark) { journal.mark() } else { mark };
+                memory.freeze(mark);
+            }
+        }
+        Ok(())
     }
-    Ok(memory)
+
+    /// See [`count_start`]. Later views hold no pages from before it.
+    fn count_start(&self) -> Result<u64, EngineError> {
+        let (tree, mut memory) = (self.tree(), self.memory());
+        let (start, before) = (count_start(&tree.database).map_err(EngineError::disk)?, memory.tables());
+        *memory = Memory::new(Tables::open(&tree.database, before.deferred.clone(), before.values.clone())?);
+        Ok(start)
+    }
 }
 
 /// Whether the batches may stay in the journal. Otherwise a checkpoint writes them to redb at once.

@@ -33,6 +33,11 @@ impl Table {
     /// All tables.
     pub const ALL: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
+    /// Whether its long values lie in a file of their own, in format 12.
+    pub(super) fn has_long_values(self) -> bool {
+        matches!(self, Table::Data | Table::Stage)
+    }
+
     pub(super) fn definition(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
         TableDefinition::new(match self {
             Table::Log => "log",

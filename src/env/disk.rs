@@ -112,6 +112,19 @@ pub trait File: Debug + Send + Sync + 'static {
     /// Fills `out` from `offset`; an error if the file ends before.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
+    /// As [`Self::read_at`], unless it would wait for the disk. Says whether it has read.
+    fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
+        self.read_at(offset, out).map(|()| true)
+    }
+
+    /// It will be read and written in small pieces at any places, so the system should not read ahead.
+    fn expect_scattered_use(&self) {}
+
+    /// Gives the space of these bytes back to the disk, where it can take it. They may read as zeros afterwards.
+    fn discard(&self, _offset: u64, _bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 

@@ -155,7 +155,15 @@ impl Form {
             Form::Base64 => BASE64_STANDARD.encode(bytes).into(),
             Form::Row => rows::escape(bytes).into(),
         };
-        out.reserve(text.len());
+        // The rest of a short answer fits too.
+        out.reserve(text.len() + 64);
+        // A fold has no early end, so the compiler looks at many bytes at once.
+        if !text
+            .bytes()
+            .fold(false, |needs_escape, byte| needs_escape | (byte < b' ') | (byte == b'"') | (byte == b'\\'))
+        {
+            return out.extend_from_slice(text.as_bytes());
+        }
         text.serialize(&mut serde_json::Serializer::with_formatter(out, Unquoted)).expect("a vector takes all bytes");
     }
 }

@@ -1,15 +1,13 @@
-//! Connects the network with the state machines. [`Dispatcher`] passes network events to the store, to Prophet, or to
-//! a waiting call. [`Outbox`] sends the store's messages, and its answer to the sender of each request.
+//! Passes network events to the store, to Prophet, or to a waiting call.
 
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 
 use super::{
+    cold::Cold,
     dedup::{Dedup, Origin},
-    elections::Elections,
     forward::Forwarder,
-    heartbeat::Ask,
     parts::Parts,
     tickets::ReplyTo,
 };
@@ -19,11 +17,10 @@ use crate::{
     probe::probe,
     prophet,
     router::LocalCall,
-    store::{self, Send, StoreStats},
+    store,
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     wire::{
-        Body, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response,
-        ShardHeartbeat, StoreInfo,
+        Body, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response, StoreInfo,
     },
 };
 
@@ -40,6 +37,7 @@ pub(super) struct Dispatcher<E: Env> {
     /// The data requests that came from other nodes, and the requests to forward.
     pub dedup: Dedup,
     pub forwarder: Forwarder<E>,
+    pub cold: Cold,
 }
 
 impl<E: Env> Dispatcher<E> {
@@ -134,7 +132,12 @@ impl<E: Env> Dispatcher<E> {
         match (channel, body) {
             // A full inbox drops raft messages. raft sends them again.
             (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
+                self.cold.read_ahead(&self.parts, &message);
                 self.parts.inboxes.to_store(store::Input::Raft(message));
+            }
+            (Channel::Raft, Body::Rafts(messages)) => {
+                messages.iter().for_each(|message| self.cold.read_ahead(&self.parts, message));
+                self.parts.inboxes.to_store(store::Input::Rafts(messages));
             }
             (Channel::Member, Body::Member { from, message }) => {
                 let cluster = sender.identity.cluster;
@@ -159,6 +162,9 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Raft | Channel::Bulk, Body::Alive { without }) => {
                 self.parts.inboxes.to_store(store::Input::Alive { store: sender.identity.store, without });
+            }
+            (Channel::Raft, Body::Confirm(confirmations)) => {
+                self.parts.inboxes.to_store(store::Input::Confirm { store: sender.identity.store, confirmations });
             }
             (channel, _) => {
                 tracing::warn!(?channel, "a message of an unexpected type for this channel")
@@ -260,17 +266,20 @@ impl<E: Env> Dispatcher<E> {
         }
     }
 
-    fn queue_in_store(&self, reply_to: ReplyTo, request: DataRequest) {
+    fn queue_in_store(&mut self, reply_to: ReplyTo, request: DataRequest) {
         let ticket = store::Ticket(self.parts.store_tickets.issue(reply_to));
-        let arrived = self.parts.env.now();
-        if !self.parts.inboxes.to_store(store::Input::Request { ticket, arrived, request }) {
-            let refusal = if self.parts.inboxes.store.get().is_some() {
-                Refusal::Overloaded("the store's inbox is full".into())
-            } else {
-                Refusal::Unavailable("the store is not registered with Prophet yet".into())
-            };
-            self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Data(DataReply::Refused(refusal)));
-        }
+        let input = store::Input::Request { ticket, arrived: self.parts.env.now(), request };
+        self.cold.pass(&self.parts, input, |parts, input| {
+            let store::Input::Request { ticket, .. } = input else { unreachable!("it was made so") };
+            if !parts.inboxes.to_store(input) {
+                let refusal = if parts.inboxes.store.get().is_some() {
+                    Refusal::Overloaded("the store's inbox is full".into())
+                } else {
+                    Refusal::Unavailable("the store is not registered with Prophet yet".into())
+                };
+                parts.store_tickets.answer(&parts.network, ticket.0, Response::Data(DataReply::Refused(refusal)));
+            }
+        });
     }
 
     fn routes(&self) -> Response {
@@ -282,7 +291,7 @@ impl<E: Env> Dispatcher<E> {
         Response::Inventory(Box::new(self.parts.router.inventory(self.parts.policy())))
     }
 
-    fn local(&self, LocalCall { request, reply }: LocalCall) {
+    fn local(&mut self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Routes => drop(reply.send(self.routes())),
@@ -296,74 +305,6 @@ impl<E: Env> Dispatcher<E> {
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
-        }
-    }
-}
-
-/// Delivers the messages of a store.
-pub(super) struct Outbox<E: Env> {
-    pub parts: Arc<Parts<E>>,
-    pub stats_sender: mpsc::Sender<StoreStats>,
-    pub heartbeats: mpsc::Sender<Vec<ShardHeartbeat>>,
-    pub asks: mpsc::Sender<Ask>,
-    pub elections: Elections,
-}
-
-impl<E: Env> Outbox<E> {
-    pub fn deliver(&mut self, sends: Vec<Send>) {
-        for send in sends {
-            self.send(send);
-        }
-    }
-
-    fn send(&mut self, send: Send) {
-        match send {
-            Send::Raft { to, bulk, message } => {
-                self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
-            }
-            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::Chunk(chunk)),
-            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
-            Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
-            Send::Checkup { ticket, checkup } => self.parts.answer_checkup(ticket.0, Some(*checkup)),
-            // A full queue means that Prophet is slow. Both heartbeats are sent again soon.
-            Send::StoreHeartbeat(stats) => {
-                let StoreStats { shard_count, leader_count, capacity, available, .. } = stats;
-                self.parts.metrics.replicas(shard_count, leader_count, stats.quarantined.len() as u64);
-                self.parts.metrics.disk(capacity, available);
-                let _ = self.stats_sender.try_send(stats);
-                self.log_elections();
-            }
-            Send::ShardHeartbeats(heartbeats) => drop(self.heartbeats.try_send(heartbeats)),
-            Send::AskMembership(asks) => drop(self.asks.try_send(Ask::Membership(asks))),
-            Send::AskSplitIds { shard, replicas } => drop(self.asks.try_send(Ask::SplitIds { shard, replicas })),
-            Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
-            Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
-            Send::Status(change) => {
-                self.elections.count(&change);
-                self.parts.router.learn_local(change.changed, &change.gone, change.quarantined);
-            }
-        }
-    }
-
-    /// Logs the elections since the store's last heartbeat.
-    fn log_elections(&mut self) {
-        let address_book = self.parts.address_book.lock().expect("no holder panics");
-        if let Some(shards) = self.elections.take(&address_book) {
-            tracing::info!(shards, "new leaders were elected");
-        }
-    }
-
-    fn reply(&self, ticket: u64, reply: DataReply) {
-        self.parts.store_tickets.answer(&self.parts.network, ticket, Response::Data(reply));
-    }
-
-    /// Sends to another store, if its address is known.
-    fn send_to_store(&self, channel: Channel, store: StoreId, body: Body) {
-        let address_book = self.parts.address_book.lock().expect("no holder panics");
-        let address = address_book.stores.get(&store).map(|store| store.raft_address.clone());
-        drop(address_book);
-        if let Some(address) = address {
-            self.parts.network.send(channel, &address, body);
         }
     }
 }

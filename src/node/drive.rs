@@ -1,14 +1,25 @@
 //! The driver of a state machine: it takes inputs, commits batches and sends messages. Store and Prophet each have one.
+//!
+//! A batch with nothing but entries and applied rows is staged, and the store goes on while it is
+//! [synced](super::syncs). For all other batches the driver waits. It also waits for a sync that has taken a whole
+//! tick, so a node whose disk stalls falls silent, and others take over.
 
-use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::{Either, poll_immediate, select};
 use tokio::sync::mpsc;
 
-use super::{flusher::Flusher, inboxes::Inbox, watchdog::Watch};
+use super::{
+    flusher::Flusher,
+    inboxes::Inbox,
+    syncs::{Held, Syncs},
+    watchdog::Watch,
+};
 use crate::{
     engine::{Batch, Engine, EngineError, View},
     env::{Disk, Env, Space, within},
     metrics::Metrics,
+    probe::probe,
     types::{DiskFact, Fact, Instant, Steady},
 };
 
@@ -21,13 +32,12 @@ const BYTES_PER_TURN: usize = 4 << 20;
 /// that was paused, does not make all peers look silent.
 const LEAP_TICKS_MAX: u32 = 10;
 
-/// A turn of this length shows a slow disk. Timers are too coarse for a shorter one, and a longer one is a stall.
-const SLOW_TURN: Range<Duration> = Duration::from_millis(2)..Duration::from_millis(50);
-
 /// A state machine: Store or Prophet.
 pub(super) trait Driven: Send + 'static {
     type Input: Send + 'static;
     type Send: Send + 'static;
+    /// Whether it can go on while a batch is synced.
+    const MAY_STAGE: bool = false;
 
     fn tick() -> Self::Input;
     /// The input that reports the disk's free space after a commit, if the machine has one.
@@ -42,12 +52,20 @@ pub(super) trait Driven: Send + 'static {
     fn deduct_wait(_: &mut Self::Input, _clock: Instant) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
-    /// Whether the last turn has left entries that a majority has not acknowledged yet.
-    fn awaits_followers(&self) -> bool {
-        false
-    }
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Self::Send>, EngineError>;
     fn advance(&mut self) -> Vec<Self::Send>;
+    /// As [`Self::advance`], where the batch with this number is not durable yet.
+    fn advance_staged(&mut self, _batch: u64) -> Vec<Self::Send> {
+        unreachable!("its batches are not staged")
+    }
+    /// All batches up to this one are durable.
+    fn synced(&mut self, _batch: u64) {}
+    /// Bytes of its keys and values, if it counts them.
+    fn bytes_held(&self) -> Option<u64> {
+        None
+    }
+    /// Its file has no more free bytes than these.
+    fn limit_free_pages(&mut self, _bytes: u64) {}
 }
 
 /// The output of a turn.
@@ -66,6 +84,8 @@ pub(super) struct DriverSetup {
     pub folder: PathBuf,
     /// `limits.disk-reserve`.
     pub disk_reserve: u64,
+    /// `limits.file-slack-max`.
+    pub file_slack_max: u64,
     /// The flush of the engine.
     pub flush: Flusher,
     /// The metrics of the node.
@@ -73,167 +93,218 @@ pub(super) struct DriverSetup {
 }
 
 /// Drives `machine` until the inbox is closed or the machine is over, and returns it. `deliver` sends its messages;
-/// for the store that is [`super::dispatch::Outbox::deliver`].
+/// for the store that is [`super::outbox::Outbox::deliver`].
 pub(super) async fn drive<E: Env, M: Driven>(
     env: E,
     engine: Engine,
-    mut machine: M,
+    machine: M,
     mut inbox: Inbox<M::Input>,
     setup: DriverSetup,
-    mut deliver: impl FnMut(&M, Vec<M::Send>) + Send,
+    deliver: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
-    let tick_interval = setup.tick_interval;
-    let mut next_tick = env.now() + tick_interval;
-    let mut steady = Steady::new(env.now(), tick_interval * LEAP_TICKS_MAX);
-    let mut view = None;
-    let mut acknowledgements_due = Instant::default();
+    let steady = Steady::new(env.now(), setup.tick_interval * LEAP_TICKS_MAX);
+    let (next_tick, syncs) = (env.now() + setup.tick_interval, Syncs::new());
+    let mut driver =
+        Driver { env, engine, machine, setup, deliver, steady, next_tick, view: None, syncs, is_short: false };
     // The start may have left a full segment.
-    setup.flush.begin(&env, &engine);
-    while !machine.is_over() {
-        let until = Until { next_tick, acknowledgements_due };
-        if !take_inputs(&env, &mut machine, &mut inbox, &mut steady, until).await {
-            return Ok(machine);
+    driver.setup.flush.begin(&driver.env, &driver.engine);
+    while !driver.machine.is_over() && driver.take_inputs(&mut inbox).await {
+        driver.work().await?;
+    }
+    Ok(driver.machine)
+}
+
+struct Driver<E, M: Driven, D> {
+    env: E,
+    engine: Engine,
+    machine: M,
+    setup: DriverSetup,
+    deliver: D,
+    steady: Steady,
+    next_tick: Instant,
+    /// The engine's state, if it is known. Other tasks commit only rows of [`Table::Meta`](crate::engine::Table::Meta),
+    /// which no machine reads.
+    view: Option<View>,
+    syncs: Syncs<M::Send>,
+    /// Whether the disk has less than the reserve, and enough for deletions.
+    is_short: bool,
+}
+
+impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
+    /// Gives the machine the inputs of one turn. Without work it waits for one, a tick, or the end of a sync. False if
+    /// the inbox is closed.
+    async fn take_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
+        let (mut count, mut bytes) = (0, 0);
+        while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
+            let next = match inbox.try_recv() {
+                Ok(next) => Some(next),
+                Err(mpsc::error::TryRecvError::Disconnected) => None,
+                Err(mpsc::error::TryRecvError::Empty) if count > 0 || self.machine.has_work() => break,
+                Err(mpsc::error::TryRecvError::Empty) => {
+                    let (input, synced) = (pin!(inbox.recv()), pin!(self.syncs.ended()));
+                    match within(&self.env, self.next_tick.since(self.env.now()), select(input, synced)).await {
+                        Some(Either::Left((next, _))) => next,
+                        _ => break,
+                    }
+                }
+            };
+            let Some((mut input, length)) = next else { return false };
+            (count, bytes) = (count + 1, bytes + length);
+            // Each input has a time of its own: the lifetime of a key must not begin before its request came.
+            let clock = self.env.now();
+            M::deduct_wait(&mut input, clock);
+            self.machine.step(self.steady.at(clock), input);
         }
-        let clock = env.now();
-        let now = steady.at(clock);
-        if clock >= next_tick {
-            // Missed ticks are skipped: a burst of ticks after a stalled disk would start elections.
-            next_tick = clock + tick_interval;
-            // An old view would keep the engine from reusing freed pages.
-            view = None;
-            // The flush may have failed, and there may be no commit that would notice it.
-            engine.check().inspect_err(|error| failed(&env, error))?;
-            machine.step(now, M::tick());
+        true
+    }
+
+    /// All that is due after the inputs.
+    async fn work(&mut self) -> Result<(), EngineError> {
+        let is_tick = self.env.now() >= self.next_tick;
+        if is_tick && self.syncs.began().is_some_and(|began| self.env.now().since(began) >= self.setup.tick_interval) {
+            probe!("a store waits for a sync that has taken a whole tick");
+            let _underway = self.setup.watch.begin();
+            self.syncs.ended().await;
         }
-        if machine.has_work() {
-            if let Some(input) = turn(&env, &engine, &mut view, &mut machine, &setup, &mut deliver).await? {
-                machine.step(now, input);
-            }
-            acknowledgements_due = env.now() + patience_for_followers(env.now().since(clock));
+        poll_immediate(self.syncs.ended()).await;
+        if let Some((synced, began)) = self.syncs.take_ended(&self.engine) {
+            let space = synced.inspect_err(|error| self.failed(error))?;
+            self.setup.metrics.commit(self.env.now().since(began));
+            self.release();
+            self.take_space(space).await?;
+        }
+        if is_tick {
+            self.tick()?;
+        }
+        let has_work = self.machine.has_work();
+        if has_work {
+            self.turn().await?;
+        }
+        self.syncs.begin(&self.env, &self.engine, &self.setup.folder, is_tick);
+        poll_immediate(self.syncs.ended()).await;
+        if has_work {
             // Long work comes in slices, and other tasks of this thread run between them.
             tokio::task::yield_now().await;
         }
+        Ok(())
     }
-    Ok(machine)
-}
 
-/// How long the driver waits for inputs.
-#[derive(Clone, Copy)]
-struct Until {
-    /// The deadline while the machine has no work.
-    next_tick: Instant,
-    /// The deadline while the machine has work, and followers are about to acknowledge its entries.
-    acknowledgements_due: Instant,
-}
+    fn tick(&mut self) -> Result<(), EngineError> {
+        let clock = self.env.now();
+        // Missed ticks are skipped: a burst of ticks after a stalled disk would start elections.
+        self.next_tick = clock + self.setup.tick_interval;
+        // An old view would keep the engine from reusing freed pages.
+        self.view = None;
+        // The flush may have failed, and there may be no commit that would notice it.
+        self.engine.check().inspect_err(|error| self.failed(error))?;
+        self.machine.step(self.steady.at(clock), M::tick());
+        if let Some(held) = self.machine.bytes_held() {
+            let limits = (self.setup.file_slack_max, self.setup.disk_reserve);
+            let free_pages = self.setup.flush.look(&self.env, &self.engine, held, limits, self.is_short);
+            free_pages.into_iter().for_each(|bytes| self.machine.limit_free_pages(bytes));
+        }
+        Ok(())
+    }
 
-/// Followers sync in parallel with their leader, so they acknowledge just after its commit has ended. If the next
-/// commit had begun by then, clients would wait for that one too. On a slow disk a short wait is cheaper.
-fn patience_for_followers(last_turn: Duration) -> Duration {
-    if SLOW_TURN.contains(&last_turn) { last_turn / 3 } else { Duration::ZERO }
-}
-
-/// Gives the machine the inputs of one turn. False if the inbox is closed.
-async fn take_inputs<E: Env, M: Driven>(
-    env: &E,
-    machine: &mut M,
-    inbox: &mut Inbox<M::Input>,
-    steady: &mut Steady,
-    until: Until,
-) -> bool {
-    let (mut count, mut bytes) = (0, 0);
-    while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
-        let next = match inbox.try_recv() {
-            Ok(next) => Some(next),
-            Err(mpsc::error::TryRecvError::Disconnected) => None,
-            Err(mpsc::error::TryRecvError::Empty) => {
-                let end = match machine.has_work() {
-                    false if count == 0 => until.next_tick,
-                    true if env.now() < until.acknowledgements_due && machine.awaits_followers() => {
-                        until.acknowledgements_due
-                    }
-                    _ => break,
-                };
-                let Some(next) = within(env, end.since(env.now()), inbox.recv()).await else { break };
-                next
+    async fn turn(&mut self) -> Result<(), EngineError> {
+        // The machine reads rows on this thread, where a disk can hang as well as in a commit.
+        let watch = self.setup.watch.clone();
+        let _underway = watch.begin();
+        let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
+        let Turn { send_before_commit, send_after_commit, mut facts } = self.machine.ready(&mut batch)?;
+        facts.extract_if(.., |fact| fact.is_early()).for_each(|fact| self.env.observe(&fact));
+        (self.deliver)(&self.machine, send_before_commit);
+        let (mut staged, mut space) = (None, None);
+        let (bytes, must_sync, durable) = (batch.bytes(), batch.must_sync(), self.engine.last_durable());
+        if batch.is_empty() {
+            self.view = Some(batch.into_view());
+        } else {
+            facts.iter().filter_map(Fact::before_commit).for_each(|fact| self.env.observe(&fact));
+            match if M::MAY_STAGE && !batch.must_wait() { self.engine.stage(batch) } else { Err(batch) } {
+                Ok(number) => staged = must_sync.then_some(number),
+                Err(batch) => space = self.commit(batch).await.inspect_err(|error| self.failed(error))?,
             }
+            self.setup.flush.begin(&self.env, &self.engine);
+            self.report(&Fact::Disk(DiskFact::Committed { bytes }));
+        }
+        // New entries count as durable only when the engine did sync, whatever the machine believes.
+        let is_new = |fact: &mut Fact| matches!(fact, Fact::Logged { is_new: true, .. });
+        let is_synced = staged.is_none() && self.engine.last_durable() > durable;
+        let unsynced: Vec<_> = facts.extract_if(.., |fact| !is_synced && is_new(fact)).collect();
+        facts.iter().for_each(|fact| self.report(fact));
+        staged.into_iter().for_each(|number| self.syncs.need(number));
+        probe!(staged.is_some() && self.syncs.began().is_some(), "a store stages entries while it syncs earlier ones");
+        self.syncs.hold(send_after_commit, if staged.is_some() { unsynced } else { Vec::new() });
+        self.send_held();
+        let released = match staged {
+            Some(number) => self.machine.advance_staged(number),
+            None => self.machine.advance(),
         };
-        let Some((mut input, length)) = next else { return false };
-        (count, bytes) = (count + 1, bytes + length);
-        // Each input has a time of its own: the lifetime of a key must not begin before its request came.
-        let clock = env.now();
-        M::deduct_wait(&mut input, clock);
-        machine.step(steady.at(clock), input);
+        (self.deliver)(&self.machine, released);
+        self.machine.synced(self.syncs.durable);
+        self.take_space(space).await
     }
-    true
-}
 
-/// One turn. Gives the disk's free space after a commit, as an input for the machine. `view` is the engine's state if
-/// it is known. Other tasks commit only rows of [`Table::Meta`](crate::engine::Table::Meta), which no machine reads.
-async fn turn<E: Env, M: Driven>(
-    env: &E,
-    engine: &Engine,
-    view: &mut Option<View>,
-    machine: &mut M,
-    setup: &DriverSetup,
-    deliver: &mut (impl FnMut(&M, Vec<M::Send>) + Send),
-) -> Result<Option<M::Input>, EngineError> {
-    // The machine reads rows on this thread, where a disk can hang as well as in a commit.
-    let _underway = setup.watch.begin();
-    let mut batch = Batch::new(view.take().unwrap_or_else(|| engine.view()));
-    let turn = machine.ready(&mut batch)?;
-    turn.facts.iter().filter(|fact| fact.is_early()).for_each(|fact| env.observe(fact));
-    deliver(machine, turn.send_before_commit);
-    let mut space = None;
-    let durable = engine.last_durable();
-    if batch.is_empty() {
-        *view = Some(batch.into_view());
-    } else {
-        let bytes = batch.bytes();
-        turn.facts.iter().filter_map(Fact::before_commit).for_each(|fact| env.observe(&fact));
-        space = commit(env, engine, batch, setup).await.inspect_err(|error| failed(env, error))?;
-        setup.flush.begin(env, engine);
-        report(env, setup, &Fact::Disk(DiskFact::Committed { bytes }));
+    /// A sync has ended.
+    fn release(&mut self) {
+        self.send_held();
+        self.machine.synced(self.syncs.durable);
     }
-    // New entries count as durable only if the engine did sync, whatever the machine believes.
-    let is_synced = engine.last_durable() > durable;
-    let is_true = |fact: &&Fact| is_synced || !matches!(fact, Fact::Logged { is_new: true, .. });
-    turn.facts.iter().filter(|fact| !fact.is_early()).filter(is_true).for_each(|fact| report(env, setup, fact));
-    deliver(machine, turn.send_after_commit);
-    let released = machine.advance();
-    deliver(machine, released);
-    Ok(space.and_then(M::space))
-}
 
-fn report<E: Env>(env: &E, setup: &DriverSetup, fact: &Fact) {
-    setup.metrics.count(fact);
-    env.observe(fact);
-}
+    fn send_held(&mut self) {
+        while let Some(Held { batch, sends, facts }) = self.syncs.release() {
+            facts.iter().filter(|_| batch <= self.engine.last_durable()).for_each(|fact| self.report(fact));
+            (self.deliver)(&self.machine, sends);
+        }
+    }
 
-/// Commits `batch` and measures the disk's free space.
-async fn commit<E: Env>(
-    env: &E,
-    engine: &Engine,
-    batch: Batch,
-    setup: &DriverSetup,
-) -> Result<Option<Space>, EngineError> {
-    let began = env.now();
-    let is_brief = engine.is_brief(&batch);
-    let writes_through = engine.writes_through();
-    let (committer, disk, folder) = (engine.clone(), env.disk().clone(), setup.folder.clone());
-    let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
-    let space = if is_brief { env.disk().run_briefly(work).await? } else { env.disk().offload(work).await? };
-    setup.metrics.commit(env.now().since(began));
-    if engine.writes_through() > writes_through {
-        env.observe(&Fact::Disk(DiskFact::WroteThrough(setup.flush.file)));
+    /// Commits `batch` and measures the disk's free space.
+    async fn commit(&mut self, batch: Batch) -> Result<Option<Space>, EngineError> {
+        let (began, must_sync) = (self.env.now(), batch.must_sync());
+        let is_brief = self.engine.is_brief(&batch);
+        let writes_through = self.engine.writes_through();
+        let (committer, disk, folder) = (self.engine.clone(), self.env.disk().clone(), self.setup.folder.clone());
+        let work = move || committer.commit(batch).map(|()| disk.space(&folder).ok());
+        let disk = self.env.disk();
+        let space = if is_brief { disk.run_briefly(work).await? } else { disk.offload(work).await? };
+        self.setup.metrics.commit(self.env.now().since(began));
+        if self.engine.writes_through() > writes_through {
+            self.env.observe(&Fact::Disk(DiskFact::WroteThrough(self.setup.flush.file)));
+        }
+        if must_sync {
+            self.syncs.committed();
+        }
+        Ok(space)
     }
-    let reserve = setup.disk_reserve;
-    // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
-    // flush. Below half of the reserve the store refuses deletions too, so a flush would free nothing and use up pages.
-    if space.is_some_and(|space| (reserve / 2..reserve).contains(&space.available)) && !engine.must_flush() {
-        let engine = engine.clone();
-        env.disk().offload(move || engine.end_segment()).await?;
+
+    /// Gives the machine the disk's free space after a write.
+    async fn take_space(&mut self, space: Option<Space>) -> Result<(), EngineError> {
+        let Some(space) = space else { return Ok(()) };
+        M::space(space).into_iter().for_each(|input| self.machine.step(self.steady.at(self.env.now()), input));
+        // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
+        // flush. Below half of the reserve the store refuses deletions too, so a flush would only use up pages.
+        let reserve = self.setup.disk_reserve;
+        self.is_short = (reserve / 2..reserve).contains(&space.available);
+        if self.is_short && !self.engine.must_flush() {
+            let (engine, _underway) = (self.engine.clone(), self.setup.watch.begin());
+            self.env
+                .disk()
+                .offload(move || engine.end_segment())
+                .await
+                .inspect_err(|error| failed(&self.env, error))?;
+            self.setup.flush.begin(&self.env, &self.engine);
+        }
+        Ok(())
     }
-    Ok(space)
+
+    fn report(&self, fact: &Fact) {
+        self.setup.metrics.count(fact);
+        self.env.observe(fact);
+    }
+
+    fn failed(&self, error: &EngineError) {
+        failed(&self.env, error);
+    }
 }
 
 fn failed<E: Env>(env: &E, error: &EngineError) {
@@ -284,7 +355,8 @@ mod tests {
             watch: Watch::default(),
             folder: folder.clone(),
             disk_reserve: 0,
-            flush: Flusher::new("store.redb"),
+            file_slack_max: 0,
+            flush: Flusher::new(&folder, "hangs.redb", &engine),
             metrics: Arc::default(),
         };
         let watch = setup.watch.clone();

@@ -4,7 +4,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
-use super::{NodeError, ballast, folder::save_address_book, parts::Parts, prophet::check_cluster, users};
+use super::{
+    NodeError, ballast,
+    folder::{STORE_FILE, save_address_book},
+    parts::Parts,
+    prophet::check_cluster,
+    users,
+};
 use crate::{
     config::ClusterSettings,
     env::{Channel, Disk, Env, Space},
@@ -160,6 +166,11 @@ impl<E: Env> HeartbeatClient<E> {
         };
         if let Some(known) = known {
             save_address_book(&self.parts.env, &self.parts.engine, &known).await?;
+        }
+        if version >= ClusterVersion::DIRECT_READS && !self.parts.engine.is_format_raised() {
+            let (engine, disk) = (self.parts.engine.clone(), self.parts.env.disk().clone());
+            let path = self.parts.config.dir_data.join(STORE_FILE);
+            self.parts.env.disk().offload(move || engine.raise_format(&disk, &path)).await?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@
 
 mod ballast;
 mod checkup;
+mod cold;
 mod copies;
 mod dedup;
 mod discovery;
@@ -19,11 +20,13 @@ mod forward;
 mod founding;
 mod heartbeat;
 mod inboxes;
+mod outbox;
 mod parts;
 mod peers;
 mod prophet;
 mod start;
 mod store;
+mod syncs;
 mod tickets;
 mod users;
 mod versions;

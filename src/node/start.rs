@@ -9,7 +9,7 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, checkup, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder,
+    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder,
     forward::Forwarder, inboxes::Inboxes, parts::Parts, peers::Peers, prophet::ProphetTask, store::run_store,
     tickets::Tickets, versions::LastVersions,
 };
@@ -116,7 +116,8 @@ impl<E: Env> Node<E> {
         }
         let (contact, contacted) = watch::channel(None);
         let forwarder = Forwarder::new(parts.clone());
-        let dispatcher = Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default(), forwarder };
+        let dispatcher =
+            Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default(), forwarder, cold: Cold::new(&parts) };
         parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = parts.peers.clone().watch(parts.env.clone(), parts.network.clone(), parts.address_book.clone());
         parts.env.spawn("judge peers", watch);

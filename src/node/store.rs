@@ -6,12 +6,12 @@ use tokio::sync::mpsc;
 
 use super::{
     NodeError,
-    dispatch::Outbox,
     drive::{Driven, DriverSetup, Turn, drive},
     elections::Elections,
     flusher::Flusher,
     folder::STORE_FILE,
     heartbeat::HeartbeatClient,
+    outbox::Outbox,
     parts::Parts,
     users,
 };
@@ -55,7 +55,8 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
         watch: parts.watched("the store's disk"),
         folder: parts.config.dir_data.clone(),
         disk_reserve: parts.config.limits.disk_reserve,
-        flush: Flusher::new(STORE_FILE),
+        file_slack_max: parts.config.limits.file_slack_max,
+        flush: Flusher::new(&parts.config.dir_data, STORE_FILE, &parts.engine),
         metrics: parts.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
@@ -66,6 +67,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
 impl Driven for Store {
     type Input = Input;
     type Send = Send;
+    const MAY_STAGE: bool = true;
 
     fn tick() -> Input {
         Input::Tick
@@ -88,10 +90,6 @@ impl Driven for Store {
         Store::has_work(self)
     }
 
-    fn awaits_followers(&self) -> bool {
-        Store::awaits_followers(self)
-    }
-
     fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
         let ready = Store::ready(self, batch)?;
         Ok(Turn {
@@ -103,5 +101,21 @@ impl Driven for Store {
 
     fn advance(&mut self) -> Vec<Send> {
         Store::advance(self)
+    }
+
+    fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
+        Store::advance_staged(self, batch)
+    }
+
+    fn synced(&mut self, batch: u64) {
+        Store::synced(self, batch);
+    }
+
+    fn bytes_held(&self) -> Option<u64> {
+        Some(self.bytes_of_rows())
+    }
+
+    fn limit_free_pages(&mut self, bytes: u64) {
+        Store::limit_free_pages(self, bytes);
     }
 }

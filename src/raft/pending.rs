@@ -1,12 +1,16 @@
 //! Requests that wait for their result: proposals by log index, reads by ReadIndex context. None waits beyond a change
 //! of role or term.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::{Outcome, Refused, RowUse};
-use crate::{probe::probe, types::Instant};
+use crate::{
+    probe::probe,
+    types::{Instant, ReplicaId},
+};
 
 /// Names a waiting request. The caller chooses it.
 pub type Token = u64;
@@ -60,6 +64,16 @@ impl Proposals {
     }
 }
 
+/// A round that asks the stores directly.
+pub(super) struct Direct {
+    pub number: u64,
+    /// The tick before its beginning.
+    pub tick: u64,
+    pub tokens: Vec<Token>,
+    /// On a leader: the replicas that have its term.
+    pub agreed: SmallVec<[ReplicaId; 4]>,
+}
+
 /// Reads that may not be answered yet.
 #[derive(Default)]
 pub(super) struct Reads {
@@ -69,12 +83,69 @@ pub(super) struct Reads {
     asked: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
     /// By read index: when the oldest round began, and reads that a quorum has confirmed, until that index is applied.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
+    /// The oldest first.
+    direct: Vec<Direct>,
+    /// Whether rounds may ask the stores directly.
+    pub may_be_direct: bool,
+    /// Whether such a round has failed for some of the queued reads.
+    has_fallen_back: bool,
     counter: u64,
 }
 
 impl Reads {
+    /// Whether the next round may ask the stores directly. It does not while reads wait for one of raft's.
+    pub fn is_direct(&self) -> bool {
+        self.may_be_direct && !self.has_fallen_back && self.asked.values().all(|(_, tokens)| tokens.is_empty())
+    }
+
+    /// Starts a direct round for all queued reads, and gives its number.
+    pub fn ask_directly(&mut self, tick: u64) -> u64 {
+        self.counter += 1;
+        let tokens = std::mem::take(&mut self.queued);
+        self.direct.push(Direct { number: self.counter, tick, tokens, agreed: SmallVec::new() });
+        self.counter
+    }
+
+    /// The number of the last round.
+    pub fn last_round(&self) -> u64 {
+        self.counter
+    }
+
+    pub fn direct(&mut self, number: u64) -> Option<&mut Direct> {
+        self.direct.iter_mut().find(|round| round.number == number)
+    }
+
+    pub fn confirm_directly(&mut self, number: u64, index: u64, now: Instant) {
+        for round in self.direct.extract_if(.., |round| round.number == number) {
+            match self.confirmed.entry(index) {
+                Entry::Vacant(new) => drop(new.insert((now, round.tokens))),
+                Entry::Occupied(known) => known.into_mut().1.extend(round.tokens),
+            }
+        }
+    }
+
+    /// Queues the reads of these direct rounds for one of raft's. Whether there are any.
+    pub fn fall_back(&mut self, mut is_over: impl FnMut(&Direct) -> bool) -> bool {
+        let before = self.queued.len();
+        self.queued.extend(self.direct.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
+        self.has_fallen_back |= self.queued.len() > before;
+        self.queued.len() > before
+    }
+
+    /// Whether reads wait for more than a direct round, or the turn that applies the entries up to `committed`.
+    pub fn need_ticks(&self, committed: u64) -> bool {
+        let lacks_entries = self.confirmed.last_key_value().is_some_and(|(index, _)| *index > committed);
+        lacks_entries || !self.queued.is_empty() || self.asked.values().any(|(_, tokens)| !tokens.is_empty())
+    }
+
+    /// The number of reads in direct rounds.
+    pub fn len_direct(&self) -> usize {
+        self.direct.iter().map(|round| round.tokens.len()).sum()
+    }
+
     pub fn len(&self) -> usize {
         self.queued.len()
+            + self.len_direct()
             + self.asked.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
@@ -82,7 +153,7 @@ impl Reads {
     /// Starts a round for all queued reads. The context is unique (replica, incarnation, counter) and used once,
     /// because raft-rs matches late answers by context alone. It also says when the round began.
     pub fn ask(&mut self, replica: u64, incarnation: u64, now: Instant) -> Vec<u8> {
-        self.counter += 1;
+        (self.counter, self.has_fallen_back) = (self.counter + 1, false);
         let context = [replica, incarnation, self.counter, now.0].map(u64::to_be_bytes).concat();
         self.asked.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
@@ -150,11 +221,22 @@ impl Reads {
 
     /// The reads that can be answered on a view in which `applied` is applied.
     pub fn due(&mut self, applied: u64) -> Vec<Token> {
-        let later = self.confirmed.split_off(&(applied + 1));
-        std::mem::replace(&mut self.confirmed, later).into_values().flat_map(|(_, tokens)| tokens).collect()
+        let mut due = Vec::new();
+        while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= applied) {
+            let (_, tokens) = first.remove();
+            if due.is_empty() { due = tokens } else { due.extend(tokens) }
+        }
+        due
     }
 
     pub fn give_up(&mut self) -> Vec<Token> {
+        self.fall_back(|_| true);
+        self.give_up_indirect()
+    }
+
+    /// As [`Self::give_up`], but direct rounds go on.
+    pub fn give_up_indirect(&mut self) -> Vec<Token> {
+        self.has_fallen_back = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
         let asked = std::mem::take(&mut self.asked).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed).into_values().flat_map(|(_, tokens)| tokens);

@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Content, Row, Sums};
 use crate::{
-    engine::{Batch, EngineError, Table, View},
+    engine::{Batch, EngineError, Outline, Table, View},
     planted::{Bug, planted},
     probe::probe,
     types::{Cause, Peer, RowChange, RowState, Shard, ShardId},
@@ -60,7 +60,11 @@ pub(super) struct Stored {
 impl Stored {
     /// The row of `key` with these bytes and this content.
     pub fn new(key: &[u8], row: Option<&[u8]>, content: Option<&Content>) -> Stored {
-        let sums = row.map_or_else(Sums::default, |row| Sums::of(key, row));
+        Stored::with_sums(row.map_or_else(Sums::default, |row| Sums::of(key, row)), content)
+    }
+
+    /// The row with these sums and this content.
+    pub fn with_sums(sums: Sums, content: Option<&Content>) -> Stored {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
         Stored { sums, state: RowState { hash: sums.content, version, expiry } }
@@ -170,6 +174,24 @@ impl KvMachine {
         let row = batch.get(Table::Data, key)?;
         self.bytes_read += row.as_ref().map_or(0, |row| row.len() as u64);
         Ok(row)
+    }
+
+    /// The row of `key` and its sums. Without `needs_value` it may have only the first bytes of its value, which saves
+    /// the read of a long one.
+    pub(super) fn old_row(&mut self, key: &[u8], needs_value: bool, batch: &Batch) -> Result<(Row, Sums), EngineError> {
+        if !needs_value {
+            let Some(Outline { start, bytes, hash }) = batch.outline(Table::Data, key)? else {
+                return Ok(Default::default());
+            };
+            // Otherwise the head is longer than the start.
+            if let Ok(row) = Row::decode(&start) {
+                let value_bytes = row.content.as_ref().map_or(0, |content| content.value.len()) + bytes - start.len();
+                self.bytes_read += bytes as u64;
+                return Ok((row, Sums { bytes: (key.len() + value_bytes) as u64, content: hash }));
+            }
+        }
+        let Some(bytes) = self.read_row(key, batch)? else { return Ok(Default::default()) };
+        Ok((Row::decode(&bytes)?, Sums::of(key, &bytes)))
     }
 
     /// Writes the row of a key, or removes it, and counts the difference.

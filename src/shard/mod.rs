@@ -25,3 +25,4 @@ pub use kv::{Event, KvMachine, Preparation};
 pub use read::{NotOwned, Page, ShardView, read, scan, scan_with_expiries};
 pub use row::{Content, Row};
 pub use sums::Sums;
+pub(crate) use write::needs_old_value;

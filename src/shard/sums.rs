@@ -4,10 +4,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::row::value_bytes;
-use crate::engine::EngineError;
+use crate::engine::{EngineError, row_hash};
 
 /// The sums over a set of rows.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,8 +27,7 @@ impl fmt::Debug for Sums {
 impl Sums {
     /// The sums of one row. The row's head counts for the content only.
     pub fn of(key: &[u8], row: &[u8]) -> Sums {
-        let content = xxh3_64_with_seed(row, xxh3_64(key));
-        Sums { bytes: (key.len() + value_bytes(row)) as u64, content }
+        Sums { bytes: (key.len() + value_bytes(row)) as u64, content: row_hash(key, row) }
     }
 
     /// The sums over a scan.

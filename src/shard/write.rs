@@ -8,12 +8,13 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     types::Cause,
-    wire::{Edit, Judged, Lifetime, Write, WriteDetail, WriteId, Written},
+    wire::{Edit, Judged, Lifetime, When, Write, WriteDetail, WriteId, Written},
 };
 
 impl KvMachine {
     /// Changes nothing if the range has changed since the proposal.
     pub(super) fn write(&mut self, write: Write, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
+        let needs_value = needs_old_value(&write);
         let Write { key, when, edit, lifetime, id, detail } = write;
         let Proposal { epoch_version, value_bytes_max, time } = proposal;
         if !self.is_current(epoch_version, &key) {
@@ -21,8 +22,7 @@ impl KvMachine {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.learn_time(time);
-        let bytes = self.read_row(&key, batch)?;
-        let Row { content: old, mut writes } = bytes.as_ref().map(Row::decode).transpose()?.unwrap_or_default();
+        let (Row { content: old, mut writes }, sums) = self.old_row(&key, needs_value, batch)?;
         writes.forget(self.time);
         match id.map_or(Ok(None), |id| writes.find(id)) {
             Ok(None) => {}
@@ -50,7 +50,7 @@ impl KvMachine {
         probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row = Row { content, writes };
         if is_done || id.is_some() {
-            let stored = Stored::new(&key, bytes.as_deref(), old.as_ref());
+            let stored = Stored::with_sums(sums, old.as_ref());
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
         Ok(Reply::Written(written(detail, judged, number, old), row.due()))
@@ -116,6 +116,12 @@ impl KvMachine {
         }
         Ok(Reply::Expired(left))
     }
+}
+
+/// Whether the write or its answer may have the old value in it.
+pub(crate) fn needs_old_value(write: &Write) -> bool {
+    let keeps_row = write.id.is_some() && write.when != When::Always;
+    !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteDetail::OldValue || keeps_row
 }
 
 /// The result of a write, as far as `detail` asks for it.

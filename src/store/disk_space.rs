@@ -104,6 +104,17 @@ impl Store {
         self.disk_space.paged += bytes;
     }
 
+    /// The data file has no more free bytes than these, since the others went back to the disk.
+    pub(crate) fn limit_free_pages(&mut self, bytes: u64) {
+        let DiskSpace { held, paged, .. } = self.disk_space;
+        self.set(DiskSpace { paged: paged.min(held.saturating_add(bytes)), ..self.disk_space });
+    }
+
+    /// Bytes of all keys and values, as of the last tick.
+    pub(crate) fn bytes_of_rows(&self) -> u64 {
+        self.disk_space.held
+    }
+
     /// The disk was measured.
     pub(super) fn set_disk_space(&mut self, capacity: u64, available: u64) {
         self.set(DiskSpace { capacity, available, ..self.disk_space });

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     config::ClusterSettings,
     probe::probe,
-    raft::Group,
+    raft::{Group, Status},
     shard::KvMachine,
     types::{Fact, Instant, Part},
     wire::{ShardHeartbeat, StoreCheckup},
@@ -41,10 +41,9 @@ impl Store {
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
         self.with_each_active_group(|group| {
-            let was_quiet = group.is_quiet();
             group.tick(now, ticks, &lost);
             one_gave_up |= group.take_gave_up();
-            !was_quiet
+            group.has_work()
         });
         if one_gave_up {
             self.check_leaderships();
@@ -153,10 +152,11 @@ impl Store {
             if is_quiet && !quiet_too && announced.as_ref().is_some_and(|announced| announced.is_quiet) {
                 continue;
             }
-            let Some(heartbeat) = heartbeat(group) else { continue };
-            let news = (heartbeat.route.term, heartbeat.route.shard.epoch, heartbeat.caught_up.clone());
+            let Some(epoch) = group.machine().map(|machine| machine.shard().epoch) else { continue };
+            let Status { term, caught_up, .. } = group.status();
+            let news = (term, epoch, caught_up);
             if all || quiet_too || announced.as_ref().is_none_or(|announced| announced.news != news) {
-                heartbeats.push(heartbeat);
+                heartbeats.extend(heartbeat(group));
             }
             *announced = Some(Announced { news, is_quiet });
         }

@@ -7,8 +7,8 @@ use crate::{
     raft::GroupConfig,
     types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        DataReply, DataRequest, Leaderless, MembershipAsk, RaftMessage, Removal, ShardHeartbeat, ShardOrder,
-        SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
+        Confirmation, DataReply, DataRequest, Leaderless, MembershipAsk, RaftMessage, Removal, ShardHeartbeat,
+        ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
     },
 };
 
@@ -76,6 +76,15 @@ pub enum Input {
     KeepHandingOver,
     /// A node asks for the state of this store.
     Checkup(Ticket),
+    /// Questions and answers that confirm reads.
+    Confirm {
+        /// The sender.
+        store: StoreId,
+        /// Those of all its shards.
+        confirmations: Vec<Confirmation>,
+    },
+    /// Several raft messages.
+    Rafts(Vec<RaftMessage>),
 }
 
 impl Input {
@@ -90,8 +99,10 @@ impl Input {
     pub fn bytes(&self) -> usize {
         match self {
             Input::Raft(message) => message.message.len(),
+            Input::Rafts(messages) => messages.iter().map(|message| size_of_val(message) + message.message.len()).sum(),
             Input::Chunk(chunk) => chunk.bytes() as usize,
             Input::Request { request, .. } => request.op.bytes(),
+            Input::Confirm { confirmations, .. } => size_of_val(&confirmations[..]),
             _ => 0,
         }
     }
@@ -165,6 +176,13 @@ pub enum Send {
         ticket: Ticket,
         /// The answer.
         checkup: Box<StoreCheckup>,
+    },
+    /// Questions and answers that confirm reads.
+    Confirm {
+        /// The receiver.
+        to: StoreId,
+        /// Those of all shards.
+        confirmations: Vec<Confirmation>,
     },
 }
 

@@ -9,6 +9,7 @@
 
 mod budget;
 mod change;
+mod confirm;
 mod contained;
 mod disk_space;
 mod heartbeat;
@@ -20,11 +21,12 @@ mod lifecycle;
 mod lifetimes;
 mod peer_stores;
 mod requests;
+mod rows_needed;
 mod snapshot;
 mod status;
 mod turn;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use disk_space::bytes_held;
 pub use inspect::{
@@ -32,6 +34,7 @@ pub use inspect::{
     rescue::{Rescued, rescue},
 };
 pub use io::{Input, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
+pub(crate) use rows_needed::{has_values_cached, may_bring_writes, read_rows_of};
 
 use self::{
     change::{early, split::Splits},
@@ -81,6 +84,9 @@ pub struct Store {
     turned: Vec<ShardId>,
     /// The same of the turn before.
     last_turned: Vec<ShardId>,
+    /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
+    unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
+    confirmations: confirm::Confirmations,
     waiting: WaitingRequests,
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
@@ -133,6 +139,8 @@ impl Store {
             dirty: BTreeSet::new(),
             turned: Vec::new(),
             last_turned: Vec::new(),
+            unsynced: VecDeque::new(),
+            confirmations: confirm::Confirmations::default(),
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,

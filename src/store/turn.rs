@@ -5,10 +5,10 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::{Input, Send, Store, StoreReady, contained::contained_rows, disk_space, lifecycle::replica::State};
 use crate::{
-    engine::{Batch, EngineError},
+    engine::{Batch, EngineError, View},
     planted::{Bug, planted},
     probe::probe,
-    raft::{GroupReady, Outgoing},
+    raft::{Group, GroupReady, Outgoing},
     shard::{Event, Reply, ShardView},
     types::{Fact, Instant, ShardId},
     wire::RaftMessage,
@@ -28,6 +28,7 @@ impl Store {
         match input {
             Input::Tick => self.tick(now),
             Input::Raft(message) => self.step_raft(message),
+            Input::Rafts(messages) => messages.into_iter().for_each(|message| self.step_raft(message)),
             Input::Chunk(chunk) => self.step_chunk(*chunk),
             Input::ChunkAck(ack) => self.chunk_ack(ack),
             Input::Request { ticket, request, .. } => self.request(ticket, request),
@@ -43,6 +44,7 @@ impl Store {
             Input::SplitIds { shard, ids } => self.split_ids(shard, ids),
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
+            Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
             Input::Checkup(ticket) => self.check_up(ticket),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
@@ -76,16 +78,21 @@ impl Store {
         }
         self.pass_time(shard, &mut inner);
         let now = self.now;
-        self.with_group(shard, |group| {
+        let has_work = self.with_group(shard, |group| {
             group.note_arrival(&inner, now);
             group.step_decoded(&message, inner);
+            group.has_work()
         });
-        self.touch(shard);
+        // A turn also looks for keys that have expired.
+        if has_work == Some(true) || self.lifetimes.has_clock(shard) {
+            self.dirty.insert(shard);
+        }
     }
 
     /// Whether [`Self::ready`] would have something to do.
     pub fn has_work(&self) -> bool {
         !self.dirty.is_empty()
+            || !self.confirmations.is_empty()
             || !self.creations.is_empty()
             || !self.replicas.in_state(State::Creating).is_empty()
             || self.replicas.removed().next().is_some()
@@ -116,6 +123,7 @@ impl Store {
         self.write_creations(batch)?;
         self.work_on_splits(&view)?;
         self.work_on_lifetimes(&view)?;
+        self.confirm();
         self.work_on_receiving(batch)?;
         let installed = self.work_on_installing(batch)?;
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
@@ -134,24 +142,36 @@ impl Store {
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
         self.sweep_garbage(batch)?;
+        self.send_confirmations();
         self.report_status();
         Ok(std::mem::take(&mut self.out))
     }
 
     fn turn(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
+        group.ask_directly(|store, question| self.confirmations.outgoing.entry(store).or_default().push(question));
+        if let Some(reads) = group.take_reads_alone() {
+            if let Some(why) = self.answer_reads(shard, reads, batch.view())? {
+                self.quarantine(shard, why);
+            }
+            return Ok(());
+        }
         group.limit_log_reads(read_bytes_max);
         group.limit_row_reads(self.row_bytes_left);
-        // Each group fills a batch of its own first, so that a failed one can be left out.
-        let mut part = Batch::new(batch.view().clone());
-        match contained_rows(|| group.has_work().then(|| group.ready(&mut part)).transpose())? {
+        // The changes of a group that fails are left out.
+        batch.begin_part();
+        let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
+        batch.end_part(ready.is_ok());
+        match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
                 if group.row_bytes_left() == 0 && self.row_bytes_left > 0 {
                     self.used_up_by = Some(shard);
                 }
                 self.row_bytes_left = group.row_bytes_left();
-                batch.absorb(part);
+                if group.take_has_news() {
+                    self.status.touch(shard);
+                }
                 self.turned.push(shard);
                 self.collect(shard, ready, batch)?;
             }
@@ -175,15 +195,7 @@ impl Store {
         }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         ready.timed.into_iter().for_each(|entry| self.set_clock(shard, entry));
-        let mut damage = None;
-        let rows = ShardView::new(batch.view(), shard);
-        for token in ready.reads {
-            match self.answer_read(token, &rows) {
-                Ok(answer) => self.out.send_before_commit.extend(answer),
-                Err(EngineError::Damaged(why)) => damage = Some(why),
-                Err(error) => return Err(error),
-            }
-        }
+        let damage = self.answer_reads(shard, ready.reads, batch.view())?;
         for token in ready.refused_reads {
             let answer = self.answer_refused_read(token);
             self.out.send_before_commit.extend(answer);
@@ -198,13 +210,25 @@ impl Store {
             }
         }
         self.out.facts.extend(ready.facts);
-        self.status.touch(shard);
         self.look_for_lifetimes(shard);
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
         snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot, batch.view()));
         damage.into_iter().for_each(|why| self.quarantine(shard, why));
         Ok(())
+    }
+
+    /// Answers confirmed reads. Gives the reason if a row is damaged.
+    fn answer_reads(&mut self, shard: ShardId, reads: Vec<u64>, view: &View) -> Result<Option<String>, EngineError> {
+        let (rows, mut damage) = (ShardView::new(view, shard), None);
+        for token in reads {
+            match self.answer_read(token, &rows) {
+                Ok(answer) => self.out.send_before_commit.extend(answer),
+                Err(EngineError::Damaged(why)) => damage = Some(why),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(damage)
     }
 
     /// An applied command concerns the store itself. The change goes into the same batch.
@@ -239,6 +263,25 @@ impl Store {
         self.assert_invariants(&turned);
         self.last_turned = turned;
         sends
+    }
+
+    /// As [`Self::advance`], for a batch that [need not be waited for](Batch::must_wait), and that has this number.
+    /// Views show it, but it is not durable before [`Self::synced`]. Until then the messages wait that must follow it.
+    pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
+        for &shard in &self.turned {
+            let own_entries = self.replicas.group_mut(shard).and_then(Group::stage);
+            self.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
+        }
+        self.advance()
+    }
+
+    /// All batches up to this one are durable.
+    pub fn synced(&mut self, batch: u64) {
+        while let Some((_, shard, last)) = self.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
+            if self.with_group(shard, |group| group.synced(last)) == Some(true) {
+                self.dirty.insert(shard);
+            }
+        }
     }
 }
 

@@ -32,8 +32,12 @@ impl ClusterVersion {
     /// Nodes report their troubles and their replicas to Prophet, and pass messages on for each other.
     pub const REPORTS: ClusterVersion = ClusterVersion(7);
 
+    /// Stores confirm reads by `wire::Confirmation`, send several raft messages in one envelope, and raise their
+    /// data to format 12.
+    pub const DIRECT_READS: ClusterVersion = ClusterVersion(8);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::REPORTS;
+    pub const BUILD: ClusterVersion = ClusterVersion::DIRECT_READS;
 }
 
 impl Default for ClusterVersion {

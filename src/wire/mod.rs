@@ -8,6 +8,7 @@
 
 mod checkup;
 mod codec;
+mod confirm;
 mod data;
 mod edit;
 mod forward;
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 pub use checkup::{Checkup, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
+pub use confirm::{ConfirmStep, Confirmation};
 pub use data::{
     Answer, DataReply, DataRequest, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, Value,
     Versioned, When, Write, WriteDetail, WriteId, Written,
@@ -113,6 +115,10 @@ pub enum Body {
         /// The answer.
         response: Response,
     },
+    /// Questions and answers that confirm reads.
+    Confirm(Vec<Confirmation>),
+    /// Raft messages of several shards. Since [`crate::types::ClusterVersion::DIRECT_READS`].
+    Rafts(Vec<RaftMessage>),
 }
 
 impl Body {

@@ -21,11 +21,12 @@ impl Body {
     pub fn is_sound(&self) -> bool {
         match self {
             Body::Raft(message) => raft(message),
+            Body::Rafts(messages) => messages.iter().all(raft),
             Body::Member { from, message } => from.as_deref().is_none_or(known_member) && raft(message),
             Body::MemberCalls { from, .. } => known_member(from),
             Body::Chunk(chunk) => raft(&chunk.head),
             Body::Removed(known) => removal(known),
-            Body::ChunkAck(_) | Body::Alive { .. } | Body::MemberRemoved(_) => true,
+            Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => data_request(request),
                 Request::Prophet(request) | Request::ProphetFor { request, .. } => prophet_request(request),

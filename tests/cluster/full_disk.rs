@@ -1,9 +1,9 @@
 //! A real disk that is full: one in memory, which root may mount.
 
-use std::{fs, io::Write, path::PathBuf, process::Command};
+use std::{fs, io::Write, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
 
 use crate::skipped::skipped;
-use crate::support::{Folder, Plan, next_host, within};
+use crate::support::{Folder, Plan, next_host, single, within};
 
 const MB: usize = 1 << 20;
 
@@ -66,4 +66,22 @@ fn a_full_disk_takes_writes_after_deletes_and_a_start() {
     assert!(node.reads("small", "2") && node.reads(&key(written - 1), &value));
     assert_eq!(node.set("small", "3").status, 503);
     node.stop();
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn the_space_of_deleted_values_returns_without_a_restart() {
+    let folder = Folder::new();
+    let node = single(&folder, "[limits]\nfile-slack-max = \"4MB\"\njournal-bytes-max = \"2MB\"\n");
+    let file = node.plan.data().join("store.values");
+    within("the data have format 12", || file.exists());
+    let occupied = || fs::metadata(&file).unwrap().blocks() as usize * 512;
+    let (value, key) = ("v".repeat(MB / 8), |number: usize| format!("k{number:03}"));
+    (0..320).for_each(|number| assert!(node.writes(&key(number), &value)));
+    within("the values are flushed", || occupied() > 35 * MB);
+    for number in (0..320).filter(|number| number % 4 != 0) {
+        assert_eq!(node.request("POST", "/delete", format!(r#"{{"key":"{}"}}"#, key(number)).as_bytes()).status, 200);
+    }
+    within("three quarters of the space are back", || occupied() < 14 * MB);
+    assert!((0..320).step_by(4).all(|number| node.reads(&key(number), &value)));
 }

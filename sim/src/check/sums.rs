@@ -22,6 +22,9 @@ pub const STORE: &str = "/data/matrixkv/store.redb";
 /// The batches since the last checkpoint.
 pub const JOURNAL: &str = "/data/matrixkv/store.journal";
 
+/// Its long values.
+pub const VALUES: &str = "/data/matrixkv/store.values";
+
 /// Where a member of Prophet keeps what it knows.
 pub const PROPHET: &str = "/data/matrixkv/prophet.redb";
 

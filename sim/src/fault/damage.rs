@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Drawn, FaultType, Injected, Site, pick};
 use crate::{
-    check::sums::{JOURNAL, PROPHET, PROPHET_JOURNAL, STORE},
+    check::sums::{JOURNAL, PROPHET, PROPHET_JOURNAL, STORE, VALUES},
     cluster::{Cluster, probe},
     env::KillKind,
     knobs::Knobs,
@@ -146,12 +146,13 @@ impl BitFlip {
             Part::Log | Part::Data => STORE,
             Part::ProphetJournal => PROPHET_JOURNAL,
         };
-        let aim = match self.part {
-            Part::Any => (file == JOURNAL).then_some(JOURNAL_USED),
-            Part::ProphetJournal => Some(JOURNAL_USED),
+        let found = match self.part {
+            Part::Any => (file == JOURNAL).then_some((file, JOURNAL_USED)),
+            Part::ProphetJournal => Some((file, JOURNAL_USED)),
             Part::Log => place_of_a_row(world, node, Table::Log),
             Part::Data => place_of_a_row(world, node, Table::Data),
         };
+        let (file, aim) = found.map_or((file, None), |(file, aim)| (file, Some(aim)));
         let is_aimed = aim.is_some() || self.part == Part::Any;
         let may_be_another = self.part != Part::ProphetJournal;
         is_aimed && (world.spoil(node, file, aim.clone()) || may_be_another && world.spoil(node, STORE, aim))
@@ -186,8 +187,8 @@ impl FaultType for BitFlip {
     }
 }
 
-/// Which bytes of the store's file hold the value of a row of `table`, with the row chosen by the seed.
-fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<Range<u64>> {
+/// Which bytes of which file hold the value of a row of `table`, with the row chosen by the seed.
+fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<(&'static str, Range<u64>)> {
     let disk = world.disk(node);
     disk.revive();
     let sizes = Sizes { must_checkpoint: true, ..Sizes::default() };
@@ -205,7 +206,7 @@ fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<Range<u64>
             engine.view().get(table, key).unwrap_or_else(|error| sound(node, &error));
             engine
         };
-        disk.find_read(STORE, value, read)
+        [VALUES, STORE].into_iter().find_map(|file| Some((file, disk.find_read(file, value, read)?)))
     });
     disk.fence();
     place

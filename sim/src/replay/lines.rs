@@ -92,6 +92,11 @@ fn describe(envelope: &Envelope) -> Described {
     let text = format!("{:?}", envelope.body);
     match &envelope.body {
         Body::Raft(message) => raft(message),
+        Body::Rafts(messages) => messages.first().map_or(("store alive", 0, String::new()), |first| {
+            let (kind, shard, text) = raft(first);
+            (kind, shard, format!("{text}, and {} more raft messages", messages.len() - 1))
+        }),
+        Body::Confirm(all) => ("store alive", all.first().map_or(0, |first| first.shard.0), text),
         Body::Member { message, .. } => {
             let (_, shard, text) = raft(message);
             ("prophet raft", shard, text)

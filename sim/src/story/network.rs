@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use matrixkv::{
     store::Input,
     types::Rng,
-    wire::{SnapshotAck, SnapshotState},
+    wire::{ConfirmStep, SnapshotAck, SnapshotState},
 };
 use protobuf::Message as _;
 use raft::eraftpb::{self, MessageType};
@@ -40,6 +40,8 @@ pub enum Kind {
     Order,
     SplitIds,
     Other,
+    Confirm,
+    ConfirmAck,
 }
 
 impl Kind {
@@ -50,6 +52,8 @@ impl Kind {
             Input::ChunkAck(_) => Kind::ChunkAck,
             Input::Removed(_) => Kind::Removed,
             Input::Alive { .. } => Kind::Alive,
+            Input::Confirm { confirmations, .. } if confirmations[0].step == ConfirmStep::Ask => Kind::Confirm,
+            Input::Confirm { .. } => Kind::ConfirmAck,
             Input::ShardOrders(_) => Kind::Order,
             Input::SplitIds { .. } => Kind::SplitIds,
             _ => Kind::Other,
@@ -131,6 +135,9 @@ impl Message {
             Input::Chunk(chunk) => Input::Chunk(chunk.clone()),
             Input::ChunkAck(ack) => Input::ChunkAck(*ack),
             Input::Removed(removal) => Input::Removed(*removal),
+            Input::Confirm { store, confirmations } => {
+                Input::Confirm { store: *store, confirmations: confirmations.clone() }
+            }
             Input::ShardOrders(orders) => Input::ShardOrders(orders.clone()),
             _ => return None,
         };

@@ -196,7 +196,11 @@ impl Cluster {
     }
 
     fn dispatch(&mut self, id: u64, send: Send) {
-        if let Some(output) = self.output.as_mut().filter(|_| !self.is_hushed || !matches!(send, Send::Raft { .. })) {
+        if let Some(output) = self
+            .output
+            .as_mut()
+            .filter(|_| !self.is_hushed || !matches!(send, Send::Raft { .. } | Send::Confirm { .. }))
+        {
             words::write_send(id, &send, output);
         }
         let (to, input) = match send {
@@ -206,6 +210,7 @@ impl Cluster {
             Send::Removed { to, removal } => (to, Input::Removed(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
             Send::Alive { to, without } if self.checks.is_some() => (to, Input::Alive { store: StoreId(id), without }),
+            Send::Confirm { to, confirmations } => (to, Input::Confirm { store: StoreId(id), confirmations }),
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
             other => return self.send_to_prophet(id, other),
         };

@@ -5,13 +5,21 @@ use std::fmt::Write;
 use matrixkv::{
     store::Send,
     types::Fact,
-    wire::{Answer, DataReply, Exported, Found, Judged, RaftMessage, ReadDetail, Refusal, WriteDetail, Written},
+    wire::{
+        Answer, Confirmation, DataReply, Exported, Found, Judged, RaftMessage, ReadDetail, Refusal, WriteDetail,
+        Written,
+    },
 };
 use protobuf::Message as _;
 
 pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
     match send {
         Send::Raft { to, message, .. } => writeln!(out, "  {id} -> {}: {}", to.0, describe(message)).unwrap(),
+        Send::Confirm { to, confirmations } => {
+            for Confirmation { step, term, .. } in confirmations {
+                writeln!(out, "  {id} -> {}: {step:?} in term {term}", to.0).unwrap();
+            }
+        }
         Send::Chunk { to, chunk } => {
             let last = if chunk.is_last { ", the last one" } else { "" };
             writeln!(out, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();

@@ -14,7 +14,9 @@ use crate::{
 /// The scenario that a bug breaks; `None` where only seeds find it.
 fn scenario(bug: Bug) -> Option<fn()> {
     let scenario: fn() = match bug {
-        Bug::SkipSync => crashes::all_nodes_lose_power_at_once,
+        Bug::SkipSync | Bug::AcknowledgeBeforeSync | Bug::CountOwnBeforeSync | Bug::SyncCoversLater => {
+            crashes::all_nodes_lose_power_at_once
+        }
         Bug::AcknowledgeBeforeCommit => crashes::leader_killed_with_proposals_in_flight,
         Bug::ReadWithoutQuorum | Bug::ReadWithoutLeader => crashes::leader_cut_off_with_clients_on_its_side,
         Bug::ForgetVote => crashes::power_lost_right_after_a_vote,
@@ -55,12 +57,15 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
+        Bug::AgreeInAnyTerm | Bug::AskerIsMajority | Bug::ConfirmTooSoon | Bug::ConfirmLaterReads => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.
         Bug::FlushNoRemovals | Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment | Bug::TrustPageCache => {
             return None;
         }
+        Bug::PlaceBeforeValue | Bug::CollectReplaced | Bug::ForgetRuns | Bug::FreeDeferred => return None,
+        Bug::ReleaseUnderView | Bug::RewriteWithoutFlushes => return None,
         // `just evidence` hunts these with ordinary seeds, which is what they measure.
         Bug::VoteWithoutSync
         | Bug::JoinReadIndex

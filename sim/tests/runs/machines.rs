@@ -9,7 +9,7 @@ use matrixkv_sim::{
         Access, BadLinks, BitFlip, ClockDrift, ClockFreeze, ClockJump, DiskError, DiskFull, EmptyFolder, FullStart,
         Kill, KillLoop, OldFolder, Overload, Part, PowerLoss, Worse,
     },
-    history::Function,
+    history::{Function, Outcome, operations},
     knobs::{KeyShape, Knobs, Links},
     plan::Plan,
     script::{Act, Script, Step},
@@ -31,6 +31,25 @@ pub fn crashes_between_data_and_applied_index() {
     let lossy = BadLinks { kind: Worse::Loss, links: Links { loss: 0.1, ..knobs.links }, lasts: secs(23) };
     let report = must_hold(knobs, repeated(secs(6), millis(2600), 9, kills).with(secs(6), lossy));
     at_least(&report, "fault kill-loop", 9);
+}
+
+/// Syncs take 30 ms and messages hardly any time, so a read that waited for a sync would show.
+#[test]
+fn reads_do_not_wait_for_the_syncs_of_writes() {
+    let knobs = patient(moving(3));
+    let links = Links { latency: (millis(1), millis(1)), loss: 0.0, ..knobs.links };
+    let knobs = Knobs { shards: 1, disk_latency: (millis(30), millis(30)), links, ..eager(knobs) };
+    let report = must_hold_recorded(knobs, Plan::empty(secs(15)));
+    let all =
+        operations(&report.recorded.expect("the run was recorded").history).expect("clients write a sound history");
+    let [get, set] = [Function::Get, Function::Set].map(|kind| {
+        let done = all.iter().filter(|operation| operation.f == kind && operation.outcome == Outcome::Done);
+        let mut nanos: Vec<_> =
+            done.filter_map(|operation| Some(operation.return_time? - operation.invoke_time)).collect();
+        nanos.sort();
+        nanos[nanos.len() / 2] / 1_000_000
+    });
+    assert!(get < 15 && set >= 30, "half of the gets take {get} ms, and half of the sets {set} ms");
 }
 
 /// A group of one, and power is lost right after it answered. Aims at durability. Seen to fail with the planted bugs

@@ -20,9 +20,9 @@ use crate::{
     engine::{
         EngineError, Table, View,
         backend::{BLOCK_BYTES, SUM_BYTES, check},
-        batch::Tables,
         checkpoint::mark,
         files::{CACHE_BYTES, beside},
+        flushed::Tables,
         format_in,
         journal::{HEAD_BYTES, Mark, durable},
         layers::{self, Layer},

@@ -167,6 +167,37 @@ impl File for RealFile {
         self.file.read_exact_at(out, offset).map_err(|error| named("read", &self.path, error))
     }
 
+    #[cfg(target_os = "linux")]
+    fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
+        use rustix::io::{Errno, ReadWriteFlags, preadv2};
+        match preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) => Ok(read == out.len()),
+            Err(Errno::AGAIN) => Ok(false),
+            // Some file systems cannot tell.
+            Err(_) => self.read_at(offset, out).map(|()| true),
+        }
+    }
+
+    /// Linux caches what it reads ahead in large units, with the cost that [`WRITE_BYTES_MAX`] avoids.
+    #[cfg(target_os = "linux")]
+    fn expect_scattered_use(&self) {
+        // It is only advice.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+    }
+
+    #[cfg(target_os = "linux")]
+    fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        use rustix::{
+            fs::{FallocateFlags, fallocate},
+            io::Errno,
+        };
+        match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes) {
+            // A hole needs space for its record, and not all file systems have holes.
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => Ok(()),
+            Err(error) => Err(named("free a part of", &self.path, error.into())),
+        }
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut pieces = bytes.chunks(WRITE_BYTES_MAX).zip((offset..).step_by(WRITE_BYTES_MAX));
         pieces

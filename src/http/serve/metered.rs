@@ -3,6 +3,7 @@
 
 use std::{
     io::{self, IoSlice},
+    mem::MaybeUninit,
     pin::Pin,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     task::{Context, Poll, ready},
@@ -99,10 +100,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
         if self.long_reads.is_some() {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {
-            let mut short = ReadBuf::new(out.initialize_unfilled_to(out.remaining().min(SHORT_READ_BYTES)));
+            // A copy of the bytes that come is cheaper than to fill the buffer with zeros before.
+            let mut short = [MaybeUninit::uninit(); SHORT_READ_BYTES];
+            let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(SHORT_READ_BYTES)]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut short))?;
             let read = short.filled().len();
-            out.advance(read);
+            out.put_slice(short.filled());
             if read == SHORT_READ_BYTES {
                 self.long_reads = self.buffers.long_reads.take(1).ok();
             }

@@ -12,7 +12,7 @@ pub(super) struct Fence {
     /// The least read index of this term.
     pub index: u64,
     /// Whether the next turn moves the index to the end of the log.
-    is_due: bool,
+    pub is_due: bool,
     /// Read indexes for followers. raft-rs takes a read index for committed, so each waits here until it is.
     held: Vec<Message>,
 }

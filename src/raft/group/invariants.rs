@@ -34,13 +34,14 @@ impl<M: Machine> Group<M> {
 
     /// Proposals wait on a leader only, and for entries that are still to be applied. Reads wait on a follower too.
     fn assert_requests(&self) {
-        let (shard, waiting) = (self.shard, self.waiting());
+        let (shard, committed) = (self.shard, self.raft.raft.raft_log.committed);
         let (proposals, state) = (self.proposals.len(), self.raft.raft.state);
         assert!(self.leads() || proposals == 0, "{shard}: {proposals} proposals wait on a follower");
         let may_read = matches!(state, StateRole::Leader | StateRole::Follower);
         assert!(may_read || self.reads.len() == 0, "{shard}: reads wait on a {state:?}");
         let next = self.proposals.next_index();
         assert!(next.is_none_or(|next| next > self.row.applied), "{shard}: the proposal at {next:?} gets no answer");
-        assert!(!self.is_quiet() || waiting == 0, "{shard}: {waiting} requests wait in a quiet group");
+        let needs_ticks = || proposals > 0 || self.reads.need_ticks(committed);
+        assert!(!self.is_quiet() || !needs_ticks(), "{shard}: {} requests wait in a quiet group", self.waiting());
     }
 }

@@ -211,7 +211,7 @@ impl<M: Machine> Group<M> {
         self.changed_at = self.ticks;
         self.election_ticks = draw(&mut self.rng, self.config.election_ticks);
         self.quorum.rounds.clear();
-        self.fence = Fence::default();
+        (self.fence, self.growth) = Default::default();
         probe!(self.proposals.next_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.give_up(&mut self.next_ready.outcomes);
         probe!(self.reads.len() > 0, "role or term change while reads wait");

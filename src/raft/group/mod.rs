@@ -2,7 +2,9 @@
 //! it.
 
 mod arrivals;
+mod busy;
 mod compact;
+mod direct;
 mod fence;
 mod invariants;
 mod leadership;
@@ -184,6 +186,9 @@ pub struct Group<M: Machine> {
     has_left: bool,
     /// On a follower: the last appends, the older one first.
     arrivals: [Arrival; 2],
+    /// Epoch, leader and term at the last call of [`Self::take_has_news`].
+    reported: Option<(Epoch, ReplicaId, u64)>,
+    growth: busy::Growth,
     fence: Fence,
     snapshots: Snapshots,
     quorum: QuorumCheck,
@@ -319,6 +324,8 @@ impl<M: Machine> Group<M> {
             reported_commit: 0,
             has_newcomer: false,
             arrivals: Default::default(),
+            reported: None,
+            growth: busy::Growth::default(),
             fence: Fence::default(),
             snapshots: Snapshots::default(),
             quorum: QuorumCheck::default(),
@@ -349,6 +356,13 @@ impl<M: Machine> Group<M> {
         std::mem::take(&mut self.has_newcomer)
     }
 
+    /// Whether its epoch, leader or term has changed since the last call.
+    pub(crate) fn take_has_news(&mut self) -> bool {
+        let (leader, term) = self.leadership();
+        let news = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
+        std::mem::replace(&mut self.reported, news) != news
+    }
+
     /// The state of this replica now.
     pub fn status(&self) -> Status {
         let raft = &self.raft.raft;
@@ -363,7 +377,8 @@ impl<M: Machine> Group<M> {
         if status.leads {
             let last = raft.raft_log.last_index();
             let kept_from = self.kept_behind(last, 1).max(self.raft.store().truncated());
-            let ids: std::collections::BTreeSet<u64> = raft.prs().iter().map(|(id, _)| *id).collect();
+            let mut ids: smallvec::SmallVec<[u64; 8]> = raft.prs().iter().map(|(id, _)| *id).collect();
+            ids.sort_unstable();
             for id in ids {
                 let progress = raft.prs().get(id).expect("listed just now");
                 let (silent, is_silent) = (self.silence(id), self.is_silent(id));
@@ -386,12 +401,14 @@ impl<M: Machine> Group<M> {
         if self.now.replace(now).is_none() {
             self.reads.count_anew(now);
         }
+        self.end_late_rounds();
         if self.quiescence.is_quiet || self.has_left {
             return;
         }
         // raft-rs draws its own time-out whenever it resets; ours is set over it before it can be looked at.
         self.raft.raft.set_randomized_election_timeout(self.election_ticks);
         self.raft.tick();
+        self.spare_heartbeats();
         self.ask_for_votes_in_turn();
         self.retry_snapshots();
         self.count_rounds();

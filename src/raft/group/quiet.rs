@@ -4,7 +4,8 @@
 //! Its last heartbeat says so, and followers whose log ends at the same committed entry go quiet too. A follower that
 //! missed the heartbeat goes on ticking, campaigns in the end, and so wakes the group.
 //!
-//! A proposal, a read, or any message but a late one wakes a group. Stores watch each other in place of their groups
+//! A proposal, a read that is not [confirmed directly](super::direct), or any message but a late one wakes a group.
+//! Stores watch each other in place of their groups
 //! ([`crate::store`]): when a store is lost, the groups wake that it led, and so do the leaders that have a follower
 //! there.
 //!
@@ -99,7 +100,7 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft.raft;
         let last = raft.raft_log.last_index();
         let is_done = raft.raft_log.committed == last && self.row.applied == last && self.committed.is_empty();
-        let has_no_reads = self.reads.len() == 0 && self.reads.oldest().is_none();
+        let has_no_reads = self.reads.len() == self.reads.len_direct() && self.reads.oldest().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.row.replica).is_some());
         if !is_done || !is_idle || !is_member || !self.snapshots.unfilled.is_empty() {
@@ -157,7 +158,7 @@ impl<M: Machine> Group<M> {
         self.quiescence.is_quiet = agrees && raft.state == StateRole::Follower && self.config.quiet_after_ticks > 0;
         if self.quiescence.is_quiet {
             // The leader has answered every question that it got, and this replica counts no ticks from now on.
-            self.next_ready.refused_reads.extend(self.reads.give_up());
+            self.next_ready.refused_reads.extend(self.reads.give_up_indirect());
         }
     }
 }

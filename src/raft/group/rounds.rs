@@ -84,8 +84,10 @@ impl<M: Machine> Group<M> {
     /// Takes a read. A later turn returns `token` once the read may be answered. A follower takes it if it
     /// `may_ask_leader` for a read index.
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
-        probe!(self.is_quiet(), "a read wakes a quiet group");
-        self.wake();
+        if !self.may_ask_directly() || !self.leads() && !may_ask_leader {
+            probe!(self.is_quiet(), "a read wakes a quiet group");
+            self.wake();
+        }
         let raft = &self.raft.raft;
         let knows_leader = raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID;
         let may_read = self.leads() || may_ask_leader && knows_leader;

@@ -70,11 +70,20 @@ impl<M: Machine> Group<M> {
     }
 
     fn has_input(&self) -> bool {
+        self.reads.is_due(self.row.applied) || self.has_more_than_reads()
+    }
+
+    /// The reads that can be answered from the view, in place of [`Self::ready`]; `None` if that has more to do.
+    pub(crate) fn take_reads_alone(&mut self) -> Option<Vec<Token>> {
+        let is_alone = self.outstanding.is_none() && !self.has_more_than_reads();
+        is_alone.then(|| self.reads.due(self.row.applied))
+    }
+
+    fn has_more_than_reads(&self) -> bool {
         self.raft.has_ready()
             || !self.committed.is_empty()
             || !self.proposals.queued.is_empty()
             || self.may_ask()
-            || self.reads.is_due(self.row.applied)
             || self.raft.store().is_waited_for()
             || !self.snapshots.unfilled.is_empty()
             || !self.next_ready.outcomes.is_empty()
@@ -87,7 +96,7 @@ impl<M: Machine> Group<M> {
     /// next `step`.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<GroupReady<M::Reply, M::Event>, EngineError> {
         assert!(self.outstanding.is_none(), "{}: ready before advance", self.shard);
-        let (batch_must_sync, members) = (batch.must_sync(), self.row.conf_state());
+        let batch_must_sync = batch.must_sync();
         // The view is as of the last advance, so it shows what was applied then.
         let applied_in_view = self.row.applied;
         self.flush_proposals();
@@ -139,8 +148,9 @@ impl<M: Machine> Group<M> {
             out.facts.push(Fact::Logged { shard: self.shard, replica: self.row.replica, index, term, is_new: true });
         }
         self.raft.mut_store().append(ready.take_entries(), batch);
+        let before = self.raft.store().vote();
         if let Some(hard) = ready.hs() {
-            let (hard, before) = (hard.clone(), self.raft.store().vote());
+            let hard = hard.clone();
             self.raft.mut_store().set_hard(hard, batch);
             let (term, vote) = self.raft.store().vote();
             if (term, vote) != before {
@@ -153,6 +163,7 @@ impl<M: Machine> Group<M> {
         }
         let mut entries = std::mem::take(&mut self.committed);
         entries.extend(ready.take_committed_entries());
+        let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         self.apply(entries, batch, &mut out)?;
         self.raft.mut_store().forget_applied(applied_in_view);
         self.compact(applied_in_view, batch);
@@ -162,12 +173,18 @@ impl<M: Machine> Group<M> {
         // Applied data may be lost with the power: they are applied again from the log, which a majority has on disk. A
         // membership may not, or the restarted replica would ask for votes of replicas that are gone. Events may not
         // either, since the store handles each once.
-        let changes_only_rows = out.events.is_empty() && members == self.row.conf_state() && !has_unapplied_conf_change;
+        let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
         let is_log_unchanged = || self.raft.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty();
         let must_sync = must_sync && !(planted(Bug::VoteWithoutSync) && is_log_unchanged());
         if changes_only_rows && !batch_must_sync && !must_sync {
             batch.skip_sync();
+        } else if changes_only_rows
+            && !batch_must_sync
+            && ready.snapshot().is_empty()
+            && before == self.raft.store().vote()
+        {
+            batch.defer_sync();
         }
         self.outstanding = Some(ready);
         Ok(out)
@@ -341,6 +358,36 @@ impl<M: Machine> Group<M> {
             let row = GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() };
             row.write(self.shard, batch);
         }
+    }
+
+    /// Before [`Self::advance`]: the entries of this turn are in the journal, and not durable yet. They may be applied
+    /// once others have committed them, since their rows follow them in the journal. A leader counts itself only after
+    /// [`Self::synced`], so it gives term and index of its last entry for that.
+    pub(crate) fn stage(&mut self) -> Option<(u64, u64)> {
+        let (last, leads) = (self.log_end(), self.leads());
+        let log = &mut self.raft.raft.raft_log;
+        if self.outstanding.is_none() || log.persisted == last.1 || leads && planted(Bug::CountOwnBeforeSync) {
+            return None;
+        }
+        // raft-rs applies no entry beyond this index, and counts a leader only when it raises the index itself.
+        log.persisted = last.1;
+        leads.then_some(last)
+    }
+
+    /// The entries up to this one of [`Self::stage`] are durable. Whether that commits some.
+    pub(crate) fn synced(&mut self, (term, index): (u64, u64)) -> bool {
+        let (id, leads) = (self.row.replica.0, self.leads() && self.raft.raft.term == term);
+        let raft = &mut self.raft.raft;
+        probe!(
+            leads && raft.raft_log.committed >= index,
+            "followers commit an entry before their leader has synced it"
+        );
+        let has_risen = leads && raft.mut_prs().get_mut(id).is_some_and(|own| own.maybe_update(index));
+        let commits = has_risen && raft.maybe_commit();
+        if commits && raft.should_bcast_commit() {
+            raft.bcast_append();
+        }
+        commits
     }
 
     /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.

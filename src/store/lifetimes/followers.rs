@@ -23,7 +23,7 @@ impl Store {
     }
 
     /// Zero until the entries of earlier leaders are applied, since they may set the clock back.
-    fn time_for_followers(&self, shard: ShardId) -> u64 {
+    pub(in crate::store) fn time_for_followers(&self, shard: ShardId) -> u64 {
         let is_settled = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
         let clock = self.lifetimes.clocks.get(&shard).copied().filter(|_| is_settled);
         clock.map_or(0, |mut clock| clock.at(self.now))

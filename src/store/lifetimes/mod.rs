@@ -152,6 +152,11 @@ pub(super) struct Lifetimes {
 }
 
 impl Lifetimes {
+    /// Whether a key of `shard` ever had a lifetime.
+    pub fn has_clock(&self, shard: ShardId) -> bool {
+        self.clocks.contains_key(&shard)
+    }
+
     /// The number of proposals under way.
     pub fn len(&self) -> usize {
         self.tokens.len()

@@ -160,7 +160,11 @@ impl Store {
         let is_active = is_active || planted(Bug::ReadDuringInstall);
         let may_ask_leader = may_ask_leader && is_active;
         let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
+        let may_be_direct = self.cluster_version >= ClusterVersion::DIRECT_READS;
         let taken = self.with_group(shard, |group| {
+            if may_be_direct {
+                group.allow_direct_reads();
+            }
             if destroyed_below.is_some_and(|min_next| group.replica() < min_next) {
                 group.read_without_asking(token);
                 return Ok(());

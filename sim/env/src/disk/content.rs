@@ -73,6 +73,15 @@ impl Content {
         self.held.extend(blocks(offset, end));
     }
 
+    /// The whole blocks among these bytes become a hole.
+    pub(super) fn discard(&mut self, offset: usize, bytes: usize) {
+        for block in offset.div_ceil(BLOCK_BYTES)..(offset + bytes).min(self.len()) / BLOCK_BYTES {
+            self.bytes[block * BLOCK_BYTES..][..BLOCK_BYTES].fill(0);
+            self.changed.insert(block);
+            self.held.remove(&block);
+        }
+    }
+
     pub(super) fn set_len(&mut self, len: usize) {
         self.changed.extend(blocks(len, self.len()));
         self.resize(len);

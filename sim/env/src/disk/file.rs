@@ -51,6 +51,15 @@ impl File for SimFile {
         read.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before"))
     }
 
+    fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
+        let is_cold = self.disk.admitted()?.is_cold();
+        if is_cold { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
+    }
+
+    fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        self.operate(Operation::Discard, |content| content.discard(offset as usize, bytes as usize))
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let operation = Operation::Write { offset, bytes: bytes.len() as u64 };
         self.operate(operation, |content| content.write(offset as usize, bytes))

@@ -24,6 +24,7 @@ pub(super) enum Operation {
     Create,
     Write { offset: u64, bytes: u64 },
     SetLen { len: u64 },
+    Discard,
     Sync,
     Rename,
     Remove,
@@ -79,6 +80,8 @@ pub(super) struct Machine {
     latency_rng: Rng,
     power_rng: Rng,
     pub(super) flip_rng: Rng,
+    /// On a machine with little memory: decides which reads miss the cache.
+    cache_rng: Option<Rng>,
 }
 
 impl Machine {
@@ -104,6 +107,7 @@ impl Machine {
             latency_rng: rng.fork(),
             power_rng: rng.fork(),
             flip_rng: rng.fork(),
+            cache_rng: rng.chance(0.25).then(|| rng.fork()),
         }
     }
 
@@ -148,6 +152,11 @@ impl Machine {
         work(&mut self.names)
     }
 
+    /// Whether this read misses the cache.
+    pub(super) fn is_cold(&mut self) -> bool {
+        self.cache_rng.as_mut().is_some_and(|rng| rng.chance(0.2))
+    }
+
     /// Fails if this read is the one that does.
     pub(super) fn read(&mut self, path: &Path, offset: u64, bytes: u64) -> io::Result<()> {
         if let Some(now) = time::now() {
@@ -183,6 +192,7 @@ impl Machine {
                 self.counters.syncs += 1;
                 self.trace.note(now, self.node, "disk sync of a folder", []);
             }
+            Operation::Discard => self.trace.note(now, self.node, "disk discard", []),
             Operation::Create => self.trace.note(now, self.node, "disk create", []),
             Operation::Rename => self.trace.note(now, self.node, "disk rename", []),
             Operation::Remove => self.trace.note(now, self.node, "disk remove", []),

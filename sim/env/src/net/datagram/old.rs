@@ -14,7 +14,7 @@ use bytes::Bytes;
 use matrixkv::{
     env::{Channel, Identity, NetworkEvent, Sender, Via, link},
     types::{Rng, ShardId},
-    wire::{self, Body, Envelope, RaftMessage, Request},
+    wire::{self, Body, ConfirmStep, Envelope, RaftMessage, Request},
 };
 
 use super::super::fabric::Fabric;
@@ -55,6 +55,8 @@ enum Kind {
     ChunkAck,
     Removal,
     Alive,
+    /// Whether it is a question.
+    Confirm(bool),
     Read,
     Write,
     /// Another request or an answer, by the magnitude of its length: an answer with orders is longer than one without.
@@ -125,6 +127,8 @@ fn topic(arrival: &Arrival, body: &Body) -> Option<Topic> {
         Body::Request { request: Request::Join(_), .. } => return None,
         Body::Request { request, .. } if changes_cluster(request) => return None,
         Body::Raft(message) | Body::Member { message, .. } => (message.shard, raft_kind(message)),
+        Body::Rafts(messages) => (ShardId::METADATA, raft_kind(messages.first()?)),
+        Body::Confirm(all) => all.first().map(|first| (first.shard, Kind::Confirm(first.step == ConfirmStep::Ask)))?,
         Body::Chunk(_) => (ShardId::METADATA, Kind::Chunk),
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
         Body::Removed(removal) => (removal.shard, Kind::Removal),
@@ -160,7 +164,8 @@ impl Fabric {
             self.counters.held += 1;
             return;
         }
-        self.counters.shard_messages += u64::from(matches!(body, Body::Raft(_)));
+        self.counters.shard_messages +=
+            if let Body::Rafts(all) = &body { all.len() as u64 } else { u64::from(matches!(body, Body::Raft(_))) };
         self.report(endpoint, NetworkEvent::Message { channel, sender, via, body });
     }
 

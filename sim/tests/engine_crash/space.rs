@@ -1,0 +1,99 @@
+//! The bytes that an engine in format 12 writes and keeps, on a disk that counts them.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use matrixkv::{
+    engine::{Batch, Engine, Shrinking, Sizes, Table},
+    env::{Disk, File},
+    types::Rng,
+};
+use matrixkv_sim::env::{SimDisk, Trace};
+
+use super::{path, powered, rows};
+
+const VALUES: &str = "/data/store.values";
+
+/// With the proportions of a node that has 512 MB, at a sixteenth of its size.
+fn raised(disk: &SimDisk) -> Engine {
+    let sizes = Sizes { cache_bytes: 8 << 20, segment_bytes: 1 << 20, ..Sizes::default() };
+    let engine = Engine::open_with(&disk.mount(), &path(), &sizes).unwrap();
+    engine.raise_format(&disk.mount(), &path()).unwrap();
+    engine
+}
+
+fn key(number: u64) -> Vec<u8> {
+    format!("key-{number:011}").into()
+}
+
+/// Writes values of this length, or deletes, a hundred keys in a batch.
+fn change(engine: &Engine, keys: impl Iterator<Item = u64>, bytes: Option<usize>) {
+    for keys in keys.collect::<Vec<_>>().chunks(100) {
+        let mut batch = Batch::new(engine.view());
+        for &number in keys {
+            match bytes {
+                Some(bytes) => batch.put(Table::Data, key(number), Bytes::from(vec![number as u8; bytes])),
+                None => batch.delete(Table::Data, key(number)),
+            }
+        }
+        engine.commit(batch).unwrap();
+        while engine.flush().unwrap() {}
+    }
+}
+
+fn occupied(disk: &SimDisk) -> u64 {
+    [&*path(), Path::new(VALUES)].map(|file| disk.mount().open(file).unwrap().occupied().unwrap()).iter().sum()
+}
+
+#[test]
+fn random_writes_cost_few_bytes_and_leave_little_garbage() {
+    const KEYS: u64 = 60_000;
+    let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
+    let engine = raised(&disk);
+    change(&engine, (0..KEYS).chain((0..KEYS).map(|_| rng.below(KEYS))), Some(1000));
+    let before = disk.counters().bytes_written;
+    change(&engine, (0..KEYS).map(|_| rng.below(KEYS)), Some(1000));
+    let [written, kept] =
+        [disk.counters().bytes_written - before, occupied(&disk)].map(|all| all as f64 / (KEYS * 1000) as f64);
+    // The journal has a value once here. A node also has it in its log.
+    assert!(written < 3.8 && kept < 2.5, "{written} bytes are written for a byte, and {kept} are kept");
+}
+
+#[test]
+fn the_space_of_deleted_rows_returns_while_the_engine_is_open() {
+    for (keys, bytes) in [(10_000, 1000), (60_000, 100)] {
+        let disk = powered(1, Trace::new());
+        let engine = raised(&disk);
+        change(&engine, 0..keys, Some(bytes));
+        change(&engine, (0..keys).filter(|number| number % 20 != 0), None);
+        let (full, expected) = (keys * bytes as u64, rows(&engine).unwrap());
+        let mut shrinking = Shrinking::new(keys / 20 * (15 + bytes as u64), 1, 0);
+        while shrinking.free_pages_max().is_none() {
+            while engine.flush().unwrap() {}
+            shrinking = engine.shrink(&disk.mount(), &path(), shrinking).unwrap();
+        }
+        engine.release().unwrap();
+        assert!(occupied(&disk) < full / 4, "values of {bytes} bytes: {} of {full} bytes are left", occupied(&disk));
+        assert!(rows(&engine).unwrap() == expected && expected.len() as u64 == keys / 20);
+    }
+}
+
+#[test]
+fn long_values_that_are_damaged_or_missing_are_noticed() {
+    let disk = powered(1, Trace::new());
+    change(&raised(&disk), 0..2000, Some(1000));
+    let image = disk.image();
+    let error_after = |harm: &dyn Fn()| {
+        disk.put_back(&image);
+        harm();
+        Engine::open(&disk.mount(), &path()).and_then(|engine| rows(&engine)).unwrap_err().to_string()
+    };
+    let file = Path::new(VALUES);
+    for (error, why) in [
+        (error_after(&|| assert!(disk.flip_bit(VALUES, Some(100..1000)))), "the disk is damaged"),
+        (error_after(&|| disk.mount().open(file).unwrap().set_len(5000).unwrap()), "the disk is damaged"),
+        (error_after(&|| disk.mount().remove(file).unwrap()), "missing"),
+    ] {
+        assert!(error.contains("store.values") && error.contains(why), "{error}");
+    }
+}

@@ -1,0 +1,123 @@
+//! The way of a batch into the journal. [`Engine::commit`] returns when the batch is durable. [`Engine::stage`] returns
+//! at once, and [`Engine::sync`] makes all staged batches durable beside the caller's next ones.
+//!
+//! Invariant: one call at a time writes the journal's file. A sync covers the batches that were staged when it began.
+
+use std::sync::{PoisonError, atomic::Ordering};
+
+use super::{Batch, Engine, EngineError, journal::Journal, layers, record};
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+};
+
+/// Bytes of a batch that is written in a fraction of a millisecond.
+const BRIEF_BYTES_MAX: u64 = 256 << 10;
+
+impl Engine {
+    /// Commits `batch`. It is durable afterwards, unless it may be lost. After a failed commit all others fail. It
+    /// blocks: call it through [`Disk::offload`](crate::env::Disk::offload).
+    pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
+        self.with_journal(|journal| {
+            if self.write(journal, batch)? {
+                self.0.durable.store(journal.mark().number, Ordering::Release);
+            }
+            Ok(())
+        })
+    }
+
+    /// Adds `batch` to the state that views show, and gives its number. Only the memory has it until the next
+    /// [`Self::sync`] or commit. It never blocks: if the journal is full or busy, the batch comes back.
+    pub fn stage(&self, batch: Batch) -> Result<u64, Batch> {
+        let mut journal = self.journal();
+        let Some(journal) = journal.as_mut().filter(|journal| self.fits(journal, &batch)) else { return Err(batch) };
+        // The view of the batch is dropped here, so that the newest layer can change in place.
+        let changes = batch.into_changes();
+        journal.append(&changes);
+        self.memory().add(changes);
+        Ok(journal.mark().number)
+    }
+
+    /// Whether batches are staged that the journal's file lacks.
+    pub fn has_staged(&self) -> bool {
+        self.journal().as_ref().is_some_and(Journal::has_unwritten)
+    }
+
+    /// Writes the staged batches, so that they outlast the process. With `must_sync` they are durable afterwards, see
+    /// [`Self::last_durable`]. It blocks like [`Self::commit`], and after an error all commits fail.
+    pub fn sync(&self, must_sync: bool) -> Result<(), EngineError> {
+        let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check()?;
+        let unwritten = self.journal().as_mut().expect("only a failed commit keeps it").take_unwritten();
+        let must_sync = must_sync && !planted(Bug::SkipSync);
+        unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.fail(error))?;
+        if must_sync {
+            self.0.durable.store(unwritten.last, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Whether a commit of `batch` would only append a short record to the journal, without a sync.
+    pub fn is_brief(&self, batch: &Batch) -> bool {
+        !batch.must_sync()
+            && batch.bytes() <= BRIEF_BYTES_MAX
+            && self.0.writing.try_lock().is_ok()
+            && self.journal().as_ref().is_some_and(|journal| self.fits(journal, batch))
+    }
+
+    /// Whether the segment in use takes this batch.
+    fn fits(&self, journal: &Journal, batch: &Batch) -> bool {
+        let rows = self.memory().rows() + layers::rows(batch.changes());
+        journal.has_space(record::length(batch.changes())) && rows <= self.0.sizes.segment_rows
+    }
+
+    /// Lets the next flush write all rows that wait in memory, though their segment is not full. It blocks like
+    /// [`Self::commit`], and after an error all commits fail.
+    pub fn end_segment(&self) -> Result<(), EngineError> {
+        self.with_journal(|journal| {
+            if !self.must_flush() && self.memory().rows() > 0 {
+                journal.switch_segment().map_err(EngineError::disk)?;
+                self.memory().freeze(journal.mark());
+            }
+            Ok(())
+        })
+    }
+
+    /// Takes the journal out for `work`, so that nothing is staged meanwhile, or on top of an error.
+    fn with_journal(&self, work: impl FnOnce(&mut Journal) -> Result<(), EngineError>) -> Result<(), EngineError> {
+        let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check()?;
+        let mut journal = self.journal().take().ok_or_else(|| EngineError::disk("an earlier commit failed"))?;
+        work(&mut journal).inspect_err(|error| self.fail(error))?;
+        *self.journal() = Some(journal);
+        Ok(())
+    }
+
+    /// Whether this batch is durable now, and with it all earlier ones.
+    fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
+        let must_sync = batch.must_sync() && !planted(Bug::SkipSync);
+        let fits = self.fits(journal, &batch);
+        let changes = batch.into_changes();
+        if !fits {
+            let is_other_free = !self.must_flush();
+            let may_switch = is_other_free || planted(Bug::ReuseSegment);
+            let is_too_long = record::length(&changes) > journal.limit();
+            if !may_switch || is_too_long || layers::rows(&changes) > self.0.sizes.segment_rows {
+                probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");
+                probe!(is_too_long, "a batch is longer than a segment of the journal");
+                self.checkpoint(journal, [&changes])?;
+                self.0.writes_through.fetch_add(1, Ordering::Relaxed);
+                return Ok(true);
+            }
+            journal.switch_segment().map_err(EngineError::disk)?;
+            if is_other_free {
+                self.memory().freeze(journal.mark());
+            }
+        }
+        journal.append(&changes);
+        journal.write(must_sync).map_err(EngineError::disk)?;
+        probe!(self.must_flush(), "a batch is committed beside a flush");
+        self.memory().add(changes);
+        Ok(must_sync)
+    }
+}

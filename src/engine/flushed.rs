@@ -1,0 +1,134 @@
+//! The rows that flushes have written, as of one of them: redb's tables, the deferred rows on top, and the long values
+//! that both have places of.
+
+use std::{ops::Bound, sync::Arc};
+
+use bytes::Bytes;
+use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTableMetadata as _, TableDefinition};
+
+use super::{
+    EngineError, Table,
+    deferred::Deferred,
+    key::Key,
+    layers::end_of,
+    values::{Outline, Place, Stored, Values},
+};
+
+type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
+/// The flushed rows of all tables.
+pub(super) struct Tables {
+    rows: Vec<Rows>,
+    pub deferred: Arc<Deferred>,
+    /// `None` in format 11.
+    pub values: Option<Arc<Values>>,
+}
+
+impl Tables {
+    /// The tables as `database` has them now.
+    pub fn open(
+        database: &Database,
+        deferred: Arc<Deferred>,
+        values: Option<Arc<Values>>,
+    ) -> Result<Arc<Tables>, EngineError> {
+        Ok(Arc::new(Tables { rows: open_rows(database, Table::definition)?, deferred, values }))
+    }
+
+    /// The tables of an older format, which have other names.
+    pub fn open_as(
+        database: &Database,
+        definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
+    ) -> Result<Arc<Tables>, EngineError> {
+        Ok(Arc::new(Tables { rows: open_rows(database, definition)?, deferred: Arc::default(), values: None }))
+    }
+
+    /// The number of users' keys in the B-tree.
+    pub fn keys_in_tree(&self) -> Result<u64, EngineError> {
+        self.rows[Table::Data as usize].len().map_err(EngineError::disk)
+    }
+
+    pub fn get(&self, table: Table, key: &Key) -> Result<Option<Bytes>, EngineError> {
+        self.find(table, key, |row| self.value(key, row))
+    }
+
+    /// As [`Self::get`], without a read of a long value.
+    pub fn outline(&self, table: Table, key: &Key) -> Result<Option<Outline>, EngineError> {
+        self.find(table, key, |row| match row {
+            Stored::Value(value) => Ok(Outline::of(key, Bytes::copy_from_slice(value))),
+            Stored::Place(place) => Ok(place.outline()),
+        })
+    }
+
+    /// The place of the value, if it is a long one.
+    pub fn place(&self, table: Table, key: &Key) -> Result<Option<Place>, EngineError> {
+        let place = |row: Stored| Ok(if let Stored::Place(place) = row { Some(place) } else { None });
+        self.find(table, key, place).map(Option::flatten)
+    }
+
+    fn find<T>(
+        &self,
+        table: Table,
+        key: &Key,
+        take: impl FnOnce(Stored) -> Result<T, EngineError>,
+    ) -> Result<Option<T>, EngineError> {
+        let take = |row: &[u8]| take(self.parse(table, row)?);
+        match (table == Table::Data).then(|| self.deferred.find(key)).flatten() {
+            Some(row) => row.value.map(take).transpose(),
+            None => {
+                let found = self.rows[table as usize].get(&key[..]).map_err(EngineError::disk)?;
+                found.map(|row| take(row.value())).transpose()
+            }
+        }
+    }
+
+    fn parse<'a>(&self, table: Table, row: &'a [u8]) -> Result<Stored<'a>, EngineError> {
+        if self.values.is_some() && table.has_long_values() { Stored::parse(row) } else { Ok(Stored::Value(row)) }
+    }
+
+    fn value(&self, key: &[u8], row: Stored) -> Result<Bytes, EngineError> {
+        match row {
+            Stored::Value(value) => Ok(Bytes::copy_from_slice(value)),
+            Stored::Place(place) => self.values.as_ref().expect("only format 12 has places").read(key, &place),
+        }
+    }
+
+    /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
+    pub fn scan(
+        self: Arc<Self>,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        let range = self.rows[table as usize].range::<&[u8]>((Bound::Included(start), end_of(end)));
+        let mut tree = range.map_err(EngineError::disk)?.peekable();
+        let mut deferred = match table {
+            Table::Data if end.is_empty() => self.deferred.rank(&Key::new(start))..self.deferred.len(),
+            Table::Data => self.deferred.rank(&Key::new(start))..self.deferred.rank(&Key::new(end)),
+            _ => 0..0,
+        };
+        Ok(std::iter::from_fn(move || {
+            let read = |key: &[u8], row: &[u8]| Ok((key.to_vec(), self.value(key, self.parse(table, row)?)?));
+            loop {
+                let newer = (!deferred.is_empty()).then(|| self.deferred.row(deferred.start));
+                let is_first = |key: &[u8]| newer.is_none_or(|newer| key < newer.key);
+                if let Some(row) = tree.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_first(key.value()))) {
+                    return Some(row.map_err(EngineError::disk).and_then(|(key, row)| read(key.value(), row.value())));
+                }
+                let newer = newer?;
+                deferred.start += 1;
+                tree.next_if(|row| row.as_ref().is_ok_and(|(key, _)| key.value() == newer.key));
+                if let Some(row) = newer.value {
+                    return Some(read(newer.key, row));
+                }
+            }
+        }))
+    }
+}
+
+fn open_rows(
+    database: &Database,
+    definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
+) -> Result<Vec<Rows>, EngineError> {
+    let transaction = database.begin_read().map_err(EngineError::disk)?;
+    Table::ALL.iter().map(|table| transaction.open_table(definition(*table)).map_err(EngineError::disk)).collect()
+}

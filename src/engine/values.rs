@@ -1,0 +1,193 @@
+//! The file of long values, in format 12. A B-tree writes a whole page for each row that changes, and a page holds few
+//! long values. So a flush writes them one behind the other into an [extent](super::extents) of this file, and redb
+//! keeps their places (as in WiscKey).
+//!
+//! ```text
+//! record    table, length of the key, length of the value, key, value
+//! ```
+//!
+//! Invariants:
+//! - a value is synced before redb has its place;
+//! - a place has the hash of key and value, so damage is noticed when the value is read;
+//! - a short value stands in redb as it is, as in format 11. It is escaped if it begins with [`TAG`], which no row of
+//!   a store in format 11 does.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::atomic::Ordering,
+};
+
+use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::{EngineError, Table, backend::Failure};
+use crate::env::File;
+
+/// The beginning of a place, and of an escaped value.
+const TAG: [u8; 2] = [0xff, 0];
+/// Follows the tag of an escaped value. No value lies at offset zero, so no place goes on like this.
+const ESCAPED: u8 = 0;
+/// Bytes of a record before its key.
+const HEAD_BYTES: usize = 1 + 4 + 4;
+/// The first bytes of a value, which its place repeats.
+const START_BYTES: usize = 10;
+
+/// The hash of a row.
+pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
+    xxh3_64_with_seed(row, xxh3_64(key))
+}
+
+/// The facts about a value that are known without reading it.
+pub(crate) struct Outline {
+    /// Its first bytes, or all of them.
+    pub start: Bytes,
+    /// Its length.
+    pub bytes: usize,
+    /// See [`row_hash`].
+    pub hash: u64,
+}
+
+impl Outline {
+    pub fn of(key: &[u8], row: Bytes) -> Outline {
+        Outline { bytes: row.len(), hash: row_hash(key, &row), start: row }
+    }
+}
+
+/// The place of a value in the file.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Place {
+    pub offset: u64,
+    bytes: u32,
+    hash: [u8; 8],
+    start: [u8; START_BYTES],
+}
+
+impl Place {
+    /// Bytes of its record.
+    pub fn record_bytes(&self, key: &[u8]) -> u64 {
+        record_bytes(key, self.bytes as usize)
+    }
+
+    pub fn outline(&self) -> Outline {
+        let bytes = self.bytes as usize;
+        let start = Bytes::copy_from_slice(&self.start[..bytes.min(START_BYTES)]);
+        Outline { start, bytes, hash: u64::from_le_bytes(self.hash) }
+    }
+}
+
+/// A row as redb has it.
+pub(super) enum Stored<'a> {
+    Value(&'a [u8]),
+    Place(Place),
+}
+
+impl Stored<'_> {
+    pub fn parse(row: &[u8]) -> Result<Stored<'_>, EngineError> {
+        match row.strip_prefix(&TAG) {
+            None => Ok(Stored::Value(row)),
+            Some([ESCAPED, value @ ..]) => Ok(Stored::Value(value)),
+            Some(place) => postcard::from_bytes(place)
+                .map(Stored::Place)
+                .map_err(|error| EngineError::Damaged(format!("the place of a value: {error}"))),
+        }
+    }
+}
+
+/// The row for a value that stays in redb.
+pub(super) fn escape(value: Bytes) -> Bytes {
+    if value.starts_with(&TAG) { [&TAG[..], &[ESCAPED], &value].concat().into() } else { value }
+}
+
+pub(super) fn record_bytes(key: &[u8], value_bytes: usize) -> u64 {
+    (HEAD_BYTES + key.len() + value_bytes) as u64
+}
+
+/// Appends a record to `records`, which will be written at `offset`. Gives the row with its place.
+pub(super) fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], value: &[u8]) -> Bytes {
+    records.put_u8(table as u8);
+    records.put_u32_le(key.len() as u32);
+    records.put_u32_le(value.len() as u32);
+    records.put_slice(key);
+    let (offset, hash) = (offset + records.len() as u64, row_hash(key, value).to_le_bytes());
+    records.put_slice(value);
+    let start = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
+    let mut row = Vec::with_capacity(TAG.len() + size_of::<Place>());
+    row.extend(TAG);
+    postcard::to_extend(&Place { offset, bytes: value.len() as u32, hash, start }, row).expect("a vector grows").into()
+}
+
+/// A record that was read. Only a place proves that it is sound.
+pub(super) struct Record<'a> {
+    pub table: Table,
+    pub key: &'a [u8],
+    pub value: &'a [u8],
+    /// The offset of the value in the file.
+    pub offset: u64,
+}
+
+/// The records in `bytes`, which were read at `offset`.
+pub(super) fn records(bytes: &[u8], offset: u64) -> impl Iterator<Item = Record<'_>> {
+    let mut rest = bytes;
+    std::iter::from_fn(move || {
+        let table = *Table::ALL.get(rest.try_get_u8().ok()? as usize)?;
+        let (key_bytes, value_bytes) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
+        let key = rest.split_off(..key_bytes as usize)?;
+        let offset = offset + (bytes.len() - rest.len()) as u64;
+        Some(Record { table, key, value: rest.split_off(..value_bytes as usize)?, offset })
+    })
+}
+
+/// The file of long values beside the redb file at `path`.
+pub(super) fn path_beside(path: &Path) -> PathBuf {
+    path.with_extension("values")
+}
+
+/// The open file.
+pub(super) struct Values {
+    pub file: Box<dyn File>,
+    path: PathBuf,
+    failure: Failure,
+}
+
+impl Values {
+    pub fn new(file: impl File, path: PathBuf, failure: Failure) -> Values {
+        Values { file: Box::new(file), path, failure }
+    }
+
+    /// The value of `key` at `place`.
+    pub fn read(&self, key: &[u8], place: &Place) -> Result<Bytes, EngineError> {
+        let mut value = vec![0; place.bytes as usize];
+        if !self.file.read_cached_at(place.offset, &mut value).map_err(|error| self.fail(error))? {
+            self.failure.cold_values.fetch_add(1, Ordering::Relaxed);
+            self.file.read_at(place.offset, &mut value).map_err(|error| self.fail(error))?;
+        }
+        self.check(key, &value, place).map(|()| value.into())
+    }
+
+    /// False if a read would wait for the disk.
+    pub fn is_cached(&self, place: &Place) -> bool {
+        let ends = [place.offset, place.offset + u64::from(place.bytes).saturating_sub(1)];
+        let is_cached = ends
+            .into_iter()
+            .all(|end| self.file.read_cached_at(end, &mut [0]).map_err(|error| self.fail(error)).unwrap_or(true));
+        self.failure.cold_values.fetch_add(u64::from(!is_cached), Ordering::Relaxed);
+        is_cached
+    }
+
+    /// Fails unless `value` is the one that was written at `place`.
+    pub fn check(&self, key: &[u8], value: &[u8], place: &Place) -> Result<(), EngineError> {
+        if row_hash(key, value).to_le_bytes() == place.hash {
+            return Ok(());
+        }
+        let (path, offset) = (self.path.display(), place.offset);
+        let why = format!("{path}: the value at byte {offset} is not what was written there: the disk is damaged");
+        Err(self.fail(io::Error::other(why)))
+    }
+
+    fn fail(&self, error: io::Error) -> EngineError {
+        self.failure.keep(&error);
+        EngineError::disk(error)
+    }
+}

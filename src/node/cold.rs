@@ -1,0 +1,96 @@
+//! Reads rows that are not in memory on other threads, before their input reaches the store. The store then finds them
+//! in a cache, so one read from the disk does not hold up all shards, and several can be under way at once.
+//!
+//! That costs time where the rows are in memory anyway. So it begins when a read has had to wait for the disk.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::Semaphore;
+
+use super::parts::Parts;
+use crate::{
+    engine::ColdReads,
+    env::{Disk, Env},
+    probe::probe,
+    store::{self, Input},
+    types::Instant,
+};
+
+/// After a cold read, inputs are looked at for this time.
+const WARY: Duration = Duration::from_secs(5);
+/// The B-tree counts as cold while one in so many inputs reads a page from the disk. Flushes read some too.
+const INPUTS_PER_COLD_PAGE: u64 = 16;
+/// The time over which that is counted.
+const PERIOD: Duration = Duration::from_millis(500);
+/// Reads at once, and inputs that wait for theirs. Further inputs go to the store as they are.
+const THREADS_MAX: usize = 32;
+const WAITING_MAX: usize = 512;
+/// An input with more bytes takes longer to copy than its rows take to read.
+const INPUT_BYTES_MAX: usize = 64 << 10;
+
+/// The knowledge of whether rows are cold, and the reads under way.
+pub(super) struct Cold {
+    values_until: Instant,
+    is_tree_cold: bool,
+    /// The counts at the beginning of the period.
+    seen: (Instant, ColdReads),
+    inputs: u64,
+    threads: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
+}
+
+impl Cold {
+    pub fn new<E: Env>(parts: &Parts<E>) -> Cold {
+        let (threads, waiting) = (Arc::new(Semaphore::new(THREADS_MAX)), Arc::new(Semaphore::new(WAITING_MAX)));
+        let seen = (parts.env.now(), parts.engine.cold_reads());
+        Cold { values_until: Instant::default(), is_tree_cold: false, seen, inputs: 0, threads, waiting }
+    }
+
+    /// Gives a request to `deliver`, when its rows are in memory.
+    pub fn pass<E: Env>(&mut self, parts: &Arc<Parts<E>>, request: Input, deliver: fn(&Parts<E>, Input)) {
+        let Input::Request { arrived: now, .. } = request else { unreachable!("only a request can wait") };
+        self.count(parts, now);
+        let is_cold =
+            self.is_tree_cold || now < self.values_until && !store::has_values_cached(&parts.engine.view(), &request);
+        if is_cold { self.read(parts, request, deliver) } else { deliver(parts, request) }
+    }
+
+    /// Reads the rows that the entries of a raft message will need. The message itself must keep its order.
+    pub fn read_ahead<E: Env>(&mut self, parts: &Arc<Parts<E>>, message: &crate::wire::RaftMessage) {
+        self.inputs += 1;
+        if self.inputs.is_multiple_of(INPUTS_PER_COLD_PAGE) {
+            self.count(parts, parts.env.now());
+        }
+        if self.is_tree_cold && store::may_bring_writes(message) {
+            self.read(parts, Input::Raft(message.clone()), |_, _| {});
+        }
+    }
+
+    fn count<E: Env>(&mut self, parts: &Parts<E>, now: Instant) {
+        let (found, (began, before)) = (parts.engine.cold_reads(), &mut self.seen);
+        self.inputs += 1;
+        if found.values > before.values {
+            (self.values_until, before.values) = (now + WARY, found.values);
+        }
+        if now.since(*began) >= PERIOD {
+            self.is_tree_cold = (found.pages - before.pages) * INPUTS_PER_COLD_PAGE > self.inputs;
+            (self.seen, self.inputs) = ((now, found), 0);
+        }
+    }
+
+    fn read<E: Env>(&self, parts: &Arc<Parts<E>>, input: Input, deliver: fn(&Parts<E>, Input)) {
+        let place = self.waiting.clone().try_acquire_owned().ok();
+        let Some(place) = place.filter(|_| input.bytes() <= INPUT_BYTES_MAX) else { return deliver(parts, input) };
+        probe!("rows are read from the disk before their input reaches the store");
+        let (own, threads) = (parts.clone(), self.threads.clone());
+        parts.env.spawn("read cold rows", async move {
+            let (_place, _thread, engine) = (place, threads.acquire().await, own.engine.clone());
+            let read = move || {
+                // The store meets an error again, or the engine has kept it.
+                let _ = store::read_rows_of(&engine.view(), &input);
+                input
+            };
+            deliver(&own, own.env.disk().offload(read).await);
+        });
+    }
+}

@@ -1,0 +1,139 @@
+//! Confirms reads without a step of raft-rs, and without waking a quiet group. The store sends the questions of all its
+//! shards in one message. A read that gets no answer soon takes the way of [`super::rounds`].
+//!
+//! The rules are those of ReadIndex (Ongaro's dissertation, section 6.4), and need no clock:
+//! - a round begins after its reads have arrived, and an answer counts for that round alone;
+//! - the leader has committed an entry of its term, and no change of its voters is under way;
+//! - a majority of its voters has had that term since the round began. A follower that asks is one of them. So among
+//!   three voters the leader answers it at once.
+
+use super::*;
+use crate::{
+    probe::probe,
+    wire::{ConfirmStep, Confirmation},
+};
+
+/// A round without an answer ends at this tick after its beginning.
+const PATIENCE_TICKS: u64 = 2;
+
+impl<M: Machine> Group<M> {
+    /// All stores of the cluster answer a [`Confirmation`].
+    pub(crate) fn allow_direct_reads(&mut self) {
+        self.reads.may_be_direct = true;
+    }
+
+    /// Whether these replicas and this one are a majority of the voters.
+    fn is_majority_with(&self, others: &[ReplicaId]) -> bool {
+        let is_among = |voter: &&u64| **voter == self.row.replica.0 || others.contains(&ReplicaId(**voter));
+        2 * self.row.voters.iter().filter(is_among).count() > self.row.voters.len()
+    }
+
+    /// On a leader that needs nothing but a majority: the index that a read has to see.
+    fn read_index(&self) -> Option<u64> {
+        let raft = &self.raft.raft;
+        let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf() || planted(Bug::ConfirmTooSoon);
+        let is_fenced = self.fence.is_due || self.fence.index > raft.raft_log.committed;
+        (self.leads() && is_steady && !self.has_successor() && !is_fenced).then_some(raft.raft_log.committed)
+    }
+
+    /// Whether the queued reads can be confirmed in this way.
+    pub(super) fn may_ask_directly(&self) -> bool {
+        let raft = &self.raft.raft;
+        let is_unasked = planted(if self.leads() { Bug::ReadWithoutQuorum } else { Bug::ReadWithoutLeader });
+        let is_enough = || self.is_majority_with(&[ReplicaId(raft.leader_id)]) || planted(Bug::AskerIsMajority);
+        let may_ask = match raft.state {
+            StateRole::Leader => self.read_index().is_some(),
+            StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_enough(),
+            _ => false,
+        };
+        self.reads.is_direct() && may_ask && !is_unasked
+    }
+
+    /// Begins a round for the queued reads, if it may. `send` gets each question with its store.
+    pub(crate) fn ask_directly(&mut self, mut send: impl FnMut(StoreId, Confirmation)) {
+        if self.reads.queued.is_empty() || self.outstanding.is_some() {
+            return;
+        }
+        if !self.may_ask_directly() {
+            return self.tick_again();
+        }
+        let (from, raft) = (self.row.replica, &self.raft.raft);
+        let round = (self.incarnation, self.reads.ask_directly(self.ticks));
+        let asked = if self.leads() { &self.row.voters[..] } else { &[raft.leader_id] };
+        let peers =
+            asked.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
+        for Peer { replica: to, store, .. } in peers {
+            send(store, Confirmation { shard: self.shard, from, to, term: raft.term, round, step: ConfirmStep::Ask });
+        }
+        if self.leads() {
+            self.agree(round.1, from);
+        }
+    }
+
+    /// The answer to a question. On a leader, `time` gives the time of the shard.
+    pub(crate) fn answer(&self, question: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
+        let has_term = question.term == self.raft.raft.term || !self.leads() && planted(Bug::AgreeInAnyTerm);
+        let is_enough = self.is_majority_with(&[question.from]) || planted(Bug::AskerIsMajority);
+        let step = match self.read_index() {
+            _ if !has_term || self.has_left => ConfirmStep::Refuse,
+            Some(index) if is_enough => ConfirmStep::ReadIndex { index, time: time() },
+            _ if self.leads() => ConfirmStep::Refuse,
+            _ => ConfirmStep::Agree,
+        };
+        probe!(!has_term, "a question for a read meets a replica of another term");
+        Confirmation { from: question.to, to: question.from, step, ..*question }
+    }
+
+    /// Takes an answer. `on_time` gets each read that it confirms, with the time of the leader if there is one.
+    pub(crate) fn take_answer(&mut self, answer: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
+        let number = if planted(Bug::ConfirmLaterReads) { self.reads.last_round() } else { answer.round.1 };
+        let is_own = answer.round.0 == self.incarnation && answer.term == self.raft.raft.term;
+        let Some(round) = self.reads.direct(number).filter(|_| is_own) else { return };
+        match answer.step {
+            ConfirmStep::Agree if self.raft.raft.state == StateRole::Leader => self.agree(number, answer.from),
+            ConfirmStep::ReadIndex { index, time } if answer.from.0 == self.raft.raft.leader_id => {
+                round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
+                self.raft.raft.raft_log.maybe_commit(index, answer.term);
+                self.confirm_directly(number, index);
+            }
+            _ => {
+                probe!("a read takes raft's way, since its question is refused");
+                self.reads.fall_back(|other| other.number == number);
+                self.wake();
+            }
+        }
+    }
+
+    /// On a leader: `voter` has had its term since the round began.
+    fn agree(&mut self, number: u64, voter: ReplicaId) {
+        let Some(round) = self.reads.direct(number) else { return };
+        round.agreed.push(voter);
+        let agreed = round.agreed.clone();
+        match self.read_index() {
+            Some(index) if self.is_majority_with(&agreed) => self.confirm_directly(number, index),
+            Some(_) => {}
+            None => {
+                self.reads.fall_back(|other| other.number == number);
+                self.wake();
+            }
+        }
+    }
+
+    fn confirm_directly(&mut self, number: u64, index: u64) {
+        probe!(self.is_quiet(), "a read is confirmed in a quiet group");
+        if index > self.raft.raft.raft_log.committed {
+            // Ticks end the wait if the entries do not come.
+            self.tick_again();
+        }
+        self.reads.confirm_directly(number, index, self.now());
+    }
+
+    /// At a tick: reads without an answer take raft's way.
+    pub(super) fn end_late_rounds(&mut self) {
+        let ticks = self.ticks;
+        if self.reads.fall_back(|round| ticks >= round.tick + PATIENCE_TICKS) {
+            probe!("a read takes raft's way, since its question has no answer");
+            self.wake();
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Carries the questions by which groups confirm their reads: in each turn, one message to a store for all shards.
+
+use std::collections::BTreeMap;
+
+use super::{Send, Store};
+use crate::{
+    types::StoreId,
+    wire::{ConfirmStep, Confirmation},
+};
+
+/// Confirmations in one message, which fits into the shortest frame.
+const MESSAGE_MAX: usize = 512;
+
+/// The confirmations of a turn.
+#[derive(Default)]
+pub(super) struct Confirmations {
+    incoming: Vec<(StoreId, Confirmation)>,
+    pub outgoing: BTreeMap<StoreId, Vec<Confirmation>>,
+}
+
+impl Confirmations {
+    pub fn is_empty(&self) -> bool {
+        self.incoming.is_empty() && self.outgoing.is_empty()
+    }
+}
+
+impl Store {
+    /// Keeps the questions and answers of `store` for the next turn, which looks for expired keys before.
+    pub(super) fn take_confirmations(&mut self, store: StoreId, confirmations: Vec<Confirmation>) {
+        self.hear_store(store);
+        self.dirty
+            .extend(confirmations.iter().map(|known| known.shard).filter(|shard| self.lifetimes.has_clock(*shard)));
+        self.confirmations.incoming.extend(confirmations.into_iter().map(|confirmation| (store, confirmation)));
+    }
+
+    /// Answers the questions, and gives the answers to their groups. Only active replicas get any.
+    pub(super) fn confirm(&mut self) {
+        for (store, confirmation) in std::mem::take(&mut self.confirmations.incoming) {
+            let shard = confirmation.shard;
+            let Some(group) = self.replicas.active(shard).filter(|group| group.replica() == confirmation.to) else {
+                continue;
+            };
+            if confirmation.step == ConfirmStep::Ask {
+                let answer = group.answer(&confirmation, || self.time_for_followers(shard));
+                self.confirmations.outgoing.entry(store).or_default().push(answer);
+                continue;
+            }
+            let mut times = Vec::new();
+            self.with_group(shard, |group| group.take_answer(&confirmation, |token, time| times.push((token, time))));
+            times.into_iter().for_each(|(token, time)| self.waiting.set_leader_time(token, time));
+            self.dirty.insert(shard);
+        }
+    }
+
+    /// They follow the appends of the turn, so that a follower has the entries up to a read index.
+    pub(super) fn send_confirmations(&mut self) {
+        for (to, mut confirmations) in std::mem::take(&mut self.confirmations.outgoing) {
+            while !confirmations.is_empty() {
+                let rest = confirmations.split_off(confirmations.len().min(MESSAGE_MAX));
+                let confirmations = std::mem::replace(&mut confirmations, rest);
+                self.out.send_before_commit.push(Send::Confirm { to, confirmations });
+            }
+        }
+    }
+}
