@@ -83,6 +83,11 @@ tables:
     bash tests/bench/record.sh failover "just tables"
     bash tests/bench/record.sh prophet "just tables"
 
+# How soon a new node is filled and one that was away has caught up, and what clients notice
+fill:
+    cargo build --release
+    bash tests/bench/record.sh fill "just fill"
+
 # Two million keys on nodes with 512 MB each
 large:
     cargo build --release

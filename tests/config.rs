@@ -282,7 +282,10 @@ fn keys_that_do_not_fit_together_are_refused() {
         ("raft.heartbeat-ticks = 5", "raft.election-timeout-ticks = 10: expected more than twice raft.heartbeat-ticks"),
         ("prophet.schedule.high-space-ratio = 0.9", "low-space-ratio = 0.8: expected more than"),
         ("raft.max-entry-bytes = \"1GB\"", "raft.max-entry-bytes = \"1GB\": expected at most \"255MB\""),
-        ("limits.frame-bytes-max = \"12MB\"", "snapshot.snap-chunk-size = \"4MB\": expected at most"),
+        (
+            "limits.frame-bytes-max = \"12MB\"\nsnapshot.snap-chunk-size = \"4MB\"",
+            "snapshot.snap-chunk-size = \"4MB\": expected at most",
+        ),
         (
             "limits.key-bytes-max = 1\nprophet.replication.initial-split-keys = [\"ab\"]",
             "\"ab\": expected keys of at most",

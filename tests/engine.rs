@@ -32,6 +32,22 @@ fn a_committed_batch_is_there_after_opening_again() {
     assert_eq!(disk.list(Path::new("/data")).unwrap(), ["store.journal", "store.redb"]);
 }
 
+#[test]
+fn staged_batches_are_shown_at_once_and_written_when_the_engine_is_closed() {
+    let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
+    let engine = Engine::open(&disk, path).unwrap();
+    let [mut batch, other] = [1, 2].map(|key| {
+        let mut batch = Batch::new(engine.view());
+        batch.put(Table::Data, vec![key], Bytes::new());
+        batch
+    });
+    batch.absorb(other);
+    assert!(engine.stage(batch).is_ok_and(|number| number > engine.last_durable()));
+    assert_eq!((keys(&engine), keys(&Engine::open(&killed(&disk), path).unwrap())), (vec![1, 2], vec![]));
+    drop(engine);
+    assert_eq!(keys(&Engine::open(&disk, path).unwrap()), [1, 2]);
+}
+
 /// The disk that a process leaves behind if it is killed now.
 fn killed(disk: &MemoryDisk) -> MemoryDisk {
     let (copy, folder) = (MemoryDisk::default(), Path::new("/data"));

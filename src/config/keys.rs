@@ -137,7 +137,7 @@ pub const KEYS: &[KeyInfo] = &[
     key("raft.raft-log.compact-bytes", r#""16MB""#, Size(1, TB),
         "bytes of entries over which fewer are kept; four times as many for a follower that lags"),
 
-    key("snapshot.snap-chunk-size", r#""4MB""#, Size(64, GB),
+    key("snapshot.snap-chunk-size", r#""512KB""#, Size(64, GB),
         "bytes of keys and values in one chunk of a snapshot, about: a row is never cut"),
     key("snapshot.max-concurrency-snap-chunks", "8", Count(1, 1024),
         "snapshot chunks that one store has under way at once"),

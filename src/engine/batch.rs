@@ -235,6 +235,13 @@ impl Batch {
         }))
     }
 
+    /// Adds the changes of `other`, which has the same view and changes other rows.
+    pub fn absorb(&mut self, other: Batch) {
+        self.bytes += other.bytes;
+        self.urgency = self.urgency.max(other.urgency);
+        layers::add(&mut self.changes, other.changes);
+    }
+
     pub(super) fn changes(&self) -> &AllChanges {
         &self.changes
     }

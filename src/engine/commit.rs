@@ -5,7 +5,7 @@
 
 use std::sync::{PoisonError, atomic::Ordering};
 
-use super::{Batch, Engine, EngineError, journal::Journal, layers, record};
+use super::{Batch, Engine, EngineError, Inner, journal::Journal, layers, record};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -13,6 +13,16 @@ use crate::{
 
 /// Bytes of a batch that is written in a fraction of a millisecond.
 const BRIEF_BYTES_MAX: u64 = 256 << 10;
+
+/// A node that stops leaves the rows that it has applied, for `matrixkv inspect`.
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if let (Ok(Some(journal)), None) = (self.journal.get_mut(), self.failure.get()) {
+            // Nothing depends on batches that are not synced.
+            let _ = journal.write(false);
+        }
+    }
+}
 
 impl Engine {
     /// Commits `batch`. It is durable afterwards, unless it may be lost. After a failed commit all others fail. It

@@ -99,13 +99,23 @@ impl Engine {
         Ok(goes_on || self.must_flush())
     }
 
-    /// Whether the flush under way may pause: a larger share of it is done than of the segment in use is full.
+    /// Whether the flush under way may pause: a larger share of it is done than of the segment in use is full. It
+    /// blocks while another call writes a part.
     pub fn is_flush_ahead(&self) -> bool {
-        let by_bytes = self.journal().as_ref().map_or(1.0, |journal| journal.share_used());
-        let by_rows = self.memory().rows() as f64 / self.0.sizes.segment_rows as f64;
-        let _between_parts = self.tree();
+        let (used, _between_parts) = (self.share_used(), self.tree());
         let parts = self.under_way().as_ref().map(|flush| flush.parts);
-        parts.is_some_and(|(done, all)| DONE_AT * done as f64 > by_bytes.max(by_rows) * all.max(done + 1) as f64)
+        parts.is_some_and(|(done, all)| DONE_AT * done as f64 > used * all.max(done + 1) as f64)
+    }
+
+    /// Whether a flush should be done by now. If the segment in use fills up too, a commit has to write both.
+    pub(crate) fn is_flush_behind(&self) -> bool {
+        self.must_flush() && self.share_used() > DONE_AT
+    }
+
+    /// How full the segment in use is, from 0 to 1.
+    fn share_used(&self) -> f64 {
+        let by_bytes = self.journal().as_ref().map_or(1.0, |journal| journal.share_used());
+        by_bytes.max(self.memory().rows() as f64 / self.0.sizes.segment_rows as f64)
     }
 
     /// A flush of these layers, the oldest of which comes first.

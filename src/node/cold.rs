@@ -13,7 +13,8 @@ use crate::{
     env::{Disk, Env},
     probe::probe,
     store::{self, Input},
-    types::Instant,
+    types::{Instant, KeyRange},
+    wire::{RaftMessage, SnapshotId},
 };
 
 /// After a cold read, inputs are looked at for this time.
@@ -56,7 +57,7 @@ impl Cold {
     }
 
     /// Reads the rows that the entries of a raft message will need. The message itself must keep its order.
-    pub fn read_ahead<E: Env>(&mut self, parts: &Arc<Parts<E>>, message: &crate::wire::RaftMessage) {
+    pub fn read_ahead<E: Env>(&mut self, parts: &Arc<Parts<E>>, message: &RaftMessage) {
         self.inputs += 1;
         if self.inputs.is_multiple_of(INPUTS_PER_COLD_PAGE) {
             self.count(parts, parts.env.now());
@@ -93,4 +94,14 @@ impl Cold {
             deliver(&own, own.env.disk().offload(read).await);
         });
     }
+}
+
+/// Reads the next rows of a snapshot, and tells the store. Few of them have changed since the snapshot's own view.
+pub(super) fn read_chunk<E: Env>(parts: &Arc<Parts<E>>, id: SnapshotId, range: KeyRange, bytes: u64) {
+    let (own, engine) = (parts.clone(), parts.engine.clone());
+    parts.env.spawn("read cold rows", async move {
+        let _ =
+            own.env.disk().offload(move || store::read_range(&engine.view(), &range, usize::MAX, bytes as usize)).await;
+        own.inboxes.to_store(Input::ReadAhead(id));
+    });
 }

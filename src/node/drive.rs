@@ -32,6 +32,9 @@ const BYTES_PER_TURN: usize = 4 << 20;
 /// that was paused, does not make all peers look silent.
 const LEAP_TICKS_MAX: u32 = 10;
 
+/// The time between two looks at a flush that other work waits for.
+const FLUSH_GLANCE: Duration = Duration::from_millis(10);
+
 /// A state machine: Store or Prophet.
 pub(super) trait Driven: Send + 'static {
     type Input: Send + 'static;
@@ -60,6 +63,10 @@ pub(super) trait Driven: Send + 'static {
     }
     /// All batches up to this one are durable.
     fn synced(&mut self, _batch: u64) {}
+    /// Pauses or resumes work that no client waits for, and that writes much. Says whether such work waits.
+    fn pause_copying(&mut self, _is_paused: bool) -> bool {
+        false
+    }
     /// Bytes of its keys and values, if it counts them.
     fn bytes_held(&self) -> Option<u64> {
         None
@@ -135,6 +142,9 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     /// the inbox is closed.
     async fn take_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
         let (mut count, mut bytes) = (0, 0);
+        let waits_for_flush = self.machine.pause_copying(self.engine.is_flush_behind());
+        probe!(waits_for_flush, "the rows of a snapshot or of garbage wait for a flush");
+        let end = if waits_for_flush { self.next_tick.min(self.env.now() + FLUSH_GLANCE) } else { self.next_tick };
         while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
@@ -142,7 +152,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
                 Err(mpsc::error::TryRecvError::Empty) if count > 0 || self.machine.has_work() => break,
                 Err(mpsc::error::TryRecvError::Empty) => {
                     let (input, synced) = (pin!(inbox.recv()), pin!(self.syncs.ended()));
-                    match within(&self.env, self.next_tick.since(self.env.now()), select(input, synced)).await {
+                    match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
                         Some(Either::Left((next, _))) => next,
                         _ => break,
                     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{elections::Elections, heartbeat::Ask, parts::Parts};
+use super::{cold, elections::Elections, heartbeat::Ask, parts::Parts};
 use crate::{
     env::{Channel, Env, Network},
     probe::probe,
@@ -87,6 +87,7 @@ impl<E: Env> Outbox<E> {
             Send::Removed { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
             Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
+            Send::ReadAhead { id, range, bytes } => cold::read_chunk(&self.parts, id, range, bytes),
             Send::Status(change) => {
                 self.elections.count(&change);
                 self.parts.router.learn_local(change.changed, &change.gone, change.quarantined);

@@ -35,6 +35,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let incarnation = parts.identity.get().incarnation;
     let config = StoreConfig::new(&parts.config, parts.last_settings());
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
+    store.let_driver_read_ahead();
     store.has_free_pages(parts.engine.free_pages());
     store.learn_names(parts.address_book.lock().expect("no holder panics").stores.values());
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
@@ -109,6 +110,10 @@ impl Driven for Store {
 
     fn synced(&mut self, batch: u64) {
         Store::synced(self, batch);
+    }
+
+    fn pause_copying(&mut self, is_paused: bool) -> bool {
+        Store::pause_copying(self, is_paused)
     }
 
     fn bytes_held(&self) -> Option<u64> {

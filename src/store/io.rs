@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     config::{ClusterSettings, Config},
     raft::GroupConfig,
-    types::{Fact, Instant, ReplicaId, ShardId, ShardRoute, StoreId},
+    types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
         Confirmation, DataReply, DataRequest, Leaderless, MembershipAsk, RaftMessage, Removal, ShardHeartbeat,
-        ShardOrder, SnapshotAck, SnapshotChunk, StoreCheckup, StoreOrders,
+        ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
     },
 };
 
@@ -85,6 +85,8 @@ pub enum Input {
     },
     /// Several raft messages.
     Rafts(Vec<RaftMessage>),
+    /// The rows of the last [`Send::ReadAhead`] of this snapshot are in memory.
+    ReadAhead(SnapshotId),
 }
 
 impl Input {
@@ -183,6 +185,15 @@ pub enum Send {
         to: StoreId,
         /// Those of all shards.
         confirmations: Vec<Confirmation>,
+    },
+    /// Asks the driver to bring the next rows of a snapshot into memory, and to answer with [`Input::ReadAhead`].
+    ReadAhead {
+        /// The snapshot.
+        id: SnapshotId,
+        /// The keys that are not sent yet.
+        range: KeyRange,
+        /// Bytes of the first rows among them.
+        bytes: u64,
     },
 }
 

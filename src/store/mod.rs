@@ -34,7 +34,7 @@ pub use inspect::{
     rescue::{Rescued, rescue},
 };
 pub use io::{Input, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
-pub(crate) use rows_needed::{has_values_cached, may_bring_writes, read_rows_of};
+pub(crate) use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 
 use self::{
     change::{early, split::Splits},
@@ -87,6 +87,8 @@ pub struct Store {
     /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
     unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
     confirmations: confirm::Confirmations,
+    /// See [`Store::pause_copying`].
+    is_copying_paused: bool,
     waiting: WaitingRequests,
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
@@ -141,6 +143,7 @@ impl Store {
             last_turned: Vec::new(),
             unsynced: VecDeque::new(),
             confirmations: confirm::Confirmations::default(),
+            is_copying_paused: false,
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,

@@ -7,6 +7,7 @@ use super::Input;
 use crate::{
     engine::{EngineError, Table, View},
     shard::{Command, needs_old_value},
+    types::KeyRange,
     wire::{Op, RaftMessage, Write, decode},
 };
 
@@ -38,12 +39,7 @@ pub(crate) fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError
             Op::Read(read) => view.get(Table::Data, &read.key).map(drop),
             Op::Write(write) => read_old_row(view, write),
             Op::Scan { range, rows_max, bytes_max } if range.end.is_empty() || range.start < range.end => {
-                let mut bytes = SCAN_BYTES_MAX.min(*bytes_max as usize);
-                for row in view.scan(Table::Data, &range.start, &range.end)?.take(*rows_max as usize + 1) {
-                    let Some(left) = bytes.checked_sub(row?.1.len()) else { break };
-                    bytes = left;
-                }
-                Ok(())
+                read_range(view, range, *rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize))
             }
             _ => Ok(()),
         },
@@ -58,6 +54,16 @@ pub(crate) fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError
         }
         _ => Ok(()),
     }
+}
+
+/// Reads the first rows of `range`: one more than `rows_max` rows, or than `bytes` bytes.
+pub(crate) fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usize) -> Result<(), EngineError> {
+    for row in view.scan(Table::Data, &range.start, &range.end)?.take(rows_max.saturating_add(1)) {
+        let (key, value) = row?;
+        let Some(left) = bytes.checked_sub(key.len() + value.len()) else { break };
+        bytes = left;
+    }
+    Ok(())
 }
 
 fn read_old_row(view: &View, write: &Write) -> Result<(), EngineError> {

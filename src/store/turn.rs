@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Bytes of old log entries that a turn reads for followers that lag, in all shards together.
-const LOG_BYTES_READ: u64 = 8 << 20;
+const LOG_BYTES_READ: u64 = 2 << 20;
 /// Bytes of old rows that a turn reads to apply entries, in all shards together. The batch may get a copy of each.
 const ROW_BYTES_READ: u64 = 2 << 20;
 /// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
@@ -45,6 +45,7 @@ impl Store {
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
+            Input::ReadAhead(id) => self.sending.has_read_ahead(id),
             Input::Checkup(ticket) => self.check_up(ticket),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
@@ -96,16 +97,44 @@ impl Store {
             || !self.creations.is_empty()
             || !self.replicas.in_state(State::Creating).is_empty()
             || self.replicas.removed().next().is_some()
-            || self.may_sweep()
+            || !self.is_copying_paused && self.has_rows_to_copy()
             || self.splits.has_work()
             || self.lifetimes.has_work()
             || self.sending.has_work(self.config.snapshot_chunks_max)
-            || self.receiving.has_work()
             || self.exports.has_work()
-            || !self.replicas.in_state(State::Installing).is_empty()
             || !self.out.send_before_commit.is_empty()
             || !self.out.send_after_commit.is_empty()
             || !self.out.facts.is_empty()
+    }
+
+    fn has_rows_to_copy(&self) -> bool {
+        self.may_sweep() || self.receiving.has_work() || !self.replicas.in_state(State::Installing).is_empty()
+    }
+
+    /// Pauses or resumes the work on incoming snapshots and on garbage, which could fill the journal faster than it is
+    /// flushed. Says whether such work waits.
+    pub(crate) fn pause_copying(&mut self, is_paused: bool) -> bool {
+        self.is_copying_paused = is_paused;
+        is_paused && self.has_rows_to_copy()
+    }
+
+    /// Runs `work`, unless copying is paused. The store may go on while its rows are synced, unless an installation
+    /// begins: its acknowledgements wait, and after a crash the work is done again.
+    fn copy<T: Default>(
+        &mut self,
+        batch: &mut Batch,
+        work: impl FnOnce(&mut Store, &mut Batch) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        if self.is_copying_paused {
+            return Ok(T::default());
+        }
+        let (must_wait, facts) = (batch.must_wait(), self.out.facts.len());
+        let done = work(self, batch)?;
+        let installs = self.out.facts[facts..].iter().any(|fact| matches!(fact, Fact::Installing { .. }));
+        if batch.must_wait() && !must_wait && !installs {
+            batch.defer_sync();
+        }
+        Ok(done)
     }
 
     /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
@@ -124,8 +153,8 @@ impl Store {
         self.work_on_splits(&view)?;
         self.work_on_lifetimes(&view)?;
         self.confirm();
-        self.work_on_receiving(batch)?;
-        let installed = self.work_on_installing(batch)?;
+        self.copy(batch, Store::work_on_receiving)?;
+        let installed = self.copy(batch, Store::work_on_installing)?;
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
         self.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
         if let Some(last) = self.used_up_by.take() {
@@ -141,7 +170,7 @@ impl Store {
         self.acknowledge_installed(installed, batch);
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
-        self.sweep_garbage(batch)?;
+        self.copy(batch, Store::sweep_garbage)?;
         self.send_confirmations();
         self.report_status();
         Ok(std::mem::take(&mut self.out))

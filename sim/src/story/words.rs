@@ -36,7 +36,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             }
         }
         Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
-        Send::Checkup { .. } => {}
+        Send::Checkup { .. } | Send::ReadAhead { .. } => {}
     }
 }
 

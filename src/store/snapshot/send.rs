@@ -22,6 +22,9 @@ use crate::{
 /// reusing pages.
 pub const VIEW_TICKS_MAX: u64 = 18_000;
 
+/// The driver has so many ticks to read ahead. Its answer may be lost.
+const READ_AHEAD_TICKS: u64 = 3;
+
 /// An outgoing snapshot.
 struct Job {
     id: SnapshotId,
@@ -38,6 +41,8 @@ struct Job {
     /// Ticks since the receiver made progress, or since chunks were sent again.
     silent_ticks: u64,
     is_stalled: bool,
+    /// While the driver reads the rows of the next chunk: the ticks until the store reads them itself.
+    read_ahead_ticks: u64,
 }
 
 impl Job {
@@ -49,7 +54,7 @@ impl Job {
     /// there is only one: a receiver refuses a snapshot whose first chunk it lacks.
     fn may_send(&self, most: u32) -> bool {
         let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { most.div_ceil(2) };
-        self.total.is_none_or(|total| self.next < total) && self.under_way() < window
+        self.total.is_none_or(|total| self.next < total) && self.under_way() < window && self.read_ahead_ticks == 0
     }
 
     /// Sends again from the first unacknowledged chunk on. If all were acknowledged, but not the end of the
@@ -76,6 +81,13 @@ impl Job {
         (self.acknowledged, self.silent_ticks, self.is_stalled) = (number, 0, false);
         // Chunks that were sent before a repetition may have arrived after all.
         self.next = self.next.max(number);
+    }
+
+    /// Asks for the rows of the next chunk, if there is one, and waits for them.
+    fn read_ahead(&mut self, bytes: u64) -> Option<Send> {
+        let range = KeyRange { start: self.starts.get(&self.next)?.clone(), end: self.end.clone() };
+        self.read_ahead_ticks = READ_AHEAD_TICKS;
+        Some(Send::ReadAhead { id: self.id, range, bytes })
     }
 
     /// Reads the next chunk.
@@ -111,9 +123,16 @@ fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRo
 pub struct Sending {
     jobs: BTreeMap<(ShardId, ReplicaId), Job>,
     begun: u64,
+    /// Whether the driver answers [`Send::ReadAhead`].
+    reads_ahead: bool,
 }
 
 impl Sending {
+    /// The driver has read ahead for this snapshot.
+    pub fn has_read_ahead(&mut self, id: SnapshotId) {
+        self.jobs.values_mut().filter(|job| job.id == id).for_each(|job| job.read_ahead_ticks = 0);
+    }
+
     /// The number of outgoing snapshots.
     pub fn len(&self) -> usize {
         self.jobs.len()
@@ -130,6 +149,11 @@ impl Sending {
 }
 
 impl Store {
+    /// The driver answers [`Send::ReadAhead`], so that no turn waits for the disk to read a chunk.
+    pub(crate) fn let_driver_read_ahead(&mut self) {
+        self.sending.reads_ahead = true;
+    }
+
     /// A leader announced a snapshot as of `view`. It replaces an earlier one to the same replica.
     pub(in crate::store) fn send_snapshot(&mut self, placeholder: Outgoing, view: &View) {
         let head = placeholder.message;
@@ -140,7 +164,7 @@ impl Store {
         }
         self.sending.begun += 1;
         let id = SnapshotId { incarnation: self.incarnation, number: self.sending.begun };
-        let job = Job {
+        let mut job = Job {
             id,
             head,
             view: view.clone(),
@@ -152,7 +176,11 @@ impl Store {
             ticks: 0,
             silent_ticks: 0,
             is_stalled: false,
+            read_ahead_ticks: 0,
         };
+        if self.sending.reads_ahead {
+            self.out.send_before_commit.extend(job.read_ahead(self.config.snapshot_chunk_bytes));
+        }
         self.sending.jobs.insert(to, job);
     }
 
@@ -173,6 +201,9 @@ impl Store {
                     bytes += chunk.bytes();
                     left -= 1;
                     self.out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
+                    if self.sending.reads_ahead {
+                        self.out.send_before_commit.extend(job.read_ahead(chunk_bytes));
+                    }
                 }
                 Err(why) => broken.push((*shard, why)),
             }
@@ -218,6 +249,7 @@ impl Store {
         let mut late = Vec::new();
         for (to, job) in &mut self.sending.jobs {
             job.ticks += 1;
+            job.read_ahead_ticks = job.read_ahead_ticks.saturating_sub(1);
             job.silent_ticks += 1;
             if job.silent_ticks >= resend_after {
                 job.resend();
