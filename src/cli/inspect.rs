@@ -83,6 +83,10 @@ fn look(dir: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
         return print_rows(dir, &engine.view()).map(|()| None);
     }
     print_size(&path, &engine)?;
+    if engine.is_format_raised() {
+        let (values, bytes) = (dir.join("store.values"), BinaryBytes(engine.bytes_of_long_values()));
+        println!("file      {}: {bytes} of long values, with those that were replaced lately", values.display());
+    }
     let prophet = dir.join("prophet.redb");
     if prophet.is_file() {
         print_size(&prophet, &Engine::open(&disk, &prophet).map_err(|error| error.to_string())?)?;

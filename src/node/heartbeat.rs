@@ -171,6 +171,7 @@ impl<E: Env> HeartbeatClient<E> {
             let (engine, disk) = (self.parts.engine.clone(), self.parts.env.disk().clone());
             let path = self.parts.config.dir_data.join(STORE_FILE);
             self.parts.env.disk().offload(move || engine.raise_format(&disk, &path)).await?;
+            tracing::info!("the data folder has format {} now", crate::engine::FORMAT_VERSION);
         }
         Ok(())
     }
