@@ -7,6 +7,7 @@ awk -F ' *[|] *' '
     NF == 11 && $3 == "matrixkv" { rate[$2, $4] = $5; median[$2, $4] = $6 }
     sub(/^kill -9 .*: median /, "") { failover = $0 + 0 }
     function row(name, one, peer,    ours, etcd, grpc) {
+        if (!((one, "set") in rate)) return
         ours = one " matrixkv"; etcd = peer " etcd"; grpc = peer " etcd-grpc"
         printf "| %s | %d", name, rate[one, "set"]
         if (peer) printf " (%.1f, %.1f)", sets[ours, grpc], sets[ours, etcd]

@@ -56,6 +56,7 @@ fn compare(name: &str) {
 /// Each planted bug with a story that it changes. These show only in rare combinations of faults, which a story forces.
 const BUGS: &[(Bug, &str)] = &[
     (Bug::AgreeInAnyTerm, "a_follower_of_a_later_term_confirms_no_read"),
+    (Bug::AppliedAhead, "a_restart_applies_the_entries_that_were_committed"),
     (Bug::AskerIsMajority, "two_of_five_voters_confirm_no_read"),
     (Bug::ConfirmLaterReads, "a_late_answer_confirms_no_later_read"),
     (Bug::ConfirmTooSoon, "a_new_leader_confirms_no_read_before_its_first_commit"),

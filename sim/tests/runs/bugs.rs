@@ -22,7 +22,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::ForgetVote => crashes::power_lost_right_after_a_vote,
         Bug::ProposeDuplicate => crashes::a_storm_of_duplicate_and_late_envelopes,
         Bug::FoundTwice => crashes::the_first_prophet_node_returns_empty,
-        Bug::ApplyTwice | Bug::AppliedAhead => machines::crashes_between_data_and_applied_index,
+        Bug::ApplyTwice => machines::crashes_between_data_and_applied_index,
         Bug::TrustCopies => machines::a_node_returns_with_an_old_copy,
         Bug::CheckSpaceOnce => machines::disks_are_full,
         Bug::CountRefused => machines::ten_times_the_clients_on_slow_disks,
@@ -58,6 +58,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
         Bug::AgreeInAnyTerm | Bug::AskerIsMajority | Bug::ConfirmTooSoon | Bug::ConfirmLaterReads => return None,
+        Bug::AppliedAhead => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.

@@ -20,7 +20,7 @@ use matrixkv_sim::{
 const RESERVE: u64 = matrixkv_sim::knobs::DISK_RESERVE;
 
 /// Nodes die at any moment, many times, between applying entries and persisting the result. Aims at identical replicas.
-/// Seen to fail with the planted bugs `applied-index-before-its-data` and `apply-twice-after-restart`.
+/// Seen to fail with the planted bug `apply-twice-after-restart`.
 #[test]
 pub fn crashes_between_data_and_applied_index() {
     let lives = [300, 450, 600, 750].map(millis).to_vec();
