@@ -35,5 +35,5 @@ for node in 0 1 2 3; do
 done
 status=0
 timeout 20 "$old" --cfg "$folder/nodes/node0.toml" >"$folder/refused.txt" 2>&1 || status=$?
-grep -m 1 'A newer build wrote the folder' "$folder/refused.txt" || { cat "$folder/refused.txt"; exit 1; }
+grep -m 1 'data format 12; this build reads format 11' "$folder/refused.txt" || { cat "$folder/refused.txt"; exit 1; }
 [ "$status" -eq 1 ] || { echo "the old build ends with $status"; exit 1; }
