@@ -18,7 +18,7 @@ use crate::{
 const CANDIDATES_MAX: usize = 3;
 
 pub fn check(name: &str, text: &str, survey: &Survey, options: &Options) -> Result<Draft, HistoryError> {
-    let mut history = History::parse(text)?;
+    let mut history = History::parse_lean(text)?;
     let spelling = Spelling::of(&std::mem::take(&mut history.records));
     let spelled = |value: &Edn| spelling.text(&to_json(value, survey.syntax.is_json()));
     let (budget, count) = (options.budget(), history.operations.len());

@@ -61,17 +61,21 @@ impl History {
 
     /// Reads `text`. Comments may come first.
     pub fn parse(text: &str) -> Result<Self, HistoryError> {
-        let (syntax, lines) = edn::read(text)?;
+        Self::of_lines(edn::read(text)?)
+    }
+
+    /// As [`Self::parse`]. The records have only the fields that a verdict needs.
+    pub(crate) fn parse_lean(text: &str) -> Result<Self, HistoryError> {
+        Self::of_lines(edn::read_lean(text)?)
+    }
+
+    fn of_lines((syntax, lines): (Syntax, Lines)) -> Result<Self, HistoryError> {
         let format = match syntax {
             Syntax::JsonLines | Syntax::JsonArray => Format::JsonLines,
             Syntax::Text | Syntax::Log => Format::Jepsen,
             Syntax::KvMap => Format::KvMap,
             Syntax::Edn => Format::Edn,
         };
-        Self::new(format, lines)
-    }
-
-    fn new(format: Format, lines: Lines) -> Result<Self, HistoryError> {
         let (places, records): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
         let spelling = Spelling::of(&records);
         let mut events = Vec::<Event>::with_capacity(records.len());

@@ -21,6 +21,15 @@ pub type Lines = Vec<(usize, Record)>;
 
 /// Reads a whole history.
 pub fn read(text: &str) -> Result<(Syntax, Lines), HistoryError> {
+    read_fields(text, |_| true)
+}
+
+/// As [`read`], without the further fields that no verdict needs. They take most of the memory of an event.
+pub(crate) fn read_lean(text: &str) -> Result<(Syntax, Lines), HistoryError> {
+    read_fields(text, |field| matches!(field, "node" | SUM))
+}
+
+fn read_fields(text: &str, is_kept: fn(&str) -> bool) -> Result<(Syntax, Lines), HistoryError> {
     let events = Events::new(text);
     let syntax = events.syntax();
     let mut lines = Lines::new();
@@ -30,7 +39,7 @@ pub fn read(text: &str) -> Result<(Syntax, Lines), HistoryError> {
         if source::client(&event).is_some() && source::event_type(&event) == EventType::Invoke {
             keys.observe(line, &event);
         }
-        let record = record(event, syntax.expect("an event has a syntax"));
+        let record = record(event, syntax.expect("an event has a syntax"), is_kept);
         lines.push((line, record.map_err(|why| HistoryError::at(line, why))?));
     }
     let syntax = syntax.ok_or(HistoryError::Empty)?;
@@ -46,7 +55,7 @@ fn clients(lines: &Lines) -> impl Iterator<Item = &(usize, Record)> {
 }
 
 /// One event, still in the words of its file.
-fn record(mut event: Edn, syntax: Syntax) -> Result<Record, String> {
+fn record(mut event: Edn, syntax: Syntax, is_kept: fn(&str) -> bool) -> Result<Record, String> {
     let json = |value: &Edn| to_json(value, syntax.is_json());
     let process = match (source::client(&event), event.take("process")) {
         (Some(client), _) => json!(client),
@@ -66,7 +75,8 @@ fn record(mut event: Edn, syntax: Syntax) -> Result<Record, String> {
         return Err("an append of \"\" would tell an empty value from a missing key".into());
     }
     let Edn::Map(more) = event else { unreachable!("an event is a map") };
-    let more = more.iter().map(|(field, value)| (field.name(), json(value))).collect();
+    let more = more.iter().map(|(field, value)| (field.name(), value)).filter(|(field, _)| is_kept(field));
+    let more = more.map(|(field, value)| (field, json(value))).collect();
     Ok(Record { process, event_type, f, key: json(&key), value: json(&value), time, more })
 }
 
