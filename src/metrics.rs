@@ -40,6 +40,11 @@ struct OperatorLabels {
     outcome: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct EventLabel {
+    event: &'static str,
+}
+
 type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
 type States = Family<StateLabel, Gauge>;
 
@@ -66,6 +71,7 @@ pub struct Metrics {
     cluster_stores: States,
     cluster_problems: Family<SeverityLabel, Gauge>,
     operators: Family<OperatorLabels, Counter>,
+    transactions: Family<EventLabel, Counter>,
 }
 
 /// From a quarter of a millisecond to eight seconds.
@@ -101,6 +107,7 @@ impl Default for Metrics {
             cluster_stores: States::default(),
             cluster_problems: Family::default(),
             operators: Family::default(),
+            transactions: Family::default(),
         };
         metrics.register();
         metrics
@@ -154,6 +161,16 @@ impl Metrics {
         let problems = "Problems that `ctl status` shows; only on Prophet's leader";
         all.register("cluster_problems", problems, self.cluster_problems.clone());
         all.register("operators", "Operators that ended, while this node led Prophet", self.operators.clone());
+        let events = "Transactions that met another one, and abandoned ones that this node finished or aborted";
+        all.register("transaction_events", events, self.transactions.clone());
+        for event in ["conflict", "finished", "aborted"] {
+            self.transactions.get_or_create(&EventLabel { event }).inc_by(0);
+        }
+    }
+
+    /// Counts an event of a transaction.
+    pub(crate) fn transaction(&self, event: &'static str) {
+        self.transactions.get_or_create(&EventLabel { event }).inc();
     }
 
     /// A request of a client has ended.

@@ -223,6 +223,56 @@ bugs! {
     ReleaseUnderView = "release-under-view",
     /// A copy of redb's file lacks what flushes write meanwhile.
     RewriteWithoutFlushes = "rewrite-without-flushes",
+    /// A plain write changes a held key.
+    WriteOverHold = "write-over-hold",
+    /// A transaction of one shard reads and changes held keys.
+    RunOverHold = "run-over-hold",
+    /// A held key expires.
+    ExpireHeld = "expire-held",
+    /// A transaction holds only the keys that it may write.
+    SkipReadHolds = "skip-read-holds",
+    /// A get or a scan does not wait for a hold that may write.
+    ReadPastHold = "read-past-hold",
+    /// A follower answers the get of a held key.
+    FollowerReadsPastHold = "follower-reads-past-hold",
+    /// A transaction commits although its anchor is gone.
+    DecideWithoutAnchor = "decide-without-anchor",
+    /// An aborted transaction gets a new anchor.
+    IgnoreFence = "ignore-fence",
+    /// The right half of a split forgets which transactions were aborted.
+    SplitLosesFence = "split-loses-fence",
+    /// The anchor of a committed transaction is released before its writes are settled.
+    AnchorFirst = "anchor-first",
+    /// A write is settled over a hold that has reserved another version.
+    SettleAnyVersion = "settle-any-version",
+    /// A coordinator releases its keys although its decision got no answer.
+    ReleaseUndecided = "release-undecided",
+    /// A decision that is sent again and finds no anchor is said not to have happened.
+    ResentDecisionAborts = "resent-decision-aborts",
+    /// A transaction that only reads asks each shard once.
+    ReadOnce = "read-once",
+    /// A transaction that only reads ignores holds that may write.
+    LookPastHold = "look-past-hold",
+    /// A key that came and went counts as unchanged.
+    IgnoreRemovals = "ignore-removals",
+    /// After a conflict a transaction tries all keys at once again.
+    SecondTryNoWait = "second-try-no-wait",
+    /// After a conflict some transactions wait for their shards in descending order.
+    HoldOutOfOrder = "hold-out-of-order",
+    /// A transaction is aborted although its coordinator works on it.
+    ResolveWorking = "resolve-working",
+    /// A new leader does not look for the holds of earlier ones.
+    MissOldHolds = "miss-old-holds",
+    /// A cut counts a store whose pause began after another one had ended.
+    CountLatePause = "count-late-pause",
+    /// A cut takes a shard whose log has changed since the view.
+    CutChangedLog = "cut-changed-log",
+    /// A cut takes the view of a leader that no majority has confirmed.
+    CutUnconfirmed = "cut-unconfirmed",
+    /// A cut lacks the committed writes that only an anchor has.
+    CutIgnoresAnchor = "cut-ignores-anchor",
+    /// A page of a cut is read from the newest view.
+    CutFromNewest = "cut-from-newest",
 }
 
 /// Whether this build can plant bugs.

@@ -55,6 +55,31 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::SkipSync => &[Linearizable, Durable, LogMatching, Applied, Election],
         Bug::AcknowledgeBeforeCommit => &[Linearizable, Durable],
         Bug::ReadWithoutQuorum | Bug::ReadWithoutLeader | Bug::ExportFromNewest => &[Linearizable],
+        Bug::WriteOverHold
+        | Bug::RunOverHold
+        | Bug::ExpireHeld
+        | Bug::SkipReadHolds
+        | Bug::ReadPastHold
+        | Bug::FollowerReadsPastHold
+        | Bug::DecideWithoutAnchor
+        | Bug::IgnoreFence
+        | Bug::SplitLosesFence
+        | Bug::AnchorFirst
+        | Bug::SettleAnyVersion
+        | Bug::ReleaseUndecided
+        | Bug::ResentDecisionAborts
+        | Bug::ReadOnce
+        | Bug::LookPastHold
+        | Bug::IgnoreRemovals
+        | Bug::SecondTryNoWait
+        | Bug::HoldOutOfOrder
+        | Bug::ResolveWorking
+        | Bug::MissOldHolds
+        | Bug::CountLatePause
+        | Bug::CutChangedLog
+        | Bug::CutUnconfirmed
+        | Bug::CutIgnoresAnchor
+        | Bug::CutFromNewest => &[Linearizable],
         Bug::ReadDuringInstall | Bug::ReuseReadContext => &[Linearizable, Durable],
         // Two leaders of one term commit different entries at one index.
         Bug::ForgetVote => &[Election, LogMatching, Applied, Linearizable],

@@ -130,6 +130,7 @@ fn limits(settings: &Settings) -> Limits {
     let body_given = settings.is_given("limits.body-bytes-max").then(|| settings.count("limits.body-bytes-max"));
     Limits {
         request_deadline: settings.duration("limits.request-deadline"),
+        cut_pause_max: settings.duration("limits.cut-pause-max"),
         slow_request: settings.duration("limits.slow-request"),
         key_bytes_max,
         value_bytes_max,

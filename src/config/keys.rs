@@ -205,6 +205,8 @@ pub const KEYS: &[KeyInfo] = &[
         "how long a request may take until it is answered 503 or 504"),
     key("limits.slow-request", r#""1s""#, Duration(1, HOUR),
         "a request that takes longer is logged, with where its time went"),
+    key("limits.cut-pause-max", r#""50ms""#, Duration(1, 1000),
+        "how long writes pause at most for a backup or a consistent scan; slow disks and distant nodes need more"),
     key("limits.key-bytes-max", r#""4KB""#, Size(1, MB),
         "longest key"),
     key("limits.value-bytes-max", r#""8MB""#, Size(1, GB),

@@ -121,6 +121,7 @@ pub struct EmbedEtcdConfig {
 pub struct Limits {
     pub request_deadline: Duration,
     pub slow_request: Duration,
+    pub cut_pause_max: Duration,
     pub key_bytes_max: usize,
     pub value_bytes_max: usize,
     pub body_bytes_max: usize,

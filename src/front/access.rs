@@ -151,7 +151,7 @@ impl Caller {
     pub fn demand_op(&self, op: &Op) -> Result<(), Failure> {
         match op {
             // They concern the keys of others too.
-            Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } => self.demand(Role::Admin),
+            Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) => self.demand(Role::Admin),
             op => self.demand_key(op.key(), op.is_read()),
         }
     }

@@ -6,11 +6,14 @@
 mod accept;
 mod access;
 mod clients;
+mod cuts;
 mod memory;
 mod requests;
+mod txn;
 
 pub use accept::accept;
 pub use access::{Access, Caller, Token, hash_digits};
 pub use memory::{BodyMemory, COUNTED_BYTES_MIN, Full, Share};
 pub(crate) use memory::{Pool, Tally};
 pub use requests::{Front, InFlight, Overloaded};
+pub use txn::Holding;

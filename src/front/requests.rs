@@ -60,7 +60,7 @@ pub struct Parts<E: Env> {
     pub access: Arc<Access>,
     /// Raised when the node stops.
     pub stop: Signal,
-    metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<Metrics>,
     in_flight: AtomicUsize,
     clients: Clients,
 }
@@ -211,11 +211,11 @@ impl<E: Env> Front<E> {
     }
 
     /// Measures a request of this kind.
-    pub async fn measured(
+    pub async fn measured<T>(
         &self,
         kind: &'static str,
-        request: impl Future<Output = Result<Answer, Failure>>,
-    ) -> Result<Answer, Failure> {
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
         let mut timed = Timed { front: self, kind, began: self.env.now(), outcome: "abandoned" };
         let result = request.await;
         timed.outcome = match &result {

@@ -1,6 +1,9 @@
 //! The diagnosis that follows from a roll call: the health of the cluster, and which nodes may stop.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{
     Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen,
@@ -8,7 +11,7 @@ use super::{
 use crate::{
     config::ClusterSettings,
     types::{ShardId, StoreId},
-    wire::{Health, StoreInfo},
+    wire::{Health, LongHold, Problem, Severity, StoreInfo},
 };
 
 /// The result of a [`RollCall`].
@@ -17,12 +20,13 @@ pub struct Diagnosis {
     shards: BTreeMap<ShardId, Seen>,
     /// The health by Prophet's heartbeats, where it knows more than the answers.
     by_heartbeats: Option<Health>,
+    long_holds: Vec<LongHold>,
 }
 
 impl RollCall {
     /// The diagnosis.
     pub fn diagnose(self) -> Diagnosis {
-        Diagnosis { shards: self.shards(), call: self, by_heartbeats: None }
+        Diagnosis { shards: self.shards(), call: self, by_heartbeats: None, long_holds: Vec::new() }
     }
 }
 
@@ -51,9 +55,32 @@ impl Diagnosis {
         self.by_heartbeats = (!health.is_healthy() || self.health().is_healthy()).then_some(health);
     }
 
+    /// Transactions have held keys for too long.
+    pub(crate) fn add_long_holds(&mut self, holds: Vec<LongHold>) {
+        self.long_holds = holds;
+    }
+
     /// The health of the cluster.
     pub fn health(&self) -> Health {
-        self.by_heartbeats.clone().unwrap_or_else(|| self.observed().health_with(self.call.findings(&self.shards)))
+        let by_answers = || self.observed().health_with(self.call.findings(&self.shards));
+        let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
+        let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
+        health.problems.splice(last..last, self.problem_of_holds());
+        health
+    }
+
+    fn problem_of_holds(&self) -> Option<Problem> {
+        let oldest = self.long_holds.iter().max_by_key(|hold| hold.age)?;
+        let shards: BTreeSet<ShardId> = self.long_holds.iter().map(|hold| hold.shard).collect();
+        let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
+        let (shards, store) = (list(&shards), oldest.id.store);
+        Some(Problem {
+            severity: Severity::Outage,
+            what: format!("transactions hold keys of {shards} for too long; {store} began the oldest"),
+            since_ms: Some(oldest.age.as_millis() as u64),
+            under_way: "the keys are released when the shard of each transaction's first key answers".into(),
+            remedy: String::new(),
+        })
     }
 
     /// The stores that have not answered.

@@ -10,6 +10,7 @@ use super::{
     forward::Forwarder,
     parts::Parts,
     tickets::ReplyTo,
+    transactions,
 };
 use crate::{
     env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
@@ -119,7 +120,8 @@ impl<E: Env> Dispatcher<E> {
             return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
         }
         // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
-        let is_remembered = || matches!(body, Body::Request { request: Request::Data(_) | Request::Forward(_), .. });
+        let is_remembered =
+            || matches!(body, Body::Request { request: Request::Data(_) | Request::Forward(_) | Request::Cut(..), .. });
         if sender.identity.store.is_none() && is_remembered() {
             return self.refuse(&via, body, "the asking node has no store yet");
         }
@@ -187,7 +189,10 @@ impl<E: Env> Dispatcher<E> {
             | Request::Checkup
             | Request::Ping
             | Request::Inventory
-            | Request::Traffic => {
+            | Request::Traffic
+            | Request::Works(_)
+            | Request::LongHolds
+            | Request::Cut(..) => {
                 return;
             }
         };
@@ -223,6 +228,20 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Traffic) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.parts.traffic() });
+            }
+            (Channel::Client, Request::Works(id)) => {
+                let response = Response::Works(self.parts.router.works_on(id));
+                self.parts.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::LongHolds) => {
+                let response = Response::LongHolds(self.parts.router.own_long_holds());
+                self.parts.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::Cut(cut, step)) => {
+                // Late copies of a pause and its end would make pieces of another moment.
+                if self.is_new(&sender) {
+                    transactions::step_cut(&self.parts, reply_to, cut, step);
+                }
             }
             (Channel::Client, Request::LastVersion) => {
                 let response = match self.is_gone(sender.identity.node) {
@@ -304,6 +323,9 @@ impl<E: Env> Dispatcher<E> {
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
+            Request::Works(id) => drop(reply.send(Response::Works(self.parts.router.works_on(id)))),
+            Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.router.own_long_holds()))),
+            Request::Cut(cut, step) => transactions::step_cut(&self.parts, ReplyTo::Local(reply), cut, step),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }
     }

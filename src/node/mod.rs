@@ -28,6 +28,7 @@ mod start;
 mod store;
 mod syncs;
 mod tickets;
+mod transactions;
 mod users;
 mod versions;
 mod watchdog;

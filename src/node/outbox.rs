@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{cold, elections::Elections, heartbeat::Ask, parts::Parts};
+use super::{cold, elections::Elections, heartbeat::Ask, parts::Parts, transactions};
 use crate::{
     env::{Channel, Env, Network},
     probe::probe,
@@ -88,6 +88,10 @@ impl<E: Env> Outbox<E> {
             Send::Alive { to, without } => self.send_to_store(Channel::Raft, to, Body::Alive { without }),
             Send::Confirm { to, confirmations } => self.send_to_store(Channel::Raft, to, Body::Confirm(confirmations)),
             Send::ReadAhead { id, range, bytes } => cold::read_chunk(&self.parts, id, range, bytes),
+            Send::Overdue(overdue) => transactions::look_after(&self.parts, *overdue),
+            Send::Cut { ticket, reply } => {
+                self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Cut(reply));
+            }
             Send::Status(change) => {
                 self.elections.count(&change);
                 self.parts.router.learn_local(change.changed, &change.gone, change.quarantined);

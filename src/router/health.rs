@@ -31,7 +31,10 @@ impl<E: Env> Router<E> {
         let overseen = within(&self.env, PROPHET_PATIENCE, self.oversee()).await;
         let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
         let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
-        let mut diagnosis = self.call_all(overseen.map(|(oversight, _)| oversight)).await.diagnose();
+        let call = self.call_all(overseen.map(|(oversight, _)| oversight));
+        let (call, long_holds) = join(call, self.long_holds(PEER_PATIENCE)).await;
+        let mut diagnosis = call.diagnose();
+        diagnosis.add_long_holds(long_holds);
         for pause in LOOK_AGAIN {
             let stores = diagnosis.to_ask_again();
             if stores.is_empty() || self.env.now().since(began) + pause > PROPHET_PATIENCE {

@@ -10,6 +10,7 @@
 mod address_book;
 mod census;
 mod cluster;
+mod cut;
 mod detours;
 mod discovery;
 mod health;
@@ -22,6 +23,7 @@ mod routes;
 mod rpc;
 mod silence;
 mod slow;
+pub(crate) mod txn;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +35,7 @@ pub use address_book::AddressBook;
 pub use cluster::ClusterStatus;
 use detours::Detours;
 pub use discovery::Discovery;
+use futures_util::FutureExt;
 pub use preview::Preview;
 pub use prophet::ProphetClient;
 pub use ready::Check;
@@ -108,6 +111,10 @@ pub struct Router<E: Env> {
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<State>>,
     rng: Arc<Mutex<Rng>>,
+    transactions: Arc<Mutex<txn::Transactions>>,
+    cuts: Arc<Mutex<cut::KnownCuts>>,
+    cut_pause_max: Duration,
+    entry_bytes_max: u64,
     deadline: Duration,
     slow_request: Duration,
     /// Interval between heartbeats of this node's store. Down-times may demand a shorter one.
@@ -144,7 +151,22 @@ impl<E: Env> Router<E> {
         let (deadline, slow_request) = (config.limits.request_deadline, config.limits.slow_request);
         let state = Arc::new(Mutex::new(state));
         let detours = Detours::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
-        Router { env, rpc, detours, prophet, address_book, state, rng, deadline, slow_request, store_heartbeat }
+        Router {
+            env,
+            rpc,
+            detours,
+            prophet,
+            address_book,
+            state,
+            rng,
+            transactions: Arc::default(),
+            cuts: Arc::default(),
+            cut_pause_max: config.limits.cut_pause_max,
+            entry_bytes_max: config.raft.max_entry_bytes,
+            deadline,
+            slow_request,
+            store_heartbeat,
+        }
     }
 
     /// Whether all nodes know what this version has added.
@@ -152,28 +174,42 @@ impl<E: Env> Router<E> {
         lock(&self.address_book).version >= version
     }
 
-    /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
-    pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
-        let is_known = self.knows(op.since());
-        let is_known = is_known || planted(Bug::UseVersionEarly);
-        if !is_known {
-            let has = lock(&self.address_book).version.0;
-            let why = format!("this request needs {}, and the cluster has {has}", op.since());
-            return Err(Failure::NotNow(format!("{why}; it rises when all nodes run a newer build")));
+    /// Refuses a request that needs a later version of the cluster.
+    pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Failure> {
+        if self.knows(version) || planted(Bug::UseVersionEarly) {
+            return Ok(());
         }
+        let why = format!("this request needs {version}, and the cluster has {}", lock(&self.address_book).version.0);
+        Err(Failure::NotNow(format!("{why}; it rises when all nodes run a newer build")))
+    }
+
+    /// `raft.max-entry-bytes` of this node.
+    pub(crate) fn entry_bytes_max(&self) -> u64 {
+        self.entry_bytes_max
+    }
+
+    /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
+    pub fn execute(&self, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
+        self.execute_within(op, None).map(|result| result.map(|(answer, _)| answer))
+    }
+
+    /// As [`Self::execute`], with another deadline if one is given. The flag says whether a try before the last one may
+    /// have happened.
+    async fn execute_within(&self, op: Op, deadline: Option<Instant>) -> Result<(Answer, bool), Failure> {
+        self.demand_version(op.since())?;
         let began = self.env.now();
         let why = "no route to the key's shard is known yet".to_owned();
         let mut tries = Tries { may_be_done: false, began, last_try: began, count: 0, why };
-        let result = self.try_until_done(&op, &mut tries).await;
-        let result = result.map_err(|failure| {
-            if tries.may_be_done { Failure::Unknown(format!("the outcome is unknown: {failure}")) } else { failure }
-        });
+        let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), &mut tries).await;
         self.log_if_slow(&op, &tries);
-        result
+        match result {
+            Ok(answer) => Ok((answer, tries.may_be_done)),
+            Err(failure) if tries.may_be_done => Err(Failure::Unknown(format!("the outcome is unknown: {failure}"))),
+            Err(failure) => Err(failure),
+        }
     }
 
-    async fn try_until_done(&self, op: &Op, tries: &mut Tries) -> Result<Answer, Failure> {
-        let deadline = tries.began + self.deadline;
+    async fn try_until_done(&self, op: &Op, deadline: Instant, tries: &mut Tries) -> Result<Answer, Failure> {
         let mut pauses = 0;
         loop {
             let now = self.env.now();

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::Sums;
 use crate::{
     types::{Epoch, Peer, ReplicaId, Shard, ShardId},
-    wire::{Write, Written},
+    wire::{Holder, TxnAnswer, TxnOp, Write, Written},
 };
 
 /// A replicated command. Its encoding carries a version byte; an unknown one stops the replica instead of being
@@ -58,6 +58,8 @@ pub enum Command {
         /// The keys.
         keys: Vec<Bytes>,
     },
+    /// A step of a transaction.
+    Txn(Box<TxnOp>, Proposal),
 }
 
 /// The facts that a leader adds to a write, so that all replicas apply it alike.
@@ -95,4 +97,19 @@ pub enum Reply {
     StaleEpoch(Shard),
     /// Nothing changed, because the key remembers as many writes as it can.
     KeyIsBusy(String),
+    /// Nothing changed, because this transaction holds this key.
+    Held(Bytes, Holder),
+    /// The result of a step of a transaction.
+    Transacted(Box<Transacted>),
+}
+
+/// The result of a step of a transaction, with the facts that the shard's leader keeps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transacted {
+    /// The answer for its sender.
+    pub answer: TxnAnswer,
+    /// The keys that are not held any more.
+    pub released: Vec<Bytes>,
+    /// The written or released keys whose rows will be due, with the shard's time then.
+    pub dues: Vec<(Bytes, u64)>,
 }

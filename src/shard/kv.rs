@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Content, Row, Sums};
+use super::{Content, Row, Sums, removals::Removals};
 use crate::{
     engine::{Batch, EngineError, Outline, Table, View},
     planted::{Bug, planted},
@@ -37,6 +37,12 @@ pub struct KvMachine {
     /// then there is no field, as older builds have it.
     #[serde(skip_serializing_if = "is_zero", deserialize_with = "zero_if_missing")]
     pub(super) time: u64,
+    /// A transaction with a number up to this one gets no new anchor here. It is zero while `time` is, and has no field
+    /// then.
+    #[serde(skip_serializing_if = "is_zero", deserialize_with = "zero_if_missing")]
+    pub(super) fence: u64,
+    #[serde(skip)]
+    pub(super) removals: Removals,
     /// Whether a command had a time since the last call of `take_is_timed`.
     #[serde(skip)]
     pub(super) is_timed: bool,
@@ -106,8 +112,34 @@ impl KvMachine {
     pub fn new(shard: Shard, sums: Sums) -> KvMachine {
         // Writes may be lost, but none of their versions comes again.
         let revision = shard.epoch.losses() << LOSS_BIT;
-        let (events, changes) = (Vec::new(), Vec::new());
-        KvMachine { shard, sums, preparation: None, revision, time: 0, is_timed: false, bytes_read: 0, events, changes }
+        KvMachine {
+            shard,
+            sums,
+            preparation: None,
+            revision,
+            time: 0,
+            fence: 0,
+            removals: Removals::since(revision),
+            is_timed: false,
+            bytes_read: 0,
+            events: Vec::new(),
+            changes: Vec::new(),
+        }
+    }
+
+    /// This machine, which has seen none of the commands that made it.
+    pub(super) fn opened(self) -> KvMachine {
+        KvMachine { removals: Removals::since(self.revision), ..self }
+    }
+
+    /// `key` was not removed after this revision.
+    pub(super) fn last_removal(&self, key: &[u8]) -> u64 {
+        if planted(Bug::IgnoreRemovals) { 0 } else { self.removals.latest(key) }
+    }
+
+    /// This machine, refusing the anchors that `other` refuses.
+    pub(crate) fn with_fence_of(self, other: &KvMachine) -> KvMachine {
+        KvMachine { fence: other.fence, ..self }
     }
 
     /// A shard without keys.
@@ -194,8 +226,11 @@ impl KvMachine {
         Ok((Row::decode(&bytes)?, Sums::of(key, &bytes)))
     }
 
-    /// Writes the row of a key, or removes it, and counts the difference.
-    pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) {
+    /// Writes the row of a key, or removes it, and counts the difference. Gives the sums of the new row.
+    pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) -> Sums {
+        if new.content.is_none() && old.state.version.is_some() {
+            self.removals.add(&key, self.revision);
+        }
         let bytes = new.encode();
         let new = Stored::new(&key, bytes.as_deref(), new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
@@ -205,6 +240,7 @@ impl KvMachine {
         }
         let (epoch, time) = (self.shard.epoch, self.time);
         self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state });
+        new.sums
     }
 
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {

@@ -8,7 +8,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Command, Proposal, Sums};
 use crate::{
     types::{Epoch, Peer, ReplicaId, ShardId},
-    wire::legacy::{Conditional, Delete, Form, Once, Set, Update},
+    wire::{
+        TxnOp,
+        legacy::{Conditional, Delete, Form, Once, Set, Update},
+    },
 };
 
 /// A [`Command`] in the log. The place of a variant is its tag.
@@ -24,6 +27,7 @@ enum Logged<'a> {
     Update { epoch_version: u64, form: Update<'a>, value_bytes_max: u64, time: u64 },
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
     Once { epoch_version: u64, form: Once<'a>, time: u64 },
+    Txn { epoch_version: u64, op: Cow<'a, Box<TxnOp>>, value_bytes_max: u64, time: u64 },
 }
 
 impl Logged<'_> {
@@ -47,6 +51,9 @@ impl Logged<'_> {
             }
             Command::Expire { epoch_version, time, ref keys } => {
                 Logged::Expire { epoch_version, time, keys: Borrowed(keys) }
+            }
+            Command::Txn(ref op, Proposal { epoch_version, value_bytes_max, time }) => {
+                Logged::Txn { epoch_version, op: Borrowed(op), value_bytes_max, time }
             }
         }
     }
@@ -78,6 +85,9 @@ impl Logged<'_> {
             }
             Logged::Expire { epoch_version, time, keys } => {
                 Command::Expire { epoch_version, time, keys: keys.into_owned() }
+            }
+            Logged::Txn { epoch_version, op, value_bytes_max, time } => {
+                Command::Txn(op.into_owned(), Proposal { epoch_version, value_bytes_max, time })
             }
         }
     }

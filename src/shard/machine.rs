@@ -7,7 +7,7 @@ use crate::{
     engine::{Batch, EngineError, Table, View, format6},
     raft::{Machine, MemberChange, RowUse},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
-    wire::{Edit, When, Write, WriteDetail, decode, encode},
+    wire::{Edit, TxnOp, When, Write, WriteDetail, decode, encode},
 };
 
 impl Machine for KvMachine {
@@ -16,7 +16,7 @@ impl Machine for KvMachine {
     type Event = Event;
 
     fn open(row: &[u8], _view: &View) -> Result<KvMachine, EngineError> {
-        Ok(decode(row)?)
+        Ok(decode::<KvMachine>(row)?.opened())
     }
 
     fn row(&self) -> Vec<u8> {
@@ -27,6 +27,7 @@ impl Machine for KvMachine {
         match command {
             Command::Write(write, proposal) => self.write(write, proposal, batch),
             Command::Expire { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
+            Command::Txn(op, proposal) => self.transact(*op, proposal, batch),
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
@@ -63,6 +64,10 @@ impl Machine for KvMachine {
             Command::Write(write, _) => row_use(write),
             // The row is written again to forget an id, though its value stays.
             Command::Expire { .. } => RowUse::Copies,
+            Command::Txn(op, _) => match &**op {
+                TxnOp::Run(program, None) if program.uses().all(|(_, key_use)| !key_use.needs_value) => RowUse::Reads,
+                _ => RowUse::Copies,
+            },
             _ => RowUse::Replaces,
         }
     }
@@ -105,7 +110,7 @@ impl Machine for KvMachine {
     }
 
     fn install(snapshot: &[u8], _batch: &mut Batch) -> Result<KvMachine, EngineError> {
-        let mut machine: KvMachine = decode(snapshot)?;
+        let mut machine = decode::<KvMachine>(snapshot)?.opened();
         machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
         Ok(machine)
     }

@@ -4,14 +4,14 @@ use std::cell::OnceCell;
 
 use bytes::Bytes;
 
-use super::{Content, KvMachine, Row};
+use super::{Content, KvMachine, Row, txn::ROW_BYTES_MAX};
 use crate::{
     engine::{EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, ShardId},
-    wire::decode,
+    wire::{Holder, Seen, TxnId, decode},
 };
 
 /// The shard does not own the key in this view, or there is no such replica.
@@ -68,8 +68,14 @@ impl ShardView<'_> {
     }
 }
 
-/// The content of `key`.
+/// The content of `key`, whether a transaction holds it or not.
 pub fn read(shard: &ShardView, key: &[u8]) -> Result<Result<Option<Content>, NotOwned>, EngineError> {
+    Ok(read_row(shard, key)?.map(|row| row.content))
+}
+
+/// The row of `key`.
+#[inline]
+pub(crate) fn read_row(shard: &ShardView, key: &[u8]) -> Result<Result<Row, NotOwned>, EngineError> {
     let owned = shard.range()?.is_some_and(|range| range.contains(key));
     let owned = owned || planted(Bug::DropRangeCheck) || planted(Bug::ReadAcrossSplit);
     if !owned {
@@ -77,11 +83,39 @@ pub fn read(shard: &ShardView, key: &[u8]) -> Result<Result<Option<Content>, Not
         return Ok(Err(NotOwned));
     }
     let row = shard.view.get(Table::Data, key)?;
-    Ok(Ok(row.map(|row| Row::decode(&row)).transpose()?.and_then(|row| row.content)))
+    Ok(Ok(row.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default()))
+}
+
+/// The first of these keys, each with whether its value is needed. `newest` is the replica's machine, which may be
+/// ahead of the view. A value that expires before `overdue` is in doubt.
+pub(crate) fn look(
+    shard: &ShardView,
+    keys: &[(Bytes, bool)],
+    newest: &KvMachine,
+    (time, overdue): (u64, u64),
+) -> Result<Result<Vec<Seen>, NotOwned>, EngineError> {
+    let Some((_, machine)) = shard.machine()? else { return Ok(Err(NotOwned)) };
+    let (mut seen, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    for (key, needs_value) in keys.iter().take_while(|(key, _)| machine.shard().range.contains(key)) {
+        let Ok(row) = read_row(shard, key)? else { break };
+        let is_over = row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < overdue);
+        seen.push(Seen {
+            found: row.content.as_ref().map(|content| content.found(time, *needs_value)),
+            unix_end: row.unix_end(),
+            revision: machine.revision,
+            removed: newest.last_removal(key),
+            is_in_doubt: is_over || row.writer().is_some() && !planted(Bug::LookPastHold),
+        });
+        bytes += row.content.map_or(0, |content| content.value.len() as u64);
+        if bytes >= ROW_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(if seen.is_empty() { Err(NotOwned) } else { Ok(seen) })
 }
 
 /// The rows from `range.start` on: at most `rows_max` of them and about `bytes_max` bytes, none beyond `range.end` or
-/// the shard's own end. The page says where the next one begins, which may be in the next shard.
+/// the shard's own end. The page says where the next one begins, which may be in the next shard. It ignores holds.
 pub fn scan(
     shard: &ShardView,
     range: &KeyRange,
@@ -99,6 +133,62 @@ pub fn scan_with_expiries(
     bytes_max: usize,
     mut on_expiry: impl FnMut(usize, u64),
 ) -> Result<Result<Page, NotOwned>, EngineError> {
+    let mut rows = Vec::new();
+    let scanned = scan_rows(shard, range, bytes_max, |key, row| {
+        let is_taken = rows.len() < rows_max;
+        if let Some(content) = row.content.filter(|_| is_taken) {
+            content.expiry.into_iter().for_each(|expiry| on_expiry(rows.len(), expiry));
+            rows.push((key.clone(), content.value));
+        }
+        is_taken
+    })?;
+    Ok(scanned.map(|(next, end)| Page { next: page_end(next, &end, &rows), rows, end }))
+}
+
+/// The key of a read, and the transaction that may have written it already.
+pub(crate) struct Blocked(pub Bytes, pub Holder);
+
+/// As [`scan`], but the page ends before a key that a transaction may write. If that is the start of the range and the
+/// scan has `waited` for another transaction, this one began during the scan. Then the page is that key as it was before.
+pub(crate) fn scan_to_writer(
+    shard: &ShardView,
+    range: &KeyRange,
+    (rows_max, bytes_max): (usize, usize),
+    waited: Option<TxnId>,
+) -> Result<Result<Result<Page, Blocked>, NotOwned>, EngineError> {
+    let (mut rows, mut blocked, mut has_passed) = (Vec::new(), None, false);
+    let scanned = scan_rows(shard, range, bytes_max, |key, row| {
+        if has_passed || rows.len() >= rows_max {
+            return false;
+        }
+        if let Some((holder, _)) = row.writer().filter(|_| !planted(Bug::ReadPastHold)) {
+            let is_first = **key == *range.start;
+            has_passed = is_first && waited.is_some_and(|id| id != holder.id);
+            if !has_passed {
+                probe!(!is_first, "a page of a scan ends before a held key");
+                blocked = is_first.then(|| Blocked(key.clone(), holder.clone()));
+                return false;
+            }
+        }
+        rows.extend(row.content.map(|content| (key.clone(), content.value)));
+        true
+    })?;
+    Ok(scanned
+        .map(|(next, end)| blocked.map_or_else(|| Ok(Page { next: page_end(next, &end, &rows), rows, end }), Err)))
+}
+
+fn page_end(next: Option<Bytes>, shard_end: &Bytes, rows: &[(Bytes, Bytes)]) -> Option<Bytes> {
+    next.filter(|next| !(planted(Bug::EndAtEmptyPage) && rows.is_empty() && next == shard_end))
+}
+
+/// Gives the rows from `range.start` on to `take` until it refuses one, or they have about `bytes_max` bytes. Gives the
+/// start of the next page, and the end of the shard.
+pub(crate) fn scan_rows(
+    shard: &ShardView,
+    range: &KeyRange,
+    bytes_max: usize,
+    mut take: impl FnMut(&Bytes, Row) -> bool,
+) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
     assert!(!planted(Bug::PanicOverScan), "a scan panics on purpose");
     let Some(own) = shard.range()? else { return Ok(Err(NotOwned)) };
     if !own.contains(&range.start) {
@@ -107,25 +197,22 @@ pub fn scan_with_expiries(
     let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
     let end = if ends_here { &range.end } else { &own.end };
     let shard_end = Bytes::from(own.end.clone());
-    let (mut rows, mut bytes) = (Vec::<(Bytes, Bytes)>::new(), 0);
+    let (mut last, mut bytes) = (None, 0);
     for row in shard.view.scan(Table::Data, &range.start, end)? {
-        let (key, row) = row?;
-        let is_in_order = rows.last().map_or(range.start <= key, |(last, _)| *last < key);
+        let (key, stored) = row?;
+        let key = Bytes::from(key);
+        let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
         assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", shard.shard);
-        let content = Row::decode(&row)?.content;
+        let row = Row::decode(&stored)?;
         // Rows of missing keys count, so that a page ends among many of them.
-        let length = key.len() + content.as_ref().map_or(row.len(), |content| content.value.len());
-        if rows.len() >= rows_max || bytes > 0 && bytes + length > bytes_max {
-            return Ok(Ok(Page { rows, next: Some(key.into()), end: shard_end }));
+        let length = key.len() + row.content.as_ref().map_or(stored.len(), |content| content.value.len());
+        let is_deleted = row.content.is_none() && !row.writes.is_empty();
+        if bytes > 0 && bytes + length > bytes_max || !take(&key, row) {
+            return Ok(Ok((Some(key), shard_end)));
         }
-        bytes += length;
-        probe!(content.is_none(), "a scan passes a deleted key that remembers write ids");
-        if let Some(Content { expiry: Some(expiry), .. }) = content {
-            on_expiry(rows.len(), expiry);
-        }
-        rows.extend(content.map(|content| (key.into(), content.value)));
+        probe!(is_deleted, "a scan passes a deleted key that remembers write ids");
+        (last, bytes) = (Some(key), bytes + length);
     }
     let is_over = ends_here || own.end.is_empty();
-    let is_over = is_over || planted(Bug::EndAtEmptyPage) && rows.is_empty();
-    Ok(Ok(Page { rows, next: (!is_over).then(|| shard_end.clone()), end: shard_end }))
+    Ok(Ok(((!is_over).then(|| shard_end.clone()), shard_end)))
 }

@@ -2,12 +2,13 @@
 //! kinds of heads. It still reads the rows of this build.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
-    wire::Value,
+    wire::{Found, Holder, Settlements, Value},
 };
 
 /// The version follows.
@@ -16,16 +17,33 @@ const PLAIN: u8 = 0;
 const EXPIRES: u8 = 1;
 /// Version and expiry follow if there is a value, and then the writes with ids.
 const HAS_WRITES: u8 = 2;
+/// As [`HAS_WRITES`], and then the hold and the named end.
+const HAS_MORE: u8 = 3;
 /// Bytes of the longest head without writes.
 const HEAD_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// The row of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
-    /// `None` where the key is missing: then the row is there for its writes alone.
+    /// `None` where the key is missing: then the row is there for its writes or its hold alone.
     pub content: Option<Content>,
     /// The last writes with ids.
     pub writes: RecentWrites,
+    /// The transaction that holds the key.
+    pub hold: Option<Box<Hold>>,
+    /// The Unix time in milliseconds that a client has named for the end of the lifetime. It is void without one.
+    pub named_end: Option<u64>,
+}
+
+/// The claim of a transaction on a key. No other command changes the row until it is released.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// The transaction.
+    pub holder: Holder,
+    /// The version of its write, if it may write the key.
+    pub reserved: Option<u64>,
+    /// Of an anchor whose transaction is committed: the effects on the keys that the decision has not settled.
+    pub effects: Option<Settlements>,
 }
 
 /// A value and what is known of it.
@@ -39,10 +57,32 @@ pub struct Content {
     pub value: Value,
 }
 
-/// The fields of a head: version and expiry, and the writes.
-type Head = (Option<(u64, Option<u64>)>, RecentWrites);
+impl Content {
+    /// As a transaction finds it at this time of the shard.
+    pub(crate) fn found(&self, time: u64, needs_value: bool) -> Found {
+        let value = if needs_value { self.value.clone() } else { Bytes::new() };
+        Found {
+            value,
+            version: self.version,
+            millis_left: self.expiry.map(|expiry| expiry.saturating_sub(time).max(1)),
+        }
+    }
+}
+
+/// The fields of a head: version and expiry, the writes, the hold and the named end.
+type Head = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<Hold>>, Option<u64>);
 
 impl Row {
+    /// The named end, if the key has a lifetime.
+    pub(crate) fn unix_end(&self) -> Option<u64> {
+        self.named_end.filter(|_| self.content.as_ref().is_some_and(|content| content.expiry.is_some()))
+    }
+
+    /// The transaction that may write the key, and the version that it has reserved.
+    pub(crate) fn writer(&self) -> Option<(&Holder, u64)> {
+        self.hold.as_ref().and_then(|hold| Some((&hold.holder, hold.reserved?)))
+    }
+
     /// The time of the shard after which the row has something to remove.
     pub fn due(&self) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
@@ -51,13 +91,16 @@ impl Row {
 
     /// The bytes of the row; `None` if it has nothing to keep.
     pub fn encode(&self) -> Option<Bytes> {
+        if self.hold.is_some() || self.unix_end().is_some() {
+            return Some(self.encode_with(HAS_MORE, &(&self.hold, self.unix_end())));
+        }
         let is_needed = !self.writes.is_empty();
         let is_needed = is_needed && !planted(Bug::ForgetIdsOfDeleted);
         if self.content.is_none() && !is_needed {
             return None;
         }
         let Some(Content { version, expiry, value }) = self.content.as_ref().filter(|_| self.writes.is_empty()) else {
-            return Some(self.encode_with_writes());
+            return Some(self.encode_with(HAS_WRITES, &()));
         };
         let mut head = [PLAIN; HEAD_BYTES_MAX];
         let mut length = 1 + put(&mut head[1..], *version);
@@ -68,18 +111,18 @@ impl Row {
         Some([&head[..length], value].concat().into())
     }
 
-    fn encode_with_writes(&self) -> Bytes {
+    fn encode_with(&self, kind: u8, more: &impl Serialize) -> Bytes {
         let known = self.content.as_ref().map(|content| (content.version, content.expiry));
-        let head = postcard::to_extend(&(known, &self.writes), vec![HAS_WRITES]).expect("a vector grows");
+        let head = postcard::to_extend(&(known, &self.writes, more), vec![kind]).expect("a vector grows");
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
         [&head, value].concat().into()
     }
 
     /// The row with these bytes.
     pub fn decode(row: &Bytes) -> Result<Row, EngineError> {
-        let ((known, writes), value) = parts(row)?;
+        let ((known, writes, hold, named_end), value) = parts(row)?;
         let value = row.slice(row.len() - value.len()..);
-        Ok(Row { content: known.map(|(version, expiry)| Content { version, expiry, value }), writes })
+        Ok(Row { content: known.map(|(version, expiry)| Content { version, expiry, value }), writes, hold, named_end })
     }
 }
 
@@ -93,13 +136,16 @@ pub(super) fn value_bytes(row: &[u8]) -> usize {
 }
 
 fn parts(row: &[u8]) -> Result<(Head, &[u8]), EngineError> {
-    let plain = |version, expiry| (Some((version, expiry)), RecentWrites::default());
+    let plain = |version, expiry| (Some((version, expiry)), RecentWrites::default(), None, None);
     let parts = match row.split_first() {
         Some((&PLAIN, rest)) => postcard::take_from_bytes(rest).map(|(version, value)| (plain(version, None), value)),
         Some((&EXPIRES, rest)) => {
             postcard::take_from_bytes(rest).map(|((version, expiry), value)| (plain(version, Some(expiry)), value))
         }
-        Some((&HAS_WRITES, rest)) => postcard::take_from_bytes(rest),
+        Some((&HAS_WRITES, rest)) => {
+            postcard::take_from_bytes(rest).map(|((known, writes), value)| ((known, writes, None, None), value))
+        }
+        Some((&HAS_MORE, rest)) => postcard::take_from_bytes(rest),
         other => {
             let kind = other.map(|(kind, _)| kind);
             let why = format!("a row of data with a head of kind {kind:?}; this build does not know it");
@@ -112,11 +158,20 @@ fn parts(row: &[u8]) -> Result<(Head, &[u8]), EngineError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Edit, Judged, Write};
+    use crate::{
+        types::{Incarnation, StoreId},
+        wire::{Edit, Judged, TxnId, Write},
+    };
+
+    fn hold() -> Option<Box<Hold>> {
+        let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
+        let effects = Some(vec![("other".into(), None)]);
+        Some(Box::new(Hold { holder: Holder { id, anchor: "anchor".into() }, reserved: Some(4), effects }))
+    }
 
     fn row(version: u64, expiry: Option<u64>, value: &'static [u8]) -> Row {
         let content = Some(Content { version, expiry, value: Bytes::from_static(value) });
-        Row { content, writes: RecentWrites::default() }
+        Row { content, ..Row::default() }
     }
 
     #[test]
@@ -127,17 +182,20 @@ mod tests {
         for (version, value) in [(0, &b""[..]), (127, b"\0"), (128, b"\x01value"), (u64::MAX, b"\xff")] {
             for expiry in [None, Some(0), Some(300), Some(u64::MAX)] {
                 let plain = row(version, expiry, value);
-                for row in [plain.clone(), Row { writes: writes.clone(), ..plain }] {
+                let held = Row { hold: hold(), named_end: expiry, ..plain.clone() };
+                for row in [plain.clone(), held, Row { writes: writes.clone(), ..plain }] {
                     let bytes = row.encode().unwrap();
                     assert_eq!(value_bytes(&bytes), value.len());
                     assert_eq!(Row::decode(&bytes).unwrap(), row);
                 }
             }
         }
-        let removed = Row { content: None, writes };
+        let removed = Row { writes, ..Row::default() };
+        let anchor = Row { hold: hold(), ..Row::default() };
+        assert_eq!(Row::decode(&anchor.encode().unwrap()).unwrap(), anchor);
         assert_eq!(Row::decode(&removed.encode().unwrap()).unwrap(), removed);
         assert_eq!(Row::default().encode(), None);
-        for damaged in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value"] {
+        for damaged in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
             assert!(Row::decode(&Bytes::from(damaged)).is_err(), "{damaged:?}");
         }
     }

@@ -52,8 +52,10 @@ impl KvMachine {
         let right = KvMachine {
             revision,
             time: self.time,
+            fence: if planted(Bug::SplitLosesFence) { 0 } else { self.fence },
             ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
-        };
+        }
+        .opened();
         self.sums = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;

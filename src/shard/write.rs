@@ -22,7 +22,11 @@ impl KvMachine {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.learn_time(time);
-        let (Row { content: old, mut writes }, sums) = self.old_row(&key, needs_value, batch)?;
+        let (Row { content: old, mut writes, hold, named_end }, sums) = self.old_row(&key, needs_value, batch)?;
+        if let Some(hold) = hold.as_ref().filter(|_| !planted(Bug::WriteOverHold)) {
+            probe!("a write is applied to a held key");
+            return Ok(Reply::Held(key, hold.holder.clone()));
+        }
         writes.forget(self.time);
         match id.map_or(Ok(None), |id| writes.find(id)) {
             Ok(None) => {}
@@ -48,7 +52,8 @@ impl KvMachine {
             writes.add(id, judged, self.time);
         }
         probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
-        let row = Row { content, writes };
+        let row =
+            Row { content, writes, hold, named_end: if is_done { lifetime.named_end(named_end) } else { named_end } };
         if is_done || id.is_some() {
             let stored = Stored::with_sums(sums, old.as_ref());
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
@@ -66,11 +71,7 @@ impl KvMachine {
     ) -> Result<(Option<Content>, i64), String> {
         let (value, number) = edit.result(old.as_ref().map(|old| &old.value), value_bytes_max)?;
         self.revision += 1;
-        let expiry = match lifetime {
-            Lifetime::Keep => old.as_ref().and_then(|old| old.expiry),
-            Lifetime::Forever => None,
-            Lifetime::Millis(millis) => Some(self.time.saturating_add(millis)),
-        };
+        let expiry = lifetime.expiry(old.as_ref().and_then(|old| old.expiry), self.time);
         Ok((value.map(|value| Content { version: self.revision, expiry, value }), number))
     }
 
@@ -93,6 +94,11 @@ impl KvMachine {
                 continue;
             };
             let before = Row::decode(&bytes)?;
+            // The release of the key tells the leader again when it is due.
+            if before.hold.is_some() && !planted(Bug::ExpireHeld) {
+                probe!("the removal of an expired key meets a hold");
+                continue;
+            }
             let mut row = before.clone();
             row.writes.forget(self.time);
             // The time counts whole milliseconds, so an equal one may be too early.

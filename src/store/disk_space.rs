@@ -84,7 +84,8 @@ pub(super) fn brings_commands(message: &Message) -> bool {
 impl Store {
     /// Refuses a write for which there may be no space.
     pub(super) fn check_disk_space(&self, op: &Op) -> Result<(), Refusal> {
-        let is_refused = if op.only_removes() && !op.may_repeat() {
+        let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
+        let is_refused = if is_harmless || op.only_removes() && !op.may_repeat() {
             // Deletions free space in the end, unless the key has to remember them.
             self.has_no_space_for_entries()
         } else {

@@ -50,6 +50,8 @@ impl Store {
         }
         self.look_for_splits(now);
         self.tick_lifetimes();
+        self.tick_holds();
+        self.tick_cuts();
         self.ask_membership(now);
         self.count_rows();
         self.send_store_heartbeats(now);
@@ -122,6 +124,8 @@ impl Store {
             ("snapshots received", self.receiving.len()),
             ("snapshots sent", self.sending.len()),
             ("exports", self.exports.len()),
+            ("held keys", self.holds.len()),
+            ("cuts", self.cuts.len()),
             ("snapshots installed", self.replicas.in_state(State::Installing).len()),
             ("replicas to be created", self.creations.len() + self.replicas.in_state(State::Creating).len()),
             ("replicas to be destroyed", self.replicas.removed().count()),

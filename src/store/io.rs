@@ -2,13 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
+
 use crate::{
     config::{ClusterSettings, Config},
     raft::GroupConfig,
     types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        Confirmation, DataReply, DataRequest, Leaderless, MembershipAsk, RaftMessage, Removal, ShardHeartbeat,
-        ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
+        Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, Holder, Leaderless, LongHold, MembershipAsk,
+        RaftMessage, Removal, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup,
+        StoreOrders,
     },
 };
 
@@ -87,6 +90,15 @@ pub enum Input {
     Rafts(Vec<RaftMessage>),
     /// The rows of the last [`Send::ReadAhead`] of this snapshot are in memory.
     ReadAhead(SnapshotId),
+    /// A step of a cut.
+    Cut(Ticket, CutId, Box<CutStep>),
+    /// Time has passed since the pause for a cut was asked for. Ticks are too coarse for that.
+    CutTime {
+        /// The cut.
+        cut: CutId,
+        /// Whether the whole pause is over, and not only its first half.
+        is_over: bool,
+    },
 }
 
 impl Input {
@@ -195,6 +207,26 @@ pub enum Send {
         /// Bytes of the first rows among them.
         bytes: u64,
     },
+    /// Asks the node to end a transaction, unless its coordinator works on it.
+    Overdue(Box<Overdue>),
+    /// The answer to [`Input::Cut`].
+    Cut {
+        /// The sender of the step.
+        ticket: Ticket,
+        /// The answer.
+        reply: CutReply,
+    },
+}
+
+/// Keys of a shard that a transaction has held for some time.
+#[derive(Debug, PartialEq)]
+pub struct Overdue {
+    /// The shard, and that time.
+    pub hold: LongHold,
+    /// The transaction.
+    pub holder: Holder,
+    /// The keys, ascending.
+    pub keys: Vec<Bytes>,
 }
 
 /// The part of a heartbeat that the store itself knows. The driver adds addresses and labels.

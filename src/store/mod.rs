@@ -33,7 +33,7 @@ pub use inspect::{
     Inspection, inspect,
     rescue::{Rescued, rescue},
 };
-pub use io::{Input, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
+pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
 pub(crate) use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 
 use self::{
@@ -41,7 +41,7 @@ use self::{
     contained::contained,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
-    requests::{exports, waiting::WaitingRequests},
+    requests::{cuts::Cuts, exports, holds::Holds, waiting::WaitingRequests},
     snapshot::{receive::Receivings, send::Sending},
 };
 use crate::{
@@ -64,6 +64,8 @@ pub struct Store {
     keys: KeySpace,
     sending: Sending,
     exports: exports::Exports,
+    holds: Holds,
+    cuts: Cuts,
     receiving: Receivings,
     /// By shard: the lowest replica id that may still be created here.
     tombstones: BTreeMap<ShardId, ReplicaId>,
@@ -129,6 +131,8 @@ impl Store {
             keys: KeySpace::new(Garbage::open(view)?),
             sending: Sending::default(),
             exports: exports::Exports::default(),
+            holds: Holds::default(),
+            cuts: Cuts::default(),
             receiving: Receivings::default(),
             tombstones: BTreeMap::new(),
             splits: Splits::default(),

@@ -8,7 +8,7 @@ use crate::{
     engine::{EngineError, Table, View},
     shard::{Command, needs_old_value},
     types::KeyRange,
-    wire::{Op, RaftMessage, Write, decode},
+    wire::{Op, RaftMessage, TxnOp, Write, decode},
 };
 
 /// Bytes of a scan that are read before.
@@ -22,6 +22,7 @@ pub(crate) fn has_values_cached(view: &View, input: &Input) -> bool {
     match &request.op {
         Op::Write(write) if !needs_old_value(write) => true,
         Op::Read(_) | Op::Write(_) => view.is_value_cached(Table::Data, request.op.key()),
+        Op::Txn(op) => op.keys().all(|key| view.is_value_cached(Table::Data, key)),
         Op::Scan { .. } => false,
         Op::Export { .. } | Op::Split { .. } => true,
     }
@@ -38,6 +39,7 @@ pub(crate) fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError
         Input::Request { request, .. } => match &request.op {
             Op::Read(read) => view.get(Table::Data, &read.key).map(drop),
             Op::Write(write) => read_old_row(view, write),
+            Op::Txn(op) => read_keys(view, op),
             Op::Scan { range, rows_max, bytes_max } if range.end.is_empty() || range.start < range.end => {
                 read_range(view, range, *rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize))
             }
@@ -49,6 +51,7 @@ pub(crate) fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError
             let commands = normal.flat_map(|entry| decode::<Vec<&[u8]>>(&entry.data).unwrap_or_default());
             commands.into_iter().try_for_each(|command| match decode(command) {
                 Ok(Command::Write(write, _)) => read_old_row(view, &write),
+                Ok(Command::Txn(op, _)) => read_keys(view, &op),
                 _ => Ok(()),
             })
         }
@@ -71,4 +74,16 @@ fn read_old_row(view: &View, write: &Write) -> Result<(), EngineError> {
         true => view.get(Table::Data, &write.key).map(drop),
         false => view.outline(Table::Data, &write.key).map(drop),
     }
+}
+
+/// Reads the rows of the first keys, as many as one command takes.
+fn read_keys(view: &View, op: &TxnOp) -> Result<(), EngineError> {
+    let mut bytes = 0;
+    for key in op.keys() {
+        bytes += view.get(Table::Data, key)?.map_or(0, |row| row.len());
+        if bytes > SCAN_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(())
 }

@@ -46,6 +46,8 @@ impl Store {
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
             Input::ReadAhead(id) => self.sending.has_read_ahead(id),
+            Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
+            Input::CutTime { cut, is_over } => self.time_cut(cut, is_over),
             Input::Checkup(ticket) => self.check_up(ticket),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
@@ -102,6 +104,8 @@ impl Store {
             || self.lifetimes.has_work()
             || self.sending.has_work(self.config.snapshot_chunks_max)
             || self.exports.has_work()
+            || self.holds.has_work() && !self.cuts.is_paused()
+            || self.has_work_on_cuts()
             || !self.out.send_before_commit.is_empty()
             || !self.out.send_after_commit.is_empty()
             || !self.out.facts.is_empty()
@@ -150,6 +154,10 @@ impl Store {
         self.open_created(batch.view())?;
         let view = batch.view().clone();
         self.write_creations(batch)?;
+        self.work_on_cuts(&view)?;
+        if !self.cuts.is_paused() {
+            self.work_on_holds(&view)?;
+        }
         self.work_on_splits(&view)?;
         self.work_on_lifetimes(&view)?;
         self.confirm();
@@ -240,6 +248,7 @@ impl Store {
         }
         self.out.facts.extend(ready.facts);
         self.look_for_lifetimes(shard);
+        self.check_lines(shard);
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
         snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot, batch.view()));

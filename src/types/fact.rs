@@ -318,6 +318,13 @@ pub enum Cause {
     },
     /// The removal of a value whose lifetime is over, or of ids that are to be forgotten.
     Expiry,
+    /// A hold is taken, changed or released. The content stays.
+    Hold,
+    /// A transaction changes the content, and releases the key if it has held it.
+    Transaction {
+        /// The id that the key remembers for it, if there is one.
+        id: Option<[u8; 16]>,
+    },
 }
 
 /// The row of a key. Without a row all is zero or `None`.

@@ -36,8 +36,11 @@ impl ClusterVersion {
     /// data to format 12.
     pub const DIRECT_READS: ClusterVersion = ClusterVersion(8);
 
+    /// Transactions, cuts, and lifetimes whose end a client has named.
+    pub const TRANSACTIONS: ClusterVersion = ClusterVersion(9);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::DIRECT_READS;
+    pub const BUILD: ClusterVersion = ClusterVersion::TRANSACTIONS;
 }
 
 impl Default for ClusterVersion {

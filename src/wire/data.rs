@@ -6,145 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Edit;
+use super::{Edit, Found, Read, ReadDetail, TxnAnswer, TxnOp, Value, Write, Written};
 use crate::types::{Epoch, Incarnation, KeyRange, ShardId, ShardRoute, StoreId};
-
-/// A value: any bytes.
-pub type Value = Bytes;
-
-/// A value with its version.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Versioned {
-    /// Grows with each write to the key, also over deletes.
-    pub version: u64,
-    /// The value.
-    pub value: Value,
-}
-
-/// The condition of a write. It is judged when the write is applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum When {
-    /// None.
-    Always,
-    /// The key is missing.
-    Absent,
-    /// The key is there.
-    Present,
-    /// The key is there, and its value has this version.
-    Version(u64),
-}
-
-impl When {
-    /// Whether it holds for a key with this version; `None` where the key is missing.
-    pub fn holds(self, version: Option<u64>) -> bool {
-        match self {
-            When::Always => true,
-            When::Absent => version.is_none(),
-            When::Present => version.is_some(),
-            When::Version(wanted) => version == Some(wanted),
-        }
-    }
-}
-
-/// The id of a write and its copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteId(pub(super) [u8; 16]);
-
-impl WriteId {
-    /// Its bytes.
-    pub fn bytes(self) -> [u8; 16] {
-        self.0
-    }
-}
-
-/// How long a key stays after a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Lifetime {
-    /// As long as without the write.
-    Keep,
-    /// Until it is removed.
-    Forever,
-    /// So many milliseconds.
-    Millis(u64),
-}
-
-impl Lifetime {
-    /// Milliseconds of the longest lifetime, 1,000 years.
-    pub const MILLIS_MAX: u64 = 1000 * 366 * 24 * 3_600_000;
-}
-
-/// A linearizable read of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Read {
-    /// The key.
-    pub key: Bytes,
-    /// The fields of [`Found`] that the sender needs.
-    pub detail: ReadDetail,
-}
-
-/// The fields of [`Found`] that are filled in. Each level includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReadDetail {
-    /// The value.
-    Value,
-    /// The version.
-    Version,
-    /// The rest of the lifetime.
-    Lifetime,
-}
-
-/// A write of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Write {
-    /// The key.
-    pub key: Bytes,
-    /// The condition.
-    pub when: When,
-    /// The change of the value.
-    pub edit: Edit,
-    /// The lifetime from then on.
-    pub lifetime: Lifetime,
-    /// With an id, copies of the write change nothing. [`Write::once`] sets it.
-    pub id: Option<WriteId>,
-    /// The fields of [`Written`] that the sender needs.
-    pub detail: WriteDetail,
-}
-
-/// The fields of [`Written`] that are filled in. Each level includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WriteDetail {
-    /// Whether the write is done.
-    Done,
-    /// The version.
-    Version,
-    /// The number of the edit.
-    Number,
-    /// The old value.
-    OldValue,
-}
-
-impl Write {
-    /// A write without a condition, a lifetime or an id, whose sender needs no detail.
-    pub fn plain(key: Bytes, edit: Edit) -> Write {
-        Write { key, when: When::Always, edit, lifetime: Lifetime::Forever, id: None, detail: WriteDetail::Done }
-    }
-
-    /// Its kind, for metrics and logs.
-    pub fn name(&self) -> &'static str {
-        if matches!(self.edit, Edit::Remove) { "delete" } else { "set" }
-    }
-
-    /// Whether its effect and its answer are the same for any old value.
-    pub fn is_blind(&self) -> bool {
-        let is_plain = self.when == When::Always && self.lifetime != Lifetime::Keep && self.id.is_none();
-        is_plain && self.detail < WriteDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
-    }
-
-    /// Whether it needs the time of its shard: to begin a lifetime, or to forget its id later.
-    pub fn needs_time(&self) -> bool {
-        self.id.is_some() || matches!(self.lifetime, Lifetime::Millis(_))
-    }
-}
 
 /// An operation on the keys of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,6 +41,8 @@ pub enum Op {
         /// The key.
         key: Bytes,
     },
+    /// A request of a transaction.
+    Txn(Box<TxnOp>),
 }
 
 impl Op {
@@ -202,6 +67,7 @@ impl Op {
             Op::Read(Read { key, .. }) | Op::Write(Write { key, .. }) | Op::Split { key } => key,
             Op::Scan { range, .. } => &range.start,
             Op::Export { from, .. } => from,
+            Op::Txn(op) => op.key(),
         }
     }
 
@@ -219,6 +85,7 @@ impl Op {
             Op::Scan { .. } => "scan",
             Op::Export { .. } => "export",
             Op::Split { .. } => "split",
+            Op::Txn(_) => "txn",
         }
     }
 
@@ -226,6 +93,7 @@ impl Op {
     pub fn bytes(&self) -> usize {
         match self {
             Op::Scan { range, .. } => range.start.len() + range.end.len(),
+            Op::Txn(op) => op.bytes(),
             _ => self.key().len() + self.value_bytes(),
         }
     }
@@ -235,14 +103,21 @@ impl Op {
         if let Op::Write(write) = self { write.edit.bytes() } else { 0 }
     }
 
-    /// Whether it may be sent again without harm: it changes nothing, or it has an id.
+    /// Whether it may be sent again without harm: it changes nothing, or it or its transaction has an id.
     pub fn may_repeat(&self) -> bool {
-        self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. }))
+        match self {
+            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None)),
+            _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
+        }
     }
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Op::Read(_) | Op::Scan { .. } | Op::Export { .. })
+        match self {
+            Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
+            Op::Write(_) | Op::Split { .. } => false,
+            Op::Txn(op) => matches!(**op, TxnOp::Look(_)),
+        }
     }
 
     /// Whether a follower may be asked. Scans and exports go to the leader.
@@ -322,45 +197,8 @@ pub enum Answer {
     },
     /// Of an export.
     Exported(Exported),
-}
-
-/// The result of a [`Read`]. Fields beyond its detail are zero or `None`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
-    /// The value.
-    pub value: Value,
-    /// See [`Versioned::version`].
-    pub version: u64,
-    /// Milliseconds until the key is removed, if it has a lifetime; at least one.
-    pub millis_left: Option<u64>,
-}
-
-/// The result of a [`Write`]. Fields beyond its detail are zero or `None`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
-    /// Whether the condition held, and the version of the key.
-    pub judged: Judged,
-    /// The number of [`Edit::result`].
-    pub number: i64,
-    /// The value before, if the key was there.
-    pub old: Option<Value>,
-    /// The fields that are filled in. It selects the encoding, so callers rely on the detail that they asked for.
-    pub detail: WriteDetail,
-}
-
-impl Written {
-    /// The result of a plain write, and of a split.
-    pub const DONE: Written =
-        Written { judged: Judged { is_done: true, version: None }, number: 0, old: None, detail: WriteDetail::Done };
-}
-
-/// The result of a write with a condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Judged {
-    /// Whether the condition held, and the change was made.
-    pub is_done: bool,
-    /// The version of the key from then on; `None` where it is missing.
-    pub version: Option<u64>,
+    /// Of a request of a transaction.
+    Txn(TxnAnswer),
 }
 
 /// The reason why a request did not happen. The router learns routes from it.
@@ -382,6 +220,8 @@ pub enum Refusal {
     Panicked(String),
     /// The key takes no more writes with an id until it has forgotten some.
     KeyIsBusy(String),
+    /// A transaction has held the key for as long as the request could wait.
+    Held,
 }
 
 impl Refusal {
@@ -405,7 +245,14 @@ impl std::fmt::Display for Refusal {
             Refusal::Unavailable(why) => write!(f, "not available: {why}"),
             Refusal::Invalid(why) => write!(f, "{why}"),
             Refusal::KeyIsBusy(why) => f.write_str(why),
+            Refusal::Held => f.write_str("a transaction holds the key"),
             Refusal::Panicked(why) => write!(f, "the read panicked; this is a bug, please report it: {why}"),
         }
+    }
+}
+
+impl From<TxnAnswer> for DataReply {
+    fn from(answer: TxnAnswer) -> DataReply {
+        DataReply::Done(Answer::Txn(answer))
     }
 }

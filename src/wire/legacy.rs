@@ -14,8 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, When, Write,
-    WriteDetail, WriteId, Written, encode,
+    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, TxnAnswer,
+    TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange};
 
@@ -151,6 +151,7 @@ enum OpForm<'a> {
     Update(Update<'a>),
     Once(Once<'a>),
     ExportTimed(Key<'a>, Option<HeldView>, u32),
+    Txn(Cow<'a, Box<TxnOp>>),
 }
 
 impl Op {
@@ -158,6 +159,9 @@ impl Op {
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
+            OpForm::Update(Update(_, _, _, Lifetime::Until { .. }, _))
+            | OpForm::Once(Once(_, _, _, Lifetime::Until { .. }, _))
+            | OpForm::Txn(_) => ClusterVersion::TRANSACTIONS,
             OpForm::Get(_) | OpForm::Set(_) | OpForm::Delete(_) => ClusterVersion::FIRST,
             OpForm::Scan(..) | OpForm::Export(..) | OpForm::Split(_) => ClusterVersion::FIRST,
             OpForm::GetVersioned(_) | OpForm::Conditional(_) => ClusterVersion::CONDITIONS,
@@ -189,6 +193,7 @@ impl OpForm<'_> {
                 form(Borrowed(from), *view, *bytes_max)
             }
             Op::Split { key } => OpForm::Split(Borrowed(key)),
+            Op::Txn(op) => OpForm::Txn(Borrowed(op)),
         }
     }
 
@@ -213,6 +218,7 @@ impl OpForm<'_> {
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned() },
+            OpForm::Txn(op) => Op::Txn(op.into_owned()),
         }
     }
 }
@@ -250,6 +256,7 @@ enum ReplyForm<'a> {
     /// With the old value and the number.
     Updated(Judged, Cow<'a, Option<Bytes>>, i64),
     ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
+    Txn(Cow<'a, TxnAnswer>),
 }
 
 impl ReplyForm<'_> {
@@ -269,6 +276,7 @@ impl ReplyForm<'_> {
                     None => ReplyForm::Exported(page),
                 }
             }
+            DataReply::Done(Answer::Txn(answer)) => ReplyForm::Txn(Borrowed(answer)),
             DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
             DataReply::Unknown(why) => ReplyForm::Unknown(Borrowed(why)),
         }
@@ -312,6 +320,7 @@ impl ReplyForm<'_> {
             ReplyForm::Rows(rows, next) => Answer::Rows { rows: rows.into_owned(), next: next.into_owned() },
             ReplyForm::Exported(page) => exported(page, None),
             ReplyForm::ExportedTimed(page, lifetimes) => exported(page, Some(lifetimes.into_owned())),
+            ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
         })
     }
 }

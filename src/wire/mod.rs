@@ -9,17 +9,21 @@
 mod checkup;
 mod codec;
 mod confirm;
+mod cut;
 mod data;
 mod edit;
 mod forward;
 mod health;
+mod key;
 mod knowledge;
 pub mod legacy;
 mod nodes;
+mod program;
 mod prophet;
 mod snapshot;
 mod sound;
 mod traffic;
+mod txn;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -27,21 +31,24 @@ use serde::{Deserialize, Serialize};
 pub use checkup::{Checkup, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use confirm::{ConfirmStep, Confirmation};
-pub use data::{
-    Answer, DataReply, DataRequest, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, Value,
-    Versioned, When, Write, WriteDetail, WriteId, Written,
-};
+pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
+pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
 pub use health::{Health, Oversight, Problem, Severity};
+pub use key::{
+    Found, Judged, Lifetime, Read, ReadDetail, Value, Versioned, When, Write, WriteDetail, WriteId, Written,
+};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{MemberInfo, StoreInfo, StoreState};
+pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
 pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorInfo, ProphetReply,
     ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use traffic::Traffic;
+pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
@@ -199,6 +206,13 @@ pub enum Request {
     },
     /// To a store: the counts of its node's requests. Since [`crate::types::ClusterVersion::REPORTS`].
     Traffic,
+    /// To a store: whether its node still coordinates this transaction. Since
+    /// [`crate::types::ClusterVersion::TRANSACTIONS`], as are the next two.
+    Works(TxnId),
+    /// To a store: the holds that last too long in the shards that it leads.
+    LongHolds,
+    /// To a store: a step of a cut.
+    Cut(CutId, CutStep),
 }
 
 impl From<Forwarded> for Request {
@@ -243,4 +257,10 @@ pub enum Response {
     Inventory(Box<Inventory>),
     /// To [`Request::Traffic`].
     Traffic(Box<Traffic>),
+    /// To [`Request::Works`].
+    Works(bool),
+    /// To [`Request::LongHolds`].
+    LongHolds(Vec<LongHold>),
+    /// To [`Request::Cut`].
+    Cut(CutReply),
 }

@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Body, DataReply, DataRequest, Forward, Forwarded, JoinReply, Knowledge, Leaderless, MemberInfo, Op, ProphetReply,
-    ProphetRequest, RaftMessage, Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep, StoreInfo,
+    Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless, MemberInfo,
+    Op, ProphetReply, ProphetRequest, RaftMessage, Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep,
+    StoreInfo, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -38,7 +39,11 @@ impl Body {
                 | Request::Checkup
                 | Request::Ping
                 | Request::Inventory
-                | Request::Traffic => true,
+                | Request::Traffic
+                | Request::Works(_)
+                | Request::LongHolds => true,
+                Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
+                Request::Cut(..) => true,
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -50,6 +55,7 @@ impl Body {
                     checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
                 }
                 Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
+                Response::Works(_) | Response::LongHolds(_) | Response::Cut(_) => true,
                 Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },
@@ -90,7 +96,19 @@ fn operation(op: &Op) -> bool {
     match op {
         // An empty scan is a valid request.
         Op::Scan { range, .. } => range.end.is_empty() || range.start <= range.end,
+        Op::Txn(op) => transaction(op),
         _ => true,
+    }
+}
+
+/// The anchor is one more key, and is not among those that a decision settles.
+fn transaction(op: &TxnOp) -> bool {
+    let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
+    match op {
+        TxnOp::Run(..) => op.keys().next().is_some(),
+        TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) => are_keys_sound(),
+        TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
+        TxnOp::Resolve(holder) => number(holder.id.number),
     }
 }
 

@@ -36,6 +36,8 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             }
         }
         Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
+        Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.holder.id).unwrap(),
+        Send::Cut { ticket, reply } => writeln!(out, "  {id}: request {} {reply:?}", ticket.0).unwrap(),
         Send::Checkup { .. } | Send::ReadAhead { .. } => {}
     }
 }
@@ -82,6 +84,7 @@ fn answer(reply: &DataReply) -> String {
                 if next.is_some() { "and has more" } else { "to the end" }
             )
         }
+        DataReply::Done(Answer::Txn(answer)) => format!("{answer:?}"),
         DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
         DataReply::Refused(refusal) => format!("refused: {refusal}"),
         DataReply::Unknown(why) => format!("unknown: {why}"),

@@ -59,6 +59,31 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
         Bug::AgreeInAnyTerm | Bug::AskerIsMajority | Bug::ConfirmTooSoon | Bug::ConfirmLaterReads => return None,
         Bug::AppliedAhead => return None,
+        Bug::WriteOverHold
+        | Bug::RunOverHold
+        | Bug::ExpireHeld
+        | Bug::SkipReadHolds
+        | Bug::ReadPastHold
+        | Bug::FollowerReadsPastHold
+        | Bug::DecideWithoutAnchor
+        | Bug::IgnoreFence
+        | Bug::SplitLosesFence
+        | Bug::AnchorFirst
+        | Bug::SettleAnyVersion
+        | Bug::ReleaseUndecided
+        | Bug::ResentDecisionAborts
+        | Bug::ReadOnce
+        | Bug::LookPastHold
+        | Bug::IgnoreRemovals
+        | Bug::SecondTryNoWait
+        | Bug::HoldOutOfOrder
+        | Bug::ResolveWorking
+        | Bug::MissOldHolds
+        | Bug::CountLatePause
+        | Bug::CutChangedLog
+        | Bug::CutUnconfirmed
+        | Bug::CutIgnoresAnchor
+        | Bug::CutFromNewest => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.

@@ -363,6 +363,12 @@ impl<M: Machine> Group<M> {
         std::mem::replace(&mut self.reported, news) != news
     }
 
+    /// The term and the last index of a leader that has applied its whole log, and has no proposal for it.
+    pub(crate) fn applied_log(&self) -> Option<(u64, u64)> {
+        let last = self.raft.raft.raft_log.last_index();
+        (self.leads() && self.row.applied == last && self.proposals.len() == 0).then_some((self.raft.raft.term, last))
+    }
+
     /// The state of this replica now.
     pub fn status(&self) -> Status {
         let raft = &self.raft.raft;

@@ -182,7 +182,7 @@ impl Store {
                 let replica = self.erase(id, batch).replica();
                 self.write_tombstone(id, replica, batch);
             }
-            let successor = KvMachine::new(shard.clone(), sums).at(machine.time());
+            let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
             let successor = if planted(Bug::ReuseVersions) { successor.with_revision_of(machine) } else { successor };
             old.write_successor(id, peer, &successor, batch);
             self.create_with_data(shard, None);

@@ -7,7 +7,7 @@ use crate::{
     engine::{EngineError, Table, View, format6, shard_of},
     raft,
     shard::{Command, Content, Row},
-    wire::{Edit, Write},
+    wire::{Change, Edit, Settlements, Step, TxnOp, Write},
 };
 
 /// A row of a stopped store.
@@ -18,34 +18,62 @@ pub enum Rescued {
     /// A row that a snapshot was replacing, or whose replica was destroyed or cannot be read. The key may have been
     /// changed or deleted since.
     Doubtful(Vec<u8>, Bytes),
-    /// A write that stands only in the raft log; `None` deletes the key. It may have been acknowledged or not, and may
-    /// have had a condition.
+    /// A write that stands only in the raft log or in an anchor; `None` deletes the key. It may have been
+    /// acknowledged or not, and may have had a condition.
     Logged(Bytes, Option<Bytes>),
 }
 
-/// Gives `take` all rows of `view` in the order of their keys, then the writes in raft logs that were not applied.
+/// Gives `take` all rows of `view` in the order of their keys, then the writes in anchors and raft logs that
+/// may not be applied.
 pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineError> {
     let owners = owners(view, &mut Inspection::default())?;
+    let mut committed = Vec::new();
     let mut left = owners.iter().peekable();
     for row in view.scan(Table::Data, &[], &[])? {
         let (key, row) = row?;
-        let Some(Content { value, .. }) = Row::decode(&row)?.content else { continue };
+        let Row { content, hold, .. } = Row::decode(&row)?;
+        committed.extend(hold.and_then(|hold| hold.effects).into_iter().flat_map(writes_of));
+        let Some(Content { value, .. }) = content else { continue };
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, Owner::Replica(..))) => take(Rescued::Row(key, value)),
             Some((_, Owner::Garbage | Owner::Installing)) | None => take(Rescued::Doubtful(key, value)),
         }
     }
+    committed.into_iter().for_each(&mut take);
     for row in view.scan(Table::Group, &[], &[])? {
         let shard = shard_of(&row?.0)?;
         for command in raft::unapplied(shard, view)? {
             match format6::decode::<Command>(&command)? {
                 Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => take(Rescued::Logged(key, Some(value))),
                 Command::Write(Write { key, edit: Edit::Remove, .. }, _) => take(Rescued::Logged(key, None)),
+                Command::Txn(op, _) => match *op {
+                    TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
+                        writes_of(settlements).for_each(&mut take)
+                    }
+                    TxnOp::Run(program, _) => program.then.into_iter().filter_map(write_of).for_each(&mut take),
+                    _ => {}
+                },
                 // Other edits have nothing to show without the old value.
                 _ => {}
             }
         }
     }
     Ok(())
+}
+
+fn writes_of(settlements: Settlements) -> impl Iterator<Item = Rescued> {
+    settlements.into_iter().filter_map(|(key, effect)| match effect?.change? {
+        Change::Put(value, _) => Some(Rescued::Logged(key, Some(value))),
+        Change::Remove => Some(Rescued::Logged(key, None)),
+        Change::Keep(_) => None,
+    })
+}
+
+fn write_of(step: Step) -> Option<Rescued> {
+    match step {
+        Step::Write(key, Edit::Put(value), _) => Some(Rescued::Logged(key, Some(value))),
+        Step::Write(key, Edit::Remove, _) => Some(Rescued::Logged(key, None)),
+        _ => None,
+    }
 }

@@ -195,6 +195,7 @@ impl Store {
         self.quarantine_changed();
         self.forget(shard, "the replica was quarantined");
         self.end_exports(shard);
+        self.end_pieces(shard);
     }
 }
 
@@ -293,6 +294,8 @@ impl Store {
         self.stop_sending(shard);
         self.forget_split(shard);
         self.lifetimes.forget(shard);
+        self.check_lines(shard);
+        self.forget_confirmations(shard);
         for token in self.waiting.tokens_of(shard) {
             probe!("a replica is destroyed or quarantined while requests wait");
             self.answer_unknown(token, why);

@@ -27,6 +27,7 @@ use crate::{
     raft::{Group, Outcome},
     shard::{Command, KvMachine, Reply, Row},
     types::{Instant, ShardId},
+    wire::Holder,
 };
 
 /// Bytes of rows that one turn looks at.
@@ -114,13 +115,15 @@ impl Expiries {
         }
     }
 
-    /// Looks at the rows between two keys, as many as the budget allows. Gives the key of the next one.
+    /// Looks at the rows between two keys, as many as the budget allows, and collects their holds. Gives the key of the
+    /// next one.
     fn look(
         &mut self,
         view: &View,
         from: &[u8],
         end: &[u8],
         budget: &mut Budget,
+        holds: &mut Vec<(Bytes, Holder)>,
     ) -> Result<Option<Vec<u8>>, EngineError> {
         for row in view.scan(Table::Data, from, end)? {
             let (key, row) = row?;
@@ -128,7 +131,11 @@ impl Expiries {
                 return Ok(Some(key));
             }
             budget.take(key.len() + row.len());
-            if let Some(due) = Row::decode(&row)?.due() {
+            let row = Row::decode(&row)?;
+            if let Some(hold) = row.hold {
+                probe!("a leader finds a hold on its walk");
+                holds.extend((!planted(Bug::MissOldHolds)).then(|| (key.into(), hold.holder)));
+            } else if let Some(due) = row.due() {
                 probe!("a leader finds a key with a lifetime on its walk");
                 self.known.insert(key.into(), due, self.known_max);
             }
@@ -233,7 +240,13 @@ impl Store {
                 // The rest was split off.
                 continue;
             }
-            let next = if budget.is_over() { Ok(Some(from)) } else { expiries.look(view, &from, end, &mut budget) };
+            let mut holds = Vec::new();
+            let next = if budget.is_over() {
+                Ok(Some(from))
+            } else {
+                expiries.look(view, &from, end, &mut budget, &mut holds)
+            };
+            holds.into_iter().for_each(|(key, holder)| self.learn_hold(shard, key, &holder));
             match next {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 next => drop(next?.map(|next| self.lifetimes.walks.insert(shard, next))),
@@ -267,7 +280,7 @@ impl Store {
     fn remove_expired_of(&mut self, shard: ShardId) {
         let is_walking = self.lifetimes.walks.contains_key(&shard);
         let entry_bytes = ENTRY_BYTES.min(self.config.group.max_entry_bytes as usize / 2);
-        let may_propose = !self.has_no_space_for_entries();
+        let may_propose = !self.has_no_space_for_entries() && !self.cuts.is_paused();
         let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
         let has_newcomer = group.map(Group::take_has_newcomer);
         // This call forgets the expiries of a replica that leads no more.

@@ -9,7 +9,7 @@ use crate::{
     raft::{Group, Refused},
     store::{Store, requests::read::Times},
     types::{Instant, ShardId},
-    wire::Write,
+    wire::{TxnOp, Write},
 };
 
 impl Store {
@@ -30,6 +30,23 @@ impl Store {
             self.propose_removal(shard, vec![(write.key.clone(), due)]);
         }
         Ok(())
+    }
+
+    /// The time for a command of a transaction, which removes expired keys itself. A hold always has one: only the
+    /// leaders of shards with a time walk over their rows, and so find the holds of earlier leaders.
+    pub(in crate::store) fn transaction_time(&mut self, shard: ShardId, op: &TxnOp) -> Result<u64, Refused> {
+        if matches!(op, TxnOp::Run(program, None) if !program.needs_time()) && !self.lifetimes.has_clock(shard) {
+            return Ok(0);
+        }
+        if self.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
+            return Err(Refused::Transferring);
+        }
+        Ok(self.shard_time(shard))
+    }
+
+    /// The time of a shard that this store leads; zero if it has none.
+    pub(in crate::store) fn leader_time(&self, shard: ShardId) -> u64 {
+        self.lifetimes.clocks.get(&shard).copied().map_or(0, |mut clock| clock.at(self.now))
     }
 
     /// The times of `shard` for the read of `token`, which came at `arrived`.

@@ -1,14 +1,17 @@
 //! Requests: each is proposed, read, or refused with the routes that the router lacks. And their answers.
 
+pub mod cuts;
 pub mod exports;
+pub mod holds;
 pub mod read;
 pub mod waiting;
 
 use bytes::Bytes;
 
 use self::{
-    read::{Unread, bytes_of, read},
-    waiting::Waiting,
+    holds::Way,
+    read::{Reader, Unread, bytes_of, read},
+    waiting::{Turn, Waiting},
 };
 use super::{Send, Store, Ticket, contained::contained, lifecycle::replica::Replica, route};
 use crate::{
@@ -16,9 +19,9 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Outcome, Refused},
-    shard::{Command, Proposal, Reply, ShardView},
+    shard::{Blocked, Command, Proposal, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, Refusal, Write, Written},
+    wire::{Answer, DataReply, DataRequest, Found, Op, Refusal, TxnAnswer, TxnOp, Written},
 };
 
 /// Routes in one refusal.
@@ -26,19 +29,36 @@ const ROUTES_MAX: usize = 64;
 
 impl Store {
     pub(super) fn request(&mut self, ticket: Ticket, request: DataRequest) {
-        if let Err(refusal) = self.try_request(ticket, request) {
+        let DataRequest { shard, epoch, timeout, op } = request;
+        let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::First };
+        if let Err(refusal) = self.try_request(request, epoch.version) {
             self.reply_now(ticket, DataReply::Refused(refusal));
         }
     }
 
-    fn try_request(&mut self, ticket: Ticket, request: DataRequest) -> Result<(), Refusal> {
-        let DataRequest { shard, epoch, timeout, op } = request;
+    /// Begins a request again that has waited for a held key or for a cut. Its shard may have been split meanwhile.
+    fn take_up(&mut self, request: Waiting) {
+        self.waiting.take_back(&request);
+        let (ticket, here) = (request.ticket, self.replicas.descriptor(request.shard));
+        if let Err(refusal) = self.try_request(request, here.map_or(0, |here| here.epoch.version)) {
+            self.reply_now(ticket, DataReply::Refused(refusal));
+        }
+    }
+
+    /// Refuses a request that has waited for a held key.
+    fn refuse_set_aside(&mut self, request: Waiting, refusal: Refusal) {
+        self.waiting.take_back(&request);
+        self.reply_now(request.ticket, DataReply::Refused(refusal));
+    }
+
+    fn try_request(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refusal> {
+        let Waiting { ticket, shard, op, until, turn, .. } = request;
         let since = op.since();
         if since > self.newest_used {
             self.newest_used = since;
             self.out.facts.push(Fact::Uses { version: self.newest_used });
         }
-        let is_late = timeout.is_zero();
+        let is_late = until <= self.now;
         if is_late {
             probe!("a request waits in a store until its sender has given up");
             self.note_stale(shard, Stale::Late);
@@ -58,7 +78,7 @@ impl Store {
             let routes = self.routes_between(None, op.key());
             return Err(if routes.is_empty() { Refusal::NoSuchShard(shard) } else { Refusal::StaleEpoch(routes) });
         };
-        if is_stale(here, epoch.version, &op) {
+        if is_stale(here, epoch_version, &op) {
             let routes = self.routes_between(Some(here), op.key());
             self.note_stale(shard, Stale::Route);
             return Err(Refusal::StaleEpoch(routes));
@@ -70,19 +90,22 @@ impl Store {
             return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
         }
         let bytes = self.waiting.bytes();
-        if !op.is_read() && bytes > 0 && bytes + op.bytes() > self.config.requests_bytes_max {
+        // The requests that fill the store may wait for just this one.
+        let is_ending = matches!(&op, Op::Txn(op) if op.is_ending());
+        if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > self.config.requests_bytes_max {
             let why = "too many bytes wait in this store (limits.memory-max)";
             return Err(Refusal::Overloaded(why.into()));
         }
-        if self.waiting.len() >= self.config.requests_max {
+        if self.waiting.len() >= self.config.requests_max && !is_ending {
             return Err(Refusal::Overloaded("too many requests wait in this store".into()));
         }
         probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
-        let taken = match op {
-            Op::Split { key } => return self.split_at(ticket, shard, key),
-            Op::Write(write) => self.propose_write(ticket, shard, epoch.version, write),
-            Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => self.begin_read(ticket, shard, op),
-        };
+        if let Op::Split { key } = op {
+            return self.split_at(ticket, shard, key);
+        }
+        let request = Waiting { ticket, shard, op, since: self.now, until, turn };
+        let taken =
+            if request.op.is_read() { self.begin_read(request) } else { self.begin_write(request, epoch_version) };
         taken.map_err(|refused| self.refusal_of(shard, refused))
     }
 
@@ -110,6 +133,9 @@ impl Store {
     }
 
     fn check_limits(&self, op: &Op) -> Result<(), Refusal> {
+        if let Op::Txn(op) = op {
+            return self.check_transaction(op);
+        }
         let key_bytes = op.key().len();
         let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
         if key_bytes < least || key_bytes > self.config.key_bytes_max {
@@ -128,31 +154,70 @@ impl Store {
         }
     }
 
-    fn propose_write(
-        &mut self,
-        ticket: Ticket,
-        shard: ShardId,
-        epoch_version: u64,
-        write: Write,
-    ) -> Result<(), Refused> {
-        self.remove_before_write(shard, &write)?;
-        let token = self.new_token();
-        let time = if write.needs_time() { self.shard_time(shard) } else { 0 };
-        let value_bytes_max = self.config.value_bytes_max as u64;
-        let command = Command::Write(write, Proposal { epoch_version, value_bytes_max, time });
-        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
-        self.dirty.insert(shard);
-        if planted(Bug::AcknowledgeBeforeCommit) {
-            self.reply_now(ticket, DataReply::Done(Answer::Written(Written::DONE)));
+    /// The nodes may be configured differently. The end of a transaction is never refused, since its keys are held.
+    fn check_transaction(&self, op: &TxnOp) -> Result<(), Refusal> {
+        let anchor = if let TxnOp::Hold(take) = op { Some(&take.holder.anchor) } else { None };
+        let (key_max, value_max) = (self.config.key_bytes_max, self.config.value_bytes_max);
+        let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending()).map(Bytes::len);
+        if let Some(bytes) = keys.find(|bytes| !(1..=key_max).contains(bytes)) {
+            return Err(Refusal::Invalid(format!("key: {bytes} bytes; 1 to {key_max} are valid")));
+        }
+        let TxnOp::Run(program, _) = op else { return Ok(()) };
+        let long = program.value_lengths().find(|bytes| *bytes > value_max);
+        long.map_or(Ok(()), |bytes| Err(Refusal::Invalid(format!("value: {bytes} bytes; 0 to {value_max} are valid"))))
+    }
+
+    /// Proposes a write or a step of a transaction, unless it has to wait.
+    fn begin_write(&mut self, mut request: Waiting, epoch_version: u64) -> Result<(), Refused> {
+        if self.cuts.is_paused() {
+            self.pause_write(request);
             return Ok(());
         }
-        // The group has encoded the command, so the write waits without a copy.
-        let Command::Write(write, _) = command else { unreachable!("made just now") };
-        self.waiting.insert(token, Waiting { ticket, shard, op: Op::Write(write), since: self.now });
+        match self.way_of(&mut request) {
+            Way::Free => return self.propose_write(request, epoch_version),
+            Way::Conflict => self.reply_now(request.ticket, TxnAnswer::Conflict.into()),
+            Way::Wait(key) => {
+                let refusal = self.wait_in_line(request, key);
+                self.out.send_before_commit.extend(refusal);
+            }
+        }
         Ok(())
     }
 
-    fn begin_read(&mut self, ticket: Ticket, shard: ShardId, op: Op) -> Result<(), Refused> {
+    fn propose_write(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
+        let Waiting { ticket, shard, op, since, until, turn } = request;
+        let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time: 0 };
+        let command = match op {
+            Op::Write(write) => {
+                self.remove_before_write(shard, &write)?;
+                let time = if write.needs_time() { self.shard_time(shard) } else { 0 };
+                Command::Write(write, Proposal { time, ..proposal })
+            }
+            Op::Txn(op) => {
+                let time = self.transaction_time(shard, &op)?;
+                Command::Txn(op, Proposal { time, ..proposal })
+            }
+            _ => unreachable!("only these are proposed"),
+        };
+        let token = self.new_token();
+        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
+        self.dirty.insert(shard);
+        // The group has encoded the command, so the request waits without a copy.
+        let op = match command {
+            Command::Write(..) if planted(Bug::AcknowledgeBeforeCommit) => {
+                self.reply_now(ticket, DataReply::Done(Answer::Written(Written::DONE)));
+                return Ok(());
+            }
+            Command::Write(write, _) => Op::Write(write),
+            Command::Txn(op, _) => Op::Txn(op),
+            _ => unreachable!("made just now"),
+        };
+        self.waiting.insert(token, Waiting { ticket, shard, op, since, until, turn });
+        Ok(())
+    }
+
+    fn begin_read(&mut self, request: Waiting) -> Result<(), Refused> {
+        let (shard, op) = (request.shard, &request.op);
         let token = self.new_token();
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         // The read would wait until the installation ends.
@@ -174,7 +239,7 @@ impl Store {
         taken.unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
         self.out.facts.push(Fact::ReadTaken { shard, token });
-        self.waiting.insert(token, Waiting { ticket, shard, op, since: self.now });
+        self.waiting.insert(token, request);
         Ok(())
     }
 
@@ -198,8 +263,12 @@ impl Store {
         if self.split_outcome(token, &outcome) || self.expiry_outcome(token, &outcome) {
             return None;
         }
-        let Waiting { ticket, shard, op, .. } = self.waiting.remove(token)?;
+        let request = self.waiting.remove(token)?;
+        self.has_passed(&request);
+        let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
+            Outcome::Applied(Reply::Held(key, holder)) => return self.meet_hold(request, key, &holder),
+            Outcome::Applied(Reply::Transacted(transacted)) => self.learn_transacted(&request, *transacted),
             Outcome::Applied(Reply::Written(written, due)) => {
                 due.into_iter().for_each(|due| self.learn_due(shard, Bytes::copy_from_slice(op.key()), due));
                 DataReply::Done(Answer::Written(written))
@@ -221,7 +290,9 @@ impl Store {
     /// Answers a read from `rows`.
     pub(super) fn answer_read(&mut self, token: u64, rows: &ShardView) -> Result<Option<Send>, EngineError> {
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
-        let Some(Waiting { ticket, shard, op, since }) = self.waiting.get(token) else { return Ok(None) };
+        let Some(Waiting { ticket, shard, op, since, turn, .. }) = self.waiting.get(token) else {
+            return Ok(self.confirm_piece(token, true));
+        };
         let (ticket, shard) = (*ticket, *shard);
         if self.answered_bytes >= self.config.answers_bytes_max {
             self.waiting.remove(token);
@@ -231,8 +302,14 @@ impl Store {
         // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
         // would panic over it as well.
         let times = self.read_times(shard, token, *since);
-        let read = contained(|| read(rows, op, self.next_held_view(), times))
+        let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
+        let reader = Reader { replicas: &self.replicas, shard, held: self.next_held_view(), times, waited };
+        let read = contained(|| read(rows, op, &reader))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
+        if let Err(Unread::Held(blocked)) = read {
+            let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
+            return Ok(self.meet_hold(request, key, &holder));
+        }
         if let Err(Unread::Expired(due)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, Bytes::copy_from_slice(op.key()), due);
             return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
@@ -260,7 +337,9 @@ impl Store {
 
     /// The answer to a read that raft refused.
     pub(super) fn answer_refused_read(&mut self, token: u64) -> Option<Send> {
-        let Waiting { ticket, shard, .. } = self.waiting.remove(token)?;
+        let Some(Waiting { ticket, shard, .. }) = self.waiting.remove(token) else {
+            return self.confirm_piece(token, false);
+        };
         Some(Send::Reply { ticket, reply: DataReply::Refused(self.refusal_of(shard, Refused::NotLeader)) })
     }
 

@@ -4,13 +4,17 @@ use bytes::Bytes;
 
 use crate::{
     engine::EngineError,
-    shard::{self, Content, NotOwned, Page, ShardView},
-    types::KeyRange,
-    wire::{Answer, DataReply, Exported, Found, HeldView, Op, Read, ReadDetail},
+    planted::{Bug, planted},
+    probe::probe,
+    raft::Group,
+    shard::{self, Blocked, Content, NotOwned, Page, ShardView},
+    store::lifecycle::replica::Replicas,
+    types::{KeyRange, ShardId},
+    wire::{Answer, DataReply, Exported, Found, HeldView, Op, Read, ReadDetail, TxnAnswer, TxnId, TxnOp},
 };
 
 /// Bytes of rows in one page of a scan or an export.
-const SCAN_BYTES_MAX: usize = 4 << 20;
+pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 
 /// The times of a shard for a read. The default is for a shard without lifetimes.
 #[derive(Clone, Copy, Default)]
@@ -29,33 +33,65 @@ pub enum Unread {
     Expired(u64),
     /// The read asks for the rest of a lifetime, and this follower lacks its leader's time.
     NoTime,
+    /// A transaction holds the key, and has to release it first.
+    Held(Box<Blocked>),
 }
 
-/// Reads the rows of `op`, if the shard owns them in this view. An export that goes on names `held`.
-pub fn read(
-    shard: &ShardView,
-    op: &Op,
-    held: HeldView,
-    times: Times,
-) -> Result<Result<DataReply, Unread>, EngineError> {
+/// The facts of a read beside its view.
+pub struct Reader<'a> {
+    pub replicas: &'a Replicas,
+    pub shard: ShardId,
+    /// The view that an export names if it goes on.
+    pub held: HeldView,
+    pub times: Times,
+    /// The transaction that the read has waited for.
+    pub waited: Option<TxnId>,
+}
+
+/// Reads the rows of `op`, if the shard owns them in this view.
+pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
+    let Reader { held, times, waited, .. } = *reader;
     let page = match op {
-        Op::Read(read) => return read_key(shard, read, times),
+        Op::Read(read) => return read_key(shard, read, reader),
         Op::Scan { range, rows_max, bytes_max } => {
-            let bytes_max = (*bytes_max as usize).min(SCAN_BYTES_MAX);
-            let page = shard::scan(shard, range, *rows_max as usize, bytes_max)?;
-            page.map(|page| DataReply::Done(Answer::Rows { rows: page.rows, next: page.next }))
+            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX));
+            match shard::scan_to_writer(shard, range, limits, waited)? {
+                Ok(Ok(page)) => Ok(DataReply::Done(Answer::Rows { rows: page.rows, next: page.next })),
+                Ok(Err(blocked)) => return Ok(Err(Unread::Held(Box::new(blocked)))),
+                Err(not_owned) => Err(not_owned),
+            }
         }
         Op::Export { from, bytes_max, wants_lifetimes, .. } => {
             read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now.unwrap_or(0)))?
+        }
+        Op::Txn(op) => {
+            let TxnOp::Look(keys) = &**op else { unreachable!("only reads wait for a read index") };
+            let Some(newest) = reader.replicas.group(reader.shard).and_then(Group::machine) else {
+                return Ok(Err(Unread::NotOwned));
+            };
+            let time = times.now.unwrap_or(0).max(shard.time()?);
+            shard::look(shard, keys, newest, (time, times.overdue))?.map(|seen| TxnAnswer::Seen(seen).into())
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
     };
     Ok(page.map_err(|NotOwned| Unread::NotOwned))
 }
 
-fn read_key(shard: &ShardView, read: &Read, times: Times) -> Result<Result<DataReply, Unread>, EngineError> {
-    let Ok(found) = shard::read(shard, &read.key)? else { return Ok(Err(Unread::NotOwned)) };
-    if let Some(expiry) = found.as_ref().and_then(|found| found.expiry).filter(|expiry| *expiry < times.overdue) {
+fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
+    let Ok(row) = shard::read_row(shard, &read.key)? else { return Ok(Err(Unread::NotOwned)) };
+    let (found, times) = (row.content, reader.times);
+    let expired = found.as_ref().and_then(|found| found.expiry).filter(|expiry| *expiry < times.overdue);
+    if let Some(hold) = row.hold {
+        // The write of a hold that was there when the read began may be acknowledged already.
+        let is_later = reader.waited.is_some_and(|id| id != hold.holder.id);
+        probe!(is_later && hold.reserved.is_some(), "a read passes a hold that began during it");
+        let follows = || reader.replicas.group(reader.shard).is_some_and(|group| !group.leads());
+        let is_missed = planted(Bug::ReadPastHold) || planted(Bug::FollowerReadsPastHold) && follows();
+        if hold.reserved.is_some() && !is_later && !is_missed || expired.is_some() {
+            return Ok(Err(Unread::Held(Box::new(Blocked(read.key.clone(), hold.holder)))));
+        }
+    }
+    if let Some(expiry) = expired {
         return Ok(Err(Unread::Expired(expiry)));
     }
     let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Lifetime);
@@ -97,6 +133,9 @@ pub fn bytes_of(reply: &DataReply) -> u64 {
         DataReply::Done(Answer::Found(Some(found), _)) => found.value.len() as u64,
         DataReply::Done(Answer::Rows { rows, .. } | Answer::Exported(Exported { rows, .. })) => {
             rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum()
+        }
+        DataReply::Done(Answer::Txn(TxnAnswer::Seen(seen))) => {
+            seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len() as u64)).sum()
         }
         _ => 0,
     }

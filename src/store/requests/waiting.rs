@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use crate::{
     store::Ticket,
     types::{Instant, ShardId},
-    wire::Op,
+    wire::{Op, TxnId},
 };
 
 /// A request that waits for its result.
@@ -15,6 +17,20 @@ pub struct Waiting {
     pub op: Op,
     /// When the store took it.
     pub since: Instant,
+    /// When its sender gives up.
+    pub until: Instant,
+    pub turn: Turn,
+}
+
+/// Whether a request has waited for a held key.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Turn {
+    /// It has not.
+    First,
+    /// It is a write that has just left the line of this key.
+    After(Bytes),
+    /// It is a read that has waited for this transaction. Any other one has taken the key during the read.
+    Past(TxnId),
 }
 
 fn bytes_of(op: &Op) -> usize {
@@ -27,13 +43,24 @@ pub struct WaitingRequests {
     by_token: BTreeMap<u64, Waiting>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
+    /// The number of those that wait elsewhere, for a held key or for a cut. `bytes` has theirs too.
+    aside: usize,
     /// By token of a follower's read: the time of the shard that came with its read index.
     leader_times: BTreeMap<u64, u64>,
 }
 
 impl WaitingRequests {
     pub fn len(&self) -> usize {
-        self.by_token.len()
+        self.by_token.len() + self.aside
+    }
+
+    /// Counts a request that waits elsewhere, until [`Self::take_back`].
+    pub fn set_aside(&mut self, request: &Waiting) {
+        (self.aside, self.bytes) = (self.aside + 1, self.bytes + bytes_of(&request.op));
+    }
+
+    pub fn take_back(&mut self, request: &Waiting) {
+        (self.aside, self.bytes) = (self.aside - 1, self.bytes - bytes_of(&request.op));
     }
 
     /// Bytes of the writes.

@@ -1,0 +1,113 @@
+//! Scans and exports of one moment across shards.
+
+use bytes::Bytes;
+
+use super::Front;
+use crate::{
+    client::Failure,
+    env::Env,
+    types::{Incarnation, KeyRange, Role, StoreId},
+    wire::{Answer, CutId, CutPage, CutRow, Exported, HeldView, Op},
+};
+
+/// The pages of a cut need no view of their own.
+const NO_VIEW: HeldView = HeldView { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
+
+impl<E: Env> Front<E> {
+    /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
+    pub async fn cut(&self) -> Result<CutId, Failure> {
+        self.caller.demand(Role::Client)?;
+        self.measured("cut", self.router.begin_cut(&KeyRange::default())).await
+    }
+
+    /// Ends a cut, so that the stores free its views.
+    pub async fn end_cut(&self, cut: CutId) {
+        self.router.end_cut(cut).await;
+    }
+
+    /// As [`Self::scan`], in a cut.
+    pub async fn scan_in(
+        &self,
+        cut: CutId,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Answer, Failure> {
+        let parts = self.caller.readable(range)?;
+        self.measured("scan", self.scan_parts(cut, parts, rows_max, bytes_max)).await
+    }
+
+    async fn scan_parts(
+        &self,
+        cut: CutId,
+        parts: Vec<KeyRange>,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Answer, Failure> {
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        for KeyRange { start, end } in parts {
+            let mut next = Some(Bytes::from(start)).filter(|start| end.is_empty() || **start < *end);
+            while let Some(start) = next {
+                if rows.len() >= rows_max || bytes >= bytes_max {
+                    return Ok(Answer::Rows { rows, next: Some(start) });
+                }
+                // With a few bytes left a page would hardly get past the rows of deleted keys.
+                let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
+                let range = KeyRange { start: start.to_vec(), end: end.clone() };
+                let page = self.router.cut_page(cut, range, (rows_max - rows.len()) as u32, bytes_left).await?;
+                for (key, value) in page.rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))) {
+                    bytes += key.len() + value.len();
+                    rows.push((key, value));
+                }
+                next = page.next;
+            }
+        }
+        Ok(Answer::Rows { rows, next: None })
+    }
+
+    /// As [`Self::scan`], of one moment. It makes a cut only if one shard cannot answer at once, and gives that cut if
+    /// there are more pages.
+    pub async fn scan_consistent(
+        &self,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<(Answer, Option<CutId>), Failure> {
+        let parts = self.caller.readable(range.clone())?;
+        let scan = async {
+            if let [only] = &parts[..] {
+                let op = Op::Scan { range: only.clone(), rows_max: rows_max as u32, bytes_max: bytes_max as u32 };
+                if let whole @ Answer::Rows { next: None, .. } = self.router.execute(op).await? {
+                    return Ok((whole, None));
+                }
+            } else if parts.is_empty() {
+                return Ok((Answer::Rows { rows: Vec::new(), next: None }, None));
+            }
+            let cut = self.router.begin_cut(&range).await?;
+            let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
+            if let Ok(Answer::Rows { next: Some(_), .. }) = page {
+                return Ok((page?, Some(cut)));
+            }
+            self.end_cut(cut).await;
+            // The caller has named no cut, so its request is not wrong.
+            page.map(|page| (page, None)).map_err(|failure| Failure::NotNow(failure.to_string()))
+        };
+        self.measured("scan", scan).await
+    }
+
+    /// A page of the shard that had `from` in the cut, with lifetimes. Its `next` names no view.
+    pub async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Failure> {
+        self.caller.demand(Role::Admin)?;
+        let range = KeyRange { start: from.to_vec(), end: Vec::new() };
+        let CutPage { rows: found, next, end } =
+            self.measured("export", self.router.cut_page(cut, range, u32::MAX, bytes_max)).await?;
+        let (mut rows, mut lifetimes) = (Vec::new(), Vec::new());
+        for CutRow { key, content, .. } in found {
+            let Some((value, millis_left)) = content else { continue };
+            lifetimes.extend(millis_left.map(|millis| (rows.len(), millis)));
+            rows.push((key, value));
+        }
+        let next = next.filter(|next| *next != end).map(|next| (next, NO_VIEW));
+        Ok(Exported { rows, end, next, lifetimes: Some(lifetimes) })
+    }
+}

@@ -1,0 +1,300 @@
+//! Applies the commands of transactions.
+//!
+//! Invariants:
+//! - the content of a held key changes only by the effect that has the hold's reserved version. So a copy of any of
+//!   these commands, however late, writes nothing twice;
+//! - a transaction commits only over the hold of its anchor, and an aborted one gets no new anchor. So one log decides;
+//! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted, kv::Stored};
+use crate::{
+    engine::{Batch, EngineError},
+    planted::{Bug, planted},
+    probe::probe,
+    types::Cause,
+    wire::{
+        Change, Effect, Found, Holder, Judged, Lifetime, Program, Ran, Seen, Settlements, Slot, Take, TxnAnswer, TxnId,
+        TxnOp, WriteId,
+    },
+};
+
+/// Bytes of rows after which a request takes no further key.
+pub(super) const ROW_BYTES_MAX: u64 = 1 << 20;
+
+/// A row that a command has read.
+struct Open {
+    key: Bytes,
+    row: Row,
+    sums: Sums,
+}
+
+impl Open {
+    fn is_held_by(&self, id: TxnId) -> bool {
+        self.row.hold.as_ref().is_some_and(|hold| hold.holder.id == id)
+    }
+
+    fn held(&self) -> Option<Reply> {
+        self.row.hold.as_ref().map(|hold| Reply::Held(self.key.clone(), hold.holder.clone()))
+    }
+}
+
+/// One command, while it is applied.
+struct Applying<'a> {
+    machine: &'a mut KvMachine,
+    batch: &'a mut Batch,
+    /// Bytes of the whole rows that it has read.
+    bytes: u64,
+    released: Vec<Bytes>,
+    dues: Vec<(Bytes, u64)>,
+}
+
+impl KvMachine {
+    pub(super) fn transact(&mut self, op: TxnOp, proposal: Proposal, batch: &mut Batch) -> Result<Reply, EngineError> {
+        if !self.is_current(proposal.epoch_version, op.key()) {
+            probe!("a command of a transaction is applied after a split that overtook it");
+            return Ok(Reply::StaleEpoch(self.shard.clone()));
+        }
+        self.learn_time(proposal.time);
+        let mut applying = Applying { machine: self, batch, bytes: 0, released: Vec::new(), dues: Vec::new() };
+        let answer = match op {
+            TxnOp::Run(program, id) => applying.run(&program, id, proposal.value_bytes_max)?,
+            TxnOp::Hold(take) => applying.hold(take)?,
+            TxnOp::Decide(holder, settlements) => Ok(applying.decide(holder, settlements)?),
+            TxnOp::Settle(id, settlements) => Ok(TxnAnswer::Settled(applying.settle(id, &settlements)?)),
+            TxnOp::Resolve(holder) => Ok(applying.resolve(holder)?),
+            TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
+        };
+        let Applying { released, dues, .. } = applying;
+        Ok(answer
+            .map_or_else(|reply| reply, |answer| Reply::Transacted(Box::new(Transacted { answer, released, dues }))))
+    }
+}
+
+impl Applying<'_> {
+    /// Whether the command may go on with this key.
+    fn may_take(&self, key: &[u8]) -> bool {
+        self.bytes < ROW_BYTES_MAX && self.machine.shard.range.contains(key)
+    }
+
+    /// Without `is_whole` the value may be cut, and must not be written back.
+    fn open(&mut self, key: &Bytes, is_whole: bool) -> Result<Open, EngineError> {
+        let (row, sums) = self.machine.old_row(key, is_whole, self.batch)?;
+        self.bytes += if is_whole { sums.bytes } else { 0 };
+        Ok(Open { key: key.clone(), row, sums })
+    }
+
+    fn change(&mut self, open: &mut Open, cause: Cause, change: impl FnOnce(&mut Row)) {
+        let before = Stored::with_sums(open.sums, open.row.content.as_ref());
+        change(&mut open.row);
+        open.sums = self.machine.replace(open.key.clone(), before, &open.row, cause, self.batch);
+    }
+
+    /// A transaction finds no value whose lifetime is over, and no later request may find it either.
+    fn remove_if_expired(&mut self, open: &mut Open) {
+        let expiry = open.row.content.as_ref().and_then(|content| content.expiry);
+        if expiry.is_some_and(|expiry| expiry < self.machine.time) {
+            probe!("a transaction removes a value that has expired");
+            self.machine.revision += 1;
+            self.change(open, Cause::Expiry, |row| row.content = None);
+        }
+    }
+
+    /// The result of the earlier request with this id, if the key remembers one.
+    fn remembered(&self, open: &Open, id: WriteId) -> Result<Option<Judged>, Reply> {
+        let mut writes = open.row.writes.clone();
+        writes.forget(self.machine.time);
+        writes.find(id).map_err(Reply::KeyIsBusy)
+    }
+
+    fn found(&self, open: &Open, needs_value: bool) -> Option<Found> {
+        open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
+    }
+
+    fn run(
+        &mut self,
+        program: &Program,
+        id: Option<WriteId>,
+        value_bytes_max: u64,
+    ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+        let keys = program.keys();
+        let id = id.zip(Program::key_of_id(&keys));
+        let mut rows = Vec::with_capacity(keys.len());
+        for (key, key_use) in &keys {
+            if !self.may_take(key) {
+                probe!("a program does not fit the shard of its first key");
+                return Ok(Ok(TxnAnswer::Spans));
+            }
+            let open = self.open(key, key_use.needs_value || id.is_some_and(|(_, of)| of == key))?;
+            if let Some(held) = open.held().filter(|_| !planted(Bug::RunOverHold)) {
+                return Ok(Err(held));
+            }
+            match id.filter(|(_, of)| *of == key).map_or(Ok(None), |(id, _)| self.remembered(&open, id)) {
+                Ok(None) => rows.push(open),
+                Ok(Some(judged)) => return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results: None }))),
+                Err(busy) => return Ok(Err(busy)),
+            }
+        }
+        rows.iter_mut().for_each(|open| self.remove_if_expired(open));
+        let version = self.machine.revision + 1;
+        let slot = |open: &Open| Slot { found: self.found(open, keys[&open.key].needs_value), next_version: version };
+        let slots: BTreeMap<_, _> = rows.iter().map(|open| (open.key.clone(), slot(open))).collect();
+        let (ran, mut changes) = match program.evaluate(slots, value_bytes_max) {
+            Ok(evaluated) => evaluated,
+            Err(why) => return Ok(Err(Reply::Invalid(why))),
+        };
+        self.machine.revision = version;
+        for mut open in rows {
+            let remember = id.filter(|(_, of)| **of == open.key).map(|(id, _)| (id, ran.is_then));
+            let change = changes.remove(&open.key);
+            if change.is_some() || remember.is_some() {
+                self.write(&mut open, Some(&Effect { version, change, remember }));
+            }
+        }
+        Ok(Ok(TxnAnswer::Ran(ran)))
+    }
+
+    fn hold(
+        &mut self,
+        Take { holder, keys, waits, write_id, .. }: Take,
+    ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+        let mut rows = Vec::with_capacity(keys.len());
+        for (key, _) in &keys {
+            if !self.may_take(key) {
+                break;
+            }
+            let open = self.open(key, true)?;
+            if open.is_held_by(holder.id) {
+                probe!("a copy of a hold meets the first one");
+            } else if let Some(held) = open.held() {
+                if waits && !rows.is_empty() {
+                    break;
+                }
+                return Ok(Err(held));
+            } else if *key == holder.anchor && holder.id.number <= self.machine.fence && !planted(Bug::IgnoreFence) {
+                probe!("an anchor is refused by the fence of its shard");
+                return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
+            }
+            match write_id.iter().find(|(of, _)| of == key).map_or(Ok(None), |(_, id)| self.remembered(&open, *id)) {
+                Ok(None) => rows.push(open),
+                Ok(Some(judged)) => return Ok(Ok(TxnAnswer::Remembered(judged))),
+                Err(busy) => return Ok(Err(busy)),
+            }
+        }
+        rows.iter_mut().filter(|open| open.row.hold.is_none()).for_each(|open| self.remove_if_expired(open));
+        self.machine.revision += 1;
+        let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
+        for (mut open, (_, key_use)) in rows.into_iter().zip(keys) {
+            let is_skipped = planted(Bug::SkipReadHolds) && !key_use.may_write && open.key != holder.anchor;
+            if open.row.hold.is_none() && !is_skipped {
+                let hold =
+                    Hold { holder: holder.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
+                self.change(&mut open, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+            }
+            seen.push(Seen {
+                found: self.found(&open, key_use.needs_value),
+                unix_end: open.row.unix_end(),
+                revision: open.row.hold.as_ref().and_then(|hold| hold.reserved).unwrap_or(revision),
+                removed: self.machine.last_removal(&open.key),
+                is_in_doubt: false,
+            });
+        }
+        Ok(Ok(TxnAnswer::Seen(seen)))
+    }
+
+    fn decide(&mut self, holder: Holder, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
+        let mut anchor = self.open(&holder.anchor, true)?;
+        if !anchor.is_held_by(holder.id) && !planted(Bug::DecideWithoutAnchor) {
+            probe!("a decision finds no anchor");
+            return Ok(TxnAnswer::NoAnchor);
+        }
+        if anchor.row.hold.as_ref().is_some_and(|hold| hold.effects.is_some()) {
+            probe!("a copy of a decision meets the first one");
+            return Ok(TxnAnswer::Decided { settled: 0..0, has_anchor: true });
+        }
+        let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
+        let settled = first..first + self.settle(holder.id, &settlements[first..])?;
+        let others = settlements.into_iter().enumerate().filter(|(place, _)| !settled.contains(place));
+        let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
+        let has_anchor = !effects.is_empty();
+        if has_anchor {
+            let hold = Hold { holder, reserved: None, effects: Some(effects) };
+            self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+        } else {
+            self.release(anchor, None);
+        }
+        Ok(TxnAnswer::Decided { settled, has_anchor })
+    }
+
+    /// Settles the first keys, and gives their number.
+    fn settle(&mut self, id: TxnId, settlements: &[(Bytes, Option<Effect>)]) -> Result<usize, EngineError> {
+        for (place, (key, effect)) in settlements.iter().enumerate() {
+            if !self.may_take(key) {
+                return Ok(place);
+            }
+            let open = self.open(key, true)?;
+            let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
+            let is_meant = |effect: &&Effect| hold.reserved == Some(effect.version) || planted(Bug::SettleAnyVersion);
+            let effect = effect.as_ref().filter(is_meant);
+            self.release(open, effect);
+        }
+        Ok(settlements.len())
+    }
+
+    fn resolve(&mut self, holder: Holder) -> Result<TxnAnswer, EngineError> {
+        let anchor = self.open(&holder.anchor, true)?;
+        if anchor.is_held_by(holder.id) {
+            if let Some(effects) = anchor.row.hold.as_ref().and_then(|hold| hold.effects.clone()) {
+                probe!("a resolver finds a committed transaction");
+                return Ok(TxnAnswer::Committed(effects));
+            }
+            probe!("a resolver aborts a transaction");
+            self.release(anchor, None);
+        }
+        self.machine.fence = self.machine.fence.max(holder.id.number);
+        Ok(TxnAnswer::NoAnchor)
+    }
+
+    fn release(&mut self, mut open: Open, effect: Option<&Effect>) {
+        // A removal needs a revision that no read has seen.
+        self.machine.revision += u64::from(effect.is_some());
+        open.row.hold = None;
+        self.write(&mut open, effect);
+        self.released.push(open.key);
+    }
+
+    /// Writes the row, with the effect if there is one.
+    fn write(&mut self, open: &mut Open, effect: Option<&Effect>) {
+        let time = self.machine.time;
+        let id = effect.and_then(|effect| effect.remember).map(|(id, _)| id.bytes());
+        let cause = match effect.and_then(|effect| effect.change.as_ref()) {
+            Some(_) => Cause::Transaction { id },
+            None if id.is_some() => Cause::Write { id, is_done: false },
+            None => Cause::Hold,
+        };
+        self.change(open, cause, |row| effect.into_iter().for_each(|effect| apply(effect, row, time)));
+        self.dues.extend(open.row.due().map(|due| (open.key.clone(), due)));
+    }
+}
+
+fn apply(Effect { version, change, remember }: &Effect, row: &mut Row, time: u64) {
+    let mut put = |value: Option<Bytes>, lifetime: Lifetime| {
+        let expiry = lifetime.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
+        let value = value.or_else(|| row.content.take().map(|old| old.value));
+        row.content = value.map(|value| Content { version: *version, expiry, value });
+        row.named_end = lifetime.named_end(row.named_end);
+    };
+    match change {
+        Some(Change::Put(value, lifetime)) => put(Some(value.clone()), *lifetime),
+        Some(Change::Keep(lifetime)) => put(None, *lifetime),
+        Some(Change::Remove) => row.content = None,
+        None => {}
+    }
+    row.writes.forget(time);
+    if let Some((id, is_done)) = *remember {
+        row.writes.add(id, Judged { is_done, version: row.content.as_ref().map(|content| content.version) }, time);
+    }
+}

@@ -1,0 +1,91 @@
+//! Requests to stores for a cut, which is one moment across all shards. ARCHITECTURE.md describes the protocol.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Holder, Settlements};
+use crate::types::KeyRange;
+
+/// The name of a cut. It is random, so that no client can end the cut of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CutId(pub u64);
+
+impl fmt::Display for CutId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+impl FromStr for CutId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<CutId, String> {
+        let id = u64::from_str_radix(text, 16).ok().map(CutId).filter(|id| id.to_string() == text);
+        id.ok_or_else(|| "the id of a cut has 16 hexadecimal digits".into())
+    }
+}
+
+/// A step of a cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CutStep {
+    /// Keep writes waiting, for this time at most. Take a view when the logs are applied, or after half of that time.
+    Pause(Duration),
+    /// Go on, and confirm the shards whose logs have not changed since the view. They are the store's pieces.
+    Resume,
+    /// Name the pieces again.
+    Pieces,
+    /// Read the piece with the start of the range.
+    Page {
+        /// Which keys.
+        range: KeyRange,
+        /// Rows at the most.
+        rows_max: u32,
+        /// Bytes of keys and values at the most, about.
+        bytes_max: u32,
+    },
+    /// Read the anchor of this transaction.
+    Effects(Holder),
+    /// Go on, and give up the view.
+    End,
+}
+
+/// The result of a [`CutStep`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CutReply {
+    /// The store has its view, and its writes wait.
+    Paused,
+    /// The keys of the store's pieces.
+    Pieces(Vec<KeyRange>),
+    /// A page.
+    Page(CutPage),
+    /// The effects that the anchor has; none unless the transaction is committed in the cut.
+    Effects(Settlements),
+    /// The store cannot do that now, and why.
+    Later(String),
+    /// The store does not have this cut, or not these keys in it.
+    Over,
+}
+
+/// Rows of one piece.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutPage {
+    /// Ascending by key.
+    pub rows: Vec<CutRow>,
+    /// The start of the next page, which may be in the next piece; `None` at the end of the range.
+    pub next: Option<Bytes>,
+    /// The end of the piece; empty if no other follows.
+    pub end: Bytes,
+}
+
+/// A key in a cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutRow {
+    /// The key.
+    pub key: Bytes,
+    /// Its value, and the milliseconds that are left of its lifetime.
+    pub content: Option<(Bytes, Option<u64>)>,
+    /// The transaction that may write it, and the version that it has reserved.
+    pub writer: Option<(Holder, u64)>,
+}

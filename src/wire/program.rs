@@ -1,0 +1,320 @@
+//! A transaction as data: conditions, and the steps of two branches. One function evaluates it, in shards and in
+//! coordinators.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Edit, Found, Lifetime, When, WriteId, encode};
+
+/// Keys of one transaction.
+pub const KEYS_MAX: usize = 1024;
+/// The steps of a program may copy this many longest values, or as many megabytes.
+const GROWTH_MAX: u64 = 4;
+
+/// Conditions and steps. It takes effect at one moment, wholly or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    /// All of them must hold for `then`.
+    pub conditions: Vec<(Bytes, Test)>,
+    /// The steps if all conditions hold.
+    pub then: Vec<Step>,
+    /// The steps if one does not.
+    pub otherwise: Vec<Step>,
+}
+
+/// A condition on a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Test {
+    /// On its presence or its version.
+    When(When),
+    /// It has this value.
+    Value(Bytes),
+}
+
+/// A step. It sees the writes of the steps before it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Read a key.
+    Get(Bytes),
+    /// Change a key.
+    Write(Bytes, Edit, Lifetime),
+    /// Give `to` the value and the lifetime of `from`. If `from` is missing, nothing changes.
+    Copy {
+        /// The key that is read.
+        from: Bytes,
+        /// The key that is written.
+        to: Bytes,
+    },
+}
+
+/// The use that a transaction may make of a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUse {
+    /// Whether it may change the key.
+    pub may_write: bool,
+    /// Whether it needs the value. Otherwise [`Found::value`] is empty.
+    pub needs_value: bool,
+}
+
+impl KeyUse {
+    /// Reads the value.
+    pub const READ: KeyUse = KeyUse { may_write: false, needs_value: true };
+    /// Reads the value, and may change it.
+    pub const UPDATE: KeyUse = KeyUse { may_write: true, needs_value: true };
+
+    /// Both uses.
+    pub fn and(self, other: KeyUse) -> KeyUse {
+        KeyUse { may_write: self.may_write || other.may_write, needs_value: self.needs_value || other.needs_value }
+    }
+}
+
+/// The change of a key at the end of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// It gets this value.
+    Put(Bytes, Lifetime),
+    /// It keeps its value, if it has one, and gets a new version.
+    Keep(Lifetime),
+    /// It is removed.
+    Remove,
+}
+
+impl Change {
+    /// The bytes of its value.
+    pub fn bytes(&self) -> usize {
+        if let Change::Put(value, _) = self { value.len() } else { 0 }
+    }
+}
+
+/// The result of a [`Program`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ran {
+    /// Whether all conditions held.
+    pub is_then: bool,
+    /// One for each step of that branch. `None` if an earlier copy of the request has done it: a key remembers only
+    /// the branch.
+    pub results: Option<Vec<StepResult>>,
+}
+
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepResult {
+    /// Of a get: `None` where the key is missing.
+    Found(Option<Found>),
+    /// Of a write or a copy.
+    Written {
+        /// Whether the key was there before the step; of a copy, the key that it reads.
+        was_there: bool,
+        /// The version of the written key after the step; `None` where it is missing.
+        version: Option<u64>,
+        /// The number of [`Edit::result`].
+        number: i64,
+    },
+}
+
+/// A key during an evaluation.
+pub struct Slot {
+    /// Its content.
+    pub found: Option<Found>,
+    /// The version that a write gives it.
+    pub next_version: u64,
+}
+
+impl Program {
+    fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.then.iter().chain(&self.otherwise)
+    }
+
+    /// The keys of the conditions and of both branches, with repetitions.
+    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+        let replace = KeyUse { may_write: true, needs_value: false };
+        let tested = self.conditions.iter();
+        let tested =
+            tested.map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, Test::When(_)) }));
+        let used = self.steps().flat_map(move |step| match step {
+            Step::Get(key) => [Some((key, KeyUse::READ)), None],
+            Step::Write(key, Edit::Put(_) | Edit::Remove, _) => [Some((key, replace)), None],
+            Step::Write(key, ..) => [Some((key, KeyUse::UPDATE)), None],
+            Step::Copy { from, to } => [Some((from, KeyUse::READ)), Some((to, replace))],
+        });
+        tested.chain(used.flatten())
+    }
+
+    /// Each key once, with all its uses.
+    pub fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
+        let mut keys = BTreeMap::<Bytes, KeyUse>::new();
+        for (key, key_use) in self.uses() {
+            keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
+        }
+        keys
+    }
+
+    /// The key that remembers the id of a program with these keys: the first that it may write.
+    pub fn key_of_id(keys: &BTreeMap<Bytes, KeyUse>) -> Option<&Bytes> {
+        keys.iter().find(|(_, key_use)| key_use.may_write).map(|(key, _)| key)
+    }
+
+    /// Whether it may begin a lifetime.
+    pub fn needs_time(&self) -> bool {
+        self.steps().any(|step| matches!(step, Step::Write(_, _, lifetime) if lifetime.millis().is_some()))
+    }
+
+    /// The bytes of each value that it writes.
+    pub fn value_lengths(&self) -> impl Iterator<Item = usize> {
+        self.steps().filter_map(|step| if let Step::Write(_, edit, _) = step { Some(edit.bytes()) } else { None })
+    }
+
+    /// The bytes of its keys and values.
+    pub fn bytes(&self) -> usize {
+        let tested =
+            self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
+        self.uses().map(|(key, _)| key.len()).chain(tested).chain(self.value_lengths()).sum()
+    }
+
+    /// Whether all its writes are removals.
+    pub fn only_removes(&self) -> bool {
+        self.steps().all(|step| matches!(step, Step::Get(_) | Step::Write(_, Edit::Remove, _)))
+    }
+
+    /// Its id, where a client calls it `name`. Under the same name another program has another id.
+    pub fn id(&self, name: &[u8]) -> WriteId {
+        WriteId(xxh3_128(&encode(&(name, self))).to_be_bytes())
+    }
+
+    /// Evaluates it on `slots`, which has all its keys. The error says why a step does not fit; then nothing changes.
+    pub fn evaluate(
+        &self,
+        mut slots: BTreeMap<Bytes, Slot>,
+        value_bytes_max: u64,
+    ) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
+        let is_then = self.conditions.iter().all(|(key, test)| test.holds(slots[key].found.as_ref()));
+        let (mut results, mut changes) = (Vec::new(), BTreeMap::new());
+        // Short steps may copy long values, again and again.
+        let (mut made, made_max) = (0, value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX));
+        for (place, step) in if is_then { &self.then } else { &self.otherwise }.iter().enumerate() {
+            let result = step.run(&mut slots, &mut changes, value_bytes_max);
+            results.push(result.map_err(|why| format!("step {}: {why}", place + 1))?);
+            if let Some(key) = step.copied_key() {
+                made += slots[key].found.as_ref().map_or(0, |found| found.value.len() as u64);
+            }
+            if made > made_max {
+                return Err(format!("the steps get, copy or extend more than {made_max} bytes of values"));
+            }
+        }
+        Ok((Ran { is_then, results: Some(results) }, changes))
+    }
+}
+
+impl Test {
+    fn holds(&self, found: Option<&Found>) -> bool {
+        match self {
+            Test::When(when) => when.holds(found.map(|found| found.version)),
+            Test::Value(value) => found.is_some_and(|found| found.value == *value),
+        }
+    }
+}
+
+impl Step {
+    /// The key whose whole value the step returns or writes again.
+    fn copied_key(&self) -> Option<&Bytes> {
+        match self {
+            Step::Get(key) | Step::Copy { from: key, .. } | Step::Write(key, Edit::Append(_), _) => Some(key),
+            Step::Write(..) => None,
+        }
+    }
+
+    fn run(
+        &self,
+        slots: &mut BTreeMap<Bytes, Slot>,
+        changes: &mut BTreeMap<Bytes, Change>,
+        value_bytes_max: u64,
+    ) -> Result<StepResult, String> {
+        let (key, edit, lifetime, was_there) = match self {
+            Step::Get(key) => return Ok(StepResult::Found(slots[key].found.clone())),
+            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, slots[key].found.is_some()),
+            Step::Copy { from, to } => {
+                let Some(Found { value, millis_left, .. }) = &slots[from].found else {
+                    let version = slots[to].found.as_ref().map(|found| found.version);
+                    return Ok(StepResult::Written { was_there: false, version, number: 0 });
+                };
+                (to, Edit::Put(value.clone()), millis_left.map_or(Lifetime::Forever, Lifetime::Millis), true)
+            }
+        };
+        let slot = slots.get_mut(key).expect("each key has a slot");
+        let is_kept = edit == Edit::Keep;
+        let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
+        let earlier = changes.remove(key);
+        let lifetime = match (lifetime, &earlier) {
+            (Lifetime::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
+            (Lifetime::Keep, Some(Change::Remove)) => Lifetime::Forever,
+            _ => lifetime,
+        };
+        let before = slot.found.take().and_then(|found| found.millis_left);
+        let millis_left = if lifetime == Lifetime::Keep { before } else { lifetime.millis() };
+        slot.found = value.clone().map(|value| Found { value, version: slot.next_version, millis_left });
+        let change = match value {
+            None => Change::Remove,
+            Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(lifetime),
+            Some(value) => Change::Put(value, lifetime),
+        };
+        changes.insert(key.clone(), change);
+        Ok(StepResult::Written { was_there, version: slot.found.as_ref().map(|found| found.version), number })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Evaluates steps where `a` is "1" for five more milliseconds, and `b` is missing.
+    fn evaluate(conditions: Vec<(Bytes, Test)>, then: Vec<Step>) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
+        let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
+        let slots = [("a", a), ("b", None)].map(|(key, found)| (key.into(), Slot { found, next_version: 9 }));
+        Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(slots.into(), 2 << 20)
+    }
+
+    fn write(key: &'static str, edit: Edit, lifetime: Lifetime) -> Step {
+        Step::Write(key.into(), edit, lifetime)
+    }
+
+    #[test]
+    fn one_condition_that_fails_selects_the_other_branch() {
+        let then = || vec![write("a", Edit::Remove, Lifetime::Forever)];
+        let conditions =
+            |value: &'static str| vec![("b".into(), Test::When(When::Absent)), ("a".into(), Test::Value(value.into()))];
+        assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
+        let otherwise = Ran { is_then: false, results: Some(vec![StepResult::Found(None)]) };
+        assert_eq!(evaluate(conditions("2"), then()), Ok((otherwise, BTreeMap::new())));
+    }
+
+    #[test]
+    fn the_steps_of_a_key_become_one_change() {
+        use Lifetime::*;
+        let change = |key: &str, steps| evaluate(Vec::new(), steps).unwrap().1.remove(key.as_bytes());
+        let add = || write("a", Edit::Add(1), Keep);
+        assert_eq!(change("a", vec![add(), add()]), Some(Change::Put("3".into(), Keep)));
+        assert_eq!(change("a", vec![write("a", Edit::Keep, Millis(7))]), Some(Change::Keep(Millis(7))));
+        assert_eq!(
+            change("a", vec![write("a", Edit::Keep, Millis(7)), add()]),
+            Some(Change::Put("2".into(), Millis(7)))
+        );
+        assert_eq!(change("a", vec![add(), write("a", Edit::Keep, Forever)]), Some(Change::Put("2".into(), Forever)));
+        assert_eq!(change("a", vec![write("a", Edit::Remove, Keep), add()]), Some(Change::Put("1".into(), Forever)));
+        let copy = |from: &'static str, to: &'static str| Step::Copy { from: from.into(), to: to.into() };
+        assert_eq!(change("b", vec![add(), copy("a", "b")]), Some(Change::Put("2".into(), Millis(5))));
+        assert_eq!(change("a", vec![copy("b", "a")]), None);
+    }
+
+    #[test]
+    fn a_step_that_does_not_fit_fails_the_program() {
+        let put = |value: Bytes| write("b", Edit::Put(value), Lifetime::Forever);
+        let error = evaluate(Vec::new(), vec![put("x".into()), write("b", Edit::Add(1), Lifetime::Keep)]).unwrap_err();
+        assert!(error.starts_with("step 2: value is not an integer"), "{error}");
+        let gets = std::iter::repeat_n(Step::Get("b".into()), 9);
+        let error = evaluate(Vec::new(), [put(vec![0; 1 << 20].into())].into_iter().chain(gets).collect()).unwrap_err();
+        assert!(error.contains("more than 8388608 bytes"), "{error}");
+    }
+}

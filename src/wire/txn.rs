@@ -1,0 +1,203 @@
+//! The requests of transactions to shards. ARCHITECTURE.md describes the protocol.
+//!
+//! The keys of a request ascend, and it goes to the shard of the first one. A shard takes as many as it has, or as fit
+//! into one command, and says how many. So no sender needs exact routes.
+
+use std::{fmt, ops::Range, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Change, Found, Judged, KeyUse, Program, Ran, WriteId};
+use crate::types::{Incarnation, ShardId, StoreId};
+
+/// One try of a transaction, and the node that coordinates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TxnId {
+    /// Grows with each try of that node.
+    pub number: u64,
+    /// The node's store.
+    pub store: StoreId,
+    /// Its incarnation.
+    pub incarnation: Incarnation,
+}
+
+impl fmt::Display for TxnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.{:x}.{:x}", self.store.0, self.incarnation.0, self.number)
+    }
+}
+
+/// The transaction that holds a key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holder {
+    /// Its id.
+    pub id: TxnId,
+    /// The private key whose hold decides between commit and abort.
+    pub anchor: Bytes,
+}
+
+/// A key as a transaction finds it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seen {
+    /// `None` where it is missing.
+    pub found: Option<Found>,
+    /// The Unix time in milliseconds at which its lifetime ends, if a client has named one.
+    pub unix_end: Option<u64>,
+    /// The revision of its shard. Where the key is held for a write, the version that the write gives it.
+    pub revision: u64,
+    /// The key was not removed after this revision.
+    pub removed: u64,
+    /// Whether a transaction may have written it without that showing yet, or its lifetime is over. Never set for the
+    /// transaction that holds it.
+    pub is_in_doubt: bool,
+}
+
+impl Seen {
+    /// Whether the key was not written since `earlier`. A missing key may be called changed without cause, after
+    /// many removals in its shard, a split, or the start of its leader's node.
+    pub fn is_unchanged_since(&self, earlier: &Seen) -> bool {
+        match (&earlier.found, &self.found) {
+            (Some(earlier), Some(found)) => earlier.version == found.version,
+            (None, None) => self.removed <= earlier.revision,
+            _ => false,
+        }
+    }
+}
+
+/// The effect of a committed transaction on one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Effect {
+    /// The version that the hold has reserved.
+    pub version: u64,
+    /// The change of the value, if there is one.
+    pub change: Option<Change>,
+    /// The id that the key is to remember, and whether the conditions held.
+    pub remember: Option<(WriteId, bool)>,
+}
+
+/// Keys to release, each after its effect if it has one.
+pub type Settlements = Vec<(Bytes, Option<Effect>)>;
+
+/// The request to hold keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Take {
+    /// The transaction.
+    pub holder: Holder,
+    /// The keys, and the anchor if it is among them.
+    pub keys: Vec<(Bytes, KeyUse)>,
+    /// Whether it takes the keys up to a held one, and waits if that is the first. Otherwise it takes none then.
+    pub waits: bool,
+    /// An id to look up, and the key that would remember it.
+    pub write_id: Option<(Bytes, WriteId)>,
+    /// Whether the transaction may write a value. A nearly full disk refuses it then.
+    pub may_grow: bool,
+}
+
+/// A request of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnOp {
+    /// Evaluate a program, if the shard has all its keys. With an id, its copies change nothing.
+    Run(Program, Option<WriteId>),
+    /// Read keys at one moment. The flag asks for the value.
+    Look(Vec<(Bytes, bool)>),
+    /// Hold keys, and read them.
+    Hold(Take),
+    /// Commit: the anchor keeps all effects, and the keys of its shard are settled.
+    Decide(Holder, Settlements),
+    /// Write and release keys.
+    Settle(TxnId, Settlements),
+    /// Abort, unless the transaction is committed.
+    Resolve(Holder),
+}
+
+impl TxnOp {
+    /// The key whose shard gets it.
+    pub fn key(&self) -> &[u8] {
+        let first = match self {
+            TxnOp::Decide(holder, _) | TxnOp::Resolve(holder) => Some(&holder.anchor),
+            TxnOp::Run(..) => self.keys().min(),
+            _ => self.keys().next(),
+        };
+        first.map_or(&[], |key| key)
+    }
+
+    /// The keys that it names, without those of its [`Holder`].
+    pub fn keys(&self) -> Box<dyn Iterator<Item = &Bytes> + '_> {
+        match self {
+            TxnOp::Run(program, _) => Box::new(program.uses().map(|(key, _)| key)),
+            TxnOp::Look(keys) => Box::new(keys.iter().map(|(key, _)| key)),
+            TxnOp::Hold(take) => Box::new(take.keys.iter().map(|(key, _)| key)),
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => Box::new(keys.iter().map(|(key, _)| key)),
+            TxnOp::Resolve(_) => Box::new(std::iter::empty()),
+        }
+    }
+
+    /// The bytes of its keys and values.
+    pub fn bytes(&self) -> usize {
+        let values = match self {
+            TxnOp::Run(program, _) => return program.bytes(),
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
+                keys.iter().filter_map(|(_, effect)| effect.as_ref()?.change.as_ref()).map(Change::bytes).sum()
+            }
+            _ => 0,
+        };
+        values + self.keys().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Whether it ends a transaction.
+    pub fn is_ending(&self) -> bool {
+        matches!(self, TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::Resolve(_))
+    }
+
+    /// Whether it begins a transaction that may add bytes. A nearly full disk takes all others, so that keys can be
+    /// removed and none stays held.
+    pub fn may_grow(&self) -> bool {
+        match self {
+            TxnOp::Run(program, id) => id.is_some() || !program.only_removes(),
+            TxnOp::Hold(take) => take.may_grow,
+            _ => false,
+        }
+    }
+}
+
+/// The result of a [`TxnOp`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnAnswer {
+    /// The program is evaluated.
+    Ran(Ran),
+    /// The first keys of the request. A hold has taken these.
+    Seen(Vec<Seen>),
+    /// An earlier request with this id is remembered. Nothing is held.
+    Remembered(Judged),
+    /// Nothing happened, because another transaction holds a key.
+    Conflict,
+    /// Nothing happened, because the keys do not fit into one command of this shard.
+    Spans,
+    /// Nothing happened, because anchors up to this number are refused.
+    Fenced(u64),
+    /// The transaction is committed.
+    Decided {
+        /// The places of the keys that are settled.
+        settled: Range<usize>,
+        /// Whether the anchor stays until the others are.
+        has_anchor: bool,
+    },
+    /// So many of the first keys are settled.
+    Settled(usize),
+    /// The transaction is committed, and these keys may lack their effects.
+    Committed(Settlements),
+    /// There is no anchor, and there will be no new one: the transaction is aborted, or it is over.
+    NoAnchor,
+}
+
+/// Keys of one shard that a transaction has held for longer than it should need.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LongHold {
+    /// The transaction.
+    pub id: TxnId,
+    /// The shard.
+    pub shard: ShardId,
+    /// The time for which the shard's leader has known of it.
+    pub age: Duration,
+}
