@@ -36,6 +36,8 @@ struct Toll {
     outvoted: Vec<String>,
     /// The keys of those without a replica.
     gone: Vec<String>,
+    /// The starts and ends of both kinds, with neighbours joined.
+    recovered: Vec<(String, String)>,
 }
 
 impl Toll {
@@ -44,21 +46,34 @@ impl Toll {
         for Shard { replicas, range, .. } in shards {
             let is_left = |replica: &&Replica| !lost.contains(&replica.store_id);
             let voters = || replicas.iter().filter(|replica| !replica.learner);
-            if 2 * voters().filter(is_left).count() > voters().count() {
-                toll.replicated += 1;
+            let fate = if 2 * voters().filter(is_left).count() > voters().count() {
+                Fate::Kept
             } else if replicas.iter().any(|replica| is_left(&replica)) {
-                toll.outvoted.push(span(&range.start, &range.end));
+                Fate::OneReplica
             } else {
-                toll.gone.push(span(&range.start, &range.end));
-            }
+                Fate::Empty
+            };
+            toll.add(&range.start, &range.end, fate);
         }
         toll
     }
 
     fn of_preview(preview: &Recovery) -> Toll {
-        let with = |fate| preview.shards.iter().filter(move |shard| shard.fate == fate);
-        let spans = |fate| with(fate).map(|shard| span(&shard.start, &shard.end)).collect();
-        Toll { replicated: with(Fate::Kept).count(), outvoted: spans(Fate::OneReplica), gone: spans(Fate::Empty) }
+        let mut toll = Toll::default();
+        preview.shards.iter().for_each(|shard| toll.add(&shard.start, &shard.end, shard.fate));
+        toll
+    }
+
+    fn add(&mut self, start: &str, end: &str, fate: Fate) {
+        match fate {
+            Fate::Kept => return self.replicated += 1,
+            Fate::OneReplica => self.outvoted.push(span(start, end)),
+            Fate::Empty => self.gone.push(span(start, end)),
+        }
+        match self.recovered.last_mut() {
+            Some((_, last_end)) if last_end == start => end.clone_into(last_end),
+            _ => self.recovered.push((start.into(), end.into())),
+        }
     }
 
     fn print_line(&self) {
@@ -73,6 +88,14 @@ impl Toll {
             self.gone.len()
         );
         self.gone.iter().for_each(|range| print_line!("  all keys {range}"));
+        if self.recovered.is_empty() {
+            return print_line!("no transaction is torn");
+        }
+        // A key that is only read counts too: the shard of a transaction's first key has the record of its commit.
+        print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
+        self.recovered
+            .iter()
+            .for_each(|(start, end)| print_line!("  those that read or wrote a key {}", span(start, end)));
     }
 }
 
@@ -281,6 +304,15 @@ mod tests {
         ];
         let toll = Toll::new(&shards, &BTreeSet::from([1, 2]));
         let outvoted = vec![span("b", "z"), span("c", "z")];
-        assert_eq!(toll, Toll { replicated: 1, outvoted, gone: vec!["from \"d\" to \"z\"".into()] });
+        assert_eq!((toll.replicated, toll.outvoted, toll.gone), (1, outvoted, vec!["from \"d\" to \"z\"".into()]));
+    }
+
+    #[test]
+    fn the_ranges_of_torn_transactions_leave_out_the_shards_that_are_kept() {
+        let mut toll = Toll::default();
+        let shards =
+            [("", "b", Fate::Empty), ("b", "c", Fate::OneReplica), ("c", "d", Fate::Kept), ("d", "", Fate::Empty)];
+        shards.into_iter().for_each(|(start, end, fate)| toll.add(start, end, fate));
+        assert_eq!(toll.recovered, [(String::new(), "c".into()), ("d".into(), String::new())]);
     }
 }
