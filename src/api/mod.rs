@@ -15,6 +15,7 @@ pub mod recovery;
 pub(crate) mod reference;
 pub mod settings;
 pub mod status;
+pub mod txn;
 pub mod users;
 
 use serde::{Deserialize, Serialize};

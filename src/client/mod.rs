@@ -5,10 +5,15 @@ pub mod http;
 mod nodes;
 mod program;
 mod retries;
+mod transact;
+mod txn;
 
 pub use failure::Failure;
 pub(crate) use program::page;
 pub use program::{Client, KEY_PATH, Page, key_path};
+pub use transact::Transaction;
+pub(crate) use txn::txn_result;
+pub use txn::{Step, StepResult, Txn, TxnResult};
 
 // Programs that name the router's items by these paths keep compiling.
 #[cfg(feature = "server")]

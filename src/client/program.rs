@@ -51,8 +51,8 @@ pub fn key_path(key: &[u8]) -> String {
 
 /// A client of a cluster. It keeps its connections, and any number of tasks may use it at once.
 pub struct Client<E: Env = RealEnv> {
-    nodes: Nodes<E>,
-    retries: Option<Retries>,
+    pub(super) nodes: Nodes<E>,
+    pub(super) retries: Option<Retries>,
 }
 
 /// Rows of a scan.
@@ -202,7 +202,7 @@ impl<E: Env> Client<E> {
         }
     }
 
-    async fn retrying<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
+    pub(super) async fn retrying<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
@@ -214,7 +214,7 @@ impl<E: Env> Client<E> {
 }
 
 /// An answer that says why a request was not done, or may not have been.
-fn failure(answer: &Answer) -> Failure {
+pub(super) fn failure(answer: &Answer) -> Failure {
     let why = reason(answer.status, &answer.body);
     match answer.status {
         401 => Failure::Unauthenticated(why),
@@ -235,7 +235,7 @@ pub(crate) fn page(body: &[u8]) -> Option<Page> {
 }
 
 /// The bytes of a field that may come in base64.
-fn exact(text: String, base64: Option<String>) -> Option<Bytes> {
+pub(super) fn exact(text: String, base64: Option<String>) -> Option<Bytes> {
     match base64 {
         Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),
         None => Some(text.into()),

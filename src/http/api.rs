@@ -16,7 +16,7 @@ use super::{
     recovery,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
-    settings, users,
+    settings, txn, users,
 };
 use crate::{
     api::{
@@ -43,7 +43,7 @@ impl<E: Env> Api<E> {
         Api { other_paths: other_paths(front.clone()), places: Places::new(&front.limits), front }
     }
 
-    /// Requests for one key do not pass axum's router, whose layers each allocate and copy.
+    /// Requests for keys do not pass axum's router, whose layers each allocate and copy.
     async fn route(&self, request: Request) -> Response {
         let path = request.uri().path();
         let route = ON_KEY.iter().find(|route| route.path == path);
@@ -66,6 +66,8 @@ impl<E: Env> Api<E> {
             Verb::Set => json_keys::set(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
             Verb::Get => json_keys::get(&front, &head).await.unwrap_or_else(|error| get_error(&error)),
             Verb::Delete => json_keys::delete(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
+            // Unboxed, its future would make those of the plain requests larger.
+            Verb::Txn => Box::pin(txn::txn(&front, &head, body)).await.unwrap_or_else(|error| plain_error(&error)),
         };
         probe_each!(is_served(&answer), "HTTP serves", route.name(), ON_KEY.iter().map(OnKey::name));
         answer
@@ -91,7 +93,7 @@ impl<E: Env> Handler for Api<E> {
     }
 }
 
-/// A route for one key, other than those below [`kv::PATH`].
+/// A route for keys, other than those below [`kv::PATH`].
 struct OnKey {
     method: Method,
     path: &'static str,
@@ -102,12 +104,14 @@ enum Verb {
     Set,
     Get,
     Delete,
+    Txn,
 }
 
-static ON_KEY: [OnKey; 3] = [
+static ON_KEY: [OnKey; 4] = [
     OnKey { method: Method::POST, path: "/set", verb: Verb::Set },
     OnKey { method: Method::GET, path: "/get", verb: Verb::Get },
     OnKey { method: Method::POST, path: "/delete", verb: Verb::Delete },
+    OnKey { method: Method::POST, path: "/txn", verb: Verb::Txn },
 ];
 
 impl OnKey {

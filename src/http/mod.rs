@@ -27,6 +27,7 @@ pub mod rows;
 mod serve;
 mod settings;
 mod timer;
+mod txn;
 mod users;
 mod views;
 mod write;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::{
     body::Bytes,
-    http::{HeaderName, StatusCode, Uri},
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri},
 };
 use serde_json::{Map, Value};
 
@@ -24,6 +24,9 @@ const CACHE_BUSTERS: [&str; 4] = ["_", "t", "ts", "nocache"];
 
 /// With this header a write may be sent again.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Bytes of its longest value.
+const ID_BYTES_MAX: usize = 255;
 
 /// The reason why a request is refused before it reaches the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,6 +101,18 @@ pub(super) fn ttl(value: &str) -> Result<Lifetime, ApiError> {
     let millis = millis.filter(|millis| (1..=Lifetime::MILLIS_MAX).contains(millis));
     let why = || format!("ttl={value}: a duration from 1ms to 1000 years is valid, such as 30s or 1h30m");
     Ok(Lifetime::Millis(millis.ok_or_else(|| ApiError::bad("", why()))?))
+}
+
+/// The `Idempotency-Key` of a request.
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
+    let name = headers.get(IDEMPOTENCY_KEY);
+    if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=ID_BYTES_MAX).contains(bytes)) {
+        return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY}: {bytes} bytes; 1 to {ID_BYTES_MAX} are valid")));
+    }
+    if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != name) {
+        return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY} is given twice")));
+    }
+    Ok(name.cloned())
 }
 
 /// `POST /split`.

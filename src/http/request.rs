@@ -3,4 +3,5 @@
 pub(super) mod conditions;
 pub(super) mod head;
 pub(super) mod json;
+pub(super) mod program;
 pub(super) mod ranges;

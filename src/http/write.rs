@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{
     answers::{answer_data, plain_error, tag_of, unmet},
-    parse::{ApiError, IDEMPOTENCY_KEY, check_key_bytes},
+    parse::{ApiError, check_key_bytes, idempotency_key},
     request::conditions::Conditions,
 };
 use crate::{
@@ -19,9 +19,6 @@ use crate::{
     probe::probe,
     wire::{self, Edit, Judged, Lifetime, Read, ReadDetail, When, WriteDetail},
 };
-
-/// Bytes of the longest id.
-const ID_BYTES_MAX: usize = 255;
 
 /// Tries of a write with a list of tags. Two are enough unless the list names versions that the key has yet to reach.
 const TRIES_MAX: u8 = 8;
@@ -36,14 +33,8 @@ pub(super) struct Write {
 
 impl Write {
     pub fn new(headers: &HeaderMap, lifetime: Lifetime) -> Result<Write, ApiError> {
-        let name = headers.get(IDEMPOTENCY_KEY);
-        if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=ID_BYTES_MAX).contains(bytes)) {
-            return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY}: {bytes} bytes; 1 to {ID_BYTES_MAX} are valid")));
-        }
-        if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != name) {
-            return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY} is given twice")));
-        }
-        Ok(Write { conditions: Conditions::of_write(headers)?, lifetime, name: name.cloned() })
+        let name = idempotency_key(headers)?;
+        Ok(Write { conditions: Conditions::of_write(headers)?, lifetime, name })
     }
 
     /// Whether the head asks for nothing.

@@ -12,6 +12,7 @@ use crate::api::{
     recovery::{Lost, Recovery},
     settings::{self, Settings},
     status::{Alive, Ready, Status, Version},
+    txn::{Transacted, Transaction},
     users::{self, Role, Users},
 };
 
@@ -25,6 +26,7 @@ pub(super) fn describe() -> Value {
     api.group(KEYS, "Reads and writes of keys. They are linearizable.");
     text_keys(&mut api);
     binary_keys(&mut api);
+    transactions(&mut api);
     cluster(&mut api);
     commands(&mut api);
     settings_and_users(&mut api);
@@ -71,10 +73,13 @@ impl Route<'_> {
             .header(412, "ETag", "The version of the value, if the key is there.")
     }
 
+    fn once(self, text: &str) -> Self {
+        self.optional("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), text)
+    }
+
     fn writes(self) -> Self {
-        let once = "A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.";
         self.conditions()
-            .optional("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), once)
+            .once("A random name of this write. A copy within ten minutes gets the first answer, and changes nothing.")
             .answers::<Written>(200, "The write is done.")
             .fails(&[408, 412, 413, 504])
     }
@@ -151,6 +156,20 @@ fn binary_keys(api: &mut Description) {
         .required("query", "key-bytes", json!({ "type": "integer", "minimum": 1 }), 8, "The length of the key.")
         .takes_bytes("greetinghello", "The key, and then the value.")
         .writes_value();
+}
+
+fn transactions(api: &mut Description) {
+    let example = r#"{
+        "if": [{ "key": "greeting", "exists": true }],
+        "then": [{ "op": "get", "key": "greeting" }, { "op": "add", "key": "visits", "by": 1 }]
+    }"#;
+    api.route("POST /txn", "txn", "Reads and writes several keys at one moment.")
+        .details("Transactions are strictly serializable. The user needs the rights for the keys of both branches.")
+        .needs(Role::Client)
+        .once("A random name of this transaction. A copy within ten minutes gets its branch, and changes nothing.")
+        .takes(Transaction::parse(example.as_bytes()).unwrap())
+        .answers::<Transacted>(200, "The steps of one branch are done.")
+        .fails(&[504]);
 }
 
 fn cluster(api: &mut Description) {

@@ -18,7 +18,9 @@ use super::{
     print_done,
     rows::RowsFile,
     scan::{self, PAGE_ROWS, Pages, Scan},
-    show, tries, usage, verify,
+    show, tries,
+    txn::{self, TxnFile},
+    usage, verify,
 };
 use crate::{
     api::keys::{self, Key, Pair},
@@ -78,6 +80,8 @@ pub enum KeyCommand {
         #[arg(long, value_name = "VERSION", conflicts_with = "prefix")]
         if_version: Option<u64>,
     },
+    /// Read and write several keys at one moment; exit code 1 if a condition does not hold
+    Txn(TxnFile),
     /// Read the keys from START on, in order, as rows that `load` reads back exactly
     Scan(Scan),
     /// Write the rows of FILE, each key TAB value or CSV, through all given nodes; 0 only when every key is in
@@ -143,6 +147,7 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
         KeyCommand::Delete { key: Some(prefix), prefix: Some(None), .. }
         | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => delete_all(&client, &prefix).await,
         KeyCommand::Delete { .. } => usage("give either a key or --prefix PREFIX"),
+        KeyCommand::Txn(options) => txn::txn(&client, options).await,
         KeyCommand::Scan(options) => scan::scan(&client, options).await,
         KeyCommand::Load(Bulk { file, in_flight, give_up }) => match file.read() {
             Ok(pairs) => load::load(env, nodes, pairs, tries(in_flight, give_up)).await,

@@ -21,6 +21,7 @@ mod rows;
 mod scan;
 mod settled;
 mod show;
+mod txn;
 mod user;
 mod verify;
 
@@ -39,6 +40,7 @@ pub use self::{
     keys::{Bulk, Condition, KeyCommand},
     rows::RowsFile,
     scan::Scan,
+    txn::TxnFile,
 };
 use super::{
     out,

@@ -11,9 +11,8 @@ use crate::{
 /// Values of `Content-Encoding` that leave a body as it is. Some clients name its character set there.
 const PLAIN_CODINGS: [&str; 6] = ["", "identity", "utf-8", "utf8", "binary", "none"];
 
-/// Headers that only a write of a key obeys.
-const FOR_KEYS: [HeaderName; 4] =
-    [IDEMPOTENCY_KEY, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
+/// Headers that only a write of one key obeys.
+const CONDITIONS: [HeaderName; 3] = [header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE];
 
 /// Whether a request with this method changes nothing.
 pub fn is_read(method: &Method) -> bool {
@@ -51,7 +50,10 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     if path.starts_with(KEY_PATH) || matches!(path, "/set" | "/delete" | "/import") {
         return Ok(());
     }
-    refuse(headers, &FOR_KEYS, "only PUT and DELETE /kv/KEY, /set, /delete and /import take it")?;
+    refuse(headers, &CONDITIONS, "only PUT and DELETE /kv/KEY, /set, /delete and /import take it")?;
+    if path != "/txn" {
+        refuse(headers, &[IDEMPOTENCY_KEY], "only PUT and DELETE /kv/KEY, /set, /delete, /import and /txn take it")?;
+    }
     if path != "/export" && uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(ApiError::bad("", format!("{method} {path} takes no parameters, only the fields of its body")));
     }

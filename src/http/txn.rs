@@ -1,0 +1,104 @@
+//! `POST /txn`: a transaction on any keys.
+
+use axum::{body::Body, http::request::Parts, response::Response};
+
+use super::{
+    bodies::read_body,
+    escaped::{Escaped, Form},
+    parse::{self, ApiError},
+    request::program::program,
+};
+use crate::{
+    client::Failure,
+    env::Env,
+    front::{Front, Full},
+    wire::{Edit, Found, Program, Ran, Step, StepResult},
+};
+
+/// Bytes that count for a condition or a step beside its JSON: its place in the program, in the holds and in the result.
+const ENTRY_BYTES: usize = 512;
+
+pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
+    let name = parse::idempotency_key(&head.headers)?;
+    let mut body = read_body(front, body).await?;
+    let spare = front.limits.bodies_bytes_max() - body.len();
+    // The memory of the body counts for the keys and values from here on.
+    let program = program(&std::mem::take(&mut body.bytes), &front.limits)?;
+    let Program { conditions, then, otherwise } = &program;
+    let entries = conditions.len() + then.len() + otherwise.len();
+    // A request passes if nothing else is counted.
+    let counted = spare.min(entries * ENTRY_BYTES);
+    let _entries = front.memory.for_request(counted).map_err(|full| ApiError::overloaded("", &full))?;
+    let _in_flight = front.admit("txn").map_err(|full| ApiError::overloaded("", &full))?;
+    let (then, otherwise) = (Kinds::of(then), Kinds::of(otherwise));
+    let ran = front.transact(program, name.as_ref().map(|name| name.as_bytes())).await?;
+    let kinds = if ran.is_then { then } else { otherwise };
+    answer(front, ran, &kinds).map_err(|full| match kinds.has_write {
+        // The status 503 would say that it did not happen.
+        true => Failure::Unknown(format!("the transaction is done, but its answer is lost: {full}")).into(),
+        false => ApiError::overloaded("", &full),
+    })
+}
+
+/// All that the answer needs to know of the steps of a branch.
+struct Kinds {
+    has_write: bool,
+    /// For each step, whether its result has a number.
+    numbered: Vec<bool>,
+}
+
+impl Kinds {
+    fn of(steps: &[Step]) -> Kinds {
+        let has_number = |step: &Step| matches!(step, Step::Write(_, Edit::Add(_) | Edit::Append(_), _));
+        Kinds {
+            has_write: steps.iter().any(|step| !matches!(step, Step::Get(_))),
+            numbered: steps.iter().map(has_number).collect(),
+        }
+    }
+}
+
+/// Writes an [`crate::api::txn::Transacted`].
+fn answer<E: Env>(front: &Front<E>, Ran { is_then, results }: Ran, kinds: &Kinds) -> Result<Response, Full> {
+    let mut json = Escaped::new(front);
+    json.raw(if is_then { r#"{"branch":"then","results":"# } else { r#"{"branch":"else","results":"# });
+    let Some(results) = results else {
+        json.raw(r#"null,"error":""}"#);
+        return json.finish();
+    };
+    json.raw("[");
+    for (place, (result, has_number)) in results.into_iter().zip(&kinds.numbered).enumerate() {
+        json.raw(if place == 0 { "{" } else { ",{" });
+        write_result(&mut json, result, *has_number)?;
+        json.raw("}");
+    }
+    json.raw(r#"],"error":""}"#);
+    json.finish()
+}
+
+fn write_result(json: &mut Escaped<'_>, result: StepResult, has_number: bool) -> Result<(), Full> {
+    match result {
+        StepResult::Found(None) => write_state(json, false, None),
+        StepResult::Found(Some(Found { value, version, millis_left })) => {
+            write_state(json, true, Some(version));
+            json.field(r#","value""#, Form::Text, &value)?;
+            json.exact_field(r#","value-base64""#, &value)?;
+            if let Some(millis) = millis_left {
+                json.raw(&format!(r#","ttl":"{millis}ms""#));
+            }
+        }
+        StepResult::Written { was_there, version, number } => {
+            write_state(json, was_there, version);
+            if has_number {
+                json.raw(&format!(r#","number":{number}"#));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn write_state(json: &mut Escaped<'_>, found: bool, version: Option<u64>) {
+    json.raw(if found { r#""found":true"# } else { r#""found":false"# });
+    if let Some(version) = version {
+        json.raw(&format!(r#","version":"{version}""#));
+    }
+}
