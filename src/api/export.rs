@@ -32,7 +32,7 @@ pub struct Page {
 pub struct Next {
     /// Its first key.
     pub from: String,
-    /// The view that all pages of the export come from.
+    /// The view that all pages of the export come from. It is empty in a cut.
     pub view: String,
 }
 

@@ -67,6 +67,19 @@ pub struct Scanned<R = Row> {
     /// The `start-base64` of the next page, if that key is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_base64: Option<String>,
+    /// The `cut` with which the next page shows the same moment. Only pages of a cut that have a next one name it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cut: Option<String>,
+    /// Empty.
+    pub error: String,
+}
+
+/// A cut that has begun: one moment across all shards.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Cut {
+    /// Its id, for the parameter `cut`.
+    pub cut: String,
     /// Empty.
     pub error: String,
 }

@@ -1,7 +1,10 @@
 //! Copies a cluster into a folder, one shard after the other, and its users and settings last.
 //!
-//! Each shard's rows are those of one moment. The next file begins at the key where the last one ends, whatever shards
-//! there are by then. So there is no gap and no overlap, though shards split and move meanwhile.
+//! The next file begins at the key where the last one ends, whatever shards there are by then. So there is no gap and no
+//! overlap, though shards split and move meanwhile.
+//!
+//! All rows come from one cut. If it ends too early, the backup begins again in a new one. The old files stay until the
+//! first page of the new cut has shown that it is of their cluster.
 
 use std::{io, path::Path, time::Duration};
 
@@ -13,8 +16,9 @@ use crate::{
     api::{
         cluster::Prophet,
         export::{ExportedMetadata, Next, Page},
+        keys::Cut,
     },
-    client::http::RequestError,
+    client::http::{RequestError, reason},
     env::{Disk, Env},
     http::{export, rows::unescape},
     probe::probe,
@@ -27,6 +31,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 const TRIES: u32 = 60;
 /// After so many tries the users and settings that a node heard last are good enough.
 const TRIES_FOR_FRESH: u32 = 5;
+/// After so many tries for one shard a cut counts as over: a store with a part of it may be gone for good.
+const TRIES_IN_CUT: u32 = 12;
+/// Cuts that one call begins. A backup that takes longer than a cut lasts would begin again for ever.
+const CUTS_MAX: u32 = 4;
 /// A store waits ten seconds for the next question.
 const REST_MAX: Duration = Duration::from_secs(5);
 
@@ -39,6 +47,23 @@ pub struct Pace {
     pub page_bytes: u32,
 }
 
+/// The moments that a backup is to show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moments {
+    /// One for all shards, if the cluster has cuts.
+    One,
+    /// One for each shard.
+    PerShard,
+}
+
+/// News of a backup under way.
+pub enum Progress<'a> {
+    /// It has one more file.
+    File(&'a Backup),
+    /// A sentence for the administrator.
+    Note(&'a str),
+}
+
 /// A backup that was completed.
 pub struct Copied {
     /// Its files.
@@ -48,13 +73,13 @@ pub struct Copied {
 }
 
 /// Copies the cluster of `nodes` into `folder` on the Env's disk, or goes on with the backup that has begun there.
-/// `on_shard` is called after each file.
 pub async fn back_up<E: Env>(
     env: &E,
     nodes: &[String],
     folder: &Path,
     pace: Pace,
-    mut on_shard: impl FnMut(&Backup),
+    moments: Moments,
+    on_progress: impl FnMut(Progress<'_>),
 ) -> Result<Copied, String> {
     let _lock = parts::lock(env.disk(), folder)?;
     let backup = Backup::begun(env.disk(), folder)?;
@@ -66,15 +91,24 @@ pub async fn back_up<E: Env>(
         return Err(format!("{}: {why}", folder.display()));
     }
     probe!(backup.shards() > 0, "a backup goes on where it has stopped");
-    let mut copier = Copier { nodes: Nodes::new(env, nodes, 0), folder, pace, due: env.now(), bytes: 0, backup };
+    let source = match moments {
+        Moments::One => backup.cut.clone().map_or(Source::NextCut, Source::Cut),
+        Moments::PerShard => Source::Shards,
+    };
+    let nodes = Nodes::new(env, nodes, 0);
+    let mut copier = Copier { nodes, folder, pace, due: env.now(), bytes: 0, backup, source, cuts: 0, on_progress };
     while !copier.backup.is_complete() {
         copier.copy_shard().await?;
-        on_shard(&copier.backup);
+        (copier.on_progress)(Progress::File(&copier.backup));
+    }
+    if let Some(cut) = copier.source.cut() {
+        // The cut also ends by itself.
+        let _ = copier.nodes.ask("DELETE", &format!("/cuts?{}", export::cut_parameter(cut)), &[]).await;
     }
     Ok(Copied { backup: copier.backup, bytes: copier.bytes })
 }
 
-struct Copier<'a, E: Env> {
+struct Copier<'a, E: Env, P> {
     nodes: Nodes<E>,
     folder: &'a Path,
     pace: Pace,
@@ -82,12 +116,33 @@ struct Copier<'a, E: Env> {
     due: Instant,
     bytes: u64,
     backup: Backup,
+    source: Source,
+    /// The cuts that were begun.
+    cuts: u32,
+    on_progress: P,
+}
+
+/// The origin of the next page.
+enum Source {
+    /// The leader of its shard.
+    Shards,
+    Cut(String),
+    /// A cut that has yet to begin.
+    NextCut,
+}
+
+impl Source {
+    fn cut(&self) -> Option<&str> {
+        if let Source::Cut(cut) = self { Some(cut) } else { None }
+    }
 }
 
 /// Why a step was not done.
 enum Trouble {
     /// Another try may do.
     Nodes(String),
+    /// The nodes do not have the cut any more.
+    CutIsOver(String),
     /// The folder takes no more: another try would fail as well.
     Disk(io::Error),
     /// The node is of this cluster, and the files are of another one.
@@ -100,7 +155,7 @@ impl From<RequestError> for Trouble {
     }
 }
 
-impl<E: Env> Copier<'_, E> {
+impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     /// Copies the shard that has the first key behind the files.
     async fn copy_shard(&mut self) -> Result<(), String> {
         let mut tries = 0;
@@ -127,9 +182,16 @@ impl<E: Env> Copier<'_, E> {
 
     /// Prepares the next try, at another node. Fails if there is to be none.
     async fn back_off(&mut self, trouble: Trouble, tries: &mut u32) -> Result<(), String> {
+        if matches!(trouble, Trouble::CutIsOver(_)) && self.cuts < CUTS_MAX {
+            self.source = Source::NextCut;
+            return Ok(());
+        }
         *tries += 1;
         if !matches!(trouble, Trouble::Nodes(_)) || *tries == TRIES {
             return Err(self.words(trouble));
+        }
+        if tries.is_multiple_of(TRIES_IN_CUT) && self.source.cut().is_some() && self.cuts < CUTS_MAX {
+            self.source = Source::NextCut;
         }
         self.nodes.rotate();
         self.nodes.env.sleep(PAUSE).await;
@@ -138,8 +200,13 @@ impl<E: Env> Copier<'_, E> {
 
     fn words(&self, trouble: Trouble) -> String {
         let folder = self.folder.display();
-        let keeps = format!("The complete files stay in {folder}; the same command continues the backup");
+        let rest = match self.source {
+            Source::Shards => "the same command continues the backup",
+            Source::Cut(_) | Source::NextCut => "the same command tries again, and --per-shard goes on without a cut",
+        };
+        let keeps = format!("The complete files stay in {folder}; {rest}");
         match trouble {
+            Trouble::CutIsOver(why) => format!("{CUTS_MAX} cuts have ended before the backup did: {why}. {keeps}"),
             Trouble::Nodes(why) => format!("{why}. {keeps}"),
             Trouble::Disk(error) => format!("{error}. {keeps}"),
             Trouble::Cluster(other) => format!(
@@ -152,15 +219,37 @@ impl<E: Env> Copier<'_, E> {
     }
 
     async fn try_shard(&mut self) -> Result<Writer<<E::Disk as Disk>::File>, Trouble> {
-        let mut page = self.page(&self.backup.end.clone(), None).await?;
+        if matches!(self.source, Source::NextCut) {
+            self.source = self.begin_cut().await?;
+        }
+        let is_other_moment = self.source.cut().is_some_and(|cut| self.backup.cut.as_deref() != Some(cut));
+        let from = if is_other_moment { String::new() } else { self.backup.end.clone() };
+        let mut page = self.page(&from, None).await?;
         let cluster = self.check_cluster(page.cluster_id).await?;
         let disk = self.nodes.env.disk();
-        let mut writer = Writer::new(disk, self.folder, &self.backup, cluster, &page.end).map_err(Trouble::Disk)?;
+        if is_other_moment && self.backup.shards() > 0 {
+            let note = "the moment of the files so far is over, so the backup begins again in a new cut";
+            (self.on_progress)(Progress::Note(note));
+            self.backup.discard(disk, self.folder).map_err(Trouble::Disk)?;
+        }
+        let writer = Writer::new(disk, self.folder, &self.backup, cluster, self.source.cut(), &page.end);
+        let mut writer = writer.map_err(Trouble::Disk)?;
         loop {
             writer.add(&page).map_err(Trouble::Disk)?;
             let Some(Next { from, view }) = page.next else { return Ok(writer) };
             page = self.page(&from, Some(&view)).await?;
         }
+    }
+
+    async fn begin_cut(&mut self) -> Result<Source, Trouble> {
+        let answer = self.nodes.ask("POST", "/cuts", &[]).await?;
+        if answer.status == 404 {
+            (self.on_progress)(Progress::Note("the cluster has no cuts until all its nodes run a newer build"));
+            return Ok(Source::Shards);
+        }
+        let Cut { cut, .. } = parse(&answer).map_err(Trouble::Nodes)?;
+        self.cuts += 1;
+        Ok(Source::Cut(cut))
     }
 
     async fn try_metadata(&mut self, must_be_fresh: bool) -> Result<Exported, Trouble> {
@@ -196,10 +285,15 @@ impl<E: Env> Copier<'_, E> {
     /// Reads a page, and waits as long as the rate demands.
     async fn page(&mut self, from: &str, view: Option<&str>) -> Result<Page, Trouble> {
         let bytes_max = self.pace.page_bytes;
-        let path = export::path(from, view, bytes_max);
-        let in_body = || (export::path_without_key(view, bytes_max), unescape(from).unwrap_or_default());
-        let page: Page =
-            parse(&self.nodes.ask_with_key(("GET", &path, &[]), in_body).await?).map_err(Trouble::Nodes)?;
+        let cut = self.source.cut().map_or_else(String::new, |cut| format!("&{}", export::cut_parameter(cut)));
+        let view = view.filter(|_| cut.is_empty());
+        let path = export::path(from, view, bytes_max) + &cut;
+        let in_body = || (export::path_without_key(view, bytes_max) + &cut, unescape(from).unwrap_or_default());
+        let answer = self.nodes.ask_with_key(("GET", &path, &[]), in_body).await?;
+        if answer.status == 400 && !cut.is_empty() {
+            return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
+        }
+        let page: Page = parse(&answer).map_err(Trouble::Nodes)?;
         self.bytes += page.rows.len() as u64;
         if let Some(rate) = self.pace.rate {
             let now = self.nodes.env.now();

@@ -1,6 +1,6 @@
 //! The files of a backup. Each has the rows of one shard, as [`crate::http::rows`] writes them. Its first line names
-//! the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster and the
-//! lifetimes. The last file has the users and settings too, so no copy of the keys can lose them unnoticed.
+//! the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster, the cut
+//! and the lifetimes. The last file has the users and settings too, so no copy of the keys can lose them unnoticed.
 //!
 //! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
 //! always the beginning of a backup, and all of it if the last one ends at the end of all keys.
@@ -22,6 +22,8 @@ use crate::{
 const LAST_LINE: &str = "# end";
 /// The cluster's id follows. Older builds wrote no comments between the first line and the last.
 const CLUSTER: &str = "# cluster ";
+/// The id of the cut follows, whose moment the rows show.
+const CUT: &str = "# cut ";
 /// [`Metadata`] follows, as JSON.
 const METADATA: &str = "# metadata ";
 /// The cluster exported no lifetimes.
@@ -42,6 +44,8 @@ pub struct Backup {
     /// The number of keys.
     pub rows: usize,
     pub(super) cluster: Option<u64>,
+    /// The cut, if all files are of one.
+    pub(super) cut: Option<String>,
     pub(super) metadata: Option<Metadata>,
     /// Whether the cluster has users that the backup lacks.
     pub(super) lacks_users: bool,
@@ -74,7 +78,7 @@ impl Backup {
         let why = match backup.files.len() {
             _ if backup.is_complete() => return Ok(backup),
             0 => format!("{} has no backup", folder.display()),
-            _ => format!("the backup in {0} is not complete: `ctl backup {0}` goes on with it", folder.display()),
+            _ => format!("the backup in {0} is not complete: `ctl backup {0}` completes it", folder.display()),
         };
         Err(why)
     }
@@ -99,9 +103,18 @@ impl Backup {
         self.files.len()
     }
 
+    /// Whether all files show one moment.
+    pub fn is_of_one_moment(&self) -> bool {
+        self.cut.is_some()
+    }
+
     /// A sentence for each part of its cluster that the backup lacks, or has in an older state.
     pub fn gaps(&self) -> Vec<&'static str> {
         let gaps = [
+            (
+                !self.is_of_one_moment(),
+                "the backup is per shard: each file shows a moment of its own, and may have a part of a transaction",
+            ),
             (self.lacks_lifetimes, "the backup lacks lifetimes, since an older build took part: those keys will stay"),
             (
                 self.metadata.is_none(),
@@ -120,6 +133,21 @@ impl Backup {
         !self.files.is_empty() && self.end.is_empty()
     }
 
+    /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
+    pub(super) fn discard(&mut self, disk: &impl Disk, folder: &Path) -> io::Result<()> {
+        for path in self.files.iter().rev() {
+            disk.remove(path)?;
+            disk.sync_dir(folder)?;
+        }
+        *self = Backup { cluster: self.cluster, ..Backup::default() };
+        Ok(())
+    }
+
+    /// Notes the cut of the next file.
+    fn add_cut(&mut self, cut: Option<&str>) {
+        self.cut = cut.filter(|_| self.files.is_empty() || self.cut.as_deref() == cut).map(String::from);
+    }
+
     fn next_path(&self, folder: &Path) -> PathBuf {
         folder.join(format!("{:06}{EXTENSION}", self.files.len() + 1))
     }
@@ -136,6 +164,7 @@ impl Backup {
         self.metadata = after(METADATA).map(serde_json::from_str).transpose().ok()?;
         self.lacks_users = after(PROTECTED).is_some();
         self.lacks_lifetimes |= cluster.is_none() || after(UNTIMED).is_some();
+        self.add_cut(after(CUT));
         self.rows += pairs.len();
         self.end = end.to_owned();
         let is_same_cluster = std::mem::replace(&mut self.cluster, cluster) == cluster || self.files.is_empty();
@@ -160,6 +189,7 @@ pub(super) struct Writer<F: File> {
     rows: usize,
     lacks_lifetimes: bool,
     cluster: u64,
+    cut: Option<String>,
     /// The escaped end of its keys.
     pub end: String,
 }
@@ -171,12 +201,25 @@ impl<F: File> Writer<F> {
         folder: &Path,
         backup: &Backup,
         cluster: u64,
+        cut: Option<&str>,
         end: &str,
     ) -> io::Result<Self> {
         let file = disk.create(&folder.join(UNFINISHED))?;
         let sum = crc32fast::Hasher::new();
-        let mut writer = Writer { file, length: 0, sum, rows: 0, lacks_lifetimes: false, cluster, end: end.into() };
+        let mut writer = Writer {
+            file,
+            length: 0,
+            sum,
+            rows: 0,
+            lacks_lifetimes: false,
+            cluster,
+            cut: cut.map(String::from),
+            end: end.into(),
+        };
         writer.write(&format!("{FIRST_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
+        if let Some(cut) = cut {
+            writer.write(&format!("{CUT}{cut}\n"))?;
+        }
         Ok(writer)
     }
 
@@ -223,6 +266,7 @@ impl<F: File> Writer<F> {
         let path = backup.next_path(folder);
         disk.rename(&folder.join(UNFINISHED), &path)?;
         disk.sync_dir(folder)?;
+        backup.add_cut(self.cut.as_deref());
         backup.files.push(path);
         backup.rows += self.rows;
         backup.lacks_lifetimes |= self.lacks_lifetimes;
@@ -247,7 +291,7 @@ mod tests {
         let (disk, _lock) = (env.disk(), lock(env.disk(), &folder).unwrap());
         let page = r#"{"rows":"h\t1\ni\t# end\n","end":"","ttls":[[1,70]],"error":""}"#;
         for (number, end) in ["g\\n", ""].into_iter().enumerate() {
-            let mut writer = Writer::new(disk, &folder, &backup, 7, end).unwrap();
+            let mut writer = Writer::new(disk, &folder, &backup, 7, Some("1.2"), end).unwrap();
             writer.add(&serde_json::from_str(page).unwrap()).unwrap();
             assert_eq!(Backup::begun(disk, &folder).unwrap().shards(), number, "it is not complete yet");
             let last = end.is_empty().then_some(Exported::Nothing { has_users: true });
@@ -264,7 +308,7 @@ mod tests {
             assert!(is_refused("000002.rows"), "a change of byte {place}");
         }
         let mut first = Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::default() };
-        Writer::new(disk, &folder, &first, 8, "").unwrap().finish(disk, &folder, &mut first, None).unwrap();
+        Writer::new(disk, &folder, &first, 8, None, "").unwrap().finish(disk, &folder, &mut first, None).unwrap();
         assert!(is_refused("000002.rows"), "it is of another cluster");
         fs::remove_file(&found.files[0]).unwrap();
         assert!(is_refused("000002.rows"), "the file before it is missing");
@@ -275,10 +319,25 @@ mod tests {
     }
 
     #[test]
+    fn files_show_one_moment_only_if_all_name_one_cut() {
+        let is_one = |cuts: &[Option<&str>]| {
+            let mut backup = Backup::default();
+            for cut in cuts {
+                backup.add_cut(*cut);
+                backup.files.push(PathBuf::new());
+            }
+            backup.is_of_one_moment()
+        };
+        let (a, b) = (Some("a"), Some("b"));
+        assert!(is_one(&[a, a, a]));
+        assert!(![[a, b, b], [a, b, a], [None, a, a], [a, None, a], [a, a, None]].iter().any(|cuts| is_one(cuts)));
+    }
+
+    #[test]
     fn a_file_of_an_older_build_is_read() {
         let rows = "# matrixkv rows\t\t\na\t1\n";
         let mut backup = Backup::default();
         backup.add(&format!("{rows}# end 1 {:08x}\n", crc32fast::hash(rows.as_bytes()))).unwrap();
-        assert_eq!((backup.rows, backup.cluster, backup.gaps().len()), (1, None, 2));
+        assert_eq!((backup.rows, backup.cluster, backup.gaps().len()), (1, None, 3));
     }
 }

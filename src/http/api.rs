@@ -11,7 +11,7 @@ use axum::{
 use super::{
     answers::{get_error, json, json_body, plain_error},
     authorized::{Authorized, authorize, unauthorized},
-    console, export, json_keys, kv, operate, parse,
+    console, cuts, export, json_keys, kv, operate, parse,
     places::Places,
     recovery,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
@@ -124,6 +124,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
     let plain = routes! {
         "HTTP serves", Front<E>,
         "/scan": GET operate::scan::<E>;
+        "/cuts": POST cuts::begin::<E>, DELETE cuts::end::<E>;
         "/export": GET export::export::<E>, POST export::export_from_body::<E>;
         "/export/metadata": GET export::metadata::<E>;
         "/import": POST kv::import::<E>;

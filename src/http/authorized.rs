@@ -78,7 +78,7 @@ fn role(method: &Method, path: &str) -> Option<Role> {
     match path {
         // Load balancers have no token.
         "/health" | "/ready" => None,
-        "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" => Some(Role::Client),
+        "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
         "/split" | "/export" | "/export/metadata" | "/users" => Some(Role::Admin),
         _ if is_read(method) => Some(Role::Viewer),

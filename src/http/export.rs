@@ -26,7 +26,7 @@ use crate::{
     front::{Front, Full},
     router::Answer,
     types::{ClusterVersion, Incarnation, StoreId, User},
-    wire::{Exported, HeldView, Op, ProphetReply, ProphetRequest},
+    wire::{CutId, Exported, HeldView, Op, ProphetReply, ProphetRequest},
 };
 
 /// Bytes of keys and values in a page, about.
@@ -43,7 +43,7 @@ impl From<&User> for ExportedUser {
     }
 }
 
-/// The path of the page that begins at the escaped key `from`. Only the first page names no `view`.
+/// The path of the page that begins at the escaped key `from`. Only the first page, and those of a cut, name no `view`.
 pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
     format!("{}&from={}", path_without_key(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
 }
@@ -52,6 +52,11 @@ pub fn path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
 pub fn path_without_key(view: Option<&str>, bytes_max: u32) -> String {
     let view = view.map_or_else(String::new, |view| format!("&view={view}"));
     format!("/export?bytes={bytes_max}{view}")
+}
+
+/// The parameter that names this cut.
+pub fn cut_parameter(cut: &str) -> String {
+    format!("cut={}", utf8_percent_encode(cut, NON_ALPHANUMERIC))
 }
 
 impl From<Exported> for Page {
@@ -65,12 +70,20 @@ impl From<Exported> for Page {
     }
 }
 
-/// `GET /export?from=&view=&bytes=`.
+/// A page that is asked for.
+struct Asked {
+    from: Bytes,
+    view: Option<HeldView>,
+    cut: Option<CutId>,
+    bytes_max: u32,
+}
+
+/// `GET /export?from=&view=&cut=&bytes=`.
 pub(super) async fn export<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
     page(&front, asked(&uri, Bytes::new(), &front)).await
 }
 
-/// `POST /export?view=&bytes=`, for a first key that is too long for a URL: the body is that key.
+/// `POST /export?view=&cut=&bytes=`, for a first key that is too long for a URL: the body is that key.
 pub(super) async fn export_from_body<E: Env>(Authorized(front): Authorized<E>, uri: Uri, body: Body) -> Response {
     match read_body(&front, body).await {
         Ok(from) => page(&front, asked(&uri, from.bytes.clone(), &front)).await,
@@ -78,20 +91,25 @@ pub(super) async fn export_from_body<E: Env>(Authorized(front): Authorized<E>, u
     }
 }
 
-async fn page<E: Env>(front: &Front<E>, op: Result<Op, ApiError>) -> Response {
-    let op = match op {
-        Ok(op) => op,
+async fn page<E: Env>(front: &Front<E>, asked: Result<Asked, ApiError>) -> Response {
+    let Asked { from, view, cut, bytes_max } = match asked {
+        Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
-    let (ttls, page) = match front.execute(op).await {
-        Ok(Answer::Exported(mut page)) => (page.lifetimes.take(), page),
+    let wants_lifetimes = front.router.knows(ClusterVersion::REPORTS);
+    let answer = match cut {
+        Some(cut) => front.export_in(cut, from, bytes_max).await.map(Answer::Exported),
+        None => front.execute(Op::Export { from, view, bytes_max, wants_lifetimes }).await,
+    };
+    let page = match answer {
+        Ok(Answer::Exported(page)) => page,
         Ok(_) => return refused(&Failure::NotNow("an export got a reply of an unexpected type".into())),
         Err(failure) => return refused(&failure),
     };
-    write_page(front, page, ttls).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+    write_page(front, page, cut.is_some()).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
 }
 
-fn write_page<E: Env>(front: &Front<E>, mut page: Exported, ttls: Option<Vec<(usize, u64)>>) -> Result<Response, Full> {
+fn write_page<E: Env>(front: &Front<E>, mut page: Exported, is_of_cut: bool) -> Result<Response, Full> {
     const START: &str = r#"{"rows":""#;
     let mut json = Escaped::new(front);
     json.raw(START);
@@ -101,7 +119,11 @@ fn write_page<E: Env>(front: &Front<E>, mut page: Exported, ttls: Option<Vec<(us
         json.add(Form::Row, &value)?;
         json.raw(r"\n");
     }
-    json.rest_of(START, &Page { ttls, cluster_id: Some(front.router.cluster().0), ..page.into() });
+    let mut rest = Page { ttls: page.lifetimes.take(), cluster_id: Some(front.router.cluster().0), ..page.into() };
+    if let Some(next) = rest.next.as_mut().filter(|_| is_of_cut) {
+        next.view.clear();
+    }
+    json.rest_of(START, &rest);
     json.finish()
 }
 
@@ -125,9 +147,11 @@ pub(super) async fn metadata<E: Env>(Authorized(front): Authorized<E>) -> Respon
     json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() }))
 }
 
-fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, ApiError> {
+fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Asked, ApiError> {
     let (mut view, mut bytes_max) = (None, BYTES_MAX);
-    for (name, value) in parse::parameters(uri)? {
+    let mut parameters = parse::parameters(uri)?;
+    let cut = parameters.remove("cut").map(|cut| parse::cut(&cut)).transpose()?;
+    for (name, value) in parameters {
         let wrong = |valid: &str| ApiError::bad("", format!("{name}={value}: {valid} is valid"));
         match name.as_str() {
             "from" => {
@@ -139,13 +163,15 @@ fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, Api
                     return Err(ApiError::bad("", "from and the body name different keys"));
                 }
             }
+            "view" if cut.is_some() && value.is_empty() => {}
+            "view" if cut.is_some() => return Err(ApiError::bad("", "view and cut exclude each other")),
             "view" => view = Some(held_view(&value).ok_or_else(|| wrong("the view of the page before"))?),
             "bytes" => {
                 let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
                 bytes_max = bytes.ok_or_else(|| wrong(&format!("1 to {BYTES_MAX}")))?;
             }
             _ => {
-                let why = format!("unknown parameter {name:?}; /export takes from, view and bytes");
+                let why = format!("unknown parameter {name:?}; /export takes from, view, cut and bytes");
                 return Err(ApiError::bad("", why));
             }
         }
@@ -153,7 +179,7 @@ fn asked<E: Env>(uri: &Uri, mut from: Bytes, front: &Front<E>) -> Result<Op, Api
     if !from.is_empty() {
         parse::check_key_bytes("", from.len(), &front.limits)?;
     }
-    Ok(Op::Export { from, view, bytes_max, wants_lifetimes: front.router.knows(ClusterVersion::REPORTS) })
+    Ok(Asked { from, view, cut, bytes_max })
 }
 
 fn held_view(text: &str) -> Option<HeldView> {

@@ -12,6 +12,7 @@ mod authorized;
 mod bodies;
 mod budget;
 mod console;
+mod cuts;
 mod discovery;
 mod escaped;
 pub mod export;

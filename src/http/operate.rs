@@ -29,7 +29,7 @@ use crate::{
     probe::probe_each,
     router::Answer,
     types::{KeyRange, ReplicaId, ShardId, StoreId},
-    wire::{self, AdminRequest, OperatorInfo, ProphetReply, ProphetRequest},
+    wire::{self, AdminRequest, CutId, OperatorInfo, ProphetReply, ProphetRequest},
 };
 
 /// Rows in a page of a scan by default.
@@ -57,7 +57,12 @@ fn next_text(next: Vec<u8>, last: Option<&[u8]>) -> Option<String> {
     String::from_utf8(next).ok().or_else(after_last)
 }
 
-fn page<E: Env>(front: &Front<E>, rows: &[(Bytes, Bytes)], next: Option<Bytes>) -> Result<Response, Full> {
+fn page<E: Env>(
+    front: &Front<E>,
+    rows: &[(Bytes, Bytes)],
+    next: Option<Bytes>,
+    cut: Option<CutId>,
+) -> Result<Response, Full> {
     const START: &str = r#"{"rows":["#;
     let mut json = Escaped::new(front);
     json.raw(START);
@@ -68,30 +73,48 @@ fn page<E: Env>(front: &Front<E>, rows: &[(Bytes, Bytes)], next: Option<Bytes>) 
         json.exact_field(r#","value-base64""#, value)?;
         json.raw("}");
     }
+    let cut = cut.filter(|_| next.is_some()).map(|cut| cut.to_string());
     let next_base64 = next.as_deref().and_then(exact);
     let next = next.and_then(|next| next_text(next.into(), rows.last().map(|(key, _)| &key[..])));
-    let rest: Scanned = Scanned { rows: Vec::new(), next, next_base64, error: String::new() };
+    let rest: Scanned = Scanned { rows: Vec::new(), next, next_base64, cut, error: String::new() };
     json.rest_of(START, &rest);
     json.finish()
 }
 
-/// `GET /scan?start=&end=&limit=`, or `start-base64=`.
+/// The moment that a scan shows.
+#[derive(Clone, Copy)]
+enum Moment {
+    /// Each shard shows one of its own.
+    PerShard,
+    /// All shards show one that lies within the request.
+    New,
+    Of(CutId),
+}
+
+/// `GET /scan?start=&end=&limit=&consistent=&cut=`, or `start-base64=`.
 pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
-    let (range, rows_max) = match scan_range(&uri, &front) {
+    let (range, rows_max, moment) = match scan_range(&uri, &front) {
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
-    match front.scan(range, rows_max, SCAN_BYTES_MAX).await {
-        Ok(Answer::Rows { rows, next }) => {
-            page(&front, &rows, next).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
+    let scanned = match moment {
+        Moment::PerShard => front.scan(range, rows_max, SCAN_BYTES_MAX).await.map(|rows| (rows, None)),
+        Moment::New => front.scan_consistent(range, rows_max, SCAN_BYTES_MAX).await,
+        Moment::Of(cut) => front.scan_in(cut, range, rows_max, SCAN_BYTES_MAX).await.map(|rows| (rows, Some(cut))),
+    };
+    match scanned {
+        Ok((Answer::Rows { rows, next }, cut)) => {
+            page(&front, &rows, next, cut).unwrap_or_else(|full| plain_error(&ApiError::overloaded("", &full)))
         }
         Ok(_) => refused(&Failure::NotNow("a scan got a reply of an unexpected type".into())),
         Err(failure) => refused(&failure),
     }
 }
 
-fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize), ApiError> {
+fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize, Moment), ApiError> {
     let (mut range, mut rows_max) = (KeyRange::all(), SCAN_ROWS);
+    let mut is_consistent = None;
+    let mut cut = None;
     for (name, value) in parse::parameters(uri)? {
         match name.as_str() {
             "start" => range.start = value.into_bytes(),
@@ -106,14 +129,19 @@ fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize), 
                 range.start = range.start.max(start);
             }
             "end" => range.end = value.into_bytes(),
+            "consistent" => {
+                let why = |_| ApiError::bad("", format!("consistent={value}: true or false are valid"));
+                is_consistent = Some(value.parse().map_err(why)?);
+            }
+            "cut" => cut = Some(parse::cut(&value)?),
             "limit" => {
                 let limit = value.parse().ok().filter(|limit| (1..=SCAN_ROWS_MAX).contains(limit));
                 let why = || ApiError::bad("", format!("limit={value}: 1 to {SCAN_ROWS_MAX} are valid"));
                 rows_max = limit.ok_or_else(why)?;
             }
             other => {
-                let why = format!("unknown parameter {other:?}; /scan takes start or start-base64, end and limit");
-                return Err(ApiError::bad("", why));
+                let known = "start or start-base64, end, limit, consistent and cut";
+                return Err(ApiError::bad("", format!("unknown parameter {other:?}; /scan takes {known}")));
             }
         }
     }
@@ -124,7 +152,13 @@ fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize), 
     if !range.end.is_empty() && range.end <= range.start {
         return Err(ApiError::bad("", "end: must come after start; an empty end is the end of all keys"));
     }
-    Ok((range, rows_max))
+    let moment = match (is_consistent, cut) {
+        (Some(false), Some(_)) => return Err(ApiError::bad("", "consistent=false and cut exclude each other")),
+        (_, Some(cut)) => Moment::Of(cut),
+        (Some(true), None) => Moment::New,
+        (_, None) => Moment::PerShard,
+    };
+    Ok((range, rows_max, moment))
 }
 
 impl From<Admin> for AdminRequest {

@@ -13,7 +13,7 @@ use crate::{
     client::Failure,
     config::{Limits, parse_duration},
     types::ShardId,
-    wire::{Edit, Lifetime, Op},
+    wire::{CutId, Edit, Lifetime, Op},
 };
 
 /// The header of an answer with the rest of a lifetime.
@@ -113,6 +113,11 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>
         return Err(ApiError::bad("", format!("{IDEMPOTENCY_KEY} is given twice")));
     }
     Ok(name.cloned())
+}
+
+/// The parameter `cut`.
+pub(super) fn cut(value: &str) -> Result<CutId, ApiError> {
+    value.parse().map_err(|_| ApiError::bad("", format!("cut={value}: the cut of an earlier answer is valid")))
 }
 
 /// `POST /split`.

@@ -7,7 +7,7 @@ use crate::api::{
     Outcome,
     cluster::{Prophet, Shards, Stores},
     export::{ExportedMetadata, Page},
-    keys::{Key, Pair, Read, Scanned, Written},
+    keys::{Cut, Key, Pair, Read, Scanned, Written},
     operators::{Admin, Explained, Operators},
     recovery::{Lost, Recovery},
     settings::{self, Settings},
@@ -27,6 +27,7 @@ pub(super) fn describe() -> Value {
     text_keys(&mut api);
     binary_keys(&mut api);
     transactions(&mut api);
+    cuts(&mut api);
     cluster(&mut api);
     commands(&mut api);
     settings_and_users(&mut api);
@@ -113,12 +114,19 @@ fn text_keys(api: &mut Description) {
         .answers::<Read>(200, "The value, or `found` is false.")
         .header(200, "ETag", "The version of the value, if the key is there.");
     api.route("GET /scan", "scan", "Reads keys in their order.")
-        .details("The rows of each shard show one moment. A page has about 1 MB at most.")
+        .details("The rows of each shard show one moment, and in a cut those of all. A page has about 1 MB at most.")
         .needs(Role::Client)
         .optional("query", "start", text(), "The first key.")
         .optional("query", "start-base64", text(), "The first key, in base64.")
         .optional("query", "end", text(), "The first key beyond the range; empty for the end of all keys.")
         .optional("query", "limit", count(10_000, 100), "The most rows in the page.")
+        .optional(
+            "query",
+            "consistent",
+            json!({ "type": "boolean", "default": false }),
+            "Shows one moment of all shards.",
+        )
+        .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
         .answers::<Scanned>(200, "A page.");
 }
 
@@ -170,6 +178,18 @@ fn transactions(api: &mut Description) {
         .takes(Transaction::parse(example.as_bytes()).unwrap())
         .answers::<Transacted>(200, "The steps of one branch are done.")
         .fails(&[504]);
+}
+
+fn cuts(api: &mut Description) {
+    api.route("POST /cuts", "beginCut", "Begins a cut: one moment across all shards, for `/scan` and `/export`.")
+        .details("Any node serves its pages. It ends ten seconds after the last one.")
+        .needs(Role::Client)
+        .answers::<Cut>(200, "The cut.")
+        .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("DELETE /cuts", "endCut", "Ends a cut, so that the stores free its memory.")
+        .needs(Role::Client)
+        .required("query", "cut", text(), "5f0c2a7e91d3b846", "The cut.")
+        .answers::<Outcome>(200, "The cut is over.");
 }
 
 fn cluster(api: &mut Description) {
@@ -254,6 +274,7 @@ fn backups(api: &mut Description) {
         route
             .needs(Role::Admin)
             .optional("query", "view", text(), "The `view` in `next` of the page before; none for the first page.")
+            .optional("query", "cut", text(), "A cut of `POST /cuts`. The pages of all shards then show its moment.")
             .optional("query", "bytes", count(1 << 20, 1 << 20), "About so many bytes of keys and values in the page.")
             .answers::<Page>(200, "A page.")
     }

@@ -264,14 +264,26 @@ pub enum CtlCommand {
         /// Seconds after which a key is given up.
         give_up: u64,
     },
-    /// Copy all keys with their lifetimes, the users and the settings into the folder DIR: a file for each shard, each
-    /// as of one moment. If DIR has the beginning of a backup of this cluster, go on with it
+    /// [`Self::Save`] without `per_shard`, for programs that call [`super::ctl`].
+    #[command(skip)]
     Backup {
+        /// The folder.
+        dir: PathBuf,
+        /// Megabytes a second at the most.
+        rate: Option<u64>,
+    },
+    /// Copy all keys with their lifetimes, the users and the settings into the folder DIR, all keys as of one moment.
+    /// If DIR has the beginning of a backup of this cluster, go on with it, or begin again if its moment is over
+    #[command(name = "backup")]
+    Save {
         /// The folder.
         dir: PathBuf,
         /// Megabytes a second at the most
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
         rate: Option<u64>,
+        /// Copy each shard as of a moment of its own. Such a backup can always go on, but may have a part of a transaction
+        #[arg(long)]
+        per_shard: bool,
     },
     /// Write the users, settings and keys of a backup in DIR into an empty cluster, through all given nodes
     Restore {

@@ -4,20 +4,30 @@ use std::path::Path;
 
 use super::{End, file};
 use crate::{
-    backup::{Backup, Copied, Pace, back_up},
+    backup::{Copied, Moments, Pace, Progress, back_up},
     cli::out::print_line,
     env::Env,
     http::export::BYTES_MAX,
 };
 
 /// Copies the cluster into `folder`, at most `rate` megabytes a second.
-pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], folder: &Path, rate: Option<u64>) -> End {
+pub(super) async fn backup<E: Env>(
+    env: &E,
+    nodes: &[String],
+    folder: &Path,
+    rate: Option<u64>,
+    per_shard: bool,
+) -> End {
     let (bar, began) = (file::spinner("copying"), env.now());
-    let on_shard = |backup: &Backup| {
-        bar.set_message(format!("{} keys of {} shards are copied", backup.rows, backup.shards()));
-        bar.tick();
+    let on_progress = |progress: Progress<'_>| match progress {
+        Progress::File(backup) => {
+            bar.set_message(format!("{} keys of {} shards are copied", backup.rows, backup.shards()));
+            bar.tick();
+        }
+        Progress::Note(note) => bar.suspend(|| eprintln!("matrixkv: {note}")),
     };
-    let copied = back_up(env, nodes, folder, Pace { rate, page_bytes: BYTES_MAX }, on_shard).await;
+    let moments = if per_shard { Moments::PerShard } else { Moments::One };
+    let copied = back_up(env, nodes, folder, Pace { rate, page_bytes: BYTES_MAX }, moments, on_progress).await;
     bar.finish_and_clear();
     match copied {
         Ok(Copied { backup, bytes }) => {

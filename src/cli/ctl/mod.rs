@@ -168,7 +168,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             }
         }
         CtlCommand::Scan { start, end, limit } => {
-            on_keys(KeyCommand::Scan(Scan { start, end, prefix: None, limit, all: false })).await
+            on_keys(KeyCommand::Scan(Scan { start, end, prefix: None, limit, all: false, consistent: false })).await
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
@@ -231,7 +231,10 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Load { file, in_flight, give_up } => {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
-        CtlCommand::Backup { dir, rate } => backup::backup(env, nodes, &expand_home(&dir), rate).await,
+        CtlCommand::Backup { dir, rate } => backup::backup(env, nodes, &expand_home(&dir), rate, false).await,
+        CtlCommand::Save { dir, rate, per_shard } => {
+            backup::backup(env, nodes, &expand_home(&dir), rate, per_shard).await
+        }
         CtlCommand::Restore { dir, overwrite, in_flight, give_up } => {
             restore::restore(env, nodes, &expand_home(&dir), overwrite, tries(in_flight, give_up)).await
         }

@@ -4,6 +4,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{End, accepted, decode, operate::refused, usage};
@@ -13,7 +14,7 @@ use crate::{
     cli::out,
     client::{Client, Page, page},
     env::Env,
-    http::rows::FIRST_LINE,
+    http::{export::cut_parameter, rows::FIRST_LINE},
     text::MARK,
     types::KeyRange,
 };
@@ -39,6 +40,9 @@ pub struct Scan {
     /// All keys, without a limit
     #[arg(long, conflicts_with = "limit")]
     pub(super) all: bool,
+    /// Show one moment across all shards, and no part of a transaction alone
+    #[arg(long)]
+    pub(super) consistent: bool,
 }
 
 /// The rest of a range, which is read page by page.
@@ -47,14 +51,21 @@ pub(super) struct Pages {
     next: Option<Bytes>,
     end: String,
     prefix: String,
+    is_consistent: bool,
+    /// The cut that has the later pages of a consistent scan.
+    cut: Option<String>,
 }
 
 impl Pages {
+    fn new(next: Option<Bytes>, end: String, prefix: &str) -> Pages {
+        Pages { next, end, prefix: prefix.to_owned(), is_consistent: false, cut: None }
+    }
+
     /// The keys from `start` on that begin with `prefix`.
     pub fn of_prefix(prefix: &str, start: &str) -> Pages {
         let start = start.max(prefix);
         let next = start.starts_with(prefix).then(|| Bytes::from(start.to_owned()));
-        Pages { next, end: text_behind(prefix), prefix: prefix.to_owned() }
+        Pages::new(next, text_behind(prefix), prefix)
     }
 
     /// Whether all pages are read.
@@ -71,8 +82,16 @@ impl Pages {
             Ok(_) => format!("start={}", encoded(&start)),
             Err(_) => format!("start-base64={}", encoded(BASE64_STANDARD.encode(&start).as_bytes())),
         };
-        let path = format!("/scan?{start}&end={}&limit={limit}", encoded(self.end.as_bytes()));
+        let moment = match &self.cut {
+            Some(cut) => format!("&{}", cut_parameter(cut)),
+            None if self.is_consistent => "&consistent=true".into(),
+            None => String::new(),
+        };
+        let path = format!("/scan?{start}&end={}&limit={limit}{moment}", encoded(self.end.as_bytes()));
         let mut body = accepted(client.request("GET", &path, None, &[]).await)?.body;
+        if self.is_consistent && self.cut.is_none() {
+            self.cut = decode::<Scanned<IgnoredAny>>(&body).map_err(|why| refused(&why))?.cut;
+        }
         let mut page = page(&body).ok_or_else(|| refused("the answer is no page of a scan"))?;
         let within = KeyRange::of_prefix(self.prefix.as_bytes());
         let rows = page.rows.partition_point(|(key, _)| within.contains(key));
@@ -98,15 +117,16 @@ fn text_behind(prefix: &str) -> String {
 fn last_page(body: &[u8], rows: usize) -> Result<Bytes, String> {
     let mut page: Scanned<Value> = decode(body)?;
     page.rows.truncate(rows);
-    Ok(serde_json::json!(Scanned { next: None, next_base64: None, ..page }).to_string().into())
+    Ok(serde_json::json!(Scanned { next: None, next_base64: None, cut: None, ..page }).to_string().into())
 }
 
-pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, limit, all }: Scan) -> End {
+pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, limit, all, consistent }: Scan) -> End {
     let mut pages = match prefix {
         Some(None) if start.is_empty() => return usage("--prefix needs a value"),
         Some(prefix) => Pages::of_prefix(prefix.as_ref().unwrap_or(&start), &start),
-        None => Pages { next: Some(start.into()), end, prefix: String::new() },
+        None => Pages::new(Some(start.into()), end, ""),
     };
+    pages.is_consistent = consistent;
     let mut left = if all { u64::MAX } else { limit };
     while left > 0 && !pages.is_done() {
         let (page, body) = match pages.read(client, left.min(PAGE_ROWS)).await {
@@ -123,6 +143,11 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, 
         if !all {
             break;
         }
+    }
+    // A program may go on with the cut that it has got in the JSON.
+    if let Some(cut) = pages.cut.as_ref().filter(|_| pages.is_done() || !out::is_json()) {
+        // The cut also ends by itself.
+        let _ = client.request("DELETE", &format!("/cuts?{}", cut_parameter(cut)), None, &[]).await;
     }
     if let Some(next) = pages.next {
         eprintln!("matrixkv: there may be more, from {:?} on; --all prints all", String::from_utf8_lossy(&next));

@@ -54,7 +54,12 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     if path != "/txn" {
         refuse(headers, &[IDEMPOTENCY_KEY], "only PUT and DELETE /kv/KEY, /set, /delete, /import and /txn take it")?;
     }
-    if path != "/export" && uri.query().is_some_and(|query| !query.is_empty()) {
+    // A range in a body would be ignored.
+    if path == "/cuts" && announced_bytes(headers).is_some_and(|bytes| bytes > "null".len()) {
+        return Err(ApiError::bad("", format!("{method} {path} takes no body; a cut has all keys")));
+    }
+    let takes_parameters = path == "/export" || method == Method::DELETE && path == "/cuts";
+    if !takes_parameters && uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(ApiError::bad("", format!("{method} {path} takes no parameters, only the fields of its body")));
     }
     Ok(())

@@ -1,0 +1,54 @@
+//! `/cuts`: one moment across all shards, for the pages of scans and exports.
+
+use axum::{
+    http::{StatusCode, Uri},
+    response::Response,
+};
+
+use super::{
+    answers::{json, plain_error, refused},
+    authorized::Authorized,
+    parse::{self, ApiError},
+};
+use crate::{
+    api::{Outcome, keys::Cut},
+    env::Env,
+    types::ClusterVersion,
+    wire::CutId,
+};
+
+/// `POST /cuts`.
+pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    // An older node answers so too. After a 503 a backup would wait for the end of the upgrade.
+    if !front.router.knows(ClusterVersion::TRANSACTIONS) && !front.router.cluster().is_none() {
+        return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without cuts"));
+    }
+    let _in_flight = match front.admit("scan") {
+        Ok(in_flight) => in_flight,
+        Err(full) => return plain_error(&ApiError::overloaded("", &full)),
+    };
+    match front.cut().await {
+        Ok(cut) => json(StatusCode::OK, &Cut { cut: cut.to_string(), error: String::new() }),
+        Err(failure) => refused(&failure),
+    }
+}
+
+/// `DELETE /cuts?cut=`. It is done for a cut that is over too.
+pub(super) async fn end<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
+    match named_cut(&uri) {
+        Ok(cut) => {
+            front.end_cut(cut).await;
+            json(StatusCode::OK, &Outcome::default())
+        }
+        Err(error) => plain_error(&error),
+    }
+}
+
+fn named_cut(uri: &Uri) -> Result<CutId, ApiError> {
+    let mut parameters = parse::parameters(uri)?;
+    let cut = parameters.remove("cut");
+    if let Some(other) = parameters.keys().next() {
+        return Err(ApiError::bad("", format!("unknown parameter {other:?}; DELETE /cuts takes cut")));
+    }
+    parse::cut(&cut.ok_or_else(|| ApiError::bad("", "the parameter cut is missing: /cuts?cut=..."))?)
+}
