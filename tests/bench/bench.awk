@@ -1,9 +1,12 @@
 # Reads the rows of bench.sh. Prints ratios (the median of the rounds' ratios), then the median of each figure and the sum of
 # wrong answers, then memory and disk. With `-v plot=1` it prints an SVG plot of the requests a second.
-BEGIN { FS = " *[|] *"; RATE = 5; WRONG = 8 }
+BEGIN { FS = " *[|] *"; RATE = 5; P50 = 6; CPU = 9; WRONG = 8 }
 NF == 11 && $2 != "case" {
     cluster = $2 " " $3
-    if (!(cluster in rounds)) clusters[++cluster_count] = cluster
+    if (!(cluster in rounds)) {
+        clusters[++cluster_count] = cluster
+        txn_count += $2 == "txn"
+    }
     if (!($4 in rounds)) tests[++test_count] = $4
     rounds[cluster]; rounds[$4]
     round = ++rounds[cluster, $4]
@@ -13,7 +16,8 @@ NF == 6 { sizes = sizes sprintf("| %-11s | %-9s | %14s | %7s |\n", $2, $3, $4, $
 END {
     if (plot) draw()
     else {
-        compare()
+        if ("txn matrixkv" in rounds) compare_transactions()
+        if (!("txn matrixkv" in rounds) || cluster_count > txn_count) compare()
         summarize()
         print "\n| case        | store     | most memory MB | disk MB |\n| ---         | ---       |           ---: |    ---: |"
         printf "%s", sizes
@@ -48,10 +52,11 @@ function summarize(    row, at, number, cluster, test, parts, round, wrong) {
             typical(cluster, test, 7, "%.2f"), wrong, typical(cluster, test, 9, "%.0f"), typical(cluster, test, 10, "%.1f")
     }
 }
-function ratio(ours, other, test,    round, numbers) {
-    if (!rounds[ours, test] || !rounds[other, test]) return "-"
+function ratio(ours, other, test) { return quotient(ours, test, other, test, RATE) }
+function quotient(ours, test, other, other_test, column,    round, numbers) {
+    if (!rounds[ours, test] || !rounds[other, other_test]) return "-"
     for (round = 1; round <= rounds[ours, test]; round++)
-        numbers[round] = figures[ours, test, round, RATE] / figures[other, test, round, RATE]
+        numbers[round] = figures[ours, test, round, column] / figures[other, other_test, round, column]
     return sprintf("%.2f", median(numbers, round - 1))
 }
 function compare_one(ours, other) {
@@ -71,6 +76,21 @@ function compare(    at, parts) {
         split(clusters[at], parts, " ")
         if (parts[1] != "slow") compare_one(clusters[at], (parts[1] == "ten-million" ? "million " : "small ") parts[2])
     }
+}
+# Each transaction of MatrixKV over its plain set with as many connections, and over the same transaction of etcd.
+function compare_transactions(    row, ours, at, test, plain) {
+    row = "| %-9s | %12s | %12s | %14s | %19s |\n"
+    ours = "txn matrixkv"
+    printf row, "test", "CPU over set", "p50 over set", "rate over etcd", "rate over etcd-grpc"
+    printf row, "---", "---:", "---:", "---:", "---:"
+    for (at = 1; at <= test_count; at++) {
+        test = tests[at]
+        if (test !~ /^txn/) continue
+        plain = test == "txn-hot" ? "" : test ~ /-1$/ ? "set-1" : "set"
+        printf row, test, quotient(ours, test, ours, plain, CPU), quotient(ours, test, ours, plain, P50),
+            ratio(ours, "txn etcd", test), ratio(ours, "txn etcd-grpc", test)
+    }
+    if (cluster_count > txn_count) print ""
 }
 
 # A group of bars for sets, gets and both mixed, a bar for each cluster: the median of the rounds.

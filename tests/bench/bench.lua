@@ -1,6 +1,8 @@
 -- Requests for wrk, the same for each store, and the same as those of grpc.c. BENCH_OP is set, get, mixed (half and half)
 -- or scan. `load` writes each key once, and `age` writes as many random keys. A value follows from its key, so that each
 -- one that is read can be checked. With BENCH_SKEWED=1 half of the requests go to a thousandth of the keys.
+-- A transaction demands that a key exists, and writes it and a second one, with half a value each. The second key is in the
+-- same half of the keys for txn-one, and in the other half for txn-two. txn-hot is as txn-two, and its first key is always 0.
 local is_etcd, op = os.getenv("BENCH_STORE") == "etcd", os.getenv("BENCH_OP")
 local keys, thread_count = tonumber(os.getenv("BENCH_KEYS")), tonumber(os.getenv("BENCH_THREADS"))
 local power = os.getenv("BENCH_SKEWED") == "1" and 10 or 1
@@ -50,6 +52,22 @@ local function scan(n)
         or fetch("/scan?start=" .. first .. "&end=" .. last .. "&limit=" .. SCAN_ROWS)
 end
 
+local halves = {}
+for n = 0, VALUES - 1 do halves[n] = encode(string.format("%08d", n * PRIME):rep(125):sub(1, 500)) end
+local function put(n)
+    local pair = '"key":"' .. key_of(n) .. '","value":"' .. halves[n % VALUES] .. '"'
+    return is_etcd and '{"request_put":{' .. pair .. '}}' or '{"op":"set",' .. pair .. '}'
+end
+local function txn(n)
+    local half = keys / 2
+    if op == "txn-hot" then n = 0 end
+    local start = (n < half) == (op == "txn-one") and 0 or half
+    local puts = put(n) .. "," .. put(start + (n + math.random(half - 1)) % half)
+    return is_etcd and post("/v3/kv/txn", '{"compare":[{"key":"' .. key_of(n) .. '","result":"GREATER","version":"0"}],"success":[' .. puts .. ']}')
+        or post("/txn", '{"if":[{"key":"' .. key_of(n) .. '","exists":true}],"then":[' .. puts .. ']}')
+end
+local is_txn, THEN = op:sub(1, 3) == "txn", is_etcd and '"succeeded":true' or '"branch":"then"'
+
 local threads = {}
 function setup(thread)
     local host, port = addresses[#threads % #addresses + 1]:match("(.*):(%d+)")
@@ -67,6 +85,7 @@ function request()
     -- wrk asks the first thread for one request that it does not send, so key 0 comes second.
     if op == "load" then return set(((sent - 2) * thread_count + number) % keys) end
     local n = math.floor(math.random() ^ power * keys) * PRIME % keys
+    if is_txn then return txn(n) end
     if op == "scan" then return scan(n) end
     return (op == "get" or op == "mixed" and sent % 2 == 0) and get(n) or set(n)
 end
@@ -103,6 +122,10 @@ end
 
 function response(status, headers, body)
     answered = answered + 1
+    if is_txn then
+        if status ~= 200 or not body:find(THEN, 1, true) then wrong = wrong + 1 end
+        return
+    end
     local is_set = op ~= "get" and op ~= "scan" and #body < 500
     if status ~= 200 or not is_set and right_rows(body) ~= (op == "scan" and SCAN_ROWS or 1) then wrong = wrong + 1 end
     if (op == "load" or op == "age") and answered == math.ceil(keys / thread_count) + 1000 then end_load() end

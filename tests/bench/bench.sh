@@ -4,10 +4,11 @@
 # so that figures which are compared were measured within a minute. Needs the release binary and the Debian packages below.
 #   ROUNDS=N      how often each test runs (default 3)
 #   LASTS=N       seconds of each measurement (default 8)
-#   CASES=...     some of "small shards million slow" (the default) and "ten-million", which needs 70 GB of disk
+#   CASES=...     some of "small shards million slow" (the default), "txn", and "ten-million", which needs 70 GB of disk
 #   STORES=...    some of "matrixkv etcd etcd-grpc" (the default). `NAME=PATH` is another binary of MatrixKV
 #   TESTS=...     some of the tests that `tests_of` names
 #   WRITE=bench   puts the medians into docs/benchmarks.md, and a plot into docs/bench.svg
+#   WRITE=txn     puts those of CASES=txn into that page's section on transactions
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 packages="wrk etcd-server libnghttp2-dev strace python3"
@@ -35,7 +36,7 @@ say() { :; }
 
 keys_of() {
     case $1 in
-        small | shards | slow) echo 20000 ;;
+        small | shards | slow | txn) echo 20000 ;;
         million) echo 1000000 ;;
         ten-million) echo 10000000 ;;
         *) fail "there is no case \"$1\"" ;;
@@ -45,6 +46,7 @@ keys_of() {
 tests_of() {
     case $1/$2 in
         shards/etcd* | ten-million/etcd*) ;;
+        txn/*) echo set txn-one txn-two set-1 txn-one-1 txn-two-1 txn-hot ;;
         slow/*) echo set set-1 get-beside-6 get-beside-256 ;;
         small/*) echo set get mixed scan skewed-set skewed-get skewed-mixed set-1 get-1 ;;
         *) echo set get mixed scan skewed-set skewed-get skewed-mixed ;;
@@ -78,6 +80,7 @@ measure() {
             ask set "${op##*-}" $((lasts + 1)) >/dev/null &
             op=get connections=3 writers=$!
             ;;
+        txn-hot) connections=64 ;;
         *-1) op=${op%-1} connections=1 ;;
     esac
     before=$(used)
@@ -119,7 +122,7 @@ table=$work/table
 row() { printf '| %-11s | %-9s | %-14s | %8s | %7s | %7s | %5s | %6s | %7s |\n' "$@" | tee -a "$table"; }
 row case store test "a second" "p50 ms" "p99 ms" wrong "CPU µs" written
 for _ in $(seq "$rounds"); do
-    for test in ${TESTS:-$(tests_of small matrixkv) get-beside-6 get-beside-256}; do
+    for test in ${TESTS:-$(tests_of small matrixkv) get-beside-6 get-beside-256 txn-one txn-two txn-one-1 txn-two-1 txn-hot}; do
         for one in "${cases[@]}"; do
             for named in "${stores[@]}"; do
                 choose "$one" "$named"
@@ -141,4 +144,6 @@ if [ "${WRITE:-}" = bench ]; then
     awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/bench.svg
     bash tests/bench/insert.sh bench <"$work/medians"
     bash tests/bench/readme.sh
+elif [ "${WRITE:-}" = txn ]; then
+    bash tests/bench/insert.sh txn <"$work/medians"
 fi

@@ -27,7 +27,7 @@ typedef struct {
 static char values[VALUES][VALUE_BYTES + 1];
 static const char *op;
 static long keys, sent, answered, wrong;
-static int is_skewed;
+static int is_skewed, is_txn;
 static float took[ANSWERS_MAX];
 
 static double now(void) {
@@ -38,6 +38,20 @@ static double now(void) {
 
 /* Writes a key as the field with this tag of a protobuf message. */
 static char *put_key(char *at, int tag, long n) { return at + sprintf(at, "%c%cbench-%09ld", tag, KEY_BYTES, n); }
+
+/* Writes a TxnRequest: if the version of key n is above 0, put half a value there and at a second key. */
+static char *put_txn(char *at, long n) {
+    long half = keys / 2;
+    if (!strcmp(op, "txn-hot")) n = 0;
+    long start = (n < half) == !strcmp(op, "txn-one") ? 0 : half;
+    long written[] = {n, start + (n + 1 + lrand48() % (half - 1)) % half};
+    at = mempcpy(put_key(mempcpy(at, "\x0a\x15\x08\x01", 4), 0x1a, n), "\x20\x00", 2);
+    for (int place = 0; place < 2; place++) {
+        at = put_key(mempcpy(at, "\x12\x8b\x04\x12\x88\x04", 6), 0x0a, written[place]);
+        at = mempcpy(mempcpy(at, "\x12\xf4\x03", 3), values[written[place] % VALUES], VALUE_BYTES / 2);
+    }
+    return at;
+}
 
 static ssize_t body(nghttp2_session *session, int32_t id, uint8_t *out, size_t room, uint32_t *flags, nghttp2_data_source *source,
                     void *user) {
@@ -57,15 +71,15 @@ static void ask(Connection *c) {
     c->rows = !strcmp(op, "scan") ? SCAN_ROWS : !strcmp(op, "get") || (!strcmp(op, "mixed") && sent % 2);
     c->first = n < keys - c->rows ? n : keys - (c->rows ? c->rows : 1);
     sent++;
-    /* A PutRequest or a RangeRequest, behind gRPC's five bytes. */
-    char *end = put_key(c->request + 5, 0x0a, c->first);
+    /* A TxnRequest, a PutRequest or a RangeRequest, behind gRPC's five bytes. */
+    char *end = is_txn ? put_txn(c->request + 5, n) : put_key(c->request + 5, 0x0a, c->first);
     if (c->rows > 1) end = put_key(end, 0x12, c->first + c->rows);
-    if (c->rows == 0) end += sprintf(end, "\x12\xe8\x07%s", values[c->first % VALUES]);
+    if (c->rows == 0 && !is_txn) end += sprintf(end, "\x12\xe8\x07%s", values[c->first % VALUES]);
     c->request_bytes = end - c->request;
     uint32_t length = htonl(c->request_bytes - 5);
     c->request[0] = 0;
     memcpy(c->request + 1, &length, 4);
-    const char *path = c->rows ? "/etcdserverpb.KV/Range" : "/etcdserverpb.KV/Put";
+    const char *path = is_txn ? "/etcdserverpb.KV/Txn" : c->rows ? "/etcdserverpb.KV/Range" : "/etcdserverpb.KV/Put";
     nghttp2_nv headers[] = {HEADER(":method", "POST"), HEADER(":scheme", "http"), HEADER(":authority", "bench"),
                             HEADER(":path", path),     HEADER("te", "trailers"),  HEADER("content-type", "application/grpc")};
     c->answer_bytes = c->is_ok = 0;
@@ -97,9 +111,15 @@ static int has_rows(Connection *c) {
     return 1;
 }
 
+/* Whether a TxnResponse has `succeeded` behind its header. */
+static int has_succeeded(Connection *c) {
+    size_t at = 7 + (uint8_t)c->answer[6];
+    return c->answer_bytes >= at + 2 && !memcmp(c->answer + at, "\x10\x01", 2);
+}
+
 static int on_close(nghttp2_session *session, int32_t id, uint32_t error, void *user) {
     Connection *c = user;
-    wrong += error || !c->is_ok || !has_rows(c);
+    wrong += error || !c->is_ok || !has_rows(c) || (is_txn && !has_succeeded(c));
     took[answered++ % ANSWERS_MAX] = (now() - c->began) * 1000;
     if (strcmp(op, "load") || sent < keys) ask(c);
     return 0;
@@ -132,6 +152,7 @@ static int ascending(const void *a, const void *b) { return (*(float *)a > *(flo
 int main(int count, char **arguments) {
     if (count != 3) errx(2, "usage: grpc CONNECTIONS SECONDS");
     op = getenv("BENCH_OP");
+    is_txn = !strncmp(op, "txn", 3);
     keys = atol(getenv("BENCH_KEYS"));
     is_skewed = getenv("BENCH_SKEWED") && *getenv("BENCH_SKEWED") == '1';
     srand48(time(NULL));

@@ -64,6 +64,7 @@ load() {
         store=etcd-grpc ask load 256 3600 >/dev/null
         return
     fi
+    [ "$case" != txn ] || "$program" ctl --node "$(at 0 0)" split "$(printf 'bench-%09d' $((keys / 2)))" >/dev/null || fail "the split"
     ask load 256 3600 >/dev/null
     ask age 256 3600 >/dev/null
     [[ $case == small || $case == slow ]] && return
@@ -75,8 +76,9 @@ load() {
 ask() {
     local -x BENCH_STORE=$store BENCH_OP=$1 BENCH_KEYS=$keys BENCH_NODES
     BENCH_NODES=$(at 0 0),$(at 1 0),$(at 2 0)
-    # The connections are shared evenly between the nodes. Each thread of wrk has a node of its own.
+    # The connections are shared evenly between the nodes. Each thread of wrk asks one node, and all have as many connections.
     local threads=$(($2 < 3 ? $2 : 3))
+    [ "$2" != 64 ] || threads=4
     local connections=$(($2 / threads * threads))
     if [ "$store" = etcd-grpc ]; then
         "$work/grpc" $connections "$3"
