@@ -160,6 +160,8 @@ fn optional_fields_and_errors_fit_their_schemas() {
     let folder = Folder::new();
     let described = Described::new(&folder);
     let signed = json!({ "command": "put", "name": "a", "role": "admin", "token-sha256": "+a".repeat(32) });
+    let once = "idempotency-key: 1\r\n";
+    let unmet = br#"{"if":[{"key":"none","exists":true}],"then":[{"op":"delete","key":"none"}]}"#;
     let name = &described.node.plan.host;
     for (method, target, head, body, status, part) in [
         ("PUT", "/kv/%FE?ttl=1h", "", &b"\xff"[..], 200, ""),
@@ -170,6 +172,11 @@ fn optional_fields_and_errors_fit_their_schemas() {
         ("GET", "/scan?limit=3", "", b"", 200, "next-base64"),
         ("GET", "/export?from=raw&bytes=1", "", b"", 200, "[[0,"),
         ("GET", "/export?bytes=1", "", b"", 200, "view"),
+        ("GET", "/scan?consistent=true&limit=1", "", b"", 200, "next"),
+        ("POST", "/txn", "", br#"{"then":[{"op":"get","key":"raw"}]}"#, 200, "ttl"),
+        ("POST", "/txn", once, unmet, 200, "[]"),
+        ("POST", "/txn", once, unmet, 200, "null"),
+        ("POST", "/txn", "", b"[]", 400, "JSON object"),
         ("GET", "/shards?local=true", "", b"", 200, "replica-id"),
         ("GET", &format!("/status?can-stop={name}"), "", b"", 200, "obstacles"),
         ("GET", &format!("/recovery?lost={name}"), "", b"", 200, "fate"),

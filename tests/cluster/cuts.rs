@@ -1,0 +1,236 @@
+//! One moment across shards: scans, exports and backups.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    thread,
+};
+
+use matrixkv::{
+    client::{Client, Failure, Step, Txn},
+    types::Rng,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    stores::cluster,
+    support::{Folder, Node, asked, ctl, done, single, within},
+    transactions::{runtime, set, two_shards, txn},
+};
+
+/// Gives a key of each shard this value.
+fn write_both(node: &Node, value: &str) {
+    txn(node, "", &json!({ "then": [set("a", value), set("z", value)] }));
+}
+
+fn begin_cut(node: &Node) -> String {
+    let mut cut = None;
+    within("a cut begins", || {
+        let answer: Value = serde_json::from_str(&node.request("POST", "/cuts", b"").body).unwrap();
+        cut = answer["cut"].as_str().map(String::from);
+        cut.is_some()
+    });
+    cut.unwrap()
+}
+
+/// The values of `a` and `z` in the files of a backup.
+fn saved(backup: &Path) -> [String; 2] {
+    let text: String =
+        (1..).map_while(|number| fs::read_to_string(backup.join(format!("{number:06}.rows"))).ok()).collect();
+    ["a\t", "z\t"].map(|start| text.lines().find_map(|line| line.strip_prefix(start)).unwrap().to_owned())
+}
+
+#[test]
+fn all_pages_of_a_cut_show_its_moment() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    write_both(&node, "1");
+    let first = asked(&node, "/scan?consistent=true&limit=1");
+    write_both(&node, "2");
+    let cut = begin_cut(&node);
+    write_both(&node, "3");
+
+    let [next, of_scan] = ["next", "cut"].map(|field| first[field].as_str().unwrap());
+    let second = asked(&node, &format!("/scan?start={next}&cut={of_scan}"));
+    assert_eq!(first["rows"], json!([{ "key": "a", "value": "1" }]));
+    assert_eq!(second, json!({ "rows": [{ "key": "z", "value": "1" }], "next": null, "error": "" }));
+    assert_eq!(asked(&node, &format!("/export?from=m&cut={cut}"))["rows"], "z\t2\n");
+    assert_eq!(asked(&node, &format!("/scan?end=b&cut={cut}"))["rows"][0]["value"], "2");
+
+    for (method, path, body) in [
+        ("GET", format!("/scan?consistent=false&cut={cut}"), ""),
+        ("GET", format!("/export?view=1.1.1&cut={cut}"), ""),
+        ("GET", "/scan?consistent=yes".into(), ""),
+        ("GET", "/scan?cut=7".into(), ""),
+        ("POST", "/cuts".into(), r#"{"start":"a"}"#),
+        ("POST", "/cuts?start=a".into(), ""),
+        ("DELETE", "/cuts".into(), ""),
+    ] {
+        assert_eq!(node.request(method, &path, body.as_bytes()).status, 400, "{method} {path}");
+    }
+    for ended in [of_scan, &cut] {
+        assert_eq!(node.request("DELETE", &format!("/cuts?cut={ended}"), b"").status, 200);
+        within("the cut is over", || node.request("GET", &format!("/scan?cut={ended}"), b"").status == 400);
+    }
+    assert_eq!(done(&node, &["scan", "--consistent", "--all"]), "a\t3\nz\t3\n");
+}
+
+#[test]
+fn an_interrupted_backup_mixes_no_moments_unless_it_says_so() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    let backup = folder.0.join("backup");
+    let back_up = |more: &[&str]| {
+        let (code, out, error) = ctl(&node, &[&["backup", backup.to_str().unwrap()], more].concat());
+        assert!(code == 0 && out.contains("2 keys of 2 shards"), "{out}{error}");
+        (error.contains("begins again"), error.contains("is per shard"), saved(&backup).concat())
+    };
+    let interrupt = |value| {
+        fs::remove_file(backup.join("000002.rows")).unwrap();
+        write_both(&node, value);
+    };
+    write_both(&node, "1");
+    assert_eq!(back_up(&[]), (false, false, "11".into()));
+    interrupt("2");
+    assert_eq!(back_up(&[]), (true, false, "22".into()));
+    interrupt("3");
+    assert_eq!(back_up(&["--per-shard"]), (false, true, "23".into()));
+    let (_, _, error) = ctl(&node, &["restore", backup.to_str().unwrap()]);
+    assert!(error.contains("is per shard"), "{error}");
+    interrupt("4");
+    assert_eq!(back_up(&["--per-shard"]), (false, true, "24".into()));
+}
+
+/// The address of a proxy that passes on each request as `change` returns it. Each must arrive in one piece.
+fn proxy(node: &Node, change: fn(String) -> String) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, node) = (listener.local_addr().unwrap().to_string(), node.plan.address());
+    thread::spawn(move || {
+        for mut client in listener.incoming().map(Result::unwrap) {
+            let mut server = TcpStream::connect(&node).unwrap();
+            let (mut answers, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            thread::spawn(move || io::copy(&mut answers, &mut back));
+            let mut request = [0; 4096];
+            while let Ok(bytes @ 1..) = client.read(&mut request) {
+                server.write_all(change(String::from_utf8_lossy(&request[..bytes]).into()).as_bytes()).unwrap();
+            }
+        }
+    });
+    address
+}
+
+/// The standard error of a backup that must be done.
+fn back_up_through(address: &str, backup: &Path) -> String {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv"));
+    let output = command.args(["ctl", "--node", address, "backup"]).arg(backup).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+#[test]
+fn a_backup_goes_on_in_a_cut_that_still_lasts() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    let backup = folder.0.join("backup");
+    write_both(&node, "1");
+    back_up_through(&proxy(&node, |request| request.replace("DELETE /cuts", "DELETE /lost")), &backup);
+    fs::remove_file(backup.join("000002.rows")).unwrap();
+    write_both(&node, "2");
+    assert_eq!(back_up_through(&node.plan.address(), &backup), "");
+    assert_eq!(saved(&backup), ["1", "1"]);
+}
+
+#[test]
+fn a_node_without_cuts_gives_a_backup_per_shard() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    let backup = folder.0.join("backup");
+    write_both(&node, "1");
+    let error = back_up_through(&proxy(&node, |request| request.replace(" /cuts", " /unknown")), &backup);
+    assert!(error.contains("has no cuts") && error.contains("is per shard"), "{error}");
+    assert_eq!(saved(&backup), ["1", "1"]);
+
+    // After the upgrade, the files of such a backup do not join those of a cut.
+    fs::remove_file(backup.join("000002.rows")).unwrap();
+    write_both(&node, "2");
+    assert!(back_up_through(&node.plan.address(), &backup).contains("begins again"));
+    assert_eq!(saved(&backup), ["2", "2"]);
+}
+
+const ACCOUNTS: u64 = 40;
+const BALANCE: i64 = 1000;
+
+fn account(number: u64) -> String {
+    format!("{number:02}")
+}
+
+/// The number of accounts in the output of a scan, and their sum.
+fn total(rows: &str) -> (u64, i64) {
+    let balances = rows.lines().map(|line| line.split_once('\t').unwrap().1.parse::<i64>().unwrap());
+    balances.fold((0, 0), |(count, sum), balance| (count + 1, sum + balance))
+}
+
+/// Moves money between random accounts until `stop` is set.
+async fn transfer(client: Client, mut rng: Rng, count: Arc<AtomicU64>, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::Relaxed) {
+        let [from, to] = [(); 2].map(|()| account(rng.below(ACCOUNTS)));
+        let amount = rng.between(1, 100) as i64;
+        match client.txn(&Txn::new().then(Step::add(from, -amount)).then(Step::add(to, amount))).await {
+            Ok(_) => drop(count.fetch_add(1, Ordering::Relaxed)),
+            // The sum stays the same whether it has happened or not.
+            Err(Failure::NotNow(_) | Failure::Unknown(_)) => {}
+            Err(refused) => panic!("{refused}"),
+        }
+    }
+}
+
+fn back_up_a_bank(rounds: usize) {
+    let folder = Folder::new();
+    let nodes = cluster(&folder, 3, 3);
+    ["10", "20", "30"].iter().for_each(|key| drop(done(&nodes[0], &["split", key])));
+    let opening: Vec<_> = (0..ACCOUNTS).map(|number| set(&account(number), &BALANCE.to_string())).collect();
+    txn(&nodes[0], "", &json!({ "then": opening }));
+    let runtime = runtime();
+    let _inside = runtime.enter();
+    let (count, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+    let client = |number: u64| Client::new([nodes[number as usize % 3].plan.address()]);
+    let tasks: Vec<_> = (0..8)
+        .map(|number| runtime.spawn(transfer(client(number), Rng::new(number), count.clone(), stop.clone())))
+        .collect();
+    let exact = (ACCOUNTS, ACCOUNTS as i64 * BALANCE);
+    for round in 0..rounds {
+        let before = count.load(Ordering::Relaxed);
+        within("money is being moved", || count.load(Ordering::Relaxed) > before + 20);
+        let backup = folder.0.join(format!("backup{round}"));
+        let error = back_up_through(&nodes[round % 3].plan.address(), &backup);
+        assert!(!error.contains("per shard"), "{error}");
+        let new = single(&folder, "");
+        done(&new, &["restore", backup.to_str().unwrap()]);
+        assert_eq!(total(&done(&new, &["scan", "--all"])), exact, "the backup of round {round}");
+        assert_eq!(
+            total(&done(&nodes[round % 3], &["scan", "--all", "--consistent"])),
+            exact,
+            "the scan of round {round}"
+        );
+    }
+    stop.store(true, Ordering::Relaxed);
+    tasks.into_iter().for_each(|task| runtime.block_on(task).unwrap());
+}
+
+#[test]
+fn a_backup_under_transfers_restores_the_exact_sum() {
+    back_up_a_bank(1);
+}
+
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn twenty_backups_under_transfers_restore_the_exact_sum() {
+    back_up_a_bank(20);
+}
