@@ -6,7 +6,7 @@ use std::{path::Path, pin::pin, time::Duration};
 use futures_util::future::{Either, select};
 use madsim::{runtime::Handle, time::sleep};
 use matrixkv::{
-    backup::{Backup, RestoreOptions, Tries, back_up, restore},
+    backup::{Backup, Moments, RestoreOptions, Tries, back_up, restore},
     client::{Client as Program, http::Connection, key_path},
     config::parse_duration,
     env::{Disk, Env, Raise},
@@ -152,7 +152,7 @@ fn has_row(scan: Value) -> bool {
 async fn demand_refusal(env: &SimEnv, node: &str, files: usize) -> Result<(), String> {
     let folder = Path::new(BACKUP_FOLDER);
     env.disk().remove(&folder.join(format!("{files:06}.rows"))).map_err(|error| error.to_string())?;
-    match back_up(env, &[node.to_owned()], folder, BACKUP_PACE, |_| {}).await {
+    match back_up(env, &[node.to_owned()], folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
         Ok(_) if files == 1 => Ok(()),
         Ok(_) => Err("a backup is continued with the keys of another cluster".into()),
         Err(why) if files > 1 && why.contains("another cluster") => Ok(()),

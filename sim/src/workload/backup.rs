@@ -4,7 +4,7 @@
 use std::{path::Path, time::Duration};
 
 use matrixkv::{
-    backup::{Backup, Pace, back_up},
+    backup::{Backup, Moments, Pace, back_up},
     client::Client as Program,
     env::{Disk, Env, within},
     types::Rng,
@@ -68,7 +68,7 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration) -> Option<Bac
         let began = world.now();
         let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
-        let copying = back_up(&env, &nodes, Path::new(BACKUP_FOLDER), BACKUP_PACE, |_| {});
+        let copying = back_up(&env, &nodes, Path::new(BACKUP_FOLDER), BACKUP_PACE, Moments::PerShard, |_| {});
         let copied = match patience.take() {
             Some(patience) => within(&env, patience, copying).await,
             None => Some(copying.await),
