@@ -132,10 +132,11 @@ impl<E: Env> Node<E> {
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
         let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
         let front = Front::new(env.clone(), parts.router.clone(), &limits, access, metrics, stop.clone());
+        let (redis_addr, for_nodes) = (parts.config.redis_addr.clone(), parts.config.addr_advertise_client.clone());
         parts.env.spawn("clients", async move {
             let redis = async {
-                if let Some(listener) = redis_listener {
-                    redis::serve(front.clone(), listener).await;
+                if let Some((listener, bound)) = redis_listener.zip(redis_addr) {
+                    redis::serve(front.clone(), listener, &bound, &for_nodes).await;
                 }
             };
             join(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis).await;

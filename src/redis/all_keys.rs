@@ -14,7 +14,7 @@ use crate::{
     front::{Front, Pool, Tally},
     router::Answer,
     types::KeyRange,
-    wire::Op,
+    wire::{Op, Read, ReadDetail},
 };
 
 /// Rows and bytes of a page.
@@ -24,6 +24,11 @@ pub(super) const PAGE_BYTES: usize = 1 << 20;
 const KEY_BYTES: usize = 64;
 /// Bytes of the keys that `KEYS` finds at most.
 const KEYS_BYTES_MAX: usize = 16 << 20;
+
+/// Pages that `INFO` reads at most.
+const CENSUS_PAGES: usize = 32;
+/// Keys whose lifetimes it reads.
+const SAMPLE_MAX: usize = 32;
 
 /// A page of keys from `start` on, and the start of the next one.
 pub(super) async fn page<E: Env>(
@@ -46,6 +51,43 @@ pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
         (count, next) = (count + keys.len() as i64, more);
     }
     Ok(Reply::Number(count))
+}
+
+/// The keys that the caller may read.
+pub(super) struct Census {
+    pub keys: usize,
+    /// This and the mean of their lifetimes are estimated from a sample.
+    pub with_lifetime: usize,
+    pub mean_millis: u64,
+}
+
+/// Counts the keys; `None` if they fill more than [`CENSUS_PAGES`]. Monitors ask for it every few seconds.
+pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, Failure> {
+    let (mut count, mut next) = (0, Some(Bytes::new()));
+    let (mut sample, mut stride) = (Vec::new(), 1);
+    for _ in 0..CENSUS_PAGES {
+        let Some(start) = next else { break };
+        let keys;
+        (keys, next) = page(front, start, ROWS).await?;
+        for key in keys {
+            sample.extend(Some(key).filter(|_| count % stride == 0));
+            count += 1;
+            if sample.len() > SAMPLE_MAX {
+                sample = sample.into_iter().step_by(2).collect();
+                stride *= 2;
+            }
+        }
+    }
+    if next.is_some() {
+        return Ok(None);
+    }
+    let mut lifetimes = Vec::new();
+    for key in &sample {
+        let found = front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await?;
+        lifetimes.extend(found.and_then(|found| found.millis_left));
+    }
+    let mean_millis = lifetimes.iter().sum::<u64>() / lifetimes.len().max(1) as u64;
+    Ok(Some(Census { keys: count, with_lifetime: count * lifetimes.len() / sample.len().max(1), mean_millis }))
 }
 
 /// `KEYS`.

@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
-use super::resp::Reply;
+use super::{resp::Reply, slot::Clock};
 use crate::{
     client::Failure,
     env::{Env, within},
     front::{Front, Full, InFlight, Pool, Tally},
     probe::probe,
-    types::Instant,
+    types::{ClusterVersion, Instant},
 };
 
 /// An answer comes within this time. Many clients give up after three seconds, and send the command again.
@@ -33,6 +33,10 @@ pub(super) struct Batch<E: Env> {
     pub keys_max: usize,
     /// Whether the requests are short ones that found no memory. They run, but must not stay.
     pub is_uncounted: bool,
+    /// The keys that `GET` and `MGET` have found.
+    pub hits: u64,
+    /// The keys that they have not.
+    pub misses: u64,
     /// Whether it is one command, and the client waits for its answer before it sends another one.
     is_alone: bool,
     until: Instant,
@@ -60,6 +64,16 @@ pub(super) enum Halt {
     Lacks(usize),
 }
 
+impl Halt {
+    /// For a command that does not run again.
+    pub fn into_failure(self) -> Failure {
+        match self {
+            Halt::Failed(failure) => failure,
+            Halt::Lacks(_) => Failure::NotNow(Full.to_string()),
+        }
+    }
+}
+
 impl From<Failure> for Halt {
     fn from(failure: Failure) -> Halt {
         Halt::Failed(failure)
@@ -74,6 +88,8 @@ impl<E: Env> Batch<E> {
             running: 1,
             keys_max: KEYS_AT_ONCE,
             is_uncounted: false,
+            hits: 0,
+            misses: 0,
             is_alone,
             until,
             is_late: AtomicBool::new(false),
@@ -86,6 +102,25 @@ impl<E: Env> Batch<E> {
         if !*self.is_late.get_mut() {
             self.until = self.front.env.now() + ANSWER_MAX;
         }
+    }
+
+    /// Whether all nodes know transactions. Before that only those on one key work.
+    pub fn has_transactions(&self) -> bool {
+        self.front.router.knows(ClusterVersion::TRANSACTIONS)
+    }
+
+    /// Counts the hits and misses in the reply to `GET` or `MGET`.
+    pub fn note_read(&mut self, reply: &Reply) {
+        match reply {
+            Reply::Text(_) => self.hits += 1,
+            Reply::Nil => self.misses += 1,
+            Reply::List(replies) => replies.iter().for_each(|reply| self.note_read(reply)),
+            _ => {}
+        }
+    }
+
+    pub fn clock(&self) -> Clock {
+        Clock { unix: self.front.env.unix_time().as_millis() as u64, keeps_ends: self.has_transactions() }
     }
 
     /// The error of a command that failed.
@@ -105,18 +140,24 @@ impl<E: Env> Batch<E> {
     }
 
     /// The result of `work`, if it comes in time.
-    pub async fn in_time<T>(&self, is_read: bool, work: impl Future<Output = Result<T, Halt>>) -> Result<T, Halt> {
+    pub async fn in_time<T, F>(&self, is_read: bool, work: impl Future<Output = Result<T, F>>) -> Result<T, Halt>
+    where
+        Halt: From<F>,
+    {
         let left = self.until - self.front.env.now();
         if left.is_zero() || self.is_late.load(Ordering::Relaxed) {
             probe!("the rest of a pipeline is not begun after a late command");
-            return Err(Failure::NotNow("the commands before it took too long".into()).into());
+            return Err(Halt::Failed(Failure::NotNow("the commands before it took too long".into())));
         }
         let late = || {
             self.is_late.store(true, Ordering::Relaxed);
             let why = "no answer in time".to_owned();
             if is_read { Failure::NotNow(why) } else { Failure::Unknown(why) }
         };
-        within(&self.front.env, left, work).await.unwrap_or_else(|| Err(late().into()))
+        match within(&self.front.env, left, work).await {
+            Some(result) => Ok(result?),
+            None => Err(Halt::Failed(late())),
+        }
     }
 
     /// Counts a command as in flight. If there are too many it waits.

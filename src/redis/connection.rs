@@ -2,17 +2,18 @@
 
 use std::{
     io,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize},
-    },
+    sync::{Arc, Mutex, atomic::Ordering},
 };
 
 use super::{
     batch::{Batch, FREE_BYTES},
     cursors::Cursors,
+    draft::KeyCommand,
+    info::Stats,
     parse::{Command, parse},
     resp::{Allowed, Malformed, Reader, Reply, Request},
+    script::Scripts,
+    sentinel::Address,
     session::{Session, Shared},
     socket::{SILENCE_MAX, Socket},
     together::Together,
@@ -21,7 +22,6 @@ use crate::{
     client::Failure,
     env::{Env, within},
     front::{Caller, Front, Full, Pool, Tally, accept},
-    planted::{Bug, planted},
     probe::probe,
     types::Role,
 };
@@ -30,15 +30,20 @@ use crate::{
 const PIPELINE_MAX: usize = 1024;
 /// Memory of requests up to which more of them are read, to be taken at once.
 const PIPELINE_BYTES: usize = 1 << 20;
+/// Arguments of one request.
+const ARGS_MAX: usize = 65_536;
 /// A client that is not known may not fill the memory.
 const STRANGER: Allowed = Allowed { bytes: 16 << 10, args: 64 };
 
-/// Serves the Redis protocol until the node stops.
-pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener) {
+/// Serves the Redis protocol until the node stops. `bound` is the address of `listener`, and `for_nodes` one at which
+/// other nodes reach this one.
+pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener, bound: &str, for_nodes: &str) {
     let (env, stop) = (front.env.clone(), front.stop.clone());
     let limits = front.limits.clone();
     let cursors = Mutex::new(Cursors::new(&mut env.rng()));
-    let shared = Arc::new(Shared { cursors, clients: AtomicU64::new(0), open: AtomicUsize::new(0) });
+    let address = Address::new(bound, for_nodes);
+    let stats = Stats { began: env.now(), port: address.port, ..Stats::default() };
+    let shared = Arc::new(Shared { cursors, scripts: Scripts::default(), address, stats });
     accept(env, listener, limits, stop, |stream, from| run(shared.clone(), front.for_client(from), stream)).await;
 }
 
@@ -71,7 +76,7 @@ async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E::Stream) {
 struct Arrived {
     reader: Reader,
     requests: Vec<Request>,
-    /// The memory of `requests`, and of the commands that wait for `EXEC`.
+    /// The memory of `requests`, and of the commands and keys that wait for `EXEC`.
     bytes: usize,
     /// That and the reader's, as far as they are counted.
     memory: Tally,
@@ -87,8 +92,7 @@ impl Arrived {
     /// Takes the requests that are there, as many as run together.
     fn take<E: Env>(&mut self, front: &Front<E>, socket: &mut Socket<E>) -> Result<(), Malformed> {
         let is_known = front.caller.demand(Role::Client).is_ok();
-        let allowed =
-            if is_known { Allowed { bytes: front.limits.body_bytes_max, args: usize::MAX } } else { STRANGER };
+        let allowed = if is_known { Allowed { bytes: front.limits.body_bytes_max, args: ARGS_MAX } } else { STRANGER };
         // The request after `AUTH` has the limits of the user.
         let requests_max = if is_known { PIPELINE_MAX } else { 1 };
         while self.requests.len() < requests_max {
@@ -147,7 +151,10 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         let is_last = !socket.has_input() && !arrived.reader.is_waiting();
         let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
         batch.is_uncounted = !arrived.count(&batch.front);
+        session.stats().commands.fetch_add(requests.len() as u64, Ordering::Relaxed);
         answer(session, requests, &mut batch, socket).await?;
+        session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
+        session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;
         taken?;
         // The client did not wait for the answer.
@@ -166,24 +173,21 @@ async fn answer<E: Env>(
     let mut together = Together::default();
     for request in requests {
         match command_of(request, batch) {
-            Ok(Command::OnKeys(name, on_keys)) if !session.is_queueing() => {
-                let waits = !together.may_take(&on_keys);
-                if waits {
-                    probe!("a pipeline has two commands on one key, and the second waits");
+            Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
+                if !together.may_take(&on_keys) {
                     std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
                 }
                 together.add(name, on_keys);
-                if waits && planted(Bug::OvertakeInPipeline) {
-                    together.forget_keys();
-                }
             }
             other => {
                 std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
                 let held = match other {
                     Ok(command) => session.run(command, batch).await,
-                    Err(error) => session.refuse(error).into(),
+                    Err(error) => Some(session.refuse(error).into()),
                 };
-                socket.put(held, session.protocol());
+                if let Some(held) = held {
+                    socket.put(held, session.protocol());
+                }
                 if session.is_over() {
                     return Ok(());
                 }
@@ -201,7 +205,9 @@ fn command_of<E: Env>(request: Request, batch: &Batch<E>) -> Result<Command, Rep
         Request::Args(args) => {
             return parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error);
         }
-        Request::TooLong => Failure::Invalid(format!("the request has more than {max} bytes (limits.body-bytes-max)")),
+        Request::TooLong => Failure::Invalid(format!(
+            "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
+        )),
         Request::NoMemory => Failure::NotNow(Full.to_string()),
     };
     Err(batch.error(&batch.front.caller.demand(Role::Client).err().unwrap_or(failure)))

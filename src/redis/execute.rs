@@ -1,32 +1,35 @@
-//! Runs commands on keys.
+//! Runs the commands that treat each of their keys on its own.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{
-    batch::{Batch, FREE_BYTES, Halt, Held, KEYS_AT_ONCE},
-    on_key::{OnKey, State},
-    parse::{Combine, OnKeys},
+    batch::{Batch, Halt, Held, KEYS_AT_ONCE},
+    draft::{Combine, KeyCommand, OnKeys, check_parts},
+    on_key::OnKey,
     resp::Reply,
+    transaction::{Job, fetch},
 };
 use crate::{
     client::Failure,
-    config::Limits,
     env::Env,
-    front::{Front, Pool, Tally},
+    front::{Pool, Tally},
     probe::probe,
-    wire::{Edit, Found, Lifetime, Op, Read, ReadDetail, When, Write, WriteDetail},
+    wire::{KEYS_MAX, Op, Write, WriteDetail},
 };
-
-/// A command that reads and then writes is tried so often, if others write to the key meanwhile.
-const TRIES: usize = 64;
-/// A transaction may fill in the zeros of so many longest values. It could remove and fill its value again and again.
-const GROWTH_VALUES: usize = 4;
 
 impl<E: Env> Batch<E> {
     /// Runs commands on keys, and combines their replies.
-    pub async fn on_keys(&self, (keys, combine): &OnKeys) -> Result<Held, Halt> {
+    pub async fn on_keys(&self, on_keys @ (keys, combine): &OnKeys) -> Result<Held, Halt> {
         keys.iter().try_for_each(|(key, command)| self.front.caller.demand_key(key, command.is_read()))?;
+        check_parts(keys, &self.front.limits).map_err(Failure::Invalid)?;
+        if keys.len() > 1
+            && let Some(held) = Box::pin(self.at_one_moment(on_keys)).await?
+        {
+            return Ok(held);
+        }
         let mut memory = Tally::default();
         let replies = match &keys[..] {
             [(key, command)] => {
@@ -40,6 +43,17 @@ impl<E: Env> Batch<E> {
             keys => self.write_keys(keys).await?,
         };
         Ok(Held { reply: combine.replies(replies), memory })
+    }
+
+    /// `None` if no transaction takes so many keys or bytes. Then nothing has happened.
+    async fn at_one_moment(&self, on_keys: &OnKeys) -> Result<Option<Held>, Halt> {
+        if !self.has_transactions() || BTreeSet::from_iter(on_keys.0.iter().map(|(key, _)| key)).len() > KEYS_MAX {
+            return Ok(None);
+        }
+        match self.transact_one(Job::OnKeys(KeyCommand::Each(on_keys.clone()))).await {
+            Err(Halt::Failed(Failure::Invalid(_))) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Counts each value as it arrives, and ends with the first failure.
@@ -84,27 +98,26 @@ impl<E: Env> Batch<E> {
     }
 
     async fn one_of_several(&self, (key, command): &(Bytes, OnKey)) -> Result<Reply, Failure> {
-        self.on_key(key, command, &mut Tally::default()).await.map_err(|halt| match halt {
-            Halt::Failed(failure) => failure,
-            Halt::Lacks(_) => unreachable!("commands on several keys reserve no memory for a reply"),
-        })
+        self.on_key(key, command, &mut Tally::default()).await.map_err(Halt::into_failure)
     }
 
     /// `memory` is for the reply.
     async fn on_key(&self, key: &Bytes, command: &OnKey, memory: &mut Tally) -> Result<Reply, Halt> {
+        let Some(op) = command.op(key, || self.clock()).filter(|_| !key.is_empty()) else {
+            let command = KeyCommand::Each((vec![(key.clone(), command.clone())], Combine::One));
+            let held = Box::pin(self.transact_one(Job::OnKeys(command))).await?;
+            *memory = held.memory;
+            return Ok(held.reply);
+        };
         let is_read = command.is_read();
         let _in_flight = self.admit(if is_read { "get" } else { "set" }).await?;
         let work = async {
-            let Some(op) = command.op(key) else {
-                let replies = self.together(key, std::slice::from_ref(command), None, memory).await?;
-                return Ok(replies.and_then(|mut replies| replies.pop()).expect("a command has a reply"));
-            };
             if let Op::Write(write @ Write { detail: WriteDetail::OldValue, .. }) = &op
                 && let Some(reply) = Box::pin(self.provide_for_old(write, memory)).await?
             {
                 return Ok(reply);
             }
-            Ok(command.reply(self.front.execute(op).await?))
+            Ok::<_, Halt>(command.reply(self.front.execute(op).await?))
         };
         self.in_time(is_read, work).await
     }
@@ -117,7 +130,8 @@ impl<E: Env> Batch<E> {
         if pools.can_spare(Pool::Answers, longest) && pools.resize(Pool::Answers, memory, longest).is_ok() {
             return Ok(None);
         }
-        let (version, old) = fetch(&self.front, &write.key).await?.map(|found| (found.version, found.value)).unzip();
+        let found = fetch(&self.front, &write.key).await?.found;
+        let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
         // Commands before this one may lack memory, and would wait for a reply that cannot leave before theirs.
         let may_take = self.running == 1;
@@ -137,116 +151,4 @@ impl<E: Env> Batch<E> {
         self.reserve(Pool::Answers, memory, longest).await?;
         Ok(None)
     }
-
-    /// Whether the key still had this version, so that it is written.
-    async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Failure> {
-        let when = version.map_or(When::Absent, When::Version);
-        Ok(self.front.write(Write { when, detail: WriteDetail::Number, ..write }).await?.judged.is_done)
-    }
-
-    /// Runs all `commands` on `key` at one moment, and gives the list of their replies. That is nil, and nothing is
-    /// changed, if the key has not the `watched` version.
-    pub async fn all_on_key(
-        &self,
-        key: &Bytes,
-        commands: &[OnKey],
-        watched: Option<Option<u64>>,
-    ) -> Result<Held, Halt> {
-        self.front.caller.demand_key(key, commands.iter().all(OnKey::is_read))?;
-        let _in_flight = self.admit("set").await?;
-        let mut memory = Tally::default();
-        let replies = self.in_time(false, self.together(key, commands, watched, &mut memory)).await?;
-        Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
-    }
-
-    async fn together(
-        &self,
-        key: &Bytes,
-        commands: &[OnKey],
-        watched: Option<Option<u64>>,
-        memory: &mut Tally,
-    ) -> Result<Option<Vec<Reply>>, Halt> {
-        let mut new_value = Tally::default();
-        for tries in 0..TRIES {
-            probe!(tries > 0, "a Redis command that reads and then writes loses a race and begins again");
-            let found = fetch(&self.front, key).await?;
-            let version = found.as_ref().map(|found| found.version);
-            if watched.is_some_and(|watched| watched != version) {
-                probe!("EXEC finds that its watched key has changed");
-                return Ok(None);
-            }
-            let before = found.map(|Found { value, millis_left, .. }| State { value, millis_left });
-            let (replies, write) = apply(key, commands, before, &self.front.limits)?;
-            self.count(memory, replies.iter().map(Reply::bytes).sum())?;
-            let Some(write) = write else { return Ok(Some(replies)) };
-            // A short command may make a long value, which counts as if the client had sent it.
-            let sent = FREE_BYTES / self.running + commands.iter().map(OnKey::bytes).sum::<usize>();
-            let made = if let Edit::Put(value) = &write.edit { value.len().saturating_sub(sent) } else { 0 };
-            if self.front.memory.resize(Pool::Requests, &mut new_value, made).is_err() {
-                drop((replies, write, std::mem::take(&mut new_value)));
-                self.reserve(Pool::Requests, &mut new_value, made).await?;
-            } else if self.write_if(version, write).await? {
-                return Ok(Some(replies));
-            }
-        }
-        Err(Failure::NotNow("other clients write to this key all the time".into()).into())
-    }
-}
-
-/// The replies of `commands` on a key, and the write that has their effect, if they have one.
-fn apply(
-    key: &Bytes,
-    commands: &[OnKey],
-    before: Option<State>,
-    limits: &Limits,
-) -> Result<(Vec<Reply>, Option<Write>), Failure> {
-    let length = |state: &Option<State>| state.as_ref().map_or(0, |state| state.value.len());
-    let (mut after, mut replies) = (before.clone(), Vec::with_capacity(commands.len()));
-    let (mut replied, mut grown) = (0, 0);
-    for command in commands {
-        let old_length = length(&after);
-        let reply = command.apply(&mut after, limits.value_bytes_max);
-        replied += reply.bytes();
-        grown += length(&after).saturating_sub(old_length + command.bytes());
-        if replied > limits.body_bytes_max {
-            return Err(Failure::Invalid("the replies would be too long (limits.body-bytes-max)".into()));
-        }
-        if grown > GROWTH_VALUES * limits.value_bytes_max {
-            let why = format!("the commands would fill in more than {GROWTH_VALUES} times limits.value-bytes-max");
-            return Err(Failure::Invalid(why));
-        }
-        replies.push(reply);
-    }
-    Ok((replies, (after != before).then(|| write_between(key.clone(), before, after))))
-}
-
-impl Combine {
-    /// The reply to a command with these replies of its keys.
-    pub fn replies(self, mut replies: Vec<Reply>) -> Reply {
-        let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
-        match self {
-            Combine::One => replies.pop().expect("a command has a reply"),
-            Combine::List => Reply::List(replies),
-            Combine::Sum => Reply::Number(replies.iter().map(number).sum()),
-            Combine::Ok => Reply::OK,
-        }
-    }
-}
-
-/// The write that leads from one state to another.
-fn write_between(key: Bytes, before: Option<State>, after: Option<State>) -> Write {
-    let Some(after) = after else { return Write::plain(key, Edit::Remove) };
-    let is_same = |before: &State| before.millis_left == after.millis_left;
-    let lifetime = match after.millis_left {
-        _ if before.as_ref().is_some_and(is_same) => Lifetime::Keep,
-        Some(millis) => Lifetime::Millis(millis),
-        None => Lifetime::Forever,
-    };
-    let is_kept = before.is_some_and(|before| before.value == after.value);
-    Write { lifetime, ..Write::plain(key, if is_kept { Edit::Keep } else { Edit::Put(after.value) }) }
-}
-
-/// The key with its version and its lifetime, if it is there.
-pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Option<Found>, Failure> {
-    front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await
 }

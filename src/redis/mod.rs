@@ -5,7 +5,8 @@
 //! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
 //!   a command that did not happen and came alone gets it;
 //! - commands that arrive together run at once, but those on one key run in their order;
-//! - a command on one key is atomic, and so is `MULTI` on one key. Commands on several keys are not;
+//! - a command is atomic, and so is `MULTI`. Only a command with more keys or bytes than a transaction takes runs key by
+//!   key, and so do those on all keys;
 //! - requests and replies count as memory while they are built, except for a few kilobytes of each connection. A write
 //!   has the memory for its reply before it happens.
 
@@ -14,16 +15,24 @@ mod batch;
 mod connection;
 mod cursors;
 mod decimal;
+mod draft;
 mod execute;
 mod glob;
+mod info;
+mod inline;
+mod multi;
 mod name;
 mod on_key;
 mod output;
 mod parse;
 mod resp;
+mod script;
+mod sentinel;
 mod server;
 mod session;
+mod slot;
 mod socket;
 mod together;
+mod transaction;
 
 pub use connection::serve;

@@ -1,5 +1,7 @@
 //! The names of all commands. Requests are dispatched on them, and each is a probe.
 
+use std::ops::RangeInclusive;
+
 use strum::IntoEnumIterator;
 
 use super::resp::Reply;
@@ -46,6 +48,9 @@ pub(super) enum Name {
     Touch,
     Mset,
     MsetNx,
+    Rename,
+    RenameNx,
+    Copy,
     // These concern all keys.
     DbSize,
     Keys,
@@ -58,6 +63,14 @@ pub(super) enum Name {
     Exec,
     Watch,
     Unwatch,
+    // These concern scripts.
+    Eval,
+    EvalSha,
+    #[strum(serialize = "EVAL_RO")]
+    EvalRo,
+    #[strum(serialize = "EVALSHA_RO")]
+    EvalShaRo,
+    Script,
     // These concern the connection or the server.
     Ping,
     Echo,
@@ -71,12 +84,70 @@ pub(super) enum Name {
     Command,
     Config,
     Time,
+    Role,
+    Sentinel,
     /// Any other word.
     #[strum(disabled)]
     Unknown,
 }
 
+/// Numbers of arguments.
+type Arity = RangeInclusive<usize>;
+
+const ANY: usize = usize::MAX;
+
 impl Name {
+    /// The numbers of arguments that it may have. After `MULTI` any other number spoils the transaction, while a
+    /// command with wrong arguments is queued and fails alone.
+    pub fn arity(self) -> Arity {
+        use Name::*;
+        match self {
+            DbSize | Multi | Discard | Exec | Unwatch | Reset | Time | Role => 0..=0,
+            Get | Strlen | Type | Ttl | Pttl | ExpireTime | PexpireTime | Persist | GetDel | Incr | Decr => 1..=1,
+            Keys | Echo | Select => 1..=1,
+            IncrBy | DecrBy | IncrByFloat | Append | SetNx | GetSet | Rename | RenameNx => 2..=2,
+            GetRange | Substr | SetRange | SetEx | PsetEx => 3..=3,
+            FlushDb | FlushAll | Ping | Hello | Quit | Info | Command | Unknown => 0..=ANY,
+            GetEx | Mget | Del | Unlink | Exists | Touch | Scan | Watch | Auth | Client | Config => 1..=ANY,
+            Script | Sentinel => 1..=ANY,
+            Eval | EvalSha | EvalRo | EvalShaRo => 2..=ANY,
+            Set | Expire | Pexpire | ExpireAt | PexpireAt | Mset | MsetNx | Copy => 2..=ANY,
+        }
+    }
+
+    pub fn runs_script(self) -> bool {
+        matches!(self, Name::Eval | Name::EvalSha | Name::EvalRo | Name::EvalShaRo)
+    }
+
+    pub fn is_on_all_keys(self) -> bool {
+        matches!(self, Name::DbSize | Name::Keys | Name::FlushDb | Name::FlushAll | Name::Scan)
+    }
+
+    /// Its subcommands, each with the numbers of arguments after it.
+    pub fn subcommands(self) -> &'static [(&'static str, Arity)] {
+        match self {
+            Name::Client => &[
+                ("SETNAME", 1..=1),
+                ("GETNAME", 0..=0),
+                ("ID", 0..=0),
+                ("SETINFO", 2..=2),
+                ("NO-EVICT", 1..=1),
+                ("NO-TOUCH", 1..=1),
+            ],
+            Name::Config => &[("GET", 1..=ANY)],
+            Name::Script => &[("LOAD", 1..=1), ("EXISTS", 1..=ANY), ("FLUSH", 0..=ANY)],
+            Name::Sentinel => &[
+                ("GET-MASTER-ADDR-BY-NAME", 1..=1),
+                ("MASTERS", 0..=0),
+                ("MASTER", 1..=1),
+                ("REPLICAS", 1..=1),
+                ("SLAVES", 1..=1),
+                ("SENTINELS", 1..=1),
+            ],
+            _ => &[],
+        }
+    }
+
     /// Counts the command as served, unless its reply is an error.
     pub fn probe(self, reply: &Reply) {
         probe_each!(!matches!(reply, Reply::Error(_)), "Redis serves", self, Name::iter());

@@ -1,23 +1,18 @@
-//! Commands on one key. Most are one operation of the store. For all others the value is read, changed here, and
-//! written back if no other client has changed it meanwhile.
+//! Commands on one key. Most are one operation of the store. All can be evaluated here, on a key that was read.
 
-use bytes::{Bytes, BytesMut};
+use std::cmp::Ordering;
 
-use super::{decimal, resp::Reply};
-use crate::wire::{Answer, Edit, Lifetime, Op, When, Write, WriteDetail};
+use bytes::Bytes;
+
+use super::{
+    decimal,
+    resp::Reply,
+    slot::{Clock, Expiry, Slot, millis_left, unix_end},
+};
+use crate::wire::{Answer, Edit, KeyUse, Lifetime, Op, Step, StepResult, When, Write, WriteDetail};
 
 /// Bytes of the longest integer, with its sign.
 const INTEGER_BYTES_MAX: usize = 20;
-
-/// The lifetime of a key after a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expiry {
-    Keep,
-    Forever,
-    Millis(u64),
-    /// It is over already, so the key is removed.
-    Over,
-}
 
 /// The condition of `EXPIRE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +53,10 @@ pub(super) enum OnKey {
     Length,
     Exists,
     Type,
-    /// The rest of the lifetime; with a Unix time in milliseconds, that of its end.
-    TimeLeft(Unit, Option<u64>),
+    /// The rest of the lifetime.
+    TimeLeft(Unit),
+    /// The Unix time at which the lifetime ends.
+    End(Unit),
     Set {
         value: Bytes,
         when: When,
@@ -75,51 +72,29 @@ pub(super) enum OnKey {
     Remove,
     GetAndRemove,
     GetAndExpire(Expiry),
-}
-
-/// A key with its value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct State {
-    pub value: Bytes,
-    pub millis_left: Option<u64>,
+    /// `GETEX` with a wrong time: Redis gives this error only for a key that is there.
+    GetAndFail(String),
 }
 
 fn error(why: &str) -> Reply {
     Reply::Error(format!("ERR {why}"))
 }
 
-impl Expiry {
-    /// How the store writes it. A lifetime that is over removes the key.
-    fn of(self, edit: Edit) -> (Edit, Lifetime) {
-        match self {
-            Expiry::Keep => (edit, Lifetime::Keep),
-            Expiry::Forever => (edit, Lifetime::Forever),
-            Expiry::Millis(millis) => (edit, Lifetime::Millis(millis)),
-            Expiry::Over => (Edit::Remove, Lifetime::Forever),
-        }
-    }
-
-    /// The key after a command that left `value`.
-    fn state(self, value: Bytes, before: Option<u64>) -> Option<State> {
-        match self {
-            Expiry::Keep => Some(State { value, millis_left: before }),
-            Expiry::Forever => Some(State { value, millis_left: None }),
-            Expiry::Millis(millis) => Some(State { value, millis_left: Some(millis) }),
-            Expiry::Over => None,
-        }
-    }
-}
-
 impl ExpireIf {
-    fn holds(self, before: Option<u64>, expiry: Expiry) -> bool {
-        let new = if let Expiry::Millis(millis) = expiry { millis } else { 0 };
+    /// `new` is `None` for a lifetime that is over.
+    fn holds(self, old: Lifetime, new: Option<Lifetime>, clock: Clock) -> bool {
+        // It is `None` where the key has no lifetime.
+        let order = match (new, old) {
+            (Some(Lifetime::Until { unix_end: new, .. }), Lifetime::Until { unix_end: old, .. }) => Some(new.cmp(&old)),
+            _ => millis_left(old, clock).map(|old| new.and_then(|new| millis_left(new, clock)).cmp(&Some(old))),
+        };
         match self {
             ExpireIf::Always => true,
-            ExpireIf::Forever => before.is_none(),
-            ExpireIf::Limited => before.is_some(),
-            ExpireIf::Longer => before.is_some_and(|before| new > before),
-            ExpireIf::Shorter => before.is_none_or(|before| new < before),
-            ExpireIf::LimitedAndShorter => before.is_some_and(|before| new < before),
+            ExpireIf::Forever => order.is_none(),
+            ExpireIf::Limited => order.is_some(),
+            ExpireIf::Longer => order == Some(Ordering::Greater),
+            ExpireIf::Shorter => order.is_none_or(Ordering::is_lt),
+            ExpireIf::LimitedAndShorter => order == Some(Ordering::Less),
         }
     }
 }
@@ -128,7 +103,28 @@ impl OnKey {
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
         use OnKey::*;
-        matches!(self, Get | GetRange(..) | Length | Exists | Type | TimeLeft(..))
+        matches!(self, Get | GetRange(..) | Length | Exists | Type | TimeLeft(_) | End(_) | GetAndFail(_))
+    }
+
+    /// Whether it may write a key that is missing.
+    pub fn may_create(&self) -> bool {
+        use OnKey::*;
+        matches!(self, Set { .. } | SetRange(..) | Add(_) | AddFloat(_) | Append(_))
+    }
+
+    /// The use that it makes of its key.
+    pub fn key_use(&self) -> KeyUse {
+        use OnKey::*;
+        let ignores_value = match self {
+            Set { reply, .. } => *reply != SetReply::OldValue,
+            _ => matches!(self, Exists | Type | TimeLeft(_) | End(_) | Expire(..) | Persist | Remove | GetAndFail(_)),
+        };
+        KeyUse { may_write: !self.is_read(), needs_value: !ignores_value }
+    }
+
+    /// Whether its reply may depend on the Unix time that a client has named, which a plain read does not give.
+    pub fn needs_unix_end(&self) -> bool {
+        matches!(self, OnKey::End(_) | OnKey::Expire(Expiry::At(_), _))
     }
 
     /// Bytes of the value that it has.
@@ -142,10 +138,10 @@ impl OnKey {
     }
 
     /// The operation of the store that does it, if there is one.
-    pub fn op(&self, key: &Bytes) -> Option<Op> {
+    pub fn op(&self, key: &Bytes, clock: impl FnOnce() -> Clock) -> Option<Op> {
         use WriteDetail::{Number, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
-            let (edit, lifetime) = expiry.of(edit);
+            let (edit, lifetime) = expiry.of(edit, clock());
             Some(Op::Write(Write { key: key.clone(), when, edit, lifetime, id: None, detail }))
         };
         match self.clone() {
@@ -189,159 +185,210 @@ impl OnKey {
         }
     }
 
-    /// Does the command on `state`, and gives the reply.
-    pub fn apply(&self, state: &mut Option<State>, value_bytes_max: usize) -> Reply {
-        let old = state.clone();
-        let (value, before) = old.map_or((None, None), |old| (Some(old.value), old.millis_left));
-        let bytes = || value.clone().unwrap_or_default();
+    /// The step of a program that does it, if there is one and the reply is short.
+    pub fn step(&self, key: &Bytes, clock: Clock) -> Option<Step> {
+        let (edit, lifetime) = match self.clone() {
+            OnKey::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => expiry.of(Edit::Put(value), clock),
+            OnKey::Add(by) => (Edit::Add(by), Lifetime::Keep),
+            OnKey::Expire(expiry, ExpireIf::Always) => expiry.of(Edit::Keep, clock),
+            OnKey::Remove => (Edit::Remove, Lifetime::Forever),
+            _ => return None,
+        };
+        Some(Step::Write(key.clone(), edit, lifetime))
+    }
+
+    /// The reply, if [`Self::step`] had this result.
+    pub fn step_reply(&self, result: Option<StepResult>) -> Reply {
+        match (self, result) {
+            (OnKey::Set { .. }, Some(_)) => Reply::OK,
+            (OnKey::Add(_), Some(StepResult::Written { number, .. })) => Reply::Number(number),
+            (_, Some(StepResult::Written { was_there, .. })) => Reply::Number(was_there.into()),
+            _ => Reply::Error("UNKNOWN the command has happened, but the cluster did not send its result".into()),
+        }
+    }
+
+    /// Does the command on `slot`, and gives the reply.
+    pub fn apply(&self, slot: &mut Slot, clock: Clock, value_bytes_max: usize) -> Reply {
+        let is_there = slot.is_there();
         match self {
-            OnKey::Get => Reply::text_or_nil(value),
-            OnKey::GetRange(from, to) => Reply::Text(range(&bytes(), *from, *to)),
-            OnKey::Length => Reply::Number(bytes().len() as i64),
-            OnKey::Exists => Reply::Number(value.is_some().into()),
-            OnKey::Type => Reply::Status(if value.is_some() { "string" } else { "none" }),
-            OnKey::TimeLeft(unit, now) => Reply::Number(time_left(value.is_some(), before, *unit, *now)),
-            OnKey::Set { value: new, when, expiry, reply } => {
-                let is_done = match when {
-                    When::Always => true,
-                    When::Absent => value.is_none(),
-                    When::Present | When::Version(_) => value.is_some(),
-                };
+            OnKey::Get => Reply::text_or_nil(slot.value().cloned()),
+            OnKey::GetRange(from, to) => Reply::Text(range(slot.value().map_or(&[], |value| value), *from, *to)),
+            OnKey::Length => Reply::Number(slot.length() as i64),
+            OnKey::Exists => Reply::Number(is_there.into()),
+            OnKey::Type => Reply::status(if is_there { "string" } else { "none" }),
+            OnKey::TimeLeft(unit) => unit.reply(is_there, millis_left(slot.lifetime(), clock)),
+            OnKey::End(unit) => unit.reply(is_there, unix_end(slot.lifetime(), clock)),
+            OnKey::Set { value, when, expiry, reply } => {
+                let old = slot.value().cloned();
+                let is_done = when.holds(is_there.then_some(0));
                 if is_done {
-                    *state = expiry.state(new.clone(), before);
+                    slot.put(value.clone(), expiry.lifetime(clock));
                 }
                 match reply {
                     SetReply::Ok if is_done => Reply::OK,
                     SetReply::Ok => Reply::Nil,
                     SetReply::Number => Reply::Number(is_done.into()),
-                    SetReply::OldValue => Reply::text_or_nil(value),
+                    SetReply::OldValue => Reply::text_or_nil(old),
                 }
             }
-            OnKey::SetRange(_, part) if part.is_empty() => Reply::Number(bytes().len() as i64),
-            OnKey::SetRange(at, part) => {
-                drop(value);
-                write_at(state, *at, part, value_bytes_max)
-            }
-            OnKey::Add(by) => {
-                // The start of a long value shows that it is no integer.
-                let digits = value.map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
-                match Edit::Add(*by).result(digits.as_ref(), value_bytes_max as u64) {
-                    Ok((value, sum)) => {
-                        *state = value.and_then(|value| Expiry::Keep.state(value, before));
-                        Reply::Number(sum)
-                    }
-                    Err(why) => error(&why),
-                }
-            }
-            OnKey::AddFloat(by) => match decimal::add(value.as_deref().unwrap_or(b"0"), by) {
+            OnKey::SetRange(_, part) if part.is_empty() => Reply::Number(slot.length() as i64),
+            OnKey::SetRange(at, part) => write_at(slot, *at, part, value_bytes_max),
+            OnKey::Append(tail) => write_at(slot, slot.length(), tail, value_bytes_max),
+            OnKey::Add(by) => add(slot, *by, value_bytes_max),
+            OnKey::AddFloat(by) => match decimal::add(slot.value().map_or(b"0", |value| value), by) {
                 Ok(sum) => {
-                    *state = Expiry::Keep.state(sum.clone().into(), before);
+                    slot.put(sum.clone().into(), Some(Lifetime::Keep));
                     Reply::text(sum)
                 }
                 Err(why) => error(why),
             },
-            OnKey::Append(tail) => {
-                let end = value.map_or(0, |value| value.len());
-                write_at(state, end, tail, value_bytes_max)
-            }
             OnKey::Expire(expiry, condition) => {
-                let Some(value) = value.filter(|_| condition.holds(before, *expiry)) else { return Reply::Number(0) };
-                *state = expiry.state(value, before);
-                Reply::Number(1)
-            }
-            OnKey::Persist => {
-                let Some(value) = value.filter(|_| before.is_some()) else { return Reply::Number(0) };
-                *state = Expiry::Forever.state(value, before);
-                Reply::Number(1)
-            }
-            OnKey::Remove => Reply::Number(state.take().is_some().into()),
-            OnKey::GetAndRemove => Reply::text_or_nil(state.take().map(|old| old.value)),
-            OnKey::GetAndExpire(expiry) => {
-                if let Some(value) = &value {
-                    *state = expiry.state(value.clone(), before);
+                let is_done = is_there && condition.holds(slot.lifetime(), expiry.lifetime(clock), clock);
+                if is_done {
+                    slot.expire(expiry.lifetime(clock));
                 }
-                Reply::text_or_nil(value)
+                Reply::Number(is_done.into())
             }
+            OnKey::Persist => Reply::Number(persist(slot).into()),
+            OnKey::Remove => Reply::Number(slot.remove().is_some().into()),
+            OnKey::GetAndRemove => Reply::text_or_nil(slot.remove()),
+            OnKey::GetAndExpire(expiry) => {
+                let old = slot.value().cloned();
+                if *expiry == Expiry::Forever {
+                    persist(slot);
+                } else if is_there {
+                    slot.expire(expiry.lifetime(clock));
+                }
+                Reply::text_or_nil(old)
+            }
+            OnKey::GetAndFail(why) if is_there => Reply::Error(why.clone()),
+            OnKey::GetAndFail(_) => Reply::Nil,
         }
     }
 }
 
-/// Writes `part` into the value. Unless a reply has the value too, that happens in place: a transaction may have
-/// thousands of such commands.
-fn write_at(state: &mut Option<State>, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
-    let length = state.as_ref().map_or(0, |old| old.value.len()).max(at.saturating_add(part.len()));
-    if length > value_bytes_max {
-        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid"));
+impl Unit {
+    /// As `TTL` has it: -2 for a missing key, -1 for one without a lifetime.
+    fn reply(self, is_there: bool, millis: Option<u64>) -> Reply {
+        Reply::Number(match (millis, self) {
+            (None, _) if is_there => -1,
+            (None, _) => -2,
+            (Some(millis), Unit::Millis) => millis as i64,
+            (Some(millis), Unit::Seconds) => ((millis + 500) / 1000) as i64,
+        })
     }
-    let State { value, .. } = state.get_or_insert(State { value: Bytes::new(), millis_left: None });
-    let mut new = BytesMut::from(std::mem::take(value));
-    new.resize(length, 0);
-    new[at..at + part.len()].copy_from_slice(part);
-    *value = new.freeze();
+}
+
+/// Whether the key had a lifetime.
+fn persist(slot: &mut Slot) -> bool {
+    let had_lifetime = slot.lifetime() != Lifetime::Forever;
+    if had_lifetime {
+        slot.expire(Some(Lifetime::Forever));
+    }
+    had_lifetime
+}
+
+fn add(slot: &mut Slot, by: i64, value_bytes_max: usize) -> Reply {
+    // The start of a long value shows that it is no integer.
+    let digits = slot.value().map(|value| value.slice(..value.len().min(INTEGER_BYTES_MAX + 1)));
+    match Edit::Add(by).result(digits.as_ref(), value_bytes_max as u64) {
+        Ok((value, sum)) => {
+            slot.put(value.unwrap_or_default(), Some(Lifetime::Keep));
+            Reply::Number(sum)
+        }
+        Err(why) => error(&why),
+    }
+}
+
+fn write_at(slot: &mut Slot, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
+    let length = slot.length().max(at.saturating_add(part.len()));
+    if length > value_bytes_max {
+        // Clients know the words of Redis.
+        let why = "string exceeds maximum allowed size";
+        return error(&format!("value: {length} bytes; 0 to {value_bytes_max} are valid ({why})"));
+    }
+    slot.write_at(at, part);
     Reply::Number(length as i64)
 }
 
 /// The bytes between two places, both included; from the end where they are negative.
-fn range(value: &Bytes, from: i64, to: i64) -> Bytes {
+fn range(value: &[u8], from: i64, to: i64) -> Bytes {
     let length = value.len() as i64;
     let place = |at: i64| if at < 0 { (length + at).max(0) } else { at };
-    let (from, to) = (place(from), place(to).min(length - 1));
-    // A slice would keep the whole value in memory.
-    if from > to || length == 0 { Bytes::new() } else { Bytes::copy_from_slice(&value[from as usize..=to as usize]) }
-}
-
-/// As `TTL` has it: -2 for a missing key, -1 for one without a lifetime.
-fn time_left(is_there: bool, left: Option<u64>, unit: Unit, now: Option<u64>) -> i64 {
-    let Some(left) = left else { return if is_there { -1 } else { -2 } };
-    let millis = left + now.unwrap_or(0);
-    match unit {
-        Unit::Millis => millis as i64,
-        Unit::Seconds => ((millis + 500) / 1000) as i64,
+    let (first, last) = (place(from), place(to).min(length - 1));
+    if first > last || to < from && from < 0 {
+        return Bytes::new();
     }
+    // A slice would keep the whole value in memory.
+    Bytes::copy_from_slice(&value[first as usize..=last as usize])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::{Change, Found, Seen};
 
-    fn state(value: &'static str, millis_left: Option<u64>) -> Option<State> {
-        Some(State { value: value.into(), millis_left })
+    const CLOCK: Clock = Clock { unix: 400, keeps_ends: true };
+
+    fn slot(value: &'static str, millis_left: Option<u64>, unix_end: Option<u64>) -> Slot {
+        let found = Some(Found { value: value.into(), version: 1, millis_left });
+        Slot::new(&Seen { found, unix_end, revision: 1, removed: 0, is_in_doubt: false })
     }
 
-    fn after(command: OnKey, mut state: Option<State>) -> (Reply, Option<State>) {
-        let reply = command.apply(&mut state, 20);
-        (reply, state)
+    fn after(command: OnKey, mut slot: Slot) -> (Reply, Option<Change>) {
+        (command.apply(&mut slot, CLOCK, 20), slot.change())
+    }
+
+    fn put(value: &'static str) -> Option<Change> {
+        Some(Change::Put(value.into(), Lifetime::Keep))
     }
 
     #[test]
     fn parts_of_a_value() {
-        let part = |from, to| after(OnKey::GetRange(from, to), state("This is a string", None)).0;
+        let part = |from, to| after(OnKey::GetRange(from, to), slot("This is a string", None, None)).0;
         for (from, to, text) in [(0, 3, "This"), (-3, -1, "ing"), (0, -1, "This is a string"), (10, 100, "string")] {
             assert_eq!(part(from, to), Reply::text(text));
         }
-        assert_eq!((part(5, 3), part(40, 50)), (Reply::text(""), Reply::text("")));
-        assert_eq!(after(OnKey::SetRange(3, "xy".into()), None), (Reply::Number(5), state("\0\0\0xy", None)));
-        assert_eq!(after(OnKey::SetRange(1, "xy".into()), state("abcd", Some(5))).1, state("axyd", Some(5)));
-        assert_eq!(after(OnKey::SetRange(3, "".into()), None), (Reply::Number(0), None));
-        assert!(matches!(after(OnKey::SetRange(usize::MAX, "x".into()), None), (Reply::Error(_), None)));
+        assert_eq!([part(5, 3), part(40, 50), part(-40, -50)], ["", "", ""].map(Reply::text));
+        assert_eq!(after(OnKey::SetRange(3, "xy".into()), Slot::MISSING), (Reply::Number(5), put("\0\0\0xy")));
+        assert_eq!(after(OnKey::SetRange(1, "xy".into()), slot("abcd", Some(5), None)).1, put("axyd"));
+        assert_eq!(after(OnKey::SetRange(3, "".into()), Slot::MISSING), (Reply::Number(0), None));
+        assert!(matches!(after(OnKey::SetRange(usize::MAX, "x".into()), Slot::MISSING), (Reply::Error(_), None)));
+    }
+
+    #[test]
+    fn a_write_of_the_same_value_is_a_change() {
+        assert_eq!(after(OnKey::SetRange(0, "v".into()), slot("v", None, None)).1, put("v"));
+        assert_eq!(after(OnKey::Add(0), slot("7", None, None)).1, put("7"));
+        assert_eq!(after(OnKey::Remove, Slot::MISSING).1, None);
     }
 
     #[test]
     fn lifetimes_have_conditions() {
         let expire = |condition, before| {
-            let (reply, state) = after(OnKey::Expire(Expiry::Millis(50), condition), state("v", before));
-            assert_eq!(reply == Reply::Number(1), state.unwrap().millis_left == Some(50));
+            let (reply, change) = after(OnKey::Expire(Expiry::Millis(50), condition), slot("v", before, None));
+            assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::Keep(Lifetime::Millis(50))));
             reply == Reply::Number(1)
         };
         assert!(expire(ExpireIf::Always, Some(9)) && expire(ExpireIf::Forever, None));
         assert!(!expire(ExpireIf::Forever, Some(9)) && !expire(ExpireIf::Limited, None));
         assert!(expire(ExpireIf::Longer, Some(9)) && !expire(ExpireIf::Longer, None));
         assert!(expire(ExpireIf::Shorter, None) && !expire(ExpireIf::Shorter, Some(9)));
-        assert_eq!(after(OnKey::Expire(Expiry::Over, ExpireIf::Always), state("v", None)), (Reply::Number(1), None));
-        assert_eq!(after(OnKey::Persist, state("v", Some(1))), (Reply::Number(1), state("v", None)));
-        assert_eq!(after(OnKey::Persist, state("v", None)).0, Reply::Number(0));
-        let left = |command| after(command, state("v", Some(1600))).0;
-        assert_eq!(left(OnKey::TimeLeft(Unit::Seconds, None)), Reply::Number(2));
-        assert_eq!(left(OnKey::TimeLeft(Unit::Millis, Some(400))), Reply::Number(2000));
+        let over = after(OnKey::Expire(Expiry::Over, ExpireIf::Always), slot("v", None, None));
+        assert_eq!(over, (Reply::Number(1), Some(Change::Remove)));
+        let persisted = after(OnKey::Persist, slot("v", Some(1), None));
+        assert_eq!(persisted, (Reply::Number(1), Some(Change::Keep(Lifetime::Forever))));
+        assert_eq!(after(OnKey::Persist, slot("v", None, None)), (Reply::Number(0), None));
+        let left = |command| after(command, slot("v", Some(1600), None)).0;
+        assert_eq!(left(OnKey::TimeLeft(Unit::Seconds)), Reply::Number(2));
+        assert_eq!(left(OnKey::End(Unit::Millis)), Reply::Number(2000));
+    }
+
+    #[test]
+    fn a_time_that_a_client_has_named_is_exact() {
+        let reply = |command| after(command, slot("v", Some(1597), Some(2000))).0;
+        assert_eq!(reply(OnKey::End(Unit::Millis)), Reply::Number(2000));
+        assert_eq!(reply(OnKey::Expire(Expiry::At(2000), ExpireIf::Longer)), Reply::Number(0));
+        assert_eq!(reply(OnKey::Expire(Expiry::At(1999), ExpireIf::Shorter)), Reply::Number(1));
     }
 }

@@ -1,46 +1,37 @@
 //! Reads commands. Errors have the words of Redis, since clients and their tests know them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt::Display};
 
 use bytes::Bytes;
 
 use super::{
+    draft::{Combine, KeyCommand},
     name::Name,
-    on_key::{ExpireIf, Expiry, OnKey, SetReply, Unit},
+    on_key::{ExpireIf, OnKey, SetReply, Unit},
+    slot::Expiry,
 };
 use crate::wire::{Lifetime, When, number};
 
-const MILLIS_MAX: i64 = Lifetime::MILLIS_MAX as i64;
 const WORD_BYTES_MAX: usize = 64;
+/// Bytes of a wrong request that its error shows.
+const SHOWN_BYTES_MAX: usize = 128;
 
-/// How the replies of several keys become one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Combine {
-    /// The reply of the only key.
-    One,
-    List,
-    Sum,
-    Ok,
-}
-
-/// A command on keys, and how their replies become one.
-pub(super) type OnKeys = (Vec<(Bytes, OnKey)>, Combine);
-
-/// A command.
+/// A command with a valid number of arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    /// Commands on keys. Those on several keys are not atomic.
-    OnKeys(Name, OnKeys),
-    /// Any other, with its first word in capitals.
-    Other(Name, String, Vec<Bytes>),
+    OnKeys(Name, KeyCommand),
+    /// A command on keys with a wrong argument, and its error.
+    Invalid(String),
+    /// Any other, with its arguments. Those of [`Name::Unknown`] begin with its first word.
+    Other(Name, Vec<Bytes>),
 }
 
-const SYNTAX: &str = "ERR syntax error";
-const NO_INTEGER: &str = "ERR value is not an integer or out of range";
+pub(super) const SYNTAX: &str = "ERR syntax error";
+pub(super) const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 
 /// The arguments of a command.
 struct Args<'a> {
-    name: &'a str,
+    name: Name,
     args: &'a [Bytes],
     /// Milliseconds since 1970.
     now: u64,
@@ -49,185 +40,242 @@ struct Args<'a> {
 /// The command with these arguments, the first of which is its name. `now` is the Unix time in milliseconds.
 pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, String> {
     let (word, args) = request.split_first().ok_or("ERR empty command")?;
-    let word = word_of(word);
-    let name = word.parse().unwrap_or(Name::Unknown);
-    let args = Args { name: &word, args, now };
-    if let Some((key, on_key)) = args.on_one_key(name)? {
-        return Ok(Command::OnKeys(name, (vec![(key, on_key)], Combine::One)));
-    }
-    let each = |on_key: OnKey| args.some()?.iter().map(|key| Ok((key.clone(), on_key.clone()))).collect();
-    let (keys, combine): (Result<_, String>, _) = match name {
-        Name::Mget => (each(OnKey::Get), Combine::List),
-        Name::Del | Name::Unlink => (each(OnKey::Remove), Combine::Sum),
-        Name::Exists | Name::Touch => (each(OnKey::Exists), Combine::Sum),
-        Name::Mset => (args.pairs(), Combine::Ok),
-        Name::MsetNx => {
-            let pairs = args.pairs()?;
-            let [(key, OnKey::Set { value, .. })] = &pairs[..] else {
-                return Err("ERR MSETNX takes one key, since others may be in other shards".into());
-            };
-            let command = set(value, When::Absent, Expiry::Forever, SetReply::Number);
-            return Ok(Command::OnKeys(name, (vec![(key.clone(), command)], Combine::One)));
-        }
-        _ => return Ok(Command::Other(name, word.clone(), args.args.to_vec())),
-    };
-    Ok(Command::OnKeys(name, (keys?, combine)))
+    let Ok(name) = word_of(word).parse::<Name>() else { return Ok(Command::Other(Name::Unknown, request.to_vec())) };
+    check_arity(name, args)?;
+    Ok(match (Args { name, args, now }).on_keys() {
+        Ok(Some(command)) => Command::OnKeys(name, command),
+        Ok(None) => Command::Other(name, args.to_vec()),
+        Err(why) => Command::Invalid(why),
+    })
 }
 
-/// A name, an option or a number in capitals. None of them is long, so a long argument is cut.
-fn word_of(arg: &Bytes) -> String {
+fn check_arity(name: Name, args: &[Bytes]) -> Result<(), String> {
+    if !name.arity().contains(&args.len()) {
+        return Err(wrong_number(name));
+    }
+    if name.subcommands().is_empty() {
+        return Ok(());
+    }
+    let word = word_of(&args[0]);
+    match name.subcommands().iter().find(|(known, _)| *known == word) {
+        Some((_, arity)) if arity.contains(&(args.len() - 1)) => Ok(()),
+        Some(_) => Err(wrong_number(format_args!("{name}|{word}"))),
+        None => Err(format!("ERR unknown subcommand '{}'. Try {name} HELP.", shown(&args[0], SHOWN_BYTES_MAX))),
+    }
+}
+
+pub(super) fn wrong_number(name: impl Display) -> String {
+    format!("ERR wrong number of arguments for '{}' command", name.to_string().to_ascii_lowercase())
+}
+
+/// The error of a request whose first word is no command.
+pub(super) fn unknown(request: &[Bytes]) -> String {
+    let mut args = String::new();
+    for arg in &request[1..] {
+        if args.len() < SHOWN_BYTES_MAX {
+            args += &format!("'{}' ", shown(arg, SHOWN_BYTES_MAX - args.len()));
+        }
+    }
+    format!("ERR unknown command '{}', with args beginning with: {args}", shown(&request[0], SHOWN_BYTES_MAX))
+}
+
+/// The start of an argument, for an error. No letter of it controls a terminal.
+pub(super) fn shown(arg: &[u8], bytes_max: usize) -> String {
+    String::from_utf8_lossy(&arg[..arg.len().min(bytes_max)]).replace(char::is_control, " ")
+}
+
+/// A name or an option in capitals. None of them is long, so a long argument is cut.
+pub(super) fn word_of(arg: &Bytes) -> String {
     String::from_utf8_lossy(&arg[..arg.len().min(WORD_BYTES_MAX)]).to_ascii_uppercase()
 }
 
+pub(super) fn integer(text: &Bytes) -> Result<i64, String> {
+    number(text).ok_or_else(|| NO_INTEGER.to_owned())
+}
+
+/// Whether this is the number of the only database.
+pub(super) fn check_database(text: &Bytes) -> Result<(), String> {
+    if integer(text)? == 0 { Ok(()) } else { Err("ERR DB index is out of range".into()) }
+}
+
 impl Args<'_> {
-    fn wrong_number(&self) -> String {
-        format!("ERR wrong number of arguments for '{}' command", self.name.to_ascii_lowercase())
+    /// The first `N` arguments, and the options after them.
+    fn split<const N: usize>(&self) -> (&[Bytes; N], &[Bytes]) {
+        self.args.split_first_chunk().expect("the number of arguments is checked")
     }
 
-    /// Exactly `N` arguments.
-    fn exactly<const N: usize>(&self) -> Result<[Bytes; N], String> {
-        self.args.to_vec().try_into().map_err(|_| self.wrong_number())
-    }
-
-    /// At least one argument.
-    fn some(&self) -> Result<&[Bytes], String> {
-        if self.args.is_empty() { Err(self.wrong_number()) } else { Ok(self.args) }
-    }
-
-    /// At least `N` arguments, and the options after them in capitals.
-    fn with_options<const N: usize>(&self) -> Result<([Bytes; N], Vec<String>), String> {
-        let (args, options) = self.args.split_at_checked(N).ok_or_else(|| self.wrong_number())?;
-        let args = args.to_vec().try_into().expect("cut to this length");
-        Ok((args, options.iter().map(word_of).collect()))
+    /// `None` if it is no command on keys.
+    fn on_keys(&self) -> Result<Option<KeyCommand>, String> {
+        let each = |on_key: OnKey, combine| {
+            KeyCommand::Each((self.args.iter().map(|key| (key.clone(), on_key.clone())).collect(), combine))
+        };
+        let one = |on_key| KeyCommand::Each((vec![(self.args[0].clone(), on_key)], Combine::One));
+        Ok(Some(match (self.name, self.args) {
+            (Name::Mget, _) => each(OnKey::Get, Combine::List),
+            (Name::Del | Name::Unlink, _) => each(OnKey::Remove, Combine::Sum),
+            (Name::Exists | Name::Touch, _) => each(OnKey::Exists, Combine::Sum),
+            (Name::Mset, _) => KeyCommand::Each((self.pairs()?, Combine::Ok)),
+            (Name::MsetNx, _) => match &self.pairs()?[..] {
+                [(_, OnKey::Set { value, .. })] => one(set(value, When::Absent, Expiry::Forever, SetReply::Number)),
+                pairs => KeyCommand::AllNew(pairs.to_vec()),
+            },
+            (Name::Rename | Name::RenameNx, [from, to]) => {
+                KeyCommand::Rename { from: from.clone(), to: to.clone(), may_replace: self.name == Name::Rename }
+            }
+            (Name::Copy, _) => self.copy()?,
+            _ => return Ok(self.on_one_key()?.map(one)),
+        }))
     }
 
     /// Keys with their values. The last value of a key counts.
     fn pairs(&self) -> Result<Vec<(Bytes, OnKey)>, String> {
-        let (pairs, rest) = self.some()?.as_chunks::<2>();
+        let (pairs, rest) = self.args.as_chunks::<2>();
         let set = |[key, value]: &[Bytes; 2]| (key.clone(), set(value, When::Always, Expiry::Forever, SetReply::Ok));
         let pairs: BTreeMap<_, _> = pairs.iter().map(set).collect();
-        if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(self.wrong_number()) }
+        if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(wrong_number(self.name)) }
     }
 
-    /// A lifetime in these words: `EX`, `PX`, `EXAT` or `PXAT`.
-    fn expiry(&self, unit: &str, length: &str) -> Result<Expiry, String> {
-        let length = number(length.as_bytes()).ok_or(NO_INTEGER)?;
-        let invalid = || format!("ERR invalid expire time in '{}' command", self.name.to_ascii_lowercase());
-        let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
-        let is_absolute = unit.ends_with("AT");
-        let left = if is_absolute { millis.saturating_sub(self.now as i64) } else { millis };
-        // Only `EXPIRE` takes a time that is over.
-        let may_be_over = is_absolute && millis > 0 || self.name.contains("EXPIRE");
-        match left {
-            ..=0 if may_be_over => Ok(Expiry::Over),
-            1..=MILLIS_MAX => Ok(Expiry::Millis(left as u64)),
-            _ => Err(invalid()),
-        }
-    }
-
-    /// A command that takes one key; `None` if it is another one.
-    fn on_one_key(&self, name: Name) -> Result<Option<(Bytes, OnKey)>, String> {
-        let integer = |text: &Bytes| number(text).ok_or_else(|| NO_INTEGER.to_owned());
-        let plain = |on_key| self.exactly::<1>().map(|[key]| (key, on_key));
-        let add = |by: i64| self.exactly::<1>().map(|[key]| (key, OnKey::Add(by)));
-        let found = match name {
-            Name::Get => plain(OnKey::Get),
-            Name::Strlen => plain(OnKey::Length),
-            Name::Type => plain(OnKey::Type),
-            Name::Ttl => plain(OnKey::TimeLeft(Unit::Seconds, None)),
-            Name::Pttl => plain(OnKey::TimeLeft(Unit::Millis, None)),
-            Name::ExpireTime => plain(OnKey::TimeLeft(Unit::Seconds, Some(self.now))),
-            Name::PexpireTime => plain(OnKey::TimeLeft(Unit::Millis, Some(self.now))),
-            Name::Persist => plain(OnKey::Persist),
-            Name::GetDel => plain(OnKey::GetAndRemove),
-            Name::Incr => add(1),
-            Name::Decr => add(-1),
-            Name::IncrBy | Name::DecrBy => {
-                let [key, by] = self.exactly()?;
-                let by = integer(&by)?;
-                let by = if name == Name::IncrBy { Some(by) } else { by.checked_neg() };
-                Ok((key, OnKey::Add(by.ok_or("ERR decrement would overflow")?)))
-            }
-            Name::IncrByFloat => self.exactly().map(|[key, by]| (key, OnKey::AddFloat(by))),
-            Name::Append => self.exactly().map(|[key, tail]| (key, OnKey::Append(tail))),
-            Name::GetRange | Name::Substr => {
-                let [key, from, to] = self.exactly()?;
-                Ok((key, OnKey::GetRange(integer(&from)?, integer(&to)?)))
-            }
-            Name::SetRange => {
-                let [key, at, part] = self.exactly()?;
-                let at = usize::try_from(integer(&at)?).map_err(|_| "ERR offset is out of range")?;
-                Ok((key, OnKey::SetRange(at, part)))
-            }
-            Name::Set => self.set(),
-            Name::SetNx => {
-                self.exactly().map(|[key, value]| (key, set(&value, When::Absent, Expiry::Forever, SetReply::Number)))
-            }
-            Name::GetSet => {
-                self.exactly().map(|[key, value]| (key, set(&value, When::Always, Expiry::Forever, SetReply::OldValue)))
-            }
-            Name::SetEx | Name::PsetEx => {
-                let [key, length, value] = self.exactly()?;
-                let expiry = self.expiry(if name == Name::SetEx { "EX" } else { "PX" }, &word_of(&length))?;
-                Ok((key, set(&value, When::Always, expiry, SetReply::Ok)))
-            }
-            Name::GetEx => self.get_and_expire(),
-            Name::Expire | Name::Pexpire | Name::ExpireAt | Name::PexpireAt => self.expire(),
-            _ => return Ok(None),
-        };
-        found.map(Some)
-    }
-
-    fn set(&self) -> Result<(Bytes, OnKey), String> {
-        let ([key, value], options) = self.with_options()?;
-        let (mut when, mut expiry, mut reply) = (None, None, SetReply::Ok);
-        let mut options = options.iter().map(String::as_str);
+    /// `COPY from to [DB 0] [REPLACE]`.
+    fn copy(&self) -> Result<KeyCommand, String> {
+        let ([from, to], options) = self.split();
+        let (mut options, mut may_replace) = (options.iter(), false);
         while let Some(option) = options.next() {
-            match option {
-                "NX" if when.is_none() => when = Some(When::Absent),
-                "XX" if when.is_none() => when = Some(When::Present),
-                "GET" => reply = SetReply::OldValue,
-                "KEEPTTL" if expiry.is_none() => expiry = Some(Expiry::Keep),
-                "EX" | "PX" | "EXAT" | "PXAT" if expiry.is_none() => {
-                    expiry = Some(self.expiry(option, options.next().ok_or(SYNTAX)?)?);
-                }
+            match &word_of(option)[..] {
+                "REPLACE" => may_replace = true,
+                "DB" => check_database(options.next().ok_or(SYNTAX)?)?,
                 _ => return Err(SYNTAX.into()),
             }
         }
-        Ok((key, set(&value, when.unwrap_or(When::Always), expiry.unwrap_or(Expiry::Forever), reply)))
+        if from == to {
+            return Err("ERR source and destination objects are the same".into());
+        }
+        Ok(KeyCommand::Copy { from: from.clone(), to: to.clone(), may_replace })
     }
 
-    fn get_and_expire(&self) -> Result<(Bytes, OnKey), String> {
-        let ([key], options) = self.with_options()?;
-        let on_key = match &options.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] => OnKey::Get,
-            ["PERSIST"] => OnKey::GetAndExpire(Expiry::Forever),
-            [unit @ ("EX" | "PX" | "EXAT" | "PXAT"), length] => OnKey::GetAndExpire(self.expiry(unit, length)?),
-            _ => return Err(SYNTAX.into()),
-        };
-        Ok((key, on_key))
+    /// A lifetime in these words: `EX`, `PX`, `EXAT` or `PXAT`.
+    fn expiry(&self, unit: &str, length: &Bytes) -> Result<Expiry, String> {
+        let length = integer(length)?;
+        let invalid = || format!("ERR invalid expire time in '{}' command", self.name.to_string().to_ascii_lowercase());
+        let millis = if unit.starts_with('P') { Some(length) } else { length.checked_mul(1000) }.ok_or_else(invalid)?;
+        let is_absolute = unit.ends_with("AT");
+        let end = if is_absolute { Some(millis) } else { millis.checked_add(self.now as i64) }.ok_or_else(invalid)?;
+        let may_be_over = matches!(self.name, Name::Expire | Name::Pexpire | Name::ExpireAt | Name::PexpireAt);
+        match millis {
+            ..=0 if may_be_over => Ok(Expiry::Over),
+            ..=0 => Err(invalid()),
+            _ if is_absolute || millis as u64 > Lifetime::MILLIS_MAX => Ok(Expiry::At(end as u64)),
+            _ => Ok(Expiry::Millis(millis as u64)),
+        }
     }
 
-    fn expire(&self) -> Result<(Bytes, OnKey), String> {
-        let ([key, length], options) = self.with_options()?;
-        let condition = match &options.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            [] => ExpireIf::Always,
-            ["NX"] => ExpireIf::Forever,
-            ["XX"] => ExpireIf::Limited,
-            // A key without a lifetime has the longest one.
-            ["GT"] | ["XX", "GT"] | ["GT", "XX"] => ExpireIf::Longer,
-            ["LT"] => ExpireIf::Shorter,
-            ["XX", "LT"] | ["LT", "XX"] => ExpireIf::LimitedAndShorter,
-            ["NX", ..] | [_, "NX", ..] => {
-                return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into());
+    /// A command whose only key is its first argument; `None` if it is another one.
+    fn on_one_key(&self) -> Result<Option<OnKey>, String> {
+        Ok(Some(match (self.name, self.args) {
+            (Name::Get, _) => OnKey::Get,
+            (Name::Strlen, _) => OnKey::Length,
+            (Name::Type, _) => OnKey::Type,
+            (Name::Ttl, _) => OnKey::TimeLeft(Unit::Seconds),
+            (Name::Pttl, _) => OnKey::TimeLeft(Unit::Millis),
+            (Name::ExpireTime, _) => OnKey::End(Unit::Seconds),
+            (Name::PexpireTime, _) => OnKey::End(Unit::Millis),
+            (Name::Persist, _) => OnKey::Persist,
+            (Name::GetDel, _) => OnKey::GetAndRemove,
+            (Name::Incr, _) => OnKey::Add(1),
+            (Name::Decr, _) => OnKey::Add(-1),
+            (Name::IncrBy, [_, by]) => OnKey::Add(integer(by)?),
+            (Name::DecrBy, [_, by]) => OnKey::Add(integer(by)?.checked_neg().ok_or("ERR decrement would overflow")?),
+            (Name::IncrByFloat, [_, by]) => OnKey::AddFloat(by.clone()),
+            (Name::Append, [_, tail]) => OnKey::Append(tail.clone()),
+            (Name::GetRange | Name::Substr, [_, from, to]) => OnKey::GetRange(integer(from)?, integer(to)?),
+            (Name::SetRange, [_, at, part]) => {
+                OnKey::SetRange(usize::try_from(integer(at)?).map_err(|_| "ERR offset is out of range")?, part.clone())
             }
-            _ => return Err(format!("ERR Unsupported option {}", options[0])),
-        };
-        let unit = if self.name.starts_with('P') { "P" } else { "" };
-        let expiry =
-            self.expiry(&format!("{unit}{}", if self.name.ends_with("AT") { "XAT" } else { "X" }), &word_of(&length))?;
-        Ok((key, OnKey::Expire(expiry, condition)))
+            (Name::Set, _) => self.set()?,
+            (Name::SetNx, [_, value]) => set(value, When::Absent, Expiry::Forever, SetReply::Number),
+            (Name::GetSet, [_, value]) => set(value, When::Always, Expiry::Forever, SetReply::OldValue),
+            (Name::SetEx, [_, length, value]) => set(value, When::Always, self.expiry("EX", length)?, SetReply::Ok),
+            (Name::PsetEx, [_, length, value]) => set(value, When::Always, self.expiry("PX", length)?, SetReply::Ok),
+            (Name::GetEx, _) => self.get_and_expire()?,
+            (Name::Expire, _) => self.expire("EX")?,
+            (Name::Pexpire, _) => self.expire("PX")?,
+            (Name::ExpireAt, _) => self.expire("EXAT")?,
+            (Name::PexpireAt, _) => self.expire("PXAT")?,
+            _ => return Ok(None),
+        }))
     }
+
+    fn set(&self) -> Result<OnKey, String> {
+        let ([_, value], options) = self.split();
+        let (mut when, mut timing, mut reply) = (When::Always, None, SetReply::Ok);
+        let mut options = options.iter();
+        while let Some(option) = options.next() {
+            match &word_of(option)[..] {
+                "NX" if when != When::Present => when = When::Absent,
+                "XX" if when != When::Absent => when = When::Present,
+                "GET" => reply = SetReply::OldValue,
+                word => read_timing(&mut timing, word, "KEEPTTL", &mut options)?,
+            }
+        }
+        let expiry = match timing {
+            None => Expiry::Forever,
+            Some((_, None)) => Expiry::Keep,
+            Some((unit, Some(length))) => self.expiry(&unit, length)?,
+        };
+        Ok(set(value, when, expiry, reply))
+    }
+
+    fn get_and_expire(&self) -> Result<OnKey, String> {
+        let (mut timing, mut options) = (None, self.args[1..].iter());
+        while let Some(option) = options.next() {
+            read_timing(&mut timing, &word_of(option), "PERSIST", &mut options)?;
+        }
+        Ok(match timing {
+            None => OnKey::Get,
+            Some((_, None)) => OnKey::GetAndExpire(Expiry::Forever),
+            Some((unit, Some(length))) => {
+                self.expiry(&unit, length).map_or_else(OnKey::GetAndFail, OnKey::GetAndExpire)
+            }
+        })
+    }
+
+    fn expire(&self, unit: &str) -> Result<OnKey, String> {
+        let ([_, length], options) = self.split();
+        let mut given = [false; 4];
+        for option in options {
+            let place = ["NX", "XX", "GT", "LT"].iter().position(|known| option.eq_ignore_ascii_case(known.as_bytes()));
+            given[place.ok_or_else(|| format!("ERR Unsupported option {}", shown(option, WORD_BYTES_MAX)))?] = true;
+        }
+        let condition = match given {
+            [false, false, false, false] => ExpireIf::Always,
+            [true, false, false, false] => ExpireIf::Forever,
+            [true, ..] => return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into()),
+            [_, _, true, true] => return Err("ERR GT and LT options at the same time are not compatible".into()),
+            [_, true, false, false] => ExpireIf::Limited,
+            // A key without a lifetime has the longest one.
+            [_, _, true, false] => ExpireIf::Longer,
+            [_, false, false, true] => ExpireIf::Shorter,
+            [_, true, false, true] => ExpireIf::LimitedAndShorter,
+        };
+        Ok(OnKey::Expire(self.expiry(unit, length)?, condition))
+    }
+}
+
+/// Reads an option on the lifetime into `timing`: a unit with its length, or the word `plain`. A command may repeat
+/// such an option, but not mix two.
+fn read_timing<'a>(
+    timing: &mut Option<(String, Option<&'a Bytes>)>,
+    word: &str,
+    plain: &str,
+    rest: &mut impl Iterator<Item = &'a Bytes>,
+) -> Result<(), String> {
+    let length = match word {
+        _ if timing.as_ref().is_some_and(|(earlier, _)| earlier != word) => return Err(SYNTAX.into()),
+        "EX" | "PX" | "EXAT" | "PXAT" => Some(rest.next().ok_or(SYNTAX)?),
+        _ if word == plain => None,
+        _ => return Err(SYNTAX.into()),
+    };
+    *timing = Some((word.to_owned(), length));
+    Ok(())
 }
 
 fn set(value: &Bytes, when: When, expiry: Expiry, reply: SetReply) -> OnKey {
@@ -244,7 +292,7 @@ mod tests {
 
     fn on_key(text: &str) -> OnKey {
         match parsed(text) {
-            Ok(Command::OnKeys(_, (keys, Combine::One))) if keys[0].0 == "k" => keys[0].1.clone(),
+            Ok(Command::OnKeys(_, KeyCommand::Each((keys, Combine::One)))) if keys[0].0 == "k" => keys[0].1.clone(),
             other => panic!("{text}: {other:?}"),
         }
     }
@@ -257,8 +305,8 @@ mod tests {
         };
         assert_eq!(expiry("set k v"), Expiry::Forever);
         assert_eq!(expiry("SET k v ex 5"), Expiry::Millis(5000));
-        assert_eq!(expiry("SET k v PXAT 1000007"), Expiry::Millis(7));
-        assert_eq!(expiry("SET k v EXAT 7"), Expiry::Over);
+        assert_eq!(expiry("SET k v PXAT 1000007"), Expiry::At(1_000_007));
+        assert_eq!(expiry("SET k v EXAT 7"), Expiry::At(7000));
         assert_eq!(expiry("SET k v KEEPTTL GET XX"), Expiry::Keep);
         for (wrong, part) in [
             ("SET k", "wrong number of arguments for 'set'"),
@@ -275,7 +323,7 @@ mod tests {
             ("EXPIRE k 1 NX GT", "not compatible"),
             ("SETRANGE k -1 v", "out of range"),
         ] {
-            let error = parsed(wrong).unwrap_err();
+            let (Err(error) | Ok(Command::Invalid(error))) = parsed(wrong) else { panic!("{wrong} is valid") };
             assert!(error.contains(part) && error.starts_with("ERR "), "{wrong}: {error}");
         }
     }
@@ -283,7 +331,7 @@ mod tests {
     #[test]
     fn a_lifetime_may_be_over() {
         assert_eq!(on_key("EXPIRE k -5"), OnKey::Expire(Expiry::Over, ExpireIf::Always));
-        assert_eq!(on_key("EXPIREAT k 1003 GT"), OnKey::Expire(Expiry::Millis(3000), ExpireIf::Longer));
+        assert_eq!(on_key("EXPIREAT k 1003 GT"), OnKey::Expire(Expiry::At(1_003_000), ExpireIf::Longer));
         assert_eq!(on_key("PEXPIRE k 30"), OnKey::Expire(Expiry::Millis(30), ExpireIf::Always));
         assert_eq!(on_key("GETEX k PERSIST"), OnKey::GetAndExpire(Expiry::Forever));
     }

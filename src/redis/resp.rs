@@ -1,12 +1,14 @@
 //! Requests and replies as bytes.
 
+use std::borrow::Cow;
+
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::output::Output;
+use super::{inline, output::Output};
 use crate::wire::number;
 
-/// Arguments of one request.
-const ARGS_MAX: i64 = 65_536;
+/// Arguments of one request. One with more cannot even be skipped.
+const ARGS_MAX: i64 = i32::MAX as i64;
 /// Bytes of one argument. A longer one cannot even be skipped.
 const ARG_BYTES_MAX: i64 = 512 << 20;
 /// Bytes of a line, such as a length, or a typed request.
@@ -14,6 +16,9 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Memory of an argument beside its bytes, about: its place in the command, and that of its result.
 pub(super) const ARG_MEMORY: usize = 192;
+
+/// Bytes that an item of a list takes on its way to the client, about.
+pub(super) const ITEM_BYTES: usize = 16;
 
 /// The size of a request at most.
 #[derive(Clone, Copy)]
@@ -37,7 +42,7 @@ fn malformed(why: impl Into<String>) -> Malformed {
 pub(super) enum Request {
     /// A command with its arguments.
     Args(Vec<Bytes>),
-    /// It had more bytes than are valid, and was skipped.
+    /// It had more bytes or arguments than are valid, and was skipped.
     TooLong,
     /// The node had no memory for it, and it was skipped.
     NoMemory,
@@ -102,8 +107,7 @@ impl Reader {
                     }
                 }
                 None => {
-                    let words = line[..].split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-                    let words: Vec<_> = words.map(Bytes::copy_from_slice).collect();
+                    let words = inline::words(&line).ok_or_else(|| malformed("unbalanced quotes in request"))?;
                     if !words.is_empty() {
                         let is_long = words.len() > allowed.args || line.len() > allowed.bytes;
                         return Ok(Some(if is_long { Request::TooLong } else { Request::Args(words) }));
@@ -180,7 +184,7 @@ fn line(input: &mut BytesMut) -> Result<Option<BytesMut>, Malformed> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     /// A word such as `OK`.
-    Status(&'static str),
+    Status(Cow<'static, str>),
     /// An error. Its first word is its name.
     Error(String),
     Number(i64),
@@ -193,7 +197,11 @@ pub(super) enum Reply {
 }
 
 impl Reply {
-    pub const OK: Reply = Reply::Status("OK");
+    pub const OK: Reply = Reply::status("OK");
+
+    pub const fn status(word: &'static str) -> Reply {
+        Reply::Status(Cow::Borrowed(word))
+    }
 
     pub fn text(text: impl Into<String>) -> Reply {
         Reply::Text(text.into().into())
@@ -203,11 +211,13 @@ impl Reply {
         text.map_or(Reply::Nil, Reply::Text)
     }
 
-    /// Bytes of all texts in it.
+    /// Bytes of all texts in it, and some for each item of a list.
     pub fn bytes(&self) -> usize {
         match self {
             Reply::Text(text) => text.len(),
-            Reply::List(items) => items.iter().map(Reply::bytes).sum(),
+            Reply::Error(text) | Reply::Status(Cow::Owned(text)) => text.len(),
+            Reply::List(items) => items.iter().map(|item| ITEM_BYTES + item.bytes()).sum(),
+            Reply::Map(pairs) => pairs.iter().map(|(name, value)| 2 * ITEM_BYTES + name.bytes() + value.bytes()).sum(),
             _ => 0,
         }
     }
@@ -216,8 +226,9 @@ impl Reply {
     pub fn write(self, version: u8, out: &mut Output) {
         let is_new = version == 3;
         match self {
-            Reply::Status(word) => out.line(b'+', word),
+            Reply::Status(Cow::Borrowed(word)) => out.line(b'+', word),
             // A line end would begin another reply.
+            Reply::Status(text) => out.line(b'+', &text.replace(['\r', '\n'], " ")),
             Reply::Error(why) => out.line(b'-', &why.replace(['\r', '\n'], " ")),
             Reply::Number(number) => out.line(b':', &number.to_string()),
             Reply::Text(text) => out.text(text),
@@ -272,7 +283,7 @@ mod tests {
     #[test]
     fn what_is_no_request_is_refused_before_it_takes_memory() {
         for (wrong, part) in [
-            ("*65537\r\n", "multibulk length"),
+            ("*2147483648\r\n", "multibulk length"),
             ("*x\r\n", "multibulk length"),
             ("*1\r\n:1\r\n", "expected '$', got ':'"),
             ("*1\r\n$-1\r\n", "bulk length"),

@@ -1,11 +1,31 @@
 //! Replies about the server and the connection, as clients ask for them when they connect.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
-use super::resp::Reply;
+use super::{
+    name::Name,
+    parse::{check_database, wrong_number},
+    resp::Reply,
+};
 
 /// The version of Redis whose commands are known. Clients ask for it before they use newer ones.
-const REDIS_VERSION: &str = "7.0.0";
+pub(super) const REDIS_VERSION: &str = "7.0.0";
+
+/// The reply to a command that needs nothing but the Unix time; `None` for any other.
+pub(super) fn plain(name: Name, args: &[Bytes], now: Duration) -> Option<Reply> {
+    Some(match (name, args) {
+        (Name::Ping, []) => Reply::status("PONG"),
+        (Name::Ping | Name::Echo, [text]) => Reply::Text(text.clone()),
+        (Name::Ping, _) => Reply::Error(wrong_number(name)),
+        (Name::Select, [number]) => check_database(number).map_or_else(Reply::Error, |()| Reply::OK),
+        (Name::Time, _) => {
+            Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
+        }
+        _ => return None,
+    })
+}
 
 /// `HELLO`.
 pub(super) fn hello(protocol: u8, client: u64) -> Reply {
@@ -19,27 +39,6 @@ pub(super) fn hello(protocol: u8, client: u64) -> Reply {
         (text("role"), text("master")),
         (text("modules"), Reply::List(Vec::new())),
     ])
-}
-
-/// `INFO`, with all sections or these.
-pub(super) fn info(wanted: &[Bytes], clients: usize) -> Reply {
-    let version = env!("CARGO_PKG_VERSION");
-    let server = format!(
-        "redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\narch_bits:{}\r\nmatrixkv_version:{version}\r\n",
-        usize::BITS
-    );
-    let clients = format!("connected_clients:{clients}\r\n");
-    let replication = "role:master\r\nconnected_slaves:0\r\n".to_owned();
-    let cluster = "cluster_enabled:0\r\n".to_owned();
-    let sections = [("Server", server), ("Clients", clients), ("Replication", replication), ("Cluster", cluster)];
-    let is_wanted = |name: &str| {
-        let is_named = |word: &Bytes| {
-            ["all", "default", "everything", name].iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
-        };
-        wanted.is_empty() || wanted.iter().any(is_named)
-    };
-    let texts = sections.iter().filter(|(name, _)| is_wanted(name)).map(|(name, text)| format!("# {name}\r\n{text}"));
-    Reply::text(texts.collect::<Vec<_>>().join("\r\n"))
 }
 
 /// `COMMAND` with its subcommands: clients complete names with it, and do without.

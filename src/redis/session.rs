@@ -1,12 +1,6 @@
 //! The state of a connection between its requests, and all commands that are not on keys alone.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
-    },
-};
+use std::sync::{Arc, Mutex, atomic::Ordering};
 
 use bytes::Bytes;
 
@@ -14,12 +8,16 @@ use super::{
     all_keys,
     batch::{Batch, FREE_BYTES, Halt, Held},
     cursors::Cursors,
-    execute::fetch,
     glob::Pattern,
+    info::{self, Stats},
+    multi::{Queue, Watch},
     name::Name,
-    parse::{Command, OnKeys},
-    resp::{ARG_MEMORY, Reply},
+    parse::{Command, SYNTAX, shown, unknown, word_of},
+    resp::Reply,
+    script::Scripts,
+    sentinel::{self, Address},
     server,
+    transaction::{Job, Transaction, replies_too_long},
 };
 use crate::{
     client::Failure,
@@ -30,30 +28,17 @@ use crate::{
     wire::number,
 };
 
-/// Commands of a transaction.
-const QUEUE_MAX: usize = 10_000;
-/// Keys in all of them.
-const QUEUE_KEYS_MAX: usize = 65_536;
 /// Bytes of the name of a client or a user. It stays in memory as long as the connection.
 const NAME_BYTES_MAX: usize = 1024;
-const ONE_KEY: &str = "a transaction takes one key, since others may be in other shards";
 const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
                            Are you sure your configuration is correct?";
 
 /// The state that all connections share.
 pub(super) struct Shared {
     pub cursors: Mutex<Cursors>,
-    pub clients: AtomicU64,
-    pub open: AtomicUsize,
-}
-
-/// Commands between `MULTI` and `EXEC`.
-#[derive(Default)]
-struct Queue {
-    commands: Vec<OnKeys>,
-    keys: usize,
-    bytes: usize,
-    is_refused: bool,
+    pub scripts: Scripts,
+    pub address: Address,
+    pub stats: Stats,
 }
 
 /// The state of a connection.
@@ -66,21 +51,20 @@ pub(super) struct Session<E: Env> {
     queue: Option<Queue>,
     /// The token of `AUTH`.
     token: Option<Token>,
-    /// The key of `WATCH`, with its version then.
-    watched: Option<(Bytes, Option<u64>)>,
+    watch: Watch,
     is_over: bool,
 }
 
 impl<E: Env> Drop for Session<E> {
     fn drop(&mut self) {
-        self.shared.open.fetch_sub(1, Ordering::Relaxed);
+        self.shared.stats.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl<E: Env> Session<E> {
     pub fn new(shared: Arc<Shared>, front: Front<E>) -> Self {
-        let id = shared.clients.fetch_add(1, Ordering::Relaxed) + 1;
-        shared.open.fetch_add(1, Ordering::Relaxed);
+        let id = shared.stats.connections.fetch_add(1, Ordering::Relaxed) + 1;
+        shared.stats.open.fetch_add(1, Ordering::Relaxed);
         Session {
             shared,
             front,
@@ -89,7 +73,7 @@ impl<E: Env> Session<E> {
             protocol: 2,
             queue: None,
             token: None,
-            watched: None,
+            watch: Watch::default(),
             is_over: false,
         }
     }
@@ -100,6 +84,10 @@ impl<E: Env> Session<E> {
             return self.front.clone();
         }
         self.front.for_token(self.token.as_ref())
+    }
+
+    pub fn stats(&self) -> &Stats {
+        &self.shared.stats
     }
 
     /// Whether `AUTH` has accepted a token.
@@ -122,147 +110,213 @@ impl<E: Env> Session<E> {
         self.queue.is_some()
     }
 
-    /// The memory of the commands that wait for `EXEC`.
+    /// The memory of the commands and the watched keys that wait for `EXEC`.
     pub fn queued_memory(&self) -> usize {
-        self.queue.as_ref().map_or(0, |queue| queue.bytes + queue.keys * ARG_MEMORY)
+        self.queue.as_ref().map_or(0, Queue::memory) + self.watch.memory()
     }
 
     /// A request that cannot be run. `EXEC` then runs nothing.
     pub fn refuse(&mut self, error: Reply) -> Reply {
         if let Some(queue) = &mut self.queue {
-            *queue = Queue { is_refused: true, ..Queue::default() };
+            queue.refuse();
         }
         error
     }
 
-    /// Runs a command that is not on keys alone, or queues it.
-    pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Held {
-        let (name, word, args) = match command {
-            Command::OnKeys(_, on_keys) => return self.enqueue(on_keys, batch).into(),
-            Command::Other(name, word, args) => (name, word, args),
-        };
-        if self.is_queueing()
-            && !matches!(name, Name::Exec | Name::Discard | Name::Multi | Name::Watch | Name::Reset | Name::Quit)
-        {
-            return self.refuse(Reply::Error(format!("ERR {word} does not work after MULTI"))).into();
+    /// Runs a command that does not run together with others, or queues it. Without a reply the connection is over.
+    pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Option<Held> {
+        use Name::{Discard, Exec, Multi, Quit, Reset};
+        let is_urgent = matches!(command, Command::Other(Exec | Discard | Multi | Name::Watch | Reset | Quit, _));
+        if self.is_queueing() && !is_urgent {
+            return Some(self.enqueue(command, batch).into());
         }
-        let is_greeting = matches!(name, Name::Auth | Name::Hello | Name::Quit | Name::Reset) || is_http(&word);
-        if !is_greeting && let Err(failure) = batch.front.caller.demand(Role::Client) {
-            return batch.error(&failure).into();
-        }
-        let result = match name {
-            Name::Exec if args.is_empty() && self.is_queueing() => self.exec(batch).await,
-            Name::DbSize | Name::Keys | Name::FlushDb | Name::FlushAll | Name::Scan => {
-                self.on_all_keys(name, &word, &args, batch).await
+        let (name, result) = match command {
+            Command::Invalid(why) => return Some(Reply::Error(why).into()),
+            Command::OnKeys(name, command) => {
+                (name, batch.with_memory(|| batch.transact_one(Job::OnKeys(command.clone()))).await)
             }
-            _ => self.other(name, &word, &args, &batch.front).await.map(Held::from),
+            Command::Other(name, args) => (name, self.run_other(name, &args, batch).await),
         };
+        // django-redis takes any error of its script for a reason to read and write the value without one, and loses
+        // the updates of others. All clients know that a command may have happened if its connection breaks.
+        if name.runs_script() && matches!(result, Err(Failure::Unknown(_))) {
+            self.is_over = true;
+            return None;
+        }
         let held = result.unwrap_or_else(|failure| batch.error(&failure).into());
         name.probe(&held.reply);
         if matches!(name, Name::Auth | Name::Hello | Name::Reset) {
             batch.front = self.front();
+            if matches!(&held.reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
+                self.front.fail_login().await;
+            }
         }
-        if matches!(&held.reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {
-            self.front.fail_login().await;
-        }
-        held
+        Some(held)
     }
 
-    fn enqueue(&mut self, command: OnKeys, batch: &Batch<E>) -> Reply {
-        if batch.is_uncounted && self.queued_memory() > FREE_BYTES {
-            return self.refuse(batch.error(&Failure::NotNow(Full.to_string())));
+    async fn run_other(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
+        // A page in a browser tries to make it send commands.
+        if name == Name::Unknown && matches!(&word_of(&args[0])[..], "POST" | "HOST:") {
+            self.is_over = true;
+            return Ok(Reply::Error("ERR this is HTTP, and the port takes the Redis protocol".into()).into());
         }
-        let queue = self.queue.as_mut().expect("all others run together");
-        // `EXEC` will run nothing, so the command is not kept.
-        if !queue.is_refused {
-            queue.keys += command.0.len();
-            queue.bytes += command.0.iter().map(|(key, command)| key.len() + command.bytes()).sum::<usize>();
-            queue.commands.push(command);
+        if !matches!(name, Name::Auth | Name::Hello | Name::Quit | Name::Reset) {
+            batch.front.caller.demand(Role::Client)?;
         }
-        let is_many = queue.commands.len() > QUEUE_MAX || queue.keys > QUEUE_KEYS_MAX;
-        if is_many || queue.bytes > self.front.limits.body_bytes_max {
-            return self.refuse(Reply::Error("ERR the transaction is too long".into()));
+        match name {
+            Name::Exec if self.is_queueing() => self.exec(batch).await,
+            Name::Watch if !self.is_queueing() => self.watch.add(args, batch).await.map(|()| Reply::OK.into()),
+            _ if name.is_on_all_keys() => self.on_all_keys(name, args, batch).await,
+            _ => match self.job(name, args, batch).await? {
+                Job::Answered(reply) => Ok(reply.into()),
+                job => batch.with_memory(|| batch.transact_one(job.clone())).await,
+            },
         }
-        Reply::Status("QUEUED")
     }
 
-    async fn on_all_keys(&self, name: Name, word: &str, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
+    /// Answers a command without keys, or finds the script that it names.
+    async fn job(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Job, Failure> {
+        let Shared { scripts, address, stats, .. } = &*self.shared;
+        Ok(Job::Answered(match name {
+            _ if name.runs_script() => match scripts.call(name, args, batch).await.map_err(Halt::into_failure)? {
+                Ok(call) => return Ok(Job::Script(call)),
+                Err(why) => Reply::Error(why),
+            },
+            Name::Script => scripts.command(args, batch).await.map_err(Halt::into_failure)?,
+            Name::Info => info::info(args, &batch.front, stats, scripts).await,
+            Name::Sentinel => sentinel::sentinel(args, address, &batch.front).await,
+            _ => self.without_keys(name, args),
+        }))
+    }
+
+    fn enqueue(&mut self, command: Command, batch: &Batch<E>) -> Reply {
+        let error = match &command {
+            Command::Other(Name::Unknown, request) => Reply::Error(unknown(request)),
+            // A transaction cannot hold all keys, and has the rights of one user.
+            Command::Other(name, _) if name.is_on_all_keys() || matches!(name, Name::Auth | Name::Hello) => {
+                Reply::Error(format!("ERR {name} does not work after MULTI"))
+            }
+            _ if batch.is_uncounted && self.queued_memory() > FREE_BYTES => {
+                batch.error(&Failure::NotNow(Full.to_string()))
+            }
+            _ => {
+                let queue = self.queue.as_mut().expect("the caller has looked");
+                if queue.push(command, self.front.limits.body_bytes_max) {
+                    return Reply::status("QUEUED");
+                }
+                Reply::Error("ERR the transaction is too long".into())
+            }
+        };
+        self.refuse(error)
+    }
+
+    async fn exec(&mut self, batch: &Batch<E>) -> Result<Held, Failure> {
+        let watched = std::mem::take(&mut self.watch).into_seen();
+        let Some(commands) = self.queue.take().and_then(Queue::into_commands) else {
+            return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
+        };
+        let Some(watched) = watched else { return Ok(Reply::NilList.into()) };
+        let name = self.name.clone();
+        let replies_max = self.front.limits.body_bytes_max;
+        let result = async {
+            let mut memory = Tally::default();
+            let jobs = self.jobs(commands, &mut memory, batch).await?;
+            let transaction = Transaction { jobs, watched, replies_max };
+            batch.with_memory(|| batch.transact(&transaction)).await
+        };
+        let result = result.await;
+        if !matches!(result, Ok(Held { reply: Reply::List(_), .. })) {
+            self.name = name;
+        }
+        result
+    }
+
+    /// Commands without keys are answered before the others run, so that no reply is made after the commit. `memory`
+    /// counts those replies.
+    async fn jobs(
+        &mut self,
+        commands: Vec<Command>,
+        memory: &mut Tally,
+        batch: &Batch<E>,
+    ) -> Result<Vec<Job>, Failure> {
+        let (mut jobs, mut bytes) = (Vec::with_capacity(commands.len()), 0);
+        for command in commands {
+            let job = match command {
+                Command::OnKeys(_, command) => Job::OnKeys(command),
+                Command::Invalid(why) => Job::Answered(Reply::Error(why)),
+                Command::Other(name, args) => {
+                    batch.in_time(true, self.job(name, &args, batch)).await.map_err(Halt::into_failure)?
+                }
+            };
+            if let Job::Answered(reply) = &job {
+                bytes += reply.bytes();
+                if bytes > self.front.limits.body_bytes_max {
+                    return Err(replies_too_long(self.front.limits.body_bytes_max));
+                }
+                batch.reserve(Pool::Requests, memory, bytes.saturating_sub(FREE_BYTES)).await?;
+            }
+            jobs.push(job);
+        }
+        Ok(jobs)
+    }
+
+    async fn on_all_keys(&self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
         let mut page = Tally::default();
         batch.reserve(Pool::Requests, &mut page, all_keys::PAGE_BYTES).await?;
         let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
         match (name, args) {
-            (Name::DbSize, []) => all_keys::count(&batch.front).await.map(Held::from),
+            (Name::DbSize, _) => all_keys::count(&batch.front).await.map(Held::from),
             (Name::Keys, [pattern]) => {
                 let pattern = Pattern::new(pattern)?;
                 batch.with_memory(|| all_keys::keys(batch, &pattern)).await
             }
-            (Name::FlushDb | Name::FlushAll, [mode]) if !is_mode(mode) => Err(Failure::Invalid("syntax error".into())),
-            (Name::FlushDb | Name::FlushAll, [] | [_]) => all_keys::flush(&batch.front).await.map(Held::from),
             (Name::Scan, [cursor, options @ ..]) => batch.with_memory(|| self.scan(batch, cursor, options)).await,
-            _ => Ok(Reply::Error(unknown(word, args)).into()),
+            (Name::FlushDb | Name::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
+                all_keys::flush(&batch.front).await.map(Held::from)
+            }
+            _ => Ok(Reply::Error(SYNTAX.into()).into()),
         }
     }
 
-    async fn other(&mut self, name: Name, word: &str, args: &[Bytes], front: &Front<E>) -> Result<Reply, Failure> {
-        let is = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
-        Ok(match (name, args) {
-            (Name::Ping, []) => Reply::Status("PONG"),
-            (Name::Ping | Name::Echo, [text]) => Reply::Text(text.clone()),
+    fn without_keys(&mut self, name: Name, args: &[Bytes]) -> Reply {
+        if let Some(reply) = server::plain(name, args, self.front.env.unix_time()) {
+            return reply;
+        }
+        match (name, args) {
             (Name::Hello, _) => self.hello(args),
             (Name::Auth, [secret]) => self.login(None, secret).unwrap_or_else(|error| error),
             (Name::Auth, [user, secret]) => self.login(Some(user), secret).unwrap_or_else(|error| error),
-            (Name::Select, [number]) if number == "0" => Reply::OK,
-            (Name::Select, [_]) => Reply::Error("ERR DB index is out of range".into()),
             (Name::Quit, _) => {
                 self.is_over = true;
                 Reply::OK
             }
-            // A page in a browser tries to make it send commands.
-            _ if is_http(word) => {
-                self.is_over = true;
-                Reply::Error("ERR this is HTTP, and the port takes the Redis protocol".into())
-            }
             (Name::Reset, _) => {
-                (self.queue, self.watched, self.token, self.protocol) = (None, None, None, 2);
-                Reply::Status("RESET")
+                (self.queue, self.watch) = (None, Watch::default());
+                (self.token, self.protocol, self.name) = (None, 2, Bytes::new());
+                Reply::status("RESET")
             }
-            (Name::Client, [_, rest @ ..]) => self.client(args, rest),
-            (Name::Info, _) => server::info(args, self.shared.open.load(Ordering::Relaxed)),
+            (Name::Client, [subcommand, rest @ ..]) => self.client(&word_of(subcommand), rest),
+            (Name::Role, _) => sentinel::role(),
             (Name::Command, _) => server::commands(args),
-            (Name::Config, [_, _, ..]) if is(0, "GET") => Reply::Map(Vec::new()),
-            (Name::Time, []) => {
-                let now = front.env.unix_time();
-                Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
-            }
-            (Name::Multi, []) if self.is_queueing() => {
-                self.refuse(Reply::Error("ERR MULTI calls can not be nested".into()))
-            }
-            (Name::Multi, []) => {
+            (Name::Config, _) => Reply::Map(Vec::new()),
+            (Name::Multi, _) if self.is_queueing() => Reply::Error("ERR MULTI calls can not be nested".into()),
+            (Name::Multi, _) => {
                 self.queue = Some(Queue::default());
                 Reply::OK
             }
-            (Name::Discard, []) if self.is_queueing() => {
-                (self.queue, self.watched) = (None, None);
+            (Name::Discard, _) if self.is_queueing() => {
+                (self.queue, self.watch) = (None, Watch::default());
                 Reply::OK
             }
-            (Name::Exec | Name::Discard, []) => Reply::Error(format!("ERR {name} without MULTI")),
-            (Name::Watch, [_, ..]) if self.is_queueing() => {
-                Reply::Error("ERR WATCH inside MULTI is not allowed".into())
-            }
-            (Name::Watch, [key]) if self.watched.as_ref().is_none_or(|(watched, _)| watched == key) => {
-                if self.watched.is_none() {
-                    let found = fetch(front, key).await?;
-                    self.watched = Some((key.clone(), found.map(|found| found.version)));
-                }
+            (Name::Exec | Name::Discard, _) => Reply::Error(format!("ERR {name} without MULTI")),
+            (Name::Watch, _) => Reply::Error("ERR WATCH inside MULTI is not allowed".into()),
+            (Name::Unwatch, _) => {
+                self.watch = Watch::default();
                 Reply::OK
             }
-            (Name::Watch, [_, ..]) => Reply::Error(format!("ERR WATCH: {ONE_KEY}")),
-            (Name::Unwatch, []) => {
-                self.watched = None;
-                Reply::OK
-            }
-            _ => Reply::Error(unknown(word, args)),
-        })
+            (Name::Unknown, _) => Reply::Error(unknown(args)),
+            _ => Reply::Error(SYNTAX.into()),
+        }
     }
 
     /// `AUTH`, or the error that answers it. Without users there is `default` alone, and any password will do for it
@@ -299,19 +353,21 @@ impl<E: Env> Session<E> {
         match args.next().map(|version| number(version)) {
             None => {}
             Some(Some(version @ (2 | 3))) => protocol = version as u8,
+            Some(None) => return Reply::Error("ERR Protocol version is not an integer or out of range".into()),
             Some(_) => return Reply::Error("NOPROTO unsupported protocol version".into()),
         }
         while let Some(option) = args.next() {
+            let wrong = || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", shown(option, 64)));
             match (&option.to_ascii_uppercase()[..], args.next()) {
                 (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return long_name(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),
                 (b"AUTH", Some(user)) => {
-                    let Some(secret) = args.next() else { return Reply::Error("ERR Syntax error in HELLO".into()) };
+                    let Some(secret) = args.next() else { return wrong() };
                     if let Err(error) = self.login(Some(user), secret) {
                         return error;
                     }
                 }
-                _ => return Reply::Error("ERR Syntax error in HELLO".into()),
+                _ => return wrong(),
             }
         }
         self.protocol = protocol;
@@ -319,17 +375,17 @@ impl<E: Env> Session<E> {
         server::hello(self.protocol, self.id)
     }
 
-    fn client(&mut self, args: &[Bytes], rest: &[Bytes]) -> Reply {
-        match (&args[0].to_ascii_uppercase()[..], rest) {
-            (b"SETNAME", [name]) if name.len() > NAME_BYTES_MAX => long_name(name),
-            (b"SETNAME", [name]) => {
+    fn client(&mut self, subcommand: &str, args: &[Bytes]) -> Reply {
+        match (subcommand, args) {
+            ("SETNAME", [name]) if name.len() > NAME_BYTES_MAX => long_name(name),
+            ("SETNAME", [name]) => {
                 self.name = name.clone();
                 Reply::OK
             }
-            (b"GETNAME", []) => Reply::text_or_nil(Some(self.name.clone()).filter(|name| !name.is_empty())),
-            (b"ID", []) => Reply::Number(self.id as i64),
-            (b"SETINFO", [_, _]) | (b"NO-EVICT" | b"NO-TOUCH", [_]) => Reply::OK,
-            _ => Reply::Error("ERR unknown subcommand of CLIENT, or wrong number of arguments".into()),
+            ("GETNAME", _) => Reply::text_or_nil(Some(self.name.clone()).filter(|name| !name.is_empty())),
+            ("ID", _) => Reply::Number(self.id as i64),
+            // The node keeps no list of clients, and evicts neither clients nor keys.
+            _ => Reply::OK,
         }
     }
 
@@ -365,45 +421,8 @@ impl<E: Env> Session<E> {
         let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
         Ok(Held { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
     }
-
-    async fn exec(&mut self, batch: &Batch<E>) -> Result<Held, Failure> {
-        let queue = self.queue.take().expect("the caller has looked");
-        let watched = self.watched.take();
-        if queue.is_refused {
-            return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
-        }
-        let on_keys = || queue.commands.iter().flat_map(|(keys, _)| keys);
-        let keys = on_keys().map(|(key, _)| key).chain(watched.iter().map(|(key, _)| key));
-        let key = match &Vec::from_iter(BTreeSet::from_iter(keys))[..] {
-            [] => return Ok(Reply::List(Vec::new()).into()),
-            [key] => (*key).clone(),
-            _ => return Ok(Reply::Error(format!("ERR nothing is done: {ONE_KEY}")).into()),
-        };
-        let commands: Vec<_> = on_keys().map(|(_, command)| command.clone()).collect();
-        let watched = watched.map(|(_, version)| version);
-        let Held { reply, memory } = batch.with_memory(|| batch.all_on_key(&key, &commands, watched)).await?;
-        let Reply::List(replies) = reply else { return Ok(reply.into()) };
-        let mut replies = replies.into_iter();
-        let combined = queue.commands.iter().map(|(keys, combine)| {
-            let own = replies.by_ref().take(keys.len()).collect();
-            combine.replies(own)
-        });
-        Ok(Held { reply: Reply::List(combined.collect()), memory })
-    }
-}
-
-/// Whether this is the first word of a line in an HTTP request.
-fn is_http(word: &str) -> bool {
-    matches!(word, "POST" | "HOST:")
 }
 
 fn long_name(name: &Bytes) -> Reply {
     Reply::Error(format!("ERR name: {} bytes; 0 to {NAME_BYTES_MAX} are valid", name.len()))
-}
-
-fn unknown(name: &str, args: &[Bytes]) -> String {
-    let shown = args.iter().take(3).map(|arg| format!("'{}' ", String::from_utf8_lossy(&arg[..arg.len().min(64)])));
-    let shown: String = shown.collect();
-    let name: String = name.chars().take(64).collect();
-    format!("ERR unknown command '{name}', or wrong number of arguments, with args beginning with: {shown}")
 }

@@ -1,11 +1,12 @@
 //! The commands of a pipeline that run at once.
 //!
 //! Invariant: commands on one key take effect in their order. That holds for reads too: two of them could go to
-//! different replicas, and the second would miss a write that the first has seen. So a read waits for an earlier one of
-//! its key, while those of other keys go on. Equal reads get one reply.
+//! different replicas, and the second would miss a write that the first has seen. So a command waits for an earlier one
+//! on its key, while those on other keys go on. Equal reads get one reply.
 //!
 //! The length of a reply is not known before. A command that finds no memory for it has not happened, and runs again
-//! after the replies before it are written. So do all reads after it, to keep their order.
+//! after the replies before it are written. So do all reads after it, to keep their order. A read that
+//! runs again must not see a later write, so such a write is left to the next group of commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,22 +18,28 @@ use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 
 use super::{
     batch::{Batch, Halt, Held, KEYS_AT_ONCE},
+    draft::OnKeys,
     name::Name,
-    on_key::OnKey,
-    parse::OnKeys,
     socket::Socket,
 };
-use crate::{env::Env, front::Tally, probe::probe};
+use crate::{
+    env::Env,
+    front::Tally,
+    planted::{Bug, planted},
+    probe::probe,
+};
 
 /// Bytes of replies for which commands run at once, if they are as long as those before.
 const REPLIES_BYTES: usize = 2 << 20;
 
-/// Commands of which none writes a key of another.
+/// Writes to one key that count as one key of the commands that run at once.
+const WRITES_OF_KEY: usize = 4;
+
+/// Commands of which none writes a key that an earlier one reads.
 #[derive(Default)]
 pub(super) struct Together {
     commands: Vec<(Name, OnKeys)>,
     read: BTreeSet<Bytes>,
-    written: BTreeSet<Bytes>,
 }
 
 /// When a command runs.
@@ -47,24 +54,12 @@ enum Start {
 impl Together {
     /// Whether a further command may run with these.
     pub fn may_take(&self, (keys, _): &OnKeys) -> bool {
-        let waits = |(key, command): &(Bytes, OnKey)| {
-            self.written.contains(key) || !command.is_read() && self.read.contains(key)
-        };
-        !keys.iter().any(waits)
+        keys.iter().all(|(key, command)| command.is_read() || !self.read.contains(key))
     }
 
     pub fn add(&mut self, name: Name, command: OnKeys) {
-        for (key, command) in &command.0 {
-            let keys = if command.is_read() { &mut self.read } else { &mut self.written };
-            keys.insert(key.clone());
-        }
+        self.read.extend(command.0.iter().filter(|(_, command)| command.is_read()).map(|(key, _)| key.clone()));
         self.commands.push((name, command));
-    }
-
-    /// For a planted bug: later commands do not wait for these.
-    pub fn forget_keys(&mut self) {
-        self.read.clear();
-        self.written.clear();
     }
 
     /// Runs the commands, and writes their replies.
@@ -86,7 +81,11 @@ impl Together {
             }
             let mut longest = 1;
             while let Some(held) = replies.get_mut(next).and_then(Option::take) {
-                self.commands[next].0.probe(&held.reply);
+                let name = self.commands[next].0;
+                name.probe(&held.reply);
+                if matches!(name, Name::Get | Name::Mget) {
+                    batch.note_read(&held.reply);
+                }
                 longest = longest.max(held.memory.bytes());
                 socket.put(held, protocol);
                 next += 1;
@@ -104,10 +103,14 @@ fn is_read((keys, _): &OnKeys) -> bool {
 }
 
 /// Fills in `replies`, except for the commands that have to run again.
-async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option<Held>], batch: &Batch<E>) {
+async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option<Held>], batch: &mut Batch<E>) {
     let starts = starts(commands);
     let mut lacks_memory = false;
     for wave in 0.. {
+        if wave > 0 {
+            batch.go_on();
+        }
+        let batch = &*batch;
         let (mut running, mut writes) = (FuturesUnordered::new(), 0);
         for place in (0..commands.len()).filter(|place| starts[*place] == Start::Wave(wave)) {
             writes += usize::from(!is_read(&commands[place].1));
@@ -142,14 +145,17 @@ async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option
 }
 
 fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
-    // For each key the place and the wave of the last read of it.
+    // For each key the place and the wave of the last command on it.
     let mut last: BTreeMap<&Bytes, (usize, usize)> = BTreeMap::new();
     let mut starts = Vec::with_capacity(commands.len());
     for (place, (_, command)) in commands.iter().enumerate() {
-        let keys = || command.0.iter().filter(|(_, on_key)| on_key.is_read()).map(|(key, _)| key);
-        let latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
+        let keys = || command.0.iter().map(|(key, _)| key);
+        let mut latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
+        let follows_write = latest.is_some_and(|(before, _)| !is_read(&commands[before].1));
+        probe!(follows_write, "a pipeline has two commands on one key, and the second waits");
+        latest.take_if(|_| follows_write && planted(Bug::OvertakeInPipeline));
         let start = match latest {
-            Some((before, _)) if commands[before].1 == *command => Start::Like(before),
+            Some((before, _)) if !follows_write && commands[before].1 == *command => Start::Like(before),
             latest => Start::Wave(latest.map_or(0, |(_, wave)| wave + 1)),
         };
         if let Start::Wave(wave) = start {
@@ -162,9 +168,13 @@ fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
 
 /// How many of the next commands run at once: at least one, and no more than have `keys_max` keys.
 fn count_at_once<'a>(commands: impl Iterator<Item = &'a OnKeys>, keys_max: usize) -> usize {
-    let mut keys = 0;
-    let fits = |(on_keys, _): &&OnKeys| {
-        keys += on_keys.len();
+    let (mut keys, mut before, mut repeats) = (0, None, 0);
+    let fits = |command: &&'a OnKeys| {
+        // Waves would be narrow otherwise, where each `SET` has its `EXPIRE`. After long replies each command counts.
+        let is_repeat = keys_max == KEYS_AT_ONCE && command.0.len() == 1 && before == Some(&command.0[0].0);
+        repeats = if is_repeat && !is_read(command) { (repeats + 1) % WRITES_OF_KEY } else { 0 };
+        before = command.0.first().map(|(key, _)| key);
+        keys += if repeats == 0 { command.0.len() } else { 0 };
         keys <= keys_max
     };
     commands.take_while(fits).count().max(1)
@@ -173,13 +183,16 @@ fn count_at_once<'a>(commands: impl Iterator<Item = &'a OnKeys>, keys_max: usize
 #[cfg(test)]
 mod tests {
     use super::{
-        super::parse::{Command, parse},
+        super::{
+            draft::KeyCommand,
+            parse::{Command, parse},
+        },
         *,
     };
 
     fn command(text: &'static str) -> (Name, OnKeys) {
         match parse(&text.split(' ').map(Bytes::from).collect::<Vec<_>>(), 0) {
-            Ok(Command::OnKeys(name, on_keys)) => (name, on_keys),
+            Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) => (name, on_keys),
             other => panic!("{text}: {other:?}"),
         }
     }
@@ -195,8 +208,17 @@ mod tests {
         let mut expected = [0, 1, 0, 1, 1, 0, 2, 3, 4, 2].map(Start::Wave);
         expected[4] = Start::Like(3);
         assert_eq!(starts(&together.commands), expected);
-        for text in ["SET a 1", "INCR c", "GET c", "MGET e c"] {
-            assert!(!together.may_take(&command(text).1), "{text}");
-        }
+        assert!(!together.may_take(&command("SET a 1").1) && !together.may_take(&command("DEL e d").1));
+    }
+
+    #[test]
+    fn pairs_on_a_key_take_two_waves() {
+        let texts = ["SET a 1", "EXPIRE a 9", "SET b 1", "EXPIRE b 9", "INCR c", "INCR c", "MGET a c", "MGET a c"];
+        let mut expected = [0, 1, 0, 1, 0, 1, 2, 2].map(Start::Wave);
+        expected[7] = Start::Like(6);
+        assert_eq!(starts(&texts.map(command)), expected);
+        let pairs = ["SET a 1", "EXPIRE a 9", "SET b 1", "EXPIRE b 9"].map(|text| command(text).1);
+        assert_eq!(count_at_once(pairs.iter().cycle(), KEYS_AT_ONCE), 2 * KEYS_AT_ONCE);
+        assert_eq!(count_at_once(pairs.iter().cycle(), 1), 1);
     }
 }

@@ -32,6 +32,7 @@ mod programs;
 mod protected;
 mod redis;
 mod redis_limits;
+mod redis_replies;
 mod releases;
 mod security;
 mod settings;

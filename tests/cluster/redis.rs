@@ -103,8 +103,8 @@ fn commands_have_the_replies_of_redis() {
         ("MULTI", "+OK\r\n"),
         ("INCR a", "+QUEUED\r\n"),
         ("INCR b", "+QUEUED\r\n"),
-        ("EXEC", "-ERR nothing is done: a transaction takes one key, since others may be in other shards\r\n"),
-        ("MGET a b", "*2\r\n$1\r\n6\r\n$1\r\n2\r\n"),
+        ("EXEC", "*2\r\n:7\r\n:3\r\n"),
+        ("MGET a b", "*2\r\n$1\r\n7\r\n$1\r\n3\r\n"),
         ("DEL a b c", ":2\r\n"),
         ("FLUSHALL help", "-ERR syntax error\r\n"),
         ("FLUSHDB async", "+OK\r\n"),
@@ -172,7 +172,7 @@ fn a_malformed_command_is_refused_and_takes_no_memory() {
     let folder = Folder::new();
     let node = start(&folder);
     for (bytes, part) in [
-        (&b"*1000000\r\n"[..], "invalid multibulk length"),
+        (&b"*10000000000\r\n"[..], "invalid multibulk length"),
         (b"*1\r\n$999999999999\r\n", "invalid bulk length"),
         (b"*1\r\nGET\r\n", "expected '$', got 'G'"),
         (&[b'x'; 70_000], "too big inline request"),

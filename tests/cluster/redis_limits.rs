@@ -6,6 +6,7 @@ use crate::{
     memory::{MB, peak},
     memory_cap::{CAPPED, PEAK_MAX},
     redis::{connect, encoded, start, start_with, text},
+    redis_replies::SHARDS,
     support::{Folder, Line, PATIENCE, within},
     users::add,
 };
@@ -109,6 +110,94 @@ fn short_requests_take_little_memory_and_time() {
 }
 
 #[test]
+fn too_many_keys_are_refused_or_written_one_by_one() {
+    let folder = Folder::new();
+    let node = start_with(&folder, &format!("{CAPPED}{SHARDS}"));
+    let mut line = connect(&node);
+    let keys: Vec<_> = (0..100_000).map(|number| format!("{}{number}", ["a", "z"][number % 2])).collect();
+    let with = |first: &[&'static str], count| {
+        Vec::from_iter(first.iter().copied().chain(keys[..count].iter().map(String::as_str)))
+    };
+    for first in [&["MSET"][..], &["WATCH"], &["EVAL", "return", "100000"]] {
+        assert!(ask(&mut line, &with(first, 100_000)).ends_with("or 65536 arguments\r\n"));
+    }
+    begins(&ask(&mut line, &with(&["MSETNX"], 2050)), "-ERR nothing is done: a transaction has 1025 keys");
+    begins(
+        &ask(&mut line, &with(&["EVAL", "return", "1025"], 1025)),
+        "-ERR nothing is done: a transaction has 1025 keys",
+    );
+    begins(&transaction(&mut line, &with(&["MSET"], 2050).join(" "), &[], 0), "-ERR nothing is done");
+    assert_eq!(line.ask("DBSIZE"), ":0\r\n");
+    assert_eq!(ask(&mut line, &with(&["MSETNX"], 2048)), ":1\r\n");
+    assert_eq!(ask(&mut line, &with(&["MSET"], 2050)), OK);
+    assert_eq!(ask(&mut line, &with(&["DEL"], 2050)), ":1025\r\n");
+    begins(&ask(&mut line, &with(&["WATCH"], 1025)), "-ERR WATCH of 1025 keys");
+    assert!(peak(&node) < PEAK_MAX, "{} MB", peak(&node) / MB);
+    node.stop();
+}
+
+#[test]
+fn a_script_ends_at_its_limits_and_leaves_nothing() {
+    let folder = Folder::new();
+    let node = start_with(&folder, &format!("{CAPPED}{SHARDS}"));
+    let mut line = connect(&node);
+    // On a busy machine the time may be over before the instructions or the memory are.
+    let more = "the script takes more than";
+    // This table has 30 items, and a length of a billion.
+    let sparse =
+        format!("local t = {{{}}} ", (0..31).map(|power| format!("[{}] = 1,", 1 << power)).collect::<String>());
+    for (script, why) in [
+        ("while true do end", more),
+        ("while true do pcall(function() while true do end end) end", more),
+        ("xpcall(function() while true do end end, function() while true do end end)", more),
+        ("local t = {} while true do t[#t + 1] = {} end", more),
+        ("local s = 'x' while true do pcall(function() s = s .. s end) end", more),
+        ("pcall(string.rep, 'x', 2^30)", "the script takes more than 16777216 bytes"),
+        ("pcall(string.find, ('a'):rep(99), ('a*'):rep(30) .. 'b')", more),
+        ("string.find(('a'):rep(2^20), ('a'):rep(2^19) .. 'b', 1, true)", more),
+        ("pcall(cjson.decode, '[' .. ('{},'):rep(2^20) .. '0]')", more),
+        ("table.insert({}, -2^30, 1)", more),
+        (&format!("{sparse} table.remove(t, 1)"), more),
+        ("local t, s = {}, ('x'):rep(2^22) for i = 1, 99999 do t[i] = s end table.sort(t)", more),
+        ("local t = {} t[1] = t return t", "the script's reply has more than 100 levels"),
+        ("local t = {('x'):rep(999)} for i = 1, 50 do t = {t, t} end return t", "the script's reply is too long"),
+        ("for i = 1, 99 do redis.call('setrange', 'a', 8e6, 1) redis.call('del', 'a') end", "the commands would fill"),
+    ] {
+        let script = format!("redis.call('mset', 'a', 1, 'z', 1) {script}");
+        let reply = ask(&mut line, &["EVAL", &script, "2", "a", "z"]);
+        assert!(reply.starts_with(&format!("-ERR nothing is done: {why}")), "{script}: {reply}");
+        assert_eq!(line.ask("DEL a z"), ":0\r\n", "{script}");
+    }
+    for (script, reply) in [
+        ("return (''):rep(2^31 - 1)", "$0"),
+        ("return unpack({}, 0, 2^31 - 2)", "-ERR user_script:1: too many results"),
+        ("return ('a'):rep(2^19):find(('a?'):rep(2^19))", "-ERR pattern too complex"),
+        ("local function f() return 1 + f() end f()", "-ERR user_script:1: stack overflow"),
+        ("local function f() return table.sort({1, 2}, f) end f()", "-ERR C stack overflow"),
+        (&"(".repeat(60_000), "-ERR Error compiling script"),
+        (&" ".repeat(70_000), "-ERR script: 70000 bytes"),
+    ] {
+        begins(&ask(&mut line, &["EVAL", script, "0"]), reply);
+    }
+    assert!(peak(&node) < PEAK_MAX, "{} MB", peak(&node) / MB);
+    node.stop();
+}
+
+#[test]
+fn a_client_that_vanishes_holds_no_key() {
+    let folder = Folder::new();
+    let node = start_with(&folder, SHARDS);
+    let endless = "EVAL \"redis.call('set', 'a', 1) while true do end\" 2 a z\r\n";
+    for unfinished in ["WATCH a z\r\nMULTI\r\nSET a 1\r\nSET z 1\r\n", endless] {
+        connect(&node).send(unfinished.as_bytes());
+    }
+    let mut line = connect(&node);
+    within("their connections are over", || line.ask("INFO clients").contains("connected_clients:1\r"));
+    assert_eq!(line.ask("MSETNX a 2 z 2"), ":1\r\n");
+    node.stop();
+}
+
+#[test]
 fn rights_are_checked_before_anything_is_done() {
     let folder = Folder::new();
     let node = start(&folder);
@@ -122,7 +211,17 @@ fn rights_are_checked_before_anything_is_done() {
     begins(&replies[0], "-NOAUTH");
     assert_eq!(replies[1..], [OK, OK]);
 
-    for command in ["MSET web/a v shared/a w", "DEL web/long shared/a", "PERSIST shared/a"] {
+    for command in [
+        "MSET web/a v shared/a w",
+        "DEL web/long shared/a",
+        "PERSIST shared/a",
+        "RENAME shared/a web/a",
+        "COPY web/long shared/b",
+        "COPY secret web/a",
+        "WATCH web/a secret",
+        "EVAL return 2 web/a shared/a",
+        "EVAL_RO return 1 secret",
+    ] {
         begins(&line.ask(command), "-NOPERM");
     }
     assert_eq!(line.ask("KEYS *"), format!("*2\r\n{}{}", text("shared/a"), text("web/long")));

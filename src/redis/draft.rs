@@ -1,0 +1,213 @@
+//! The keys of a transaction while its commands are evaluated. Nothing here has happened before the changes are
+//! committed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{
+    on_key::OnKey,
+    resp::Reply,
+    slot::{Clock, Slot},
+};
+use crate::{
+    client::Failure,
+    config::Limits,
+    wire::{Change, KeyUse, Seen},
+};
+
+/// A transaction may fill in the zeros of so many longest values. It could remove and fill its value again and again.
+const GROWTH_VALUES: usize = 4;
+
+/// How the replies of several keys become one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Combine {
+    /// The reply of the only key.
+    One,
+    List,
+    Sum,
+    Ok,
+}
+
+impl Combine {
+    /// The reply to a command with these replies of its keys.
+    pub fn replies(self, mut replies: Vec<Reply>) -> Reply {
+        let number = |reply: &Reply| if let Reply::Number(number) = reply { *number } else { 0 };
+        match self {
+            Combine::One => replies.pop().expect("a command has a reply"),
+            Combine::List => Reply::List(replies),
+            Combine::Sum => Reply::Number(replies.iter().map(number).sum()),
+            Combine::Ok => Reply::OK,
+        }
+    }
+}
+
+/// A command that treats each of its keys on its own, and how their replies become one.
+pub(super) type OnKeys = (Vec<(Bytes, OnKey)>, Combine);
+
+/// A command on keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum KeyCommand {
+    Each(OnKeys),
+    /// `MSETNX`: these writes, if all their keys are missing.
+    AllNew(Vec<(Bytes, OnKey)>),
+    Rename {
+        from: Bytes,
+        to: Bytes,
+        may_replace: bool,
+    },
+    Copy {
+        from: Bytes,
+        to: Bytes,
+        may_replace: bool,
+    },
+}
+
+impl KeyCommand {
+    /// Its commands on single keys.
+    pub fn parts(&self) -> &[(Bytes, OnKey)] {
+        match self {
+            KeyCommand::Each((parts, _)) | KeyCommand::AllNew(parts) => parts,
+            KeyCommand::Rename { .. } | KeyCommand::Copy { .. } => &[],
+        }
+    }
+
+    /// Its keys, with repetitions.
+    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+        let replace = KeyUse { may_write: true, needs_value: false };
+        let pair = match self {
+            KeyCommand::Rename { from, to, .. } => Some([(from, KeyUse::UPDATE), (to, replace)]),
+            KeyCommand::Copy { from, to, .. } => Some([(from, KeyUse::READ), (to, replace)]),
+            KeyCommand::Each(_) | KeyCommand::AllNew(_) => None,
+        };
+        self.parts().iter().map(|(key, command)| (key, command.key_use())).chain(pair.into_iter().flatten())
+    }
+
+    /// The bytes of its keys and values.
+    pub fn bytes(&self) -> usize {
+        self.uses().map(|(key, _)| key.len()).chain(self.parts().iter().map(|(_, command)| command.bytes())).sum()
+    }
+
+    /// Whether its keys and values are within the limits.
+    pub fn check(&self, limits: &Limits) -> Result<(), String> {
+        if let KeyCommand::Rename { from, to, .. } | KeyCommand::Copy { from, to, .. } = self {
+            check_key(from, false, limits)?;
+            check_key(to, true, limits)?;
+        }
+        check_parts(self.parts(), limits)
+    }
+}
+
+/// Whether these keys and values are within the limits.
+pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(), String> {
+    for (key, command) in parts {
+        check_key(key, command.may_create(), limits)?;
+        if matches!(command, OnKey::Set { value, .. } if value.len() > limits.value_bytes_max) {
+            return Err(format!("value: {} bytes; 0 to {} are valid", command.bytes(), limits.value_bytes_max));
+        }
+    }
+    Ok(())
+}
+
+/// The store has no empty key, so that one is always missing.
+pub(super) fn check_key(key: &[u8], may_create: bool, limits: &Limits) -> Result<(), String> {
+    if is_storable(key, limits) || key.is_empty() && !may_create {
+        return Ok(());
+    }
+    Err(format!("key: {} bytes; 1 to {} are valid", key.len(), limits.key_bytes_max))
+}
+
+/// Whether the store can have this key.
+pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
+    (1..=limits.key_bytes_max).contains(&key.len())
+}
+
+/// The keys of a transaction, after its commands so far.
+pub(super) struct Draft {
+    slots: BTreeMap<Bytes, Slot>,
+    pub clock: Clock,
+    pub limits: Limits,
+    /// The bytes by which values have grown beyond those of the commands.
+    grown: usize,
+    /// The bytes of the values that the changes have now.
+    written: usize,
+}
+
+impl Draft {
+    /// `seen` has all keys of the commands that the store can have.
+    pub fn new(seen: &BTreeMap<Bytes, Seen>, clock: Clock, limits: &Limits) -> Draft {
+        let slots = seen.iter().map(|(key, seen)| (key.clone(), Slot::new(seen)));
+        let slots = slots.chain([(Bytes::new(), Slot::MISSING)]).collect();
+        Draft { slots, clock, limits: limits.clone(), grown: 0, written: 0 }
+    }
+
+    /// Gives the reply. After a failure the whole transaction must be given up.
+    pub fn run(&mut self, command: &KeyCommand) -> Result<Reply, Failure> {
+        if let Err(why) = command.check(&self.limits) {
+            return Ok(Reply::Error(format!("ERR {why}")));
+        }
+        let reply = match command {
+            KeyCommand::Each((parts, combine)) => combine.replies(self.each(parts)),
+            KeyCommand::AllNew(parts) => {
+                let are_new = !parts.iter().any(|(key, _)| self.slots[key].is_there());
+                if are_new {
+                    self.each(parts);
+                }
+                Reply::Number(are_new.into())
+            }
+            KeyCommand::Rename { from, to, may_replace } => self.rename(from, to, *may_replace),
+            KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
+        };
+        if self.grown > GROWTH_VALUES * self.limits.value_bytes_max {
+            let why = format!("the commands would fill in more than {GROWTH_VALUES} times limits.value-bytes-max");
+            return Err(Failure::Invalid(why));
+        }
+        if self.written > GROWTH_VALUES * self.limits.body_bytes_max {
+            let why = format!("the commands would write more than {GROWTH_VALUES} times limits.body-bytes-max");
+            return Err(Failure::Invalid(why));
+        }
+        Ok(reply)
+    }
+
+    /// The effect of all commands.
+    pub fn changes(self) -> BTreeMap<Bytes, Change> {
+        self.slots.into_iter().filter_map(|(key, slot)| Some((key, slot.change()?))).collect()
+    }
+
+    fn each(&mut self, parts: &[(Bytes, OnKey)]) -> Vec<Reply> {
+        let (clock, value_bytes_max) = (self.clock, self.limits.value_bytes_max);
+        let run = |(key, command): &(Bytes, OnKey)| {
+            let before = self.slots[key].length();
+            let reply = self.edit(key, |slot| command.apply(slot, clock, value_bytes_max));
+            self.grown += self.slots[key].length().saturating_sub(before + command.bytes());
+            reply
+        };
+        parts.iter().map(run).collect()
+    }
+
+    fn rename(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> Reply {
+        if !self.slots[from].is_there() {
+            return Reply::Error("ERR no such key".into());
+        }
+        let is_done = from != to && self.copy(from, to, may_replace);
+        if is_done {
+            self.edit(from, Slot::remove);
+        }
+        if may_replace { Reply::OK } else { Reply::Number(is_done.into()) }
+    }
+
+    /// Whether it is done.
+    fn copy(&mut self, from: &Bytes, to: &Bytes, may_replace: bool) -> bool {
+        let lifetime = self.slots[from].lifetime();
+        let value = self.slots[from].value().filter(|_| may_replace || !self.slots[to].is_there());
+        value.cloned().map(|value| self.edit(to, |slot| slot.put(value, Some(lifetime)))).is_some()
+    }
+
+    fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut Slot) -> T) -> T {
+        let slot = self.slots.get_mut(key).expect("a draft has all keys of its commands");
+        self.written -= slot.written_bytes();
+        let result = edit(slot);
+        self.written += slot.written_bytes();
+        result
+    }
+}

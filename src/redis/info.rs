@@ -1,0 +1,106 @@
+//! `INFO`: the figures of this node under the names that tools for Redis read. A figure that has no meaning here is
+//! left out.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use super::{all_keys, resp::Reply, script::Scripts, server::REDIS_VERSION};
+use crate::{
+    env::{Env, within},
+    front::{Front, Pool, Tally},
+    types::Instant,
+};
+
+/// The time for counting keys. The other sections must come also while shards do not answer.
+const KEYSPACE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The counts of the Redis port.
+#[derive(Default)]
+pub(super) struct Stats {
+    pub began: Instant,
+    pub port: u16,
+    /// Connections so far.
+    pub connections: AtomicU64,
+    pub open: AtomicU64,
+    pub commands: AtomicU64,
+    /// Keys that a `GET` or `MGET` outside of a transaction has found.
+    pub hits: AtomicU64,
+    /// Keys that it has not.
+    pub misses: AtomicU64,
+}
+
+fn names(wanted: &[Bytes], names: &[&str]) -> bool {
+    wanted.iter().any(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
+}
+
+/// The sections that are `wanted`. The keys are counted only on demand, since clients send `INFO` when they connect.
+pub(super) async fn info<E: Env>(wanted: &[Bytes], front: &Front<E>, stats: &Stats, scripts: &Scripts) -> Reply {
+    let is_wanted = |name| wanted.is_empty() || names(wanted, &["all", "default", "everything", name]);
+    let mut sections = Vec::from(sections(front, stats, scripts));
+    sections.retain(|(name, _)| is_wanted(name));
+    if names(wanted, &["all", "everything", "keyspace"]) {
+        sections.push(("Keyspace", keyspace(front).await.into_iter().collect()));
+    }
+    let text = |(name, lines): (&str, Vec<String>)| {
+        lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n")
+    };
+    Reply::text(sections.into_iter().map(text).collect::<Vec<_>>().join("\r\n"))
+}
+
+fn sections<E: Env>(front: &Front<E>, stats: &Stats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
+    let count = |name: &str, count: &AtomicU64| format!("{name}:{}", count.load(Ordering::Relaxed));
+    let uptime = front.env.now().since(stats.began).as_secs();
+    let memory = front.env.memory();
+    let (script_count, script_bytes) = scripts.size();
+    let server = vec![
+        format!("redis_version:{REDIS_VERSION}"),
+        "redis_mode:standalone".into(),
+        format!("arch_bits:{}", usize::BITS),
+        format!("matrixkv_version:{}", env!("CARGO_PKG_VERSION")),
+        format!("tcp_port:{}", stats.port),
+        format!("uptime_in_seconds:{uptime}"),
+        format!("uptime_in_days:{}", uptime / (24 * 3600)),
+    ];
+    let clients = vec![
+        count("connected_clients", &stats.open),
+        format!("maxclients:{}", front.limits.connections_max),
+        "blocked_clients:0".into(),
+    ];
+    let memory = vec![
+        format!("used_memory:{memory}"),
+        format!("used_memory_rss:{memory}"),
+        format!("used_memory_scripts:{script_bytes}"),
+        format!("number_of_cached_scripts:{script_count}"),
+        format!("maxmemory:{}", front.limits.memory_max.unwrap_or_default()),
+        "maxmemory_policy:noeviction".into(),
+    ];
+    let counts = vec![
+        count("total_connections_received", &stats.connections),
+        count("total_commands_processed", &stats.commands),
+        count("keyspace_hits", &stats.hits),
+        count("keyspace_misses", &stats.misses),
+        "evicted_keys:0".into(),
+    ];
+    [
+        ("Server", server),
+        ("Clients", clients),
+        ("Memory", memory),
+        ("Persistence", vec!["loading:0".into()]),
+        ("Stats", counts),
+        ("Replication", vec!["role:master".into(), "connected_slaves:0".into()]),
+        ("Cluster", vec!["cluster_enabled:0".into()]),
+    ]
+}
+
+/// The line of database 0. There is none without keys, or if they cannot be counted.
+async fn keyspace<E: Env>(front: &Front<E>) -> Option<String> {
+    let mut page = Tally::default();
+    front.memory.resize(Pool::Requests, &mut page, all_keys::PAGE_BYTES).ok()?;
+    let census = within(&front.env, KEYSPACE_TIME_MAX, all_keys::census(front)).await?.ok()??;
+    let all_keys::Census { keys, with_lifetime, mean_millis } = census;
+    (keys > 0).then(|| format!("db0:keys={keys},expires={with_lifetime},avg_ttl={mean_millis}"))
+}

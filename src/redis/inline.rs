@@ -1,0 +1,66 @@
+//! The words of a request that is typed as one line, with the quotes of `redis-cli`.
+
+use bytes::Bytes;
+
+/// `None` if a quote is not closed, or a letter follows its end.
+pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
+    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+    while !rest.is_empty() {
+        let is_end = |letter: &u8| letter.is_ascii_whitespace() || matches!(letter, b'"' | b'\'');
+        let (plain, after) = rest.split_at(rest.iter().position(is_end).unwrap_or(rest.len()));
+        let mut word = plain.to_vec();
+        rest = match after {
+            [quote @ (b'"' | b'\''), inside @ ..] => quoted(*quote, inside, &mut word)?,
+            after => after,
+        };
+        if !rest.first().is_none_or(u8::is_ascii_whitespace) {
+            return None;
+        }
+        words.push(word.into());
+        rest = rest.trim_ascii_start();
+    }
+    Some(words)
+}
+
+/// Adds the letters up to the closing `quote` to `word`, and gives the rest.
+fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let digit = |letter: &u8| char::from(*letter).to_digit(16).unwrap_or_default() as u8;
+    loop {
+        let letter;
+        (letter, rest) = match (quote, rest) {
+            (_, []) => return None,
+            (_, [end, rest @ ..]) if *end == quote => return Some(rest),
+            (b'"', [b'\\', b'x', high, low, rest @ ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+                (16 * digit(high) + digit(low), rest)
+            }
+            (b'"', [b'\\', letter, rest @ ..]) => (escaped(*letter), rest),
+            (_, [b'\\', letter @ b'\'', rest @ ..] | [letter, rest @ ..]) => (*letter, rest),
+        };
+        word.push(letter);
+    }
+}
+
+fn escaped(letter: u8) -> u8 {
+    match letter {
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        b'b' => 8,
+        b'a' => 7,
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_keep_a_word_together() {
+        let found = words(br#" a "b c\n\x41\"" '' d'e \'\n' "#).unwrap();
+        assert_eq!(found, ["a", "b c\nA\"", "", r"de '\n"]);
+        for wrong in [r#""a"#, r#""a"b"#, r"'a\'", "it's"] {
+            assert_eq!(words(wrong.as_bytes()), None, "{wrong}");
+        }
+    }
+}

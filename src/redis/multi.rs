@@ -1,0 +1,118 @@
+//! The state of a connection before `EXEC`: the commands after `MULTI`, and the keys of `WATCH`.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{
+    batch::{Batch, Halt},
+    draft::check_key,
+    parse::Command,
+    resp::ARG_MEMORY,
+    transaction::{Sight, fetch},
+};
+use crate::{
+    client::Failure,
+    env::Env,
+    front::Full,
+    wire::{Found, KEYS_MAX, Seen},
+};
+
+/// Commands of a transaction.
+const QUEUE_MAX: usize = 10_000;
+/// Keys and other arguments in all of them.
+const QUEUE_ARGS_MAX: usize = 65_536;
+
+/// Commands between `MULTI` and `EXEC`.
+#[derive(Default)]
+pub(super) struct Queue {
+    commands: Vec<Command>,
+    args: usize,
+    bytes: usize,
+    is_refused: bool,
+}
+
+impl Queue {
+    /// Whether the command is within the limits.
+    pub fn push(&mut self, command: Command, bytes_max: usize) -> bool {
+        // `EXEC` will run nothing, so the command is not kept.
+        if !self.is_refused {
+            let (args, bytes) = match &command {
+                Command::OnKeys(_, command) => (command.uses().count(), command.bytes()),
+                Command::Invalid(why) => (1, why.len()),
+                Command::Other(_, args) => (args.len().max(1), args.iter().map(Bytes::len).sum()),
+            };
+            self.args += args;
+            self.bytes += bytes;
+            self.commands.push(command);
+        }
+        self.commands.len() <= QUEUE_MAX && self.args <= QUEUE_ARGS_MAX && self.bytes <= bytes_max
+    }
+
+    /// `EXEC` will run nothing.
+    pub fn refuse(&mut self) {
+        *self = Queue { is_refused: true, ..Queue::default() };
+    }
+
+    pub fn memory(&self) -> usize {
+        self.bytes + self.args * ARG_MEMORY
+    }
+
+    /// `None` if a command was refused.
+    pub fn into_commands(self) -> Option<Vec<Command>> {
+        (!self.is_refused).then_some(self.commands)
+    }
+}
+
+/// The keys of `WATCH` as they were then, without their values.
+#[derive(Default)]
+pub(super) struct Watch {
+    seen: Sight,
+    memory: usize,
+    /// Whether a `WATCH` has failed. A client that did not wait for that reply relies on its keys.
+    is_broken: bool,
+}
+
+impl Watch {
+    /// Watches further keys. One that is watched already keeps its first state.
+    pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Failure> {
+        keys.iter().try_for_each(|key| batch.front.caller.demand_key(key, true))?;
+        let new = keys.iter().filter(|key| !key.is_empty() && !self.seen.contains_key(*key));
+        let seen = self.see(new.map(|key| (key.clone(), false)).collect(), batch).await;
+        self.is_broken |= seen.is_err();
+        for (key, seen) in seen.map_err(Halt::into_failure)? {
+            let found = seen.found.map(|found| Found { value: Bytes::new(), ..found });
+            self.memory += ARG_MEMORY + key.len();
+            self.seen.insert(key, Seen { found, ..seen });
+        }
+        Ok(())
+    }
+
+    async fn see<E: Env>(&self, keys: BTreeMap<Bytes, bool>, batch: &Batch<E>) -> Result<Sight, Halt> {
+        keys.keys().try_for_each(|key| check_key(key, false, &batch.front.limits)).map_err(Failure::Invalid)?;
+        let count = self.seen.len() + keys.len();
+        if count > KEYS_MAX {
+            return Err(Failure::Invalid(format!("WATCH of {count} keys; {KEYS_MAX} are valid")).into());
+        }
+        if batch.is_uncounted {
+            return Err(Failure::NotNow(Full.to_string()).into());
+        }
+        let _in_flight = batch.admit("get").await?;
+        match keys.first_key_value() {
+            None => Ok(Sight::new()),
+            Some((key, _)) if count == 1 && !batch.has_transactions() => {
+                Ok(Sight::from([(key.clone(), batch.in_time(true, fetch(&batch.front, key)).await?)]))
+            }
+            Some(_) => batch.in_time(true, batch.front.look(keys)).await,
+        }
+    }
+
+    pub fn memory(&self) -> usize {
+        self.memory
+    }
+
+    /// `None` if a `WATCH` has failed.
+    pub fn into_seen(self) -> Option<Sight> {
+        (!self.is_broken).then_some(self.seen)
+    }
+}

@@ -1,0 +1,202 @@
+//! The scripts that this node knows, and the commands that name them.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use super::{
+    budget::Budget,
+    convert::sha1_hex,
+    sandbox::{self, Script},
+};
+use crate::{
+    env::{Disk, Env},
+    redis::{
+        batch::{Batch, Halt},
+        name::Name,
+        parse::{integer, word_of},
+        resp::Reply,
+    },
+    wire::KeyUse,
+};
+
+/// Bytes of a script. Lua's compiler cannot be interrupted, and takes quadratic time for some texts.
+const SOURCE_BYTES_MAX: usize = 64 << 10;
+/// Scripts that a node knows. A new one takes the place of the oldest, which clients load again.
+const SCRIPTS_MAX: usize = 4096;
+/// Bytes of all of them.
+const CACHE_BYTES_MAX: usize = 4 << 20;
+/// Scripts that run at once. Each takes a thread, and memory.
+const RUNNING_MAX: usize = 2;
+
+/// The scripts of a node.
+pub struct Scripts {
+    known: Mutex<Known>,
+    turns: Turns,
+}
+
+#[derive(Default)]
+struct Known {
+    by_sha: BTreeMap<String, Bytes>,
+    oldest_first: VecDeque<String>,
+    bytes: usize,
+}
+
+/// The line in which scripts wait for a thread.
+#[derive(Clone)]
+pub struct Turns(Arc<Semaphore>);
+
+/// A script with its arguments.
+#[derive(Clone)]
+pub struct Call {
+    pub script: Script,
+    pub turns: Turns,
+}
+
+impl Call {
+    /// Its declared keys, with repetitions.
+    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+        self.script.keys.iter().map(|key| (key, if self.script.may_write { KeyUse::UPDATE } else { KeyUse::READ }))
+    }
+}
+
+impl Turns {
+    /// Runs `work` outside of the runtime. It keeps its turn to its end, also if the client has gone.
+    pub async fn run<E: Env, T: Send + 'static>(
+        &self,
+        batch: &Batch<E>,
+        work: impl FnOnce(Budget) -> T + Send + 'static,
+    ) -> Result<T, Halt> {
+        let in_turn = async {
+            let turn = self.0.clone().acquire_owned().await.expect("the line is never closed");
+            let (front, rng) = (batch.front.clone(), batch.front.env.rng());
+            let work = move || {
+                let _turn = turn;
+                work(Budget::new(&front, rng))
+            };
+            Ok::<_, Halt>(batch.front.env.disk().offload(work).await)
+        };
+        batch.in_time(true, in_turn).await
+    }
+}
+
+impl Default for Scripts {
+    fn default() -> Scripts {
+        Scripts { known: Mutex::default(), turns: Turns(Arc::new(Semaphore::new(RUNNING_MAX))) }
+    }
+}
+
+impl Scripts {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().expect("no holder panics")
+    }
+
+    /// The number of scripts, and their bytes.
+    pub fn size(&self) -> (usize, usize) {
+        let known = self.known();
+        (known.by_sha.len(), known.bytes)
+    }
+
+    /// Reads `EVAL` or one of its kin. The inner error is the reply.
+    pub async fn call<E: Env>(
+        &self,
+        name: Name,
+        args: &[Bytes],
+        batch: &Batch<E>,
+    ) -> Result<Result<Call, String>, Halt> {
+        let (keys, rest) = match split_keys(&args[1], &args[2..]) {
+            Ok(split) => split,
+            Err(why) => return Ok(Err(why)),
+        };
+        let found = match name {
+            Name::Eval | Name::EvalRo => self.load(&args[0], batch).await?.map(|sha| (sha, args[0].clone())),
+            _ => self.find(&args[0]).ok_or_else(|| "NOSCRIPT No matching script. Please use EVAL.".to_owned()),
+        };
+        let may_write = matches!(name, Name::Eval | Name::EvalSha);
+        Ok(found.map(|(sha, source)| Call {
+            script: Script { sha, source, keys: keys.to_vec(), args: rest.to_vec(), may_write },
+            turns: self.turns.clone(),
+        }))
+    }
+
+    /// `SCRIPT LOAD`, `SCRIPT EXISTS` and `SCRIPT FLUSH`.
+    pub async fn command<E: Env>(&self, args: &[Bytes], batch: &Batch<E>) -> Result<Reply, Halt> {
+        let is_mode = |mode: &Bytes| matches!(&word_of(mode)[..], "SYNC" | "ASYNC");
+        Ok(match (&word_of(&args[0])[..], &args[1..]) {
+            ("LOAD", [source]) => self.load(source, batch).await?.map_or_else(Reply::Error, Reply::text),
+            ("EXISTS", shas) => {
+                Reply::List(shas.iter().map(|sha| Reply::Number(self.find(sha).is_some().into())).collect())
+            }
+            (_, modes @ ([] | [_])) if modes.iter().all(is_mode) => {
+                *self.known() = Known::default();
+                Reply::OK
+            }
+            _ => Reply::Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
+        })
+    }
+
+    fn find(&self, sha: &Bytes) -> Option<(String, Bytes)> {
+        let sha = word_of(sha).to_ascii_lowercase();
+        let source = self.known().by_sha.get(&sha).cloned();
+        source.map(|source| (sha, source))
+    }
+
+    /// Keeps a script if it compiles, and gives its name. The inner error is the reply.
+    async fn load<E: Env>(&self, source: &Bytes, batch: &Batch<E>) -> Result<Result<String, String>, Halt> {
+        if source.len() > SOURCE_BYTES_MAX {
+            return Ok(Err(format!("ERR script: {} bytes; 0 to {SOURCE_BYTES_MAX} are valid", source.len())));
+        }
+        let sha = sha1_hex(source);
+        // Two texts may have one SHA-1. Then the first one keeps the name.
+        if self.known().by_sha.get(&sha) == Some(source) {
+            return Ok(Ok(sha));
+        }
+        let text = source.clone();
+        let compiled = self.turns.run(batch, move |budget| sandbox::compile(&text, &budget)).await?;
+        Ok(compiled.map(|()| {
+            self.known().add(&sha, source);
+            sha
+        }))
+    }
+}
+
+impl Known {
+    fn add(&mut self, sha: &str, source: &Bytes) {
+        if self.by_sha.contains_key(sha) {
+            return;
+        }
+        self.bytes += source.len();
+        while (self.by_sha.len() >= SCRIPTS_MAX || self.bytes > CACHE_BYTES_MAX)
+            && let Some(oldest) = self.oldest_first.pop_front()
+        {
+            self.bytes -= self.by_sha.remove(&oldest).map_or(0, |source| source.len());
+        }
+        self.by_sha.insert(sha.to_owned(), source.clone());
+        self.oldest_first.push_back(sha.to_owned());
+    }
+}
+
+/// The first `count` arguments, and the others.
+fn split_keys<'a>(count: &Bytes, args: &'a [Bytes]) -> Result<(&'a [Bytes], &'a [Bytes]), String> {
+    let count = usize::try_from(integer(count)?).map_err(|_| "ERR Number of keys can't be negative")?;
+    args.split_at_checked(count).ok_or_else(|| "ERR Number of keys can't be greater than number of args".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_script_makes_place() {
+        let mut known = Known::default();
+        (0..=SCRIPTS_MAX).for_each(|number| known.add(&number.to_string(), &"return".into()));
+        assert_eq!((known.by_sha.len(), known.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
+        let long = Bytes::from(vec![b' '; SOURCE_BYTES_MAX]);
+        (0..100).for_each(|number| known.add(&format!("long {number}"), &long));
+        assert_eq!((known.bytes, known.oldest_first.len()), (CACHE_BYTES_MAX, CACHE_BYTES_MAX / SOURCE_BYTES_MAX));
+    }
+}

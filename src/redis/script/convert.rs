@@ -1,0 +1,87 @@
+//! Between values of Lua and replies, by the rules of Redis.
+
+use bytes::Bytes;
+use mlua::{Lua, Table, Value};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+
+use super::budget::Budget;
+use crate::redis::resp::Reply;
+
+/// Tables within tables of a reply. A table may contain itself.
+const DEPTH_MAX: usize = 100;
+
+pub(super) fn sha1_hex(bytes: &[u8]) -> String {
+    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The reply of a command, as the script sees it.
+pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
+    Ok(match reply {
+        Reply::Status(text) => Value::Table(lua.create_table_from([("ok", &*text)])?),
+        Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
+        Reply::Number(number) => Value::Number(number as f64),
+        Reply::Text(text) => Value::String(lua.create_string(&text[..])?),
+        Reply::Nil | Reply::NilList => Value::Boolean(false),
+        Reply::List(items) => {
+            let list = lua.create_table()?;
+            items.into_iter().try_for_each(|item| list.raw_push(to_lua(lua, item)?))?;
+            Value::Table(list)
+        }
+        Reply::Map(pairs) => to_lua(lua, Reply::List(pairs.into_iter().flat_map(<[_; 2]>::from).collect()))?,
+    })
+}
+
+/// Makes the reply of a script. A short table may name a long string many times, so the bytes are counted.
+pub(super) struct Replier<'a> {
+    pub budget: &'a Budget,
+    pub bytes_left: usize,
+}
+
+impl Replier<'_> {
+    pub fn reply(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
+        self.take(size_of::<Reply>())?;
+        Ok(match value {
+            Value::Boolean(true) => Reply::Number(1),
+            Value::Integer(number) => Reply::Number(*number),
+            Value::Number(number) => Reply::Number(*number as i64),
+            Value::String(text) => {
+                self.take(text.as_bytes().len())?;
+                Reply::Text(Bytes::copy_from_slice(&text.as_bytes()))
+            }
+            Value::Table(_) if depth >= DEPTH_MAX => {
+                return Err(self.budget.give_up(format!("the script's reply has more than {DEPTH_MAX} levels")));
+            }
+            Value::Table(table) => self.table(table, depth)?,
+            _ => Reply::Nil,
+        })
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
+        if let Some(text) = self.field(table, "err")? {
+            return Ok(Reply::Error(text));
+        }
+        if let Some(text) = self.field(table, "ok")? {
+            return Ok(Reply::Status(text.into()));
+        }
+        let mut items = Vec::new();
+        loop {
+            match table.raw_get(items.len() + 1)? {
+                Value::Nil => return Ok(Reply::List(items)),
+                item => items.push(self.reply(&item, depth + 1)?),
+            }
+        }
+    }
+
+    /// The field `name` as a line, if it is a string.
+    pub fn field(&mut self, table: &Table, name: &str) -> mlua::Result<Option<String>> {
+        let Value::String(text) = table.raw_get(name)? else { return Ok(None) };
+        self.take(text.as_bytes().len())?;
+        Ok(Some(text.to_string_lossy().replace(char::is_control, " ")))
+    }
+
+    fn take(&mut self, bytes: usize) -> mlua::Result<()> {
+        let too_long = || self.budget.give_up("the script's reply is too long (limits.body-bytes-max)".into());
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or_else(too_long)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,16 @@
+//! Lua scripts. The node that is asked evaluates one while it holds the declared keys, so no replica ever runs it.
+//!
+//! Invariants:
+//! - each script gets a new Lua state, on a thread outside of the runtime;
+//! - a script reaches nothing but its arguments and its declared keys;
+//! - a script that passes a limit ends, whatever it catches, and its transaction changes nothing.
+
+mod budget;
+mod cache;
+mod convert;
+mod json;
+mod pattern;
+mod sandbox;
+
+pub(super) use cache::{Call, Scripts};
+pub(super) use sandbox::run;

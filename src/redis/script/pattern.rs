@@ -1,0 +1,270 @@
+//! The patterns of Lua 5.1. Its own matcher cannot be interrupted, takes exponential time for some patterns, and
+//! overflows the stack for long ones. This one counts its steps and its depth.
+
+use std::ops::Range;
+
+/// Repetitions and captures of one match, each of which takes a frame of the stack.
+const DEPTH_MAX: usize = 200;
+const CAPTURES_MAX: usize = 32;
+
+/// A part of the text that a pattern has marked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Capture {
+    /// It begins here, and has no end yet.
+    Open(usize),
+    Text(Range<usize>),
+    /// Of `()`.
+    Place(usize),
+}
+
+/// The reason why a search has no result.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Stop {
+    /// The pattern is wrong. These are the words of Lua.
+    Wrong(&'static str),
+    OutOfSteps,
+}
+
+/// A search in one text.
+pub(super) struct Search<'a> {
+    text: &'a [u8],
+    pub steps_left: u64,
+    /// Those of the match, after one is found.
+    pub captures: Vec<Capture>,
+}
+
+impl<'a> Search<'a> {
+    pub fn new(text: &'a [u8], steps_left: u64) -> Self {
+        Search { text, steps_left, captures: Vec::new() }
+    }
+
+    /// The first match that begins at `from`, or later unless it `is_anchored`.
+    pub fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Result<Option<Range<usize>>, Stop> {
+        for start in from..=if is_anchored { from } else { self.text.len() } {
+            if let Some(end) = self.rest(start, pattern, 0)? {
+                let is_open = self.captures.iter().any(|capture| matches!(capture, Capture::Open(_)));
+                return if is_open { Err(Stop::Wrong("unfinished capture")) } else { Ok(Some(start..end)) };
+            }
+        }
+        Ok(None)
+    }
+
+    /// The first place of `wanted` itself.
+    pub fn find_plain(&mut self, wanted: &[u8], from: usize) -> Result<Option<Range<usize>>, Stop> {
+        for start in from..=self.text.len() {
+            if self.has_at(start, wanted)? {
+                return Ok(Some(start..start + wanted.len()));
+            }
+        }
+        Ok(None)
+    }
+
+    fn spend(&mut self, steps: usize) -> Result<(), Stop> {
+        self.steps_left = self.steps_left.checked_sub(steps as u64).ok_or(Stop::OutOfSteps)?;
+        Ok(())
+    }
+
+    fn has_at(&mut self, at: usize, wanted: &[u8]) -> Result<bool, Stop> {
+        let same = self.text[at..].iter().zip(wanted).take_while(|(found, wanted)| found == wanted).count();
+        self.spend(1 + same).map(|()| same == wanted.len())
+    }
+
+    /// The end of the match of `pattern` that begins `at` this place.
+    fn rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
+        if depth > DEPTH_MAX {
+            return Err(Stop::Wrong("pattern too complex"));
+        }
+        loop {
+            self.spend(1)?;
+            let next = match pattern {
+                [] => return Ok(Some(at)),
+                [b'$'] => return Ok(Some(at).filter(|at| *at == self.text.len())),
+                [b'(', b')', rest @ ..] => return self.open(Capture::Place(at), at, rest, depth),
+                [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
+                [b')', rest @ ..] => return self.close(at, rest, depth),
+                [b'%', b'b', open, close, rest @ ..] => self.balanced(at, *open, *close)?.map(|end| (end, rest)),
+                [b'%', b'b', ..] => return Err(Stop::Wrong("unbalanced pattern")),
+                [b'%', b'f', rest @ ..] => self.frontier(at, rest)?.map(|rest| (at, rest)),
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => self.again(at, *digit)?.map(|end| (end, rest)),
+                _ => match self.class(pattern)? {
+                    (class, [count @ (b'?' | b'*' | b'+' | b'-'), rest @ ..]) => {
+                        return self.repeated(at, class, *count, rest, depth);
+                    }
+                    (class, rest) => self.takes(class, at)?.then_some((at + 1, rest)),
+                },
+            };
+            let Some(next) = next else { return Ok(None) };
+            (at, pattern) = next;
+        }
+    }
+
+    fn repeated(
+        &mut self,
+        at: usize,
+        class: &[u8],
+        count: u8,
+        rest: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, Stop> {
+        let mut end = at;
+        if count == b'-' {
+            loop {
+                match self.rest(end, rest, depth + 1)? {
+                    None if self.takes(class, end)? => end += 1,
+                    found => return Ok(found),
+                }
+            }
+        }
+        while (count != b'?' || end == at) && self.takes(class, end)? {
+            end += 1;
+        }
+        for end in (at + usize::from(count == b'+')..=end).rev() {
+            if let Some(found) = self.rest(end, rest, depth + 1)? {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    fn open(&mut self, capture: Capture, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
+        if self.captures.len() >= CAPTURES_MAX {
+            return Err(Stop::Wrong("too many captures"));
+        }
+        self.captures.push(capture);
+        let found = self.rest(at, rest, depth + 1)?;
+        self.captures.pop_if(|_| found.is_none());
+        Ok(found)
+    }
+
+    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
+        let open = |(place, capture): (usize, &Capture)| match capture {
+            Capture::Open(start) => Some((place, *start)),
+            _ => None,
+        };
+        let last = self.captures.iter().enumerate().rev().find_map(open);
+        let (place, start) = last.ok_or(Stop::Wrong("invalid pattern capture"))?;
+        self.captures[place] = Capture::Text(start..at);
+        let found = self.rest(at, rest, depth + 1)?;
+        if found.is_none() {
+            self.captures[place] = Capture::Open(start);
+        }
+        Ok(found)
+    }
+
+    /// `%1`: the text of an earlier capture.
+    fn again(&mut self, at: usize, digit: u8) -> Result<Option<usize>, Stop> {
+        match self.captures.get(usize::from(digit.wrapping_sub(b'1'))).cloned() {
+            Some(Capture::Text(range)) => Ok(self.has_at(at, &self.text[range.clone()])?.then_some(at + range.len())),
+            Some(Capture::Place(_)) => Ok(None),
+            _ => Err(Stop::Wrong("invalid capture index")),
+        }
+    }
+
+    /// `%b()`.
+    fn balanced(&mut self, at: usize, open: u8, close: u8) -> Result<Option<usize>, Stop> {
+        if self.text.get(at) != Some(&open) {
+            return Ok(None);
+        }
+        let mut unclosed = 1;
+        for (place, letter) in self.text.iter().enumerate().skip(at + 1) {
+            self.spend(1)?;
+            unclosed += if *letter == close { -1 } else { i64::from(*letter == open) };
+            if unclosed == 0 {
+                return Ok(Some(place + 1));
+            }
+        }
+        Ok(None)
+    }
+
+    /// `%f[set]`: gives the pattern after the set, if the set begins to match here.
+    fn frontier<'p>(&mut self, at: usize, pattern: &'p [u8]) -> Result<Option<&'p [u8]>, Stop> {
+        if pattern.first() != Some(&b'[') {
+            return Err(Stop::Wrong("missing '[' after '%f' in pattern"));
+        }
+        let (set, rest) = self.class(pattern)?;
+        let letter = |at: Option<usize>| at.and_then(|at| self.text.get(at)).copied().unwrap_or(0);
+        Ok((!is_in(set, letter(at.checked_sub(1))) && is_in(set, letter(Some(at)))).then_some(rest))
+    }
+
+    /// The item for one letter that begins `pattern`, and the rest.
+    fn class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), Stop> {
+        let length = match pattern {
+            [b'%'] => return Err(Stop::Wrong("malformed pattern (ends with '%')")),
+            [b'%', ..] => 2,
+            [b'[', ..] => set_length(pattern).ok_or(Stop::Wrong("malformed pattern (missing ']')"))?,
+            _ => 1,
+        };
+        self.spend(length - 1).map(|()| pattern.split_at(length))
+    }
+
+    fn takes(&mut self, class: &[u8], at: usize) -> Result<bool, Stop> {
+        self.spend(class.len()).map(|()| self.text.get(at).is_some_and(|letter| is_in(class, *letter)))
+    }
+}
+
+/// The bytes of the set that begins `pattern`, with its brackets. Its first letter may be a bracket too.
+fn set_length(pattern: &[u8]) -> Option<usize> {
+    let mut at = if pattern.get(1) == Some(&b'^') { 2 } else { 1 };
+    loop {
+        at += if *pattern.get(at)? == b'%' { 2 } else { 1 };
+        if *pattern.get(at)? == b']' {
+            return Some(at + 1);
+        }
+    }
+}
+
+fn is_in(class: &[u8], letter: u8) -> bool {
+    match class {
+        [b'.'] => true,
+        [b'%', name] => is_of_kind(*name, letter),
+        [b'[', b'^', members @ .., b']'] => !is_member(members, letter),
+        [b'[', members @ .., b']'] => is_member(members, letter),
+        _ => class == [letter],
+    }
+}
+
+fn is_member(mut members: &[u8], letter: u8) -> bool {
+    loop {
+        let is_found;
+        (is_found, members) = match members {
+            [] => return false,
+            [b'%', name, rest @ ..] => (is_of_kind(*name, letter), rest),
+            [from, b'-', to, rest @ ..] => ((*from..=*to).contains(&letter), rest),
+            [one, rest @ ..] => (*one == letter, rest),
+        };
+        if is_found {
+            return true;
+        }
+    }
+}
+
+/// `%a` and its kin. A capital means the opposite, and any other `name` means itself.
+fn is_of_kind(name: u8, letter: u8) -> bool {
+    let is_of = match name.to_ascii_lowercase() {
+        b'a' => letter.is_ascii_alphabetic(),
+        b'c' => letter.is_ascii_control(),
+        b'd' => letter.is_ascii_digit(),
+        b'l' => letter.is_ascii_lowercase(),
+        b'p' => letter.is_ascii_punctuation(),
+        b's' => matches!(letter, b' ' | b'\t'..=b'\r'),
+        b'u' => letter.is_ascii_uppercase(),
+        b'w' => letter.is_ascii_alphanumeric(),
+        b'x' => letter.is_ascii_hexdigit(),
+        b'z' => letter == 0,
+        _ => return name == letter,
+    };
+    is_of != name.is_ascii_uppercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_ends() {
+        let text = [b'a'; 1000];
+        let find = |pattern: String| Search::new(&text, 100_000).find(pattern.as_bytes(), 0, false);
+        assert_eq!(find("a*".repeat(20) + "b"), Err(Stop::OutOfSteps));
+        assert_eq!(find("a?".repeat(300_000)), Err(Stop::Wrong("pattern too complex")));
+    }
+}

@@ -1,0 +1,321 @@
+//! Runs commands at one moment. There are four ways, and the cheapest one that fits is taken:
+//! - commands that only read are evaluated on one look at their keys;
+//! - plain writes become a program, which the shards evaluate;
+//! - on one key the value is read, and written if its version is still the same. After a lost race the key is held;
+//! - otherwise the keys are held while this node evaluates the commands.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use bytes::Bytes;
+
+use super::{
+    batch::{Batch, FREE_BYTES, Halt, Held},
+    draft::{Draft, KeyCommand, is_storable},
+    resp::Reply,
+    script::{self, Call},
+};
+use crate::{
+    client::Failure,
+    env::Env,
+    front::{Front, Full, Pool, Tally},
+    probe::probe,
+    wire::{Change, Edit, KEYS_MAX, KeyUse, Lifetime, Program, Read, ReadDetail, Seen, Test, When, Write, WriteDetail},
+};
+
+/// In a cluster that cannot hold keys, a command is tried so often if others write to its key meanwhile.
+const TRIES: usize = 64;
+
+/// Keys as they were at one moment.
+pub(super) type Sight = BTreeMap<Bytes, Seen>;
+
+/// A command of a transaction.
+#[derive(Clone)]
+pub(super) enum Job {
+    OnKeys(KeyCommand),
+    Script(Call),
+    /// Its reply does not depend on any key.
+    Answered(Reply),
+}
+
+impl Job {
+    fn command(&self) -> Option<&KeyCommand> {
+        if let Job::OnKeys(command) = self { Some(command) } else { None }
+    }
+}
+
+/// Commands that take effect together, if no watched key was written since it was seen.
+pub(super) struct Transaction {
+    pub jobs: Vec<Job>,
+    pub watched: Sight,
+    /// Bytes of all replies at most.
+    pub replies_max: usize,
+}
+
+/// The evaluation of a transaction.
+struct Outcome {
+    /// `None` if a watched key was written.
+    replies: Option<Vec<Reply>>,
+    changes: BTreeMap<Bytes, Change>,
+}
+
+impl Outcome {
+    const ABORTED: Outcome = Outcome { replies: None, changes: BTreeMap::new() };
+}
+
+impl Transaction {
+    fn commands(&self) -> impl Iterator<Item = &KeyCommand> {
+        self.jobs.iter().filter_map(Job::command)
+    }
+
+    fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.jobs.iter().filter_map(|job| if let Job::Script(call) = job { Some(call) } else { None })
+    }
+
+    /// Each key once, with all its uses.
+    fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
+        let mut keys: BTreeMap<_, _> = self.watched.keys().map(|key| (key.clone(), KeyUse::default())).collect();
+        for (key, key_use) in self.commands().flat_map(KeyCommand::uses).chain(self.calls().flat_map(Call::uses)) {
+            keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
+        }
+        keys
+    }
+
+    /// Whether a plain read shows all that it needs to know of a key.
+    fn takes_plain_read(&self) -> bool {
+        let needs_unix_end = self.commands().flat_map(KeyCommand::parts).any(|(_, part)| part.needs_unix_end());
+        self.watched.is_empty() && self.calls().next().is_none() && !needs_unix_end
+    }
+
+    fn is_disturbed(&self, seen: &Sight) -> bool {
+        self.watched.iter().any(|(key, earlier)| !seen[key].is_unchanged_since(earlier))
+    }
+}
+
+impl<E: Env> Batch<E> {
+    /// Runs one command as a transaction.
+    pub async fn transact_one(&self, job: Job) -> Result<Held, Halt> {
+        let replies_max = self.front.memory.capacity(Pool::Answers);
+        let transaction = Transaction { jobs: vec![job], watched: Sight::new(), replies_max };
+        let Held { reply, memory } = self.transact(&transaction).await?;
+        let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
+        Ok(Held { reply: reply.expect("a command without a watch has a reply"), memory })
+    }
+
+    /// Gives the list of the replies. That is nil, and nothing is changed, if a watched key was written.
+    pub async fn transact(&self, transaction: &Transaction) -> Result<Held, Halt> {
+        let mut keys = transaction.keys();
+        keys.iter().try_for_each(|(key, key_use)| self.front.caller.demand_key(key, !key_use.may_write))?;
+        keys.retain(|key, _| is_storable(key, &self.front.limits));
+        if keys.len() > KEYS_MAX {
+            let why = format!("nothing is done: a transaction has {} keys; {KEYS_MAX} are valid", keys.len());
+            return Err(Failure::Invalid(why).into());
+        }
+        let is_read = keys.values().all(|key_use| !key_use.may_write);
+        let _in_flight = self.admit(if is_read { "get" } else { "set" }).await?;
+        let mut memory = Tally::default();
+        let replies = if is_read {
+            let seen = self.see(transaction, &keys).await?;
+            self.evaluate(transaction, &seen, &mut memory).await?.replies
+        } else {
+            self.change(transaction, keys, &mut memory).await?
+        };
+        probe!(replies.is_none(), "EXEC finds that its watched key has changed");
+        Ok(Held { reply: replies.map_or(Reply::NilList, Reply::List), memory })
+    }
+
+    /// Runs a transaction that may write. `memory` is for the replies.
+    async fn change(
+        &self,
+        transaction: &Transaction,
+        keys: BTreeMap<Bytes, KeyUse>,
+        memory: &mut Tally,
+    ) -> Result<Option<Vec<Reply>>, Halt> {
+        if let Some(program) = self.program(transaction) {
+            match self.run_program(transaction, program, memory).await {
+                // A step that fails ends the whole program. In Redis the other commands take effect.
+                Err(Halt::Failed(Failure::Invalid(_))) => {}
+                result => return result,
+            }
+        }
+        let (mut values, can_hold) = (Tally::default(), self.has_transactions());
+        // A condition on the version does not notice that a watched key has come and gone.
+        let mut may_race = keys.len() <= 1 && (transaction.watched.is_empty() || !can_hold);
+        for _ in 0..TRIES {
+            if may_race {
+                let seen = self.see(transaction, &keys).await?;
+                let outcome = self.evaluate(transaction, &seen, memory).await?;
+                if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
+                    drop((seen, outcome));
+                    self.reserve(Pool::Requests, &mut values, bytes).await?;
+                    continue;
+                }
+                let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
+                let version = seen[&key].found.as_ref().map(|found| found.version);
+                drop(seen);
+                if self.in_time(false, self.write_if(version, write_of(key, change))).await? {
+                    return Ok(outcome.replies);
+                }
+                probe!("a Redis command that reads and then writes loses a race and begins again");
+                may_race = !can_hold;
+            } else {
+                let holding =
+                    self.in_time(true, self.front.hold(keys.clone())).await.map_err(|halt| self.for_values(halt))?;
+                let outcome = self.evaluate(transaction, holding.seen(), memory).await?;
+                if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
+                    drop((holding, outcome));
+                    self.reserve(Pool::Requests, &mut values, bytes).await?;
+                    continue;
+                }
+                self.in_time(outcome.changes.is_empty(), holding.commit(outcome.changes)).await?;
+                return Ok(outcome.replies);
+            }
+        }
+        Err(Failure::NotNow("other clients write to this key all the time".into()).into())
+    }
+
+    /// The program that does all commands, if there is one.
+    fn program(&self, transaction: &Transaction) -> Option<Program> {
+        let clock = self.has_transactions().then(|| self.clock())?;
+        let mut program = Program::default();
+        for (key, seen) in &transaction.watched {
+            program.conditions.push((key.clone(), Test::When(When::Version(seen.found.as_ref()?.version))));
+        }
+        for job in &transaction.jobs {
+            let parts = match job {
+                Job::OnKeys(KeyCommand::Each((parts, _))) => parts,
+                Job::Answered(_) => continue,
+                _ => return None,
+            };
+            for (key, command) in parts {
+                program.then.push(command.step(key, clock)?);
+            }
+        }
+        Some(program)
+    }
+
+    async fn run_program(
+        &self,
+        transaction: &Transaction,
+        program: Program,
+        memory: &mut Tally,
+    ) -> Result<Option<Vec<Reply>>, Halt> {
+        let known = |job: &Job| if let Job::Answered(reply) = job { reply.bytes() } else { 0 };
+        self.count(memory, transaction.jobs.iter().map(known).sum())?;
+        let ran = self.in_time(false, self.front.transact(program, None)).await?;
+        let mut results = ran.results.into_iter().flatten();
+        let reply = |job: &Job| match job {
+            Job::OnKeys(KeyCommand::Each((parts, combine))) => {
+                combine.replies(parts.iter().map(|(_, command)| command.step_reply(results.next())).collect())
+            }
+            Job::Answered(reply) => reply.clone(),
+            _ => unreachable!("no program has such a command"),
+        };
+        Ok(ran.is_then.then(|| transaction.jobs.iter().map(reply).collect()))
+    }
+
+    /// The keys at one moment.
+    async fn see(&self, transaction: &Transaction, keys: &BTreeMap<Bytes, KeyUse>) -> Result<Sight, Halt> {
+        let Some((key, _)) = keys.first_key_value() else { return Ok(Sight::new()) };
+        // A follower may answer a plain read.
+        if keys.len() == 1 && (transaction.takes_plain_read() || !self.has_transactions()) {
+            let seen = self.in_time(true, fetch(&self.front, key)).await?;
+            // The end that a client has named may lie beyond the store's longest lifetime.
+            let is_far = seen.found.as_ref().and_then(|found| found.millis_left) > Some(Lifetime::MILLIS_MAX / 2);
+            if !is_far || !self.has_transactions() {
+                return Ok(Sight::from([(key.clone(), seen)]));
+            }
+        }
+        let keys = keys.iter().map(|(key, key_use)| (key.clone(), key_use.needs_value));
+        self.in_time(true, self.front.look(keys.collect())).await.map_err(|halt| self.for_values(halt))
+    }
+
+    /// A transaction whose values have found no memory runs again when there is as much as it may read.
+    fn for_values(&self, halt: Halt) -> Halt {
+        match halt {
+            Halt::Failed(Failure::NotNow(why)) if why == Full.to_string() => {
+                Halt::Lacks(self.front.memory.capacity(Pool::Answers) / 2)
+            }
+            other => other,
+        }
+    }
+
+    /// `memory` counts the replies, since a write cannot be taken back when they find none.
+    async fn evaluate(&self, transaction: &Transaction, seen: &Sight, memory: &mut Tally) -> Result<Outcome, Halt> {
+        if transaction.is_disturbed(seen) {
+            return Ok(Outcome::ABORTED);
+        }
+        let draft = Draft::new(seen, self.clock(), &self.front.limits);
+        let replies_max = transaction.replies_max;
+        let outcome = match transaction.calls().next() {
+            None => run_jobs(&transaction.jobs, draft, replies_max, |_, _| unreachable!("there is no script"))?,
+            Some(call) => {
+                let jobs = transaction.jobs.clone();
+                let work = move |budget| {
+                    let budget = Rc::new(budget);
+                    run_jobs(&jobs, draft, replies_max, |call, draft| script::run(&call.script, draft, &budget))
+                };
+                call.turns.run(self, work).await??
+            }
+        };
+        self.count(memory, outcome.replies.iter().flatten().map(Reply::bytes).sum())?;
+        Ok(outcome)
+    }
+
+    /// A short command may make a long value, which counts as if the client had sent it. The error has the bytes that
+    /// `values` must count.
+    fn count_values(&self, transaction: &Transaction, outcome: &Outcome, values: &mut Tally) -> Result<(), usize> {
+        let sent = FREE_BYTES / self.running + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
+        let made = outcome.changes.values().map(Change::bytes).sum::<usize>().saturating_sub(sent);
+        self.front.memory.resize(Pool::Requests, values, made).map_err(|_| {
+            *values = Tally::default();
+            made
+        })
+    }
+
+    /// Whether the key still had this version, so that it is written.
+    pub async fn write_if(&self, version: Option<u64>, write: Write) -> Result<bool, Failure> {
+        let when = version.map_or(When::Absent, When::Version);
+        Ok(self.front.write(Write { when, detail: WriteDetail::Number, ..write }).await?.judged.is_done)
+    }
+}
+
+fn run_jobs(
+    jobs: &[Job],
+    mut draft: Draft,
+    replies_max: usize,
+    run_script: impl Fn(&Call, &mut Draft) -> Result<Reply, Failure>,
+) -> Result<Outcome, Failure> {
+    let (mut replies, mut bytes) = (Vec::with_capacity(jobs.len()), 0);
+    for job in jobs {
+        let reply = match job {
+            Job::OnKeys(command) => draft.run(command)?,
+            Job::Script(call) => run_script(call, &mut draft)?,
+            Job::Answered(reply) => reply.clone(),
+        };
+        bytes += reply.bytes();
+        if bytes > replies_max {
+            return Err(replies_too_long(replies_max));
+        }
+        replies.push(reply);
+    }
+    Ok(Outcome { replies: Some(replies), changes: draft.changes() })
+}
+
+pub(super) fn replies_too_long(bytes_max: usize) -> Failure {
+    Failure::Invalid(format!("the replies would be too long: {bytes_max} bytes are valid"))
+}
+
+fn write_of(key: Bytes, change: Change) -> Write {
+    let (edit, lifetime) = match change {
+        Change::Put(value, lifetime) => (Edit::Put(value), lifetime),
+        Change::Keep(lifetime) => (Edit::Keep, lifetime),
+        Change::Remove => (Edit::Remove, Lifetime::Forever),
+    };
+    Write { lifetime, ..Write::plain(key, edit) }
+}
+
+/// The key by a plain read, which knows its version and the rest of its lifetime, and nothing of its shard.
+pub(super) async fn fetch<E: Env>(front: &Front<E>, key: &Bytes) -> Result<Seen, Failure> {
+    let found = front.read(Read { key: key.clone(), detail: ReadDetail::Lifetime }).await?;
+    Ok(Seen { found, unix_end: None, revision: 0, removed: 0, is_in_doubt: false })
+}
