@@ -21,9 +21,9 @@ use crate::{
     wire::{Versioned, When},
 };
 
-/// The pause after a conflict is doubled from the shortest to the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(4);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The pause after a conflict is random, below a limit that is doubled from the shortest to the longest.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The closure does not run again later than this after its first run.
 const CONFLICTS_PERIOD: Duration = Duration::from_secs(60);
@@ -133,6 +133,7 @@ impl<E: Env> Client<E> {
                 notes.writes.clear();
             }
             let Some(txn) = notes.into_txn() else { return result };
+            let sent = env.now();
             if self.txn(&txn).await?.is_then {
                 return result;
             }
@@ -140,8 +141,9 @@ impl<E: Env> Client<E> {
                 let why = format!("other clients have written the keys of each try for {CONFLICTS_PERIOD:?}");
                 return Err(Failure::NotNow(why).into());
             }
+            // A commit waits in line behind those of its rivals. After a shorter pause they would all meet there again.
+            pause = PAUSE_MAX.min(2 * pause.max(env.now().since(sent)));
             env.sleep(rng.duration(Duration::ZERO, pause)).await;
-            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 }
