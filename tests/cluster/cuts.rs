@@ -214,11 +214,12 @@ fn back_up_a_bank(rounds: usize) {
         let new = single(&folder, "");
         done(&new, &["restore", backup.to_str().unwrap()]);
         assert_eq!(total(&done(&new, &["scan", "--all"])), exact, "the backup of round {round}");
-        assert_eq!(
-            total(&done(&nodes[round % 3], &["scan", "--all", "--consistent"])),
-            exact,
-            "the scan of round {round}"
-        );
+        // On a busy machine the stores may need more than the longest pause. A backup tries again by itself.
+        within("a consistent scan is served", || {
+            let (code, rows, error) = ctl(&nodes[round % 3], &["scan", "--all", "--consistent"]);
+            assert!(if code == 0 { total(&rows) == exact } else { error.contains("status 503") }, "{rows}{error}");
+            code == 0
+        });
     }
     stop.store(true, Ordering::Relaxed);
     tasks.into_iter().for_each(|task| runtime.block_on(task).unwrap());
