@@ -1,7 +1,7 @@
 //! Copies a cluster into a folder, one shard after the other, and its users and settings last.
 //!
-//! The next file begins at the key where the last one ends, whatever shards there are by then. So there is no gap and no
-//! overlap, though shards split and move meanwhile.
+//! The next file begins at the key where the last one ends, whatever shards there are by then. So there is no gap and
+//! no overlap, though shards split and move meanwhile.
 //!
 //! All rows come from one cut. If it ends too early, the backup begins again in a new one. The old files stay until the
 //! first page of the new cut has shown that it is of their cluster.

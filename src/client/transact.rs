@@ -1,5 +1,5 @@
-//! Transactions as closures. The client notes the versions that a closure reads, keeps its writes, and sends both as one
-//! [`Txn`]. If a version has changed meanwhile, the closure runs again.
+//! Transactions as closures. The client notes the versions that a closure reads, keeps its writes, and sends both as
+//! one [`Txn`]. If a version has changed meanwhile, the closure runs again.
 //!
 //! Invariant: a result or an error of the closure is returned only if all that it has read was there at one moment.
 

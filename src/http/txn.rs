@@ -15,7 +15,7 @@ use crate::{
     wire::{Edit, Found, Program, Ran, Step, StepResult},
 };
 
-/// Bytes that count for a condition or a step beside its JSON: its place in the program, in the holds and in the result.
+/// Bytes that count for a condition or a step beside its JSON: its place in the program, the holds and the result.
 const ENTRY_BYTES: usize = 512;
 
 pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {

@@ -281,7 +281,7 @@ pub enum CtlCommand {
         /// Megabytes a second at the most
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
         rate: Option<u64>,
-        /// Copy each shard as of a moment of its own. Such a backup can always go on, but may have a part of a transaction
+        /// Copy each shard as of a moment of its own. That can always go on, but may copy a part of a transaction
         #[arg(long)]
         per_shard: bool,
     },
