@@ -66,7 +66,7 @@ pub trait Machine: Sized + Send + 'static {
         RowUse::Replaces
     }
 
-    /// Bytes of the rows that commands have read since the last call.
+    /// Bytes of the rows that commands have read since the last call. Each entry ends with one.
     fn take_bytes_read(&mut self) -> u64 {
         0
     }

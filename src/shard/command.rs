@@ -101,6 +101,8 @@ pub enum Reply {
     Held(Bytes, Holder),
     /// The result of a step of a transaction.
     Transacted(Box<Transacted>),
+    /// Nothing changed, because earlier transactions in this entry have copied as many rows as one turn should.
+    Crowded,
 }
 
 /// The result of a step of a transaction, with the facts that the shard's leader keeps.

@@ -49,6 +49,9 @@ pub struct KvMachine {
     /// Bytes of the rows that were read since the last call of `take_bytes_read`.
     #[serde(skip)]
     pub(super) bytes_read: u64,
+    /// Bytes of the rows that transactions may have copied since that call, which ends each entry.
+    #[serde(skip)]
+    pub(super) entry_bytes: u64,
     /// Events since the last call of `take_events`.
     #[serde(skip)]
     pub(super) events: Vec<Event>,
@@ -122,6 +125,7 @@ impl KvMachine {
             removals: Removals::since(revision),
             is_timed: false,
             bytes_read: 0,
+            entry_bytes: 0,
             events: Vec::new(),
             changes: Vec::new(),
         }

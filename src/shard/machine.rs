@@ -7,7 +7,7 @@ use crate::{
     engine::{Batch, EngineError, Table, View, format6},
     raft::{Machine, MemberChange, RowUse},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
-    wire::{Edit, TxnOp, When, Write, WriteDetail, decode, encode},
+    wire::{Edit, When, Write, WriteDetail, decode, encode},
 };
 
 impl Machine for KvMachine {
@@ -64,15 +64,15 @@ impl Machine for KvMachine {
             Command::Write(write, _) => row_use(write),
             // The row is written again to forget an id, though its value stays.
             Command::Expire { .. } => RowUse::Copies,
-            Command::Txn(op, _) => match &**op {
-                TxnOp::Run(program, None) if program.uses().all(|(_, key_use)| !key_use.needs_value) => RowUse::Reads,
-                _ => RowUse::Copies,
-            },
+            Command::Txn(op, _) if op.may_multiply() => RowUse::Copies,
+            // The others count the rows that they copy, see `Reply::Crowded`.
+            Command::Txn(..) => RowUse::Reads,
             _ => RowUse::Replaces,
         }
     }
 
     fn take_bytes_read(&mut self) -> u64 {
+        self.entry_bytes = 0;
         std::mem::take(&mut self.bytes_read)
     }
 

@@ -4,7 +4,7 @@
 //! - the content of a held key changes only by the effect that has the hold's reserved version. So a copy of any of
 //!   these commands, however late, writes nothing twice;
 //! - a transaction commits only over the hold of its anchor, and an aborted one gets no new anchor. So one log decides;
-//! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more.
+//! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one.
 
 use std::collections::BTreeMap;
 
@@ -58,6 +58,9 @@ impl KvMachine {
             probe!("a command of a transaction is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
+        if self.entry_bytes >= ROW_BYTES_MAX {
+            return Ok(Reply::Crowded);
+        }
         self.learn_time(proposal.time);
         let mut applying = Applying { machine: self, batch, bytes: 0, released: Vec::new(), dues: Vec::new() };
         let answer = match op {
@@ -68,7 +71,8 @@ impl KvMachine {
             TxnOp::Resolve(holder) => Ok(applying.resolve(holder)?),
             TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
         };
-        let Applying { released, dues, .. } = applying;
+        let Applying { released, dues, bytes, .. } = applying;
+        self.entry_bytes += bytes;
         Ok(answer
             .map_or_else(|reply| reply, |answer| Reply::Transacted(Box::new(Transacted { answer, released, dues }))))
     }

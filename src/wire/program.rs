@@ -124,7 +124,7 @@ pub struct Slot {
 }
 
 impl Program {
-    fn steps(&self) -> impl Iterator<Item = &Step> {
+    pub(super) fn steps(&self) -> impl Iterator<Item = &Step> {
         self.then.iter().chain(&self.otherwise)
     }
 
@@ -219,7 +219,7 @@ impl Test {
 
 impl Step {
     /// The key whose whole value the step returns or writes again.
-    fn copied_key(&self) -> Option<&Bytes> {
+    pub(super) fn copied_key(&self) -> Option<&Bytes> {
         match self {
             Step::Get(key) | Step::Copy { from: key, .. } | Step::Write(key, Edit::Append(_), _) => Some(key),
             Step::Write(..) => None,

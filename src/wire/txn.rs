@@ -8,8 +8,11 @@ use std::{fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Found, Judged, KeyUse, Program, Ran, WriteId};
+use super::{Change, Found, Judged, KeyUse, Program, Ran, Step, WriteId};
 use crate::types::{Incarnation, ShardId, StoreId};
+
+/// Steps of a program that may copy a value before it counts as multiplying them.
+const COPIES_MAX: usize = 4;
 
 /// One try of a transaction, and the node that coordinates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -143,6 +146,15 @@ impl TxnOp {
             _ => 0,
         };
         values + self.keys().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Whether it may make or return many more bytes than it and its rows have.
+    pub fn may_multiply(&self) -> bool {
+        match self {
+            TxnOp::Run(program, _) => program.steps().filter_map(Step::copied_key).nth(COPIES_MAX).is_some(),
+            TxnOp::Resolve(_) => true,
+            _ => false,
+        }
     }
 
     /// Whether it ends a transaction.

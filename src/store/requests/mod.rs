@@ -276,6 +276,9 @@ impl Store {
             Outcome::Applied(Reply::Prepared | Reply::Expired(_)) => {
                 DataReply::Unknown("another command took the write's place".into())
             }
+            Outcome::Applied(Reply::Crowded) => {
+                DataReply::Refused(Refusal::Overloaded("other transactions copy long values".into()))
+            }
             Outcome::Applied(Reply::KeyIsBusy(why)) => DataReply::Refused(Refusal::KeyIsBusy(why)),
             Outcome::Applied(Reply::Invalid(why)) => DataReply::Refused(Refusal::Invalid(why)),
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
