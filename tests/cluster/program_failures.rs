@@ -135,6 +135,34 @@ fn a_retry_gets_the_lost_answer_and_changes_nothing() {
     assert_eq!(runtime.block_on(client().set_if("owner", "me", When::Absent)), Ok(false), "this is another write");
 }
 
+/// The commit has changed the key that the closure has read. Its copy must not take that for a conflict.
+#[test]
+fn a_closure_whose_commit_loses_its_answer_runs_once() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("it serves", || node.writes("other", ""));
+    let address = node.plan.address();
+    let loses_answers = Mock::new(move |_, request| {
+        if request.starts_with("GET") {
+            return Some(if request.starts_with("GET /ready") { 503 } else { 404 });
+        }
+        let mut line = Line::open(&address);
+        line.send(request.as_bytes());
+        assert_eq!(line.answer().status, 200);
+        None
+    });
+    let runtime = runtime();
+    let _inside = runtime.enter();
+    let client = Client::new([loses_answers.address.clone(), node.plan.address()]).with_retries(PATIENCE);
+    let committed = client.transact(|keys| async move {
+        let old = keys.get("log").await?.unwrap_or_default();
+        keys.set("log", [&old[..], b"x"].concat());
+        Ok::<_, Failure>(())
+    });
+    assert_eq!(runtime.block_on(committed), Ok(()));
+    assert!(loses_answers.keys().len() == 1 && node.reads("log", "x"));
+}
+
 #[test]
 fn the_outcome_of_a_retried_write_covers_all_its_tries() {
     let runtime = runtime();

@@ -8,7 +8,7 @@ use crate::support::{Folder, Node, Plan, asked, next_host, within};
 
 /// Short heartbeats, so that changes are seen soon. Prophet cancels operators for a store that misses three of its
 /// heartbeats, so these must outlast a slow sync on a busy machine.
-const HEARTBEATS: &str =
+pub const HEARTBEATS: &str =
     "replication.shard-heartbeat-duration = \"200ms\"\nreplication.store-heartbeat-duration = \"1s\"\n";
 /// Heartbeats so rare that Prophet does not notice a dead store during a test.
 pub const SELDOM: &str =

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::{
-    stores::cluster,
-    support::{Answer, Folder, Line, Node, ctl, done, single, within},
+    stores::{HEARTBEATS, cluster_that_heartbeats},
+    support::{Answer, Folder, Line, Node, PATIENCE, ctl, done, single, within},
     users,
 };
 
@@ -182,11 +182,13 @@ fn a_client_that_vanishes_leaves_all_or_nothing_and_holds_no_key() {
 #[test]
 fn sixty_four_clients_on_one_hot_key_all_finish() {
     let folder = Folder::new();
-    let nodes = cluster(&folder, 3, 3);
+    // The last client waits for 63 others. With the default deadline the speed of the machine would decide.
+    let nodes = cluster_that_heartbeats(&format!("{HEARTBEATS}limits.request-deadline = \"30s\"\n"), &folder, 3, 3);
     done(&nodes[0], &["split", "m"]);
     let runtime = runtime();
     let _inside = runtime.enter();
-    let clients: Vec<_> = nodes.iter().map(|node| Arc::new(Client::new([node.plan.address()]))).collect();
+    let clients: Vec<_> =
+        nodes.iter().map(|node| Arc::new(Client::new([node.plan.address()]).with_timeout(PATIENCE))).collect();
     let tasks = (0..64).map(|number| {
         let client = clients[number % 3].clone();
         runtime.spawn(async move {
