@@ -69,6 +69,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("prophet.replication.initial-split-keys", r#"["g", "n"]"#),
     ("limits.request-deadline", r#""1s""#),
     ("limits.slow-request", r#""2s""#),
+    ("limits.cut-pause-max", r#""80ms""#),
     ("limits.key-bytes-max", "16"),
     ("limits.value-bytes-max", r#""1MB""#),
     ("limits.body-bytes-max", r#""1KB""#),
