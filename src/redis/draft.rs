@@ -162,9 +162,9 @@ impl Draft {
             let why = format!("the commands would fill in more than {GROWTH_VALUES} times limits.value-bytes-max");
             return Err(Failure::Invalid(why));
         }
-        if self.written > GROWTH_VALUES * self.limits.body_bytes_max {
-            let why = format!("the commands would write more than {GROWTH_VALUES} times limits.body-bytes-max");
-            return Err(Failure::Invalid(why));
+        if self.written > 2 * self.limits.body_bytes_max {
+            let why = "the commands would write more than twice limits.body-bytes-max";
+            return Err(Failure::Invalid(why.into()));
         }
         Ok(reply)
     }

@@ -143,9 +143,9 @@ fn a_script_ends_at_its_limits_and_leaves_nothing() {
     let mut line = connect(&node);
     // On a busy machine the time may be over before the instructions or the memory are.
     let more = "the script takes more than";
-    // This table has 30 items, and a length of a billion.
+    // This table has 30 items, and a length of half a billion.
     let sparse =
-        format!("local t = {{{}}} ", (0..31).map(|power| format!("[{}] = 1,", 1 << power)).collect::<String>());
+        format!("local t = {{{}}} ", (0..30).map(|power| format!("[{}] = 1,", 1 << power)).collect::<String>());
     for (script, why) in [
         ("while true do end", more),
         ("while true do pcall(function() while true do end end) end", more),

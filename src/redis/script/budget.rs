@@ -43,10 +43,6 @@ impl Budget {
         }
     }
 
-    pub fn steps_left(&self) -> u64 {
-        self.steps.get()
-    }
-
     /// Fails from the first limit on that is passed.
     pub fn spend(&self, steps: u64) -> mlua::Result<()> {
         let Some(left) = self.steps.get().checked_sub(steps) else {

@@ -14,8 +14,10 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The reply of a command, as the script sees it.
-pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
+/// The reply of a command, as the script sees it. Lua compares a new string with all that have its hash, so a long
+/// list can take long.
+pub(super) fn to_lua(lua: &Lua, budget: &Budget, reply: Reply) -> mlua::Result<Value> {
+    budget.spend(1)?;
     Ok(match reply {
         Reply::Status(text) => Value::Table(lua.create_table_from([("ok", &*text)])?),
         Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
@@ -24,10 +26,10 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
         Reply::Nil | Reply::NilList => Value::Boolean(false),
         Reply::List(items) => {
             let list = lua.create_table()?;
-            items.into_iter().try_for_each(|item| list.raw_push(to_lua(lua, item)?))?;
+            items.into_iter().try_for_each(|item| list.raw_push(to_lua(lua, budget, item)?))?;
             Value::Table(list)
         }
-        Reply::Map(pairs) => to_lua(lua, Reply::List(pairs.into_iter().flat_map(<[_; 2]>::from).collect()))?,
+        Reply::Map(pairs) => to_lua(lua, budget, Reply::List(pairs.into_iter().flat_map(<[_; 2]>::from).collect()))?,
     })
 }
 
@@ -39,6 +41,7 @@ pub(super) struct Replier<'a> {
 
 impl Replier<'_> {
     pub fn reply(&mut self, value: &Value, depth: usize) -> mlua::Result<Reply> {
+        self.budget.spend(1)?;
         self.take(size_of::<Reply>())?;
         Ok(match value {
             Value::Boolean(true) => Reply::Number(1),

@@ -6,6 +6,8 @@ use std::ops::Range;
 /// Repetitions and captures of one match, each of which takes a frame of the stack.
 const DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
+/// Steps that are paid for at once.
+const OWED_MAX: u64 = 4096;
 
 /// A part of the text that a pattern has marked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,14 +30,17 @@ pub(super) enum Stop {
 /// A search in one text.
 pub(super) struct Search<'a> {
     text: &'a [u8],
-    pub steps_left: u64,
+    /// Takes steps, and says whether the search may go on.
+    pay: &'a dyn Fn(u64) -> bool,
+    /// The steps that are not paid for yet.
+    pub owed: u64,
     /// Those of the match, after one is found.
     pub captures: Vec<Capture>,
 }
 
 impl<'a> Search<'a> {
-    pub fn new(text: &'a [u8], steps_left: u64) -> Self {
-        Search { text, steps_left, captures: Vec::new() }
+    pub fn new(text: &'a [u8], pay: &'a dyn Fn(u64) -> bool) -> Self {
+        Search { text, pay, owed: 0, captures: Vec::new() }
     }
 
     /// The first match that begins at `from`, or later unless it `is_anchored`.
@@ -60,8 +65,8 @@ impl<'a> Search<'a> {
     }
 
     fn spend(&mut self, steps: usize) -> Result<(), Stop> {
-        self.steps_left = self.steps_left.checked_sub(steps as u64).ok_or(Stop::OutOfSteps)?;
-        Ok(())
+        self.owed += steps as u64;
+        if self.owed < OWED_MAX || (self.pay)(std::mem::take(&mut self.owed)) { Ok(()) } else { Err(Stop::OutOfSteps) }
     }
 
     fn has_at(&mut self, at: usize, wanted: &[u8]) -> Result<bool, Stop> {
@@ -263,7 +268,7 @@ mod tests {
     #[test]
     fn a_search_ends() {
         let text = [b'a'; 1000];
-        let find = |pattern: String| Search::new(&text, 100_000).find(pattern.as_bytes(), 0, false);
+        let find = |pattern: String| Search::new(&text, &|_| false).find(pattern.as_bytes(), 0, false);
         assert_eq!(find("a*".repeat(20) + "b"), Err(Stop::OutOfSteps));
         assert_eq!(find("a?".repeat(300_000)), Err(Stop::Wrong("pattern too complex")));
     }

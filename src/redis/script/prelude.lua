@@ -96,7 +96,7 @@ end
 
 function string.find(text, pattern, at, is_plain)
     text = text_of(text)
-    return raised(search(text, text_of(pattern), start_of(text, at), is_plain and "plain" or "first"))
+    return raised(search(text, text_of(pattern), start_of(text, at), is_plain and "plain" or "find"))
 end
 
 function string.match(text, pattern, at)

@@ -25,8 +25,8 @@ use crate::{
     types::Rng,
 };
 
-/// Instructions between two looks at the budget.
-const HOOK_STEPS: u32 = 100;
+/// Instructions between two looks at the budget. One that compares two long strings may take a tenth of a second.
+const HOOK_STEPS: u32 = 20;
 /// Bytes of a script's text that an error or a line of the log shows.
 const SHOWN_BYTES_MAX: usize = 256;
 /// The name of a script in Lua's messages.
@@ -80,7 +80,7 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
     let host = host(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
         let command =
-            |lua: &Lua, (words, must_be_known)| to_lua(lua, commands.borrow_mut().run(&words, must_be_known)?);
+            |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run(&words, must_be_known)?);
         host.raw_set("command", scope.create_function(command)?)?;
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();
@@ -103,7 +103,7 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
 fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     for (name, texts) in [("keys", &script.keys), ("args", &script.args)] {
-        host.raw_set(name, to_lua(lua, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
+        host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
     }
     host.raw_set("null", Value::NULL)?;
     let functions = Functions { lua, host: &host, budget };
@@ -116,7 +116,7 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> 
     functions.add("sha1", |_, _, text: mlua::String| Ok(sha1_hex(&text.as_bytes())))?;
     functions.add("line", |lua, _, ()| Ok(script_line(lua)))?;
     functions.add("quote", quote)?;
-    functions.add("decode", |lua, budget, text: mlua::String| match json::decode(lua, &text.as_bytes()) {
+    functions.add("decode", |lua, budget, text: mlua::String| match json::decode(lua, budget, &text.as_bytes()) {
         Ok(value) => (true, value).into_lua_multi(lua),
         Err(error) if error.is_data() => Err(budget.lacks_memory()),
         Err(error) => (false, format!("cjson.decode: {error}")).into_lua_multi(lua),
@@ -153,21 +153,26 @@ fn script_line(lua: &Lua) -> Option<usize> {
 }
 
 /// Searches from a place that counts from zero. Gives true, and the first and last place of the match with its
-/// captures, or nil. In the `mode` of `gmatch`, which is `each`, a `^` is no anchor.
+/// captures, or nil. In the `mode` of `gmatch`, which is `each`, a `^` is no anchor. In that of `find` a lone `)`
+/// is a letter.
 fn search(
     lua: &Lua,
     budget: &Budget,
     (text, pattern, from, mode): (mlua::String, mlua::String, usize, mlua::String),
 ) -> mlua::Result<MultiValue> {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let mut search = Search::new(&text, budget.steps_left());
+    let pay = |steps| budget.spend(steps).is_ok();
+    let mut search = Search::new(&text, &pay);
     let from = from.min(text.len());
     let found = match (&mode.as_bytes()[..], &pattern[..]) {
         (b"plain", wanted) => search.find_plain(wanted, from),
-        (b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
+        (b"find", wanted) if !wanted.iter().any(|letter| b"^$*+?.([%-".contains(letter)) => {
+            search.find_plain(wanted, from)
+        }
+        (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
         (_, pattern) => search.find(pattern, from, false),
     };
-    budget.spend(if found == Err(Stop::OutOfSteps) { u64::MAX } else { budget.steps_left() - search.steps_left })?;
+    budget.spend(search.owed)?;
     let range = match found {
         Ok(Some(range)) => range,
         Err(Stop::Wrong(why)) => return (false, why).into_lua_multi(lua),
