@@ -1,17 +1,32 @@
 #!/usr/bin/env python3
-"""Sends the same random commands to a node and to a Redis server, and compares the replies byte by byte.
+"""Sends the same random commands, transactions and scripts to a node and to a Redis server, and compares the replies byte by byte.
+The server must also give the replies that tests/cluster/redis_replies.txt expects of a node.
 
 usage: redis-compare.py HOST:PORT HOST:PORT [COMMANDS [SEED]]
 """
 import random
 import socket
 import sys
+from pathlib import Path
 
 KEYS = [b"a", b"b", b"n", b"\xff\x00", b"long key"]
 VALUES = [b"", b"0", b"7", b"-12", b"3.25", b"01", b"text", b"\xff\r\n\x00", b"9223372036854775807"]
 NUMBERS = [b"0", b"1", b"-1", b"5", b"-5", b"100", b"9223372036854775807", b"x", b"1.5"]
 # Lifetimes that are over at once, or not while this runs.
 LIVES = [b"1000", b"5000", b"-1", b"0", b"x"]
+PATTERN_PARTS = ["a", "b", ".", "%a", "%d", "%W", "[ab]", "[^a]", "[]a-c]", "[%d-]", "*", "+", "-", "?", "((a)b?)", ")", "()", "(a*)", "(.)",
+                 "%1", "%b()", "%f[%w]", "^", "$", "%(", "["]
+# Only whether a call fails is compared, since its error names a place in the library.
+PATTERNS = b"""
+local text, pattern, at, with = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+local function try(f, ...) local all = {pcall(f, ...)} return all[1] and all or 'error' end
+local function each() local all = {} for a, b in text:gmatch(pattern) do all[#all + 1] = {a, b} end return all end
+return {try(string.find, text, pattern, at), try(string.find, text, pattern, at, true), try(string.match, text, pattern, at), try(each),
+        try(string.gsub, text, pattern, with), try(string.gsub, text, pattern, {a = 'T', b = false}, at),
+        try(string.gsub, text, pattern, function(a, b) return b end)}
+"""
+# What Redis makes of a number beyond 64 bits depends on the processor.
+CALL = b"local reply = redis.pcall(unpack(ARGV)) return type(reply) == 'number' and tostring(reply) or reply"
 
 
 class Server:
@@ -53,7 +68,43 @@ def draw(rng):
         [b"EXPIRE", key, life] + rng.choice([[], [b"NX"], [b"XX"], [b"GT"], [b"LT"], [b"XX", b"LT"], [b"NX", b"GT"]]),
         [b"TTL", key], [b"PERSIST", key], [b"TYPE", key], [b"DBSIZE"], [b"PING"], [b"ECHO", value],
         [b"GET"], [b"SET", key], [b"MSET", key], [b"EXPIRE", key],
+        [b"MSETNX"] + pairs, [rng.choice([b"RENAME", b"RENAMENX", b"COPY"]), key, keys[0]], [b"COPY", key, keys[0], b"REPLACE"],
     ])
+
+
+def draw_atomic(rng):
+    """A command for a transaction or a script. A lifetime may come out differently there, since it cannot be asked for twice."""
+    while (command := draw(rng))[0] in (b"DBSIZE", b"TTL") or command[-1] in (b"GT", b"LT"):
+        pass
+    return command
+
+
+def draw_some(rng):
+    kind = rng.randrange(10)
+    if kind == 0:
+        watch = [[b"WATCH"] + rng.choices(KEYS, k=2), draw_atomic(rng)] * rng.randrange(2)
+        return watch + [[b"MULTI"]] + [draw_atomic(rng) for _ in range(rng.randrange(5))] + [[b"EXEC"]]
+    if kind == 1:
+        return [[b"EVAL", CALL, b"%d" % (len(KEYS) + 1), b"float"] + KEYS + draw_atomic(rng)]
+    if kind < 5:
+        text = "".join(rng.choices("aab1 (-)]", k=rng.randrange(9)))
+        pattern = "".join(rng.choices(PATTERN_PARTS, k=rng.randrange(5)))
+        args = [text, pattern, str(rng.randint(-3, 9)), rng.choice(["", "<%0>", "%1%%", "%2", "x%y"])]
+        return [[b"EVAL", PATTERNS, b"0"] + [arg.encode() for arg in args]]
+    return [draw(rng)]
+
+
+def check_list(address):
+    for paragraph in (Path(__file__).parent / "../cluster/redis_replies.txt").read_text().split("\n\n"):
+        server = Server(address)
+        server.ask([b"FLUSHDB"])
+        for case in [] if paragraph.startswith("# Only here") else paragraph.splitlines():
+            if not case.startswith("#"):
+                command, expected = case.split(" => ")
+                server.stream.sendall(command.encode() + b"\r\n")
+                actual = server.reply().decode().replace("\r\n", " ").rstrip()
+                if not (actual.startswith(expected[:-3]) if expected.endswith("...") else actual == expected):
+                    yield f"the list is wrong: Redis answers {command} with {actual}"
 
 
 def main():
@@ -61,10 +112,14 @@ def main():
     count = int(sys.argv[3]) if len(sys.argv) > 3 else 20000
     seed = int(sys.argv[4]) if len(sys.argv) > 4 else 1
     rng = random.Random(seed)
+    if wrong := list(check_list(sys.argv[2])):
+        sys.exit("\n".join(wrong))
     for server in servers:
         server.ask([b"FLUSHDB"])
-    for number in range(count):
-        command = draw(rng)
+    commands = []
+    while len(commands) < count:
+        commands += draw_some(rng)
+    for number, command in enumerate(commands):
         ours, theirs = (server.ask(command) for server in servers)
         if command[0] == b"TTL" and ours != theirs:
             # A second may end between the two.

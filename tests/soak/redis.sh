@@ -24,16 +24,15 @@ tar xzf "$work/redis-$version.tar.gz" -C "$work"
 # The tests of these commands ...
 words=(append decr delete delitem unlink exists expire getdel getex getitem getrange getset get_and_set incr test_keys mget mset psetex ttl
     test_set strlen substr test_type test_scan ping echo test_time test_info client_id client_getname client_setname client_setinfo
-    client_no_evict client_no_touch dbsize flush response_callbacks case_insensitive binary large_resp floating hello persist touch quit reset)
+    client_no_evict client_no_touch dbsize flush response_callbacks case_insensitive binary large_resp floating hello persist touch quit reset
+    test_rename test_copy)
 # ... but for those that need hashes, lists or sorted sets,
 left_out=(test_type test_scan_type test_zadd test_zincrby test_hexists test_hincrby test_hmget test_hmset test_hstrlen test_binary_lists
     test_floating_point_encoding
     # a list of all connections, statistics of commands, DUMP,
     test_client_list test_config_resetstat test_latency_reset test_dump_and_restore
-    # several keys in one transaction,
-    test_msetnx
-    # or the exact millisecond of a wall clock.
-    test_pexpiretime)
+    # or another database.
+    test_copy_to_another_database)
 expression=$(printf ' or %s' "${words[@]}")
 without=$(printf ' and not %s' "${left_out[@]}")
 (cd "$work/redis-$version" && "$work/venv/bin/python" -m pytest -q --timeout 20 -p no:cacheprovider -W ignore \

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.http import HttpResponse
 from django.urls import path
 from redis.backoff import ExponentialBackoff
-from redis.exceptions import ConnectionError, ResponseError
+from redis.exceptions import ConnectionError
 from redis.retry import Retry
 
 seconds, token, *ports = sys.argv[1:]
@@ -106,10 +106,8 @@ def use_cache():
     assert cache.get("short") is None and cache.get("longer") == 1 and cache.get("forever") == 1
 
     assert cache.delete("value") and not cache.delete("value") and cache.get("value") is None
-    try:
-        raise AssertionError(cache.set_many({"longer": 2, "forever": 2}))
-    except ResponseError as error:
-        assert "a transaction takes one key" in str(error)
+    assert cache.set_many({"longer": 2, "forever": 2}) == []
+    assert cache.get_many(["longer", "forever"]) == {"longer": 2, "forever": 2}
     cache.delete_many(["longer", "forever"])
     assert cache.get_many(["longer", "forever"]) == {}
     cache.clear()
