@@ -19,6 +19,8 @@ if [ "${1:-}" = soak ]; then
     command -v jq >/dev/null || missing+=(jq)
     # Clients and a server to compare with.
     command -v redis-server >/dev/null || missing+=(redis-server redis-tools)
+    # Runs the tests of Redis.
+    command -v tclsh >/dev/null || missing+=(tcl)
     # Stores that the simulator finds stale, or not.
     command -v etcd >/dev/null || missing+=(etcd-server)
     for package in libhiredis-dev libredis-perl php-cli php-redis ruby-redis node-redis; do
