@@ -5,8 +5,8 @@
 //! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
 //!   a command that did not happen and came alone gets it;
 //! - commands that arrive together run at once, but those on one key run in their order;
-//! - a command is atomic, and so is `MULTI`. Only a command with more keys or bytes than a transaction takes runs key by
-//!   key, and so do those on all keys;
+//! - a command is atomic, and so is `MULTI`. Only a command with more keys or bytes than a transaction takes runs key
+//!   by key, and so do those on all keys;
 //! - requests and replies count as memory while they are built, except for a few kilobytes of each connection. A write
 //!   has the memory for its reply before it happens.
 

@@ -74,7 +74,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Watches further keys. One that is watched already keeps its first state.
+    /// Watches further keys. A key that is watched already keeps its first state.
     pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Failure> {
         keys.iter().try_for_each(|key| batch.front.caller.demand_key(key, true))?;
         let new = keys.iter().filter(|key| !key.is_empty() && !self.seen.contains_key(*key));

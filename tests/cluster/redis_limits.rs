@@ -170,7 +170,7 @@ fn a_script_ends_at_its_limits_and_leaves_nothing() {
     }
     for (script, reply) in [
         ("return (''):rep(2^31 - 1)", "$0"),
-        ("return unpack({}, 0, 2^31 - 2)", "-ERR user_script:1: too many results"),
+        ("local first = unpack({}, 0, 2^31 - 2)", "-ERR user_script:1: too many results"),
         ("return ('a'):rep(2^19):find(('a?'):rep(2^19))", "-ERR pattern too complex"),
         ("local function f() return 1 + f() end f()", "-ERR user_script:1: stack overflow"),
         ("local function f() return table.sort({1, 2}, f) end f()", "-ERR C stack overflow"),

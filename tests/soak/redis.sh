@@ -39,7 +39,7 @@ without=$(printf ' and not %s' "${left_out[@]}")
     --redis-url "redis://127.0.0.1:$(redis 2)/0" tests/test_commands.py \
     -k "(TestRedisCommands or TestBinarySave) and (${expression# or })$without") >"$work/pytest.out" 2>&1 || fail "tests of redis-py"
 tail -n 1 "$work/pytest.out"
-[ "$(tail -n 1 "$work/pytest.out" | cut -d ' ' -f 1)" -ge 91 ] || fail "fewer tests of redis-py ran than before"
+[ "$(tail -n 1 "$work/pytest.out" | cut -d ' ' -f 1)" -ge 97 ] || fail "fewer tests of redis-py ran than before"
 
 sed -n '/^```python$/,/^```$/p' docs/redis.md | sed -e '/^```/d' -e "s/6379/$(redis 0)/" >"$work/example.py"
 "$work/venv/bin/python" "$work/example.py" || fail "the example of docs/redis.md"

@@ -25,7 +25,7 @@ use crate::{
     types::Rng,
 };
 
-/// Instructions between two looks at the budget. One that compares two long strings may take a tenth of a second.
+/// Instructions between two looks at the budget. A comparison of two long strings may take a tenth of a second.
 const HOOK_STEPS: u32 = 20;
 /// Bytes of a script's text that an error or a line of the log shows.
 const SHOWN_BYTES_MAX: usize = 256;
@@ -112,7 +112,10 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> 
         .add("check", |_, budget, is_fatal| if is_fatal { Err(budget.lacks_memory()) } else { budget.spend(0) })?;
     functions.add("search", search)?;
     functions.add("random", |_, budget, ()| Ok(budget.rng.borrow_mut().below(1 << 53) as f64 / 2f64.powi(53)))?;
-    functions.add("seed", |_, budget, seed| Ok(drop(budget.rng.replace(Rng::new(seed)))))?;
+    functions.add("seed", |_, budget, seed| {
+        *budget.rng.borrow_mut() = Rng::new(seed);
+        Ok(())
+    })?;
     functions.add("sha1", |_, _, text: mlua::String| Ok(sha1_hex(&text.as_bytes())))?;
     functions.add("line", |lua, _, ()| Ok(script_line(lua)))?;
     functions.add("quote", quote)?;
@@ -216,8 +219,8 @@ struct Commands<'a> {
 }
 
 impl Commands<'_> {
-    /// A script for Redis does not expect that a command is missing. So that ends its transaction if it `must_be_known`,
-    /// and leaves no half of it.
+    /// A script for Redis does not expect that a command is missing. So a command that `must_be_known` ends the
+    /// transaction then, and leaves no half of it.
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.request(words)?;
         let error = |why: &str| Ok(Reply::Error(why.into()));
