@@ -12,7 +12,8 @@ start_all
 
 redis() { echo $((base + 10 * $1 + 6)); }
 python3 -m venv "$work/venv"
-"$work/venv/bin/pip" -q install redis==5.2.1 "django==5.2.*" django-redis dogpile.cache aiocache cashews limits
+"$work/venv/bin/pip" -q install redis==5.2.1 "django==5.2.*" django-redis==7.0.0 dogpile.cache==1.5.0 aiocache==0.12.3 \
+    cashews==7.6.0 limits==5.8.0
 
 "$work/venv/bin/python" tests/soak/clients/libraries.py "$(redis 2)" "$work/stop" >"$work/libraries.out" 2>&1 &
 load=$!
