@@ -235,7 +235,7 @@ impl KvMachine {
         if new.content.is_none() && old.state.version.is_some() {
             self.removals.add(&key, self.revision);
         }
-        let bytes = new.encode();
+        let (bytes, is_held) = (new.encode(), new.hold.is_some());
         let new = Stored::new(&key, bytes.as_deref(), new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
@@ -243,7 +243,7 @@ impl KvMachine {
             None => batch.delete(Table::Data, key.to_vec()),
         }
         let (epoch, time) = (self.shard.epoch, self.time);
-        self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state });
+        self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state, is_held });
         new.sums
     }
 

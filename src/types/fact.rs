@@ -304,6 +304,8 @@ pub struct RowChange {
     pub before: RowState,
     /// The row that it leaves.
     pub after: RowState,
+    /// Whether a transaction holds the key afterwards.
+    pub is_held: bool,
 }
 
 /// The command that changes a row.
