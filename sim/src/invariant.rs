@@ -47,6 +47,8 @@ pub enum Invariant {
     Answer,
     /// A backup has what was acknowledged before it, and a cluster that is restored from it equals it.
     Backup,
+    /// T: transactions are strictly serializable, and a key that one holds stays as it is.
+    Transactions,
 }
 
 impl Invariant {
@@ -77,6 +79,7 @@ impl Invariant {
             Invariant::Keys => "wrong version, expiry or retry of a key",
             Invariant::Answer => "wrong answer",
             Invariant::Backup => "wrong backup or restore",
+            Invariant::Transactions => "not strictly serializable",
         }
     }
 
@@ -104,6 +107,7 @@ impl Invariant {
             Invariant::Keys => "K",
             Invariant::Answer => "answer",
             Invariant::Backup => "backup",
+            Invariant::Transactions => "T",
         }
     }
 }

@@ -24,7 +24,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use last_fault::LastFault;
 pub use workload::{
-    CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, USUAL_ANSWER, Workload, elements_of_set, leases,
+    CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, TRANSACTION_KEYS, USUAL_ANSWER, Workload, elements_of_set,
+    leases,
 };
 
 use crate::span;
@@ -231,6 +232,9 @@ pub struct Knobs {
     /// The workloads beside the registers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub workloads: BTreeSet<Workload>,
+    /// The time between two rounds of the workload `transactions`.
+    #[serde(with = "span", default = "usual_transaction_round")]
+    pub transaction_round: Duration,
     /// Which of the registers' clients read, and which write.
     #[serde(default)]
     pub mix: Mix,
@@ -363,6 +367,10 @@ fn usual_requests() -> u64 {
     4096
 }
 
+fn usual_transaction_round() -> Duration {
+    millis(1500)
+}
+
 fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
@@ -470,6 +478,7 @@ impl Knobs {
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
             workloads: draw_workloads(seed, !old_builds),
+            transaction_round: usual_transaction_round(),
             mix: Mix::Both,
             exports: false,
             backs_up: false,
@@ -506,6 +515,7 @@ impl Knobs {
             store_down_time: pick(&mut down, &[millis(6000), LONG_DOWN_TIME]),
             disk_stall_max: millis(60_000),
             workloads: Workload::ALL.iter().copied().collect(),
+            transaction_round: millis(200),
             old_builds: false,
             last_faults: Vec::new(),
             short_queues: false,
@@ -561,7 +571,21 @@ impl Knobs {
 
     /// The keys at which the first shard is cut.
     pub fn split_keys(&self) -> Vec<String> {
-        (1..self.shards).map(|shard| self.key(shard * self.keys / self.shards)).collect()
+        let mut keys: Vec<_> = (1..self.shards).map(|shard| self.key(shard * self.keys / self.shards)).collect();
+        keys.extend(self.has_transactions().then(|| workload::TRANSACTION_BORDER.to_owned()));
+        keys.sort();
+        keys
+    }
+
+    /// Whether the workload `transactions` runs.
+    pub fn has_transactions(&self) -> bool {
+        self.workloads.contains(&Workload::Transactions)
+    }
+
+    /// `[limits] cut-pause-max`. Half of it must be enough for two commits, as an administrator would choose it.
+    fn cut_pause_max(&self) -> Duration {
+        let commit = self.links.latency.1 * 2 + self.disk_latency.1 * 4;
+        (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).max(millis(50))
     }
 
     /// Keys that are used beside the registers, at most.
@@ -666,7 +690,7 @@ impl Knobs {
              [prophet.schedule]\nmax-container-down-time = {store_down}\n\
              [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
-             journal-bytes-max = {journal}\n\
+             journal-bytes-max = {journal}\ncut-pause-max = {pause}\n\
              disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}",
             queues = if self.short_queues { SHORT_QUEUES } else { "" },
             labels =
@@ -699,6 +723,7 @@ impl Knobs {
             // JSON's escapes are valid in TOML.
             splits = serde_json::json!(self.split_keys()),
             deadline = ms(self.request_deadline),
+            pause = ms(self.cut_pause_max()),
             journal = self.journal_bytes_max,
             slack = self.file_slack_max,
             stall = ms(self.disk_stall_max),
@@ -792,7 +817,7 @@ mod tests {
     fn every_node_of_many_seeds_has_a_valid_configuration() {
         for seed in 0..200 {
             let knobs = Knobs::draw(seed);
-            assert_eq!(knobs.split_keys().len(), knobs.shards - 1);
+            assert_eq!(knobs.split_keys().len(), knobs.shards - 1 + usize::from(knobs.has_transactions()));
             for node in 0..knobs.nodes {
                 let config = knobs.config(node, &Place::simulated);
                 assert_eq!(config.prophet.prophet_node, node < knobs.prophet_nodes);

@@ -41,6 +41,7 @@ const ANY: &[Invariant] = {
         Rights,
         Administration,
         Answer,
+        Transactions,
     ]
 };
 
@@ -48,38 +49,36 @@ const ANY: &[Invariant] = {
 pub fn expected(bug: Bug) -> &'static [Invariant] {
     use Invariant::{
         Access, Applied, Converged, Durable, Election, Keys, Linearizable, LogMatching, Panic, Quarantined, Ranges,
-        Repeatable, Stopped, Versions,
+        Repeatable, Stopped, Transactions, Versions,
     };
     match bug {
         // A power cut loses writes that were not synced: acknowledged entries, votes, or a log behind its own data.
         Bug::SkipSync => &[Linearizable, Durable, LogMatching, Applied, Election],
         Bug::AcknowledgeBeforeCommit => &[Linearizable, Durable],
         Bug::ReadWithoutQuorum | Bug::ReadWithoutLeader | Bug::ExportFromNewest => &[Linearizable],
-        Bug::WriteOverHold
-        | Bug::RunOverHold
-        | Bug::ExpireHeld
-        | Bug::SkipReadHolds
+        // The workload `commands` has transactions too, and judges each of their keys as a register.
+        Bug::WriteOverHold | Bug::RunOverHold | Bug::ExpireHeld | Bug::SettleAnyVersion => {
+            &[Transactions, Keys, Linearizable]
+        }
+        Bug::SkipReadHolds
         | Bug::ReadPastHold
         | Bug::FollowerReadsPastHold
-        | Bug::DecideWithoutAnchor
+        | Bug::LookPastHold
+        | Bug::IgnoreRemovals => &[Transactions, Linearizable],
+        Bug::DecideWithoutAnchor
         | Bug::IgnoreFence
         | Bug::SplitLosesFence
         | Bug::AnchorFirst
-        | Bug::SettleAnyVersion
         | Bug::ReleaseUndecided
-        | Bug::ResentDecisionAborts
-        | Bug::ReadOnce
-        | Bug::LookPastHold
-        | Bug::IgnoreRemovals
-        | Bug::SecondTryNoWait
-        | Bug::HoldOutOfOrder
-        | Bug::ResolveWorking
-        | Bug::MissOldHolds
+        | Bug::ResentDecisionAborts => &[Transactions, Linearizable],
+        Bug::ReadOnce
         | Bug::CountLatePause
         | Bug::CutChangedLog
         | Bug::CutUnconfirmed
         | Bug::CutIgnoresAnchor
-        | Bug::CutFromNewest => &[Linearizable],
+        | Bug::CutFromNewest => &[Transactions],
+        // A calm cluster refuses a transaction, or keeps a key held.
+        Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking | Bug::MissOldHolds => &[Converged],
         Bug::ReadDuringInstall | Bug::ReuseReadContext => &[Linearizable, Durable],
         // Two leaders of one term commit different entries at one index.
         Bug::ForgetVote => &[Election, LogMatching, Applied, Linearizable],

@@ -73,6 +73,22 @@ const BUGS: &[(Bug, &str)] = &[
     (Bug::ReadDuringInstall, "no_read_sees_a_half_installed_snapshot"),
     (Bug::TakeLivingKeys, "a_recovery_takes_no_keys_of_a_living_shard"),
     (Bug::ReuseReadContext, "a_duplicate_read_index_confirms_no_later_read"),
+    (Bug::WriteOverHold, "a_held_key_is_written_only_by_its_transaction"),
+    (Bug::RunOverHold, "a_held_key_is_written_only_by_its_transaction"),
+    (Bug::SkipReadHolds, "a_key_that_is_only_read_is_held_too"),
+    (Bug::ExpireHeld, "a_held_key_does_not_expire"),
+    (Bug::ReadPastHold, "no_read_passes_a_write_that_may_be_committed"),
+    (Bug::FollowerReadsPastHold, "no_read_passes_a_write_that_may_be_committed"),
+    (Bug::LookPastHold, "no_read_passes_a_write_that_may_be_committed"),
+    (Bug::DecideWithoutAnchor, "an_aborted_transaction_does_not_commit"),
+    (Bug::IgnoreFence, "an_aborted_transaction_does_not_commit"),
+    (Bug::SplitLosesFence, "an_aborted_transaction_does_not_commit"),
+    (Bug::SettleAnyVersion, "late_copies_of_a_transaction_write_nothing"),
+    (Bug::IgnoreRemovals, "a_key_that_came_and_went_is_changed"),
+    (Bug::MissOldHolds, "a_new_leader_reports_the_holds_of_an_old_one"),
+    (Bug::CutFromNewest, "a_cut_shows_the_moment_of_its_pause"),
+    (Bug::CutChangedLog, "a_cut_shows_the_moment_of_its_pause"),
+    (Bug::CutUnconfirmed, "a_deposed_leader_has_no_piece_of_a_cut"),
 ];
 
 #[test]

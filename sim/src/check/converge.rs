@@ -29,7 +29,8 @@ pub fn bound(knobs: &Knobs, longest_fault: Duration) -> Duration {
     let heartbeat = knobs.shard_heartbeat.max(knobs.store_heartbeat);
     // Prophet's own members come first, then all shards; a slow disk or link makes each shard's snapshot wait for
     // the one before.
-    let shards = if knobs.splits() { knobs.keys_beside() + knobs.keys.max(knobs.shards) } else { knobs.shards };
+    let shards =
+        if knobs.splits() { knobs.keys_beside() + knobs.keys.max(knobs.shards) } else { knobs.split_keys().len() + 1 };
     let moves = heartbeat * 2 * (2 * STEPS_TO_FULL + shards as u32);
     // A store that is silent for good must be noticed first.
     let down = [knobs.peer_down_time, knobs.store_down_time].into_iter().filter(|time| *time < LONG_DOWN_TIME).max();

@@ -5,6 +5,7 @@
 //! - K: a version is higher than all earlier ones of its key, also after a delete and after a lost majority.
 //! - K: the time of a key's shard never goes back, and a value is removed only after its expiry.
 //! - K: a write with an id is applied once in ten minutes of that time.
+//! - T: while a transaction holds a key, nothing else changes its content.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +24,8 @@ struct Place {
     epoch_version: u64,
     index: u64,
     command: u32,
+    /// A command of a transaction removes an expired value before its own change of that key.
+    is_own: bool,
 }
 
 /// A change as its first reporter has applied it.
@@ -31,6 +34,7 @@ struct Link {
     losses: u64,
     time: u64,
     after: RowState,
+    is_held: bool,
     /// The hash of the row that each replica has left.
     reports: Vec<(ReplicaId, u64)>,
 }
@@ -48,6 +52,8 @@ struct Chain {
 #[derive(Default)]
 pub(super) struct Keys {
     chains: BTreeMap<Bytes, Chain>,
+    /// The last change of each key that was ever held, doubtful ones included, and whether it has left the key held.
+    holds: BTreeMap<Bytes, (Place, ShardId, bool)>,
     /// Keys whose replica took entries for committed that may not be, with its number of losses until then.
     recovered: Vec<(KeyRange, u64)>,
 }
@@ -60,8 +66,17 @@ impl Keys {
                 self.recovered.push((range.clone(), epoch.losses()));
                 None
             }
-            Fact::Wrote { shard, replica, index, command, ref change } if !self.is_doubtful(change) => {
-                let place = Place { epoch_version: change.epoch.version, index, command };
+            Fact::Wrote { shard, replica, index, command, ref change } => {
+                let place = Place {
+                    epoch_version: change.epoch.version,
+                    index,
+                    command,
+                    is_own: change.cause != Cause::Expiry,
+                };
+                self.note_hold(shard, place, change);
+                if self.is_doubtful(change) {
+                    return None;
+                }
                 let chain = self.chains.entry(change.key.clone()).or_default();
                 let (invariant, what) = chain.add(shard, replica, place, change)?;
                 let key = show::bytes(&change.key);
@@ -73,6 +88,18 @@ impl Keys {
 
     fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
         self.recovered.iter().any(|(range, losses)| epoch.losses() <= *losses && range.contains(key))
+    }
+
+    /// A key whose last change has left it held, in words.
+    pub(super) fn held(&self) -> Option<String> {
+        let (key, (place, shard, _)) = self.holds.iter().find(|(_, (.., is_held))| *is_held)?;
+        Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
+    }
+
+    fn note_hold(&mut self, shard: ShardId, place: Place, RowChange { key, is_held, .. }: &RowChange) {
+        if self.holds.get(key).map_or(*is_held, |(last, ..)| *last <= place) {
+            self.holds.insert(key.clone(), (place, shard, *is_held));
+        }
     }
 
     /// The first key of which two replicas have left different rows when they applied this entry.
@@ -99,8 +126,9 @@ impl Chain {
             return Some((Invariant::Applied, what));
         }
         let time_before = before.map(|(_, link)| link.time);
+        let (was_held, is_held) = (before.is_some_and(|(_, link)| link.is_held), change.is_held);
         let is_new = self.links.last_key_value().is_none_or(|(last, _)| *last < place);
-        let link = self.links.entry(place).or_insert(Link { shard, losses, time, after, reports: Vec::new() });
+        let link = self.links.entry(place).or_insert(Link { shard, losses, time, after, is_held, reports: Vec::new() });
         link.reports.push((replica, after.hash));
         if !is_new {
             return None;
@@ -108,15 +136,21 @@ impl Chain {
         if time_before.is_none() {
             self.ids.clear();
         }
+        if let Some(what) = judge_hold(change).filter(|_| was_held) {
+            return Some((Invariant::Transactions, what));
+        }
         let broken = [judge_time(change, time_before), self.judge_id(change), self.judge_version(change)];
         broken.into_iter().flatten().next().map(|what| (Invariant::Keys, what))
     }
 
     fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
+        if *cause == Cause::Hold && (before.version, before.expiry) != (after.version, after.expiry) {
+            return Some(format!("leaves {} without a write", describe(*after)));
+        }
         let (version, highest) = (after.version?, self.highest_version);
         self.highest_version = highest.max(version);
         match cause {
-            Cause::Write { is_done: true, .. } => {
+            Cause::Write { is_done: true, .. } | Cause::Transaction { .. } => {
                 (version <= highest).then(|| format!("writes version {version} after version {highest}"))
             }
             _ => (before.version != after.version).then(|| format!("sets version {version} without a write")),
@@ -124,11 +158,18 @@ impl Chain {
     }
 
     fn judge_id(&mut self, RowChange { cause, time, .. }: &RowChange) -> Option<String> {
-        let Cause::Write { id: Some(id), .. } = cause else { return None };
+        let (Cause::Write { id: Some(id), .. } | Cause::Transaction { id: Some(id) }) = cause else { return None };
         let millis = time.saturating_sub(self.ids.insert(*id, *time)?);
         (millis <= REMEMBERED_MILLIS)
             .then(|| format!("applies a write with an id again, {millis} ms after its first try"))
     }
+}
+
+/// The content of a key that was held changes only as its transaction releases it.
+fn judge_hold(RowChange { cause, before, after, is_held, .. }: &RowChange) -> Option<String> {
+    let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
+    let is_settled = matches!(cause, Cause::Transaction { .. }) && !is_held;
+    (is_changed && !is_settled).then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
 fn judge_time(RowChange { cause, time, before, after, .. }: &RowChange, time_before: Option<u64>) -> Option<String> {
@@ -163,7 +204,7 @@ mod tests {
     }
 
     fn change(cause: Cause, time: u64, before: RowState, after: RowState) -> RowChange {
-        RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after }
+        RowChange { key: "k".into(), epoch: Epoch::FIRST, time, cause, before, after, is_held: false }
     }
 
     fn apply(keys: &mut Keys, replica: u64, index: u64, change: RowChange) -> Found {
@@ -194,6 +235,21 @@ mod tests {
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
         assert!(removed_at(99).unwrap().contains("goes back"));
+    }
+
+    #[test]
+    fn a_held_key_changes_only_at_its_release() {
+        let held = || RowChange { is_held: true, ..change(Cause::Hold, 0, value(1), value(1)) };
+        let then = |cause, is_held| judge([held(), RowChange { is_held, ..change(cause, 501, value(1), NONE) }]);
+        assert_eq!(then(Cause::Transaction { id: None }, false), None);
+        for (cause, is_held) in [(WRITE, false), (Cause::Expiry, false), (Cause::Transaction { id: None }, true)] {
+            assert!(then(cause, is_held).unwrap().contains("changes a held key"));
+        }
+        let mut keys = Keys::default();
+        apply(&mut keys, 1, 6, held());
+        assert!(keys.held().is_some());
+        apply(&mut keys, 1, 7, change(Cause::Hold, 0, value(1), value(1)));
+        assert_eq!(keys.held(), None);
     }
 
     #[test]

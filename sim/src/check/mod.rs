@@ -19,6 +19,7 @@ pub mod failover;
 mod fresh;
 pub mod idle;
 mod keys;
+pub mod ledger;
 pub mod linear;
 pub mod log;
 pub mod matching;
@@ -161,6 +162,8 @@ struct Inner {
     unfinished: Unfinished,
     /// Since when the cluster is fully replicated and calm, if it is.
     calm_since: Option<Duration>,
+    /// When a transaction held a key for the first time.
+    first_hold: Option<Duration>,
     /// When a replica won an election or proposed a split.
     leader_changes: Vec<Duration>,
     /// Faults that wait for a moment.
@@ -190,6 +193,9 @@ impl Observer {
         inner.count(fact);
         if matches!(fact, Fact::BecameLeader { .. } | Fact::SplitProposed { .. }) {
             inner.leader_changes.push(at);
+        }
+        if matches!(fact, Fact::Wrote { change, .. } if change.is_held) {
+            inner.first_hold.get_or_insert(at);
         }
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
@@ -312,6 +318,16 @@ impl Observer {
         let (unviolated, violated) = oneshot::channel();
         self.lock().unviolated = Some(unviolated);
         violated
+    }
+
+    /// Whether a transaction had held a key by this time.
+    pub fn has_seen_holds_by(&self, at: Duration) -> bool {
+        self.lock().first_hold.is_some_and(|first| first <= at)
+    }
+
+    /// A key that a transaction holds, according to the facts.
+    pub fn held_key(&self) -> Option<String> {
+        self.lock().keys.held()
     }
 
     /// From now on each of `nodes` has to report once that nothing is under way.

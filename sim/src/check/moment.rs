@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, fmt};
 
-use matrixkv::types::{Fact, Shard, ShardId};
+use matrixkv::types::{Cause, Fact, Shard, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// A moment that facts show.
@@ -29,6 +29,10 @@ pub enum Moment {
     Removed,
     /// A replica has put a later part of a snapshot aside. Such a snapshot takes several turns to install.
     ReceivingMore,
+    /// A replica has applied a transaction's hold on a key.
+    Held,
+    /// A replica has applied a transaction's write. The first one comes with the decision, or soon after it.
+    Settled,
 }
 
 impl Moment {
@@ -40,6 +44,8 @@ impl Moment {
             Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),
             Fact::Staged { .. } => Some(Moment::ReceivingMore),
             Fact::Installing { .. } => Some(Moment::Installing),
+            Fact::Wrote { change, .. } if change.is_held => Some(Moment::Held),
+            Fact::Wrote { change, .. } if matches!(change.cause, Cause::Transaction { .. }) => Some(Moment::Settled),
             Fact::Voting { .. } => Some(Moment::Voting),
             Fact::Transferring { .. } => Some(Moment::Transferring),
             Fact::Voted { vote, .. } if !vote.is_none() => Some(Moment::Voted),
@@ -65,6 +71,8 @@ impl fmt::Display for Moment {
             Moment::Receiving => "a snapshot begins to arrive",
             Moment::ReceivingMore => "a later part of a snapshot arrives",
             Moment::Installing => "a snapshot begins to replace data",
+            Moment::Held => "a key is held",
+            Moment::Settled => "a transaction writes a key",
             Moment::Voting => "a vote is being written",
             Moment::Transferring => "a leader begins to hand over",
             Moment::Voted => "a vote is on disk",

@@ -8,7 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::{
     ArmedCrash, DiskStall, Drawn, FaultType, Injected, Isolate, Kill, Pause, PowerLoss, Site, draw_span, pick,
 };
-use crate::{check::Moment, env::pause, knobs::Knobs, show, span, target::Target, world::World};
+use crate::{
+    check::Moment,
+    env::pause,
+    knobs::{Knobs, seeded_rng},
+    show, span,
+    target::Target,
+    world::World,
+};
 
 /// The harm to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +76,11 @@ impl AtMoment {
     fn draw_any(knobs: &Knobs, rng: &mut Rng) -> Self {
         let moment = pick(rng, &[Moment::Proposed, Moment::Applied, Moment::Receiving, Moment::Installing]);
         let moment = if rng.chance(0.1) { Moment::Voted } else { moment };
+        let moment = match moment {
+            _ if !knobs.has_transactions() || seeded_rng(knobs.seed, "faults at holds").chance(0.6) => moment,
+            Moment::Proposed | Moment::Receiving => Moment::Held,
+            _ => Moment::Settled,
+        };
         let harms = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::DiskStall, Harm::DiskStall];
         let harm = pick(rng, &harms);
         let delay = draw_soon(rng, 7);

@@ -19,6 +19,15 @@ pub const CHURN_KEYS: usize = 2;
 /// Keys that a client of the workload `commands` uses at a time.
 pub const COMMAND_KEYS: usize = 2;
 
+/// Keys of the workload `transactions`.
+pub const TRANSACTION_KEYS: usize = 9;
+
+/// The key among them at which a shard begins from the start.
+pub(super) const TRANSACTION_BORDER: &str = "txn/2";
+
+/// The commits for which one of its transactions may have to wait.
+const COMMITS_IN_LINE: u32 = 50;
+
 /// Bytes of large values that all clients together write in a simulated second, about. More take most of a run's time.
 const LARGE_BYTES_MAX: f64 = 600_000.0;
 
@@ -47,6 +56,8 @@ pub enum Workload {
     Leases,
     /// Every command on keys, over each protocol, in pipelines and transactions too.
     Commands,
+    /// Appends to lists and transfers between accounts, in transactions over shards.
+    Transactions,
 }
 
 /// The requests of the registers' clients.
@@ -97,6 +108,12 @@ impl Knobs {
         // A restore is cheap where values are short, and few keys get a shard of their own.
         let is_cheap = self.large_value_bytes == 0 && self.shard_capacity >= TINY;
         self.backs_up = is_cheap && seeded_rng(self.seed, "backs up").chance(0.4);
+        self.workloads.extend(seeded_rng(self.seed, "transactions").chance(0.8).then_some(Workload::Transactions));
+        if self.has_transactions() {
+            // A transaction may wait for those of all other clients, and each takes its shards one after the other.
+            let commit = self.links.latency.1 * 2 + self.disk_latency.1;
+            self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
+        }
         self.migrates = seeded_rng(self.seed, "migrates").chance(0.1);
         self
     }
@@ -115,6 +132,7 @@ impl Workload {
             Workload::Counter => "counter",
             Workload::Leases => "leases",
             Workload::Commands => "commands",
+            Workload::Transactions => "transactions",
         }
     }
 
@@ -127,6 +145,7 @@ impl Workload {
             Workload::Counter => 3,
             Workload::Leases => 1,
             Workload::Commands => 2,
+            Workload::Transactions => 4,
         }
     }
 
@@ -140,6 +159,7 @@ impl Workload {
             Workload::Leases => leases(knobs) as usize,
             // A key that was given up may stay.
             Workload::Commands => 2 * self.clients() * COMMAND_KEYS,
+            Workload::Transactions => TRANSACTION_KEYS,
         }
     }
 }

@@ -206,6 +206,7 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("keys", knobs.keys, 1, 1000)?;
     within("shards", knobs.shards, 1, knobs.keys)?;
     within("skew", knobs.skew as usize, 1, 100)?;
+    within("transaction-round in ms", knobs.transaction_round.as_millis() as usize, 1, 60_000)?;
     check_links(&knobs.links).map_err(|why| format!("knobs.links: {why}"))?;
     for node in 0..knobs.nodes {
         let (text, name) = (knobs.config_text(node), Knobs::host(node));

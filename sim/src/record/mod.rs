@@ -13,7 +13,7 @@ use matrixkv::probe;
 pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
 
 use crate::{
-    check::{Finding, Invariant, Observer},
+    check::{Finding, Invariant, Observer, ledger::Ledger},
     history::{Event, EventType, Function, Value},
     script::{Asked, Step},
     show,
@@ -27,6 +27,8 @@ pub type Look = Box<dyn FnMut(&[Event]) -> Option<(Invariant, Finding)> + Send>;
 pub struct Record {
     /// Hears every fact, and collects violations.
     pub observer: Observer,
+    /// The requests on the keys of the workload `transactions`.
+    pub ledger: Ledger,
     counters: Arc<Mutex<Counters>>,
     history: Arc<Mutex<Vec<Event>>>,
     /// Events with a time that has not come, by time and process.

@@ -173,13 +173,13 @@ async fn demand_everything_everywhere(world: &World) {
     }
 }
 
-/// V: no node has a request, a reservation or half a snapshot left that it will never finish.
+/// V: no node has a request, a reservation or half a snapshot left that it will never finish, and no key is held.
 async fn demand_nothing_under_way(world: &World) {
     let observer = &world.record().observer;
     observer.demand_nothing_under_way(&world.nodes_in(State::Up));
     let bound = world.knobs().store_heartbeat * 4 + world.knobs().request_deadline + Duration::from_secs(5);
     let until = world.now() + bound;
-    while let Some(leak) = observer.leak() {
+    while let Some(leak) = observer.leak().or_else(|| observer.held_key()) {
         if world.now() >= until {
             let message = format!("{} after the last request {leak}", show::time(bound));
             return world.record().violation(Invariant::Converged, world.now(), message);

@@ -10,7 +10,7 @@ use futures_util::future::{Either, select};
 
 use super::drive::End;
 use crate::{
-    check::{Finding, Invariant, linear},
+    check::{Finding, Invariant, ledger::Ledger, linear},
     history::Event,
     knobs::Workload,
     world::World,
@@ -22,12 +22,13 @@ const FIRST_LOOK: Duration = Duration::from_secs(6);
 /// Judges a history that grows.
 struct Looks {
     workloads: BTreeSet<Workload>,
+    ledger: Ledger,
     next: Duration,
 }
 
 impl Looks {
-    fn new(workloads: BTreeSet<Workload>) -> Self {
-        Looks { workloads, next: FIRST_LOOK }
+    fn new(workloads: BTreeSet<Workload>, ledger: Ledger) -> Self {
+        Looks { workloads, ledger, next: FIRST_LOOK }
     }
 
     /// The fault in `history`, if it is time for a look and there is one.
@@ -40,6 +41,9 @@ impl Looks {
         if let linear::Judgement::Violated(finding) = linear::check(history) {
             return Some((Invariant::Linearizable, finding));
         }
+        if let Some((_, finding)) = self.ledger.judge() {
+            return Some((Invariant::Transactions, finding));
+        }
         self.workloads.iter().find_map(|workload| {
             let wrong = workload.check(history, None).expect("a recorded history is well-formed");
             Some((workload.invariant(), wrong.into_iter().next()?))
@@ -50,7 +54,7 @@ impl Looks {
 /// Takes `course` until it ends, or until something is violated.
 pub async fn until_violated(world: &World, course: impl Future<Output = End>) -> End {
     let record = world.record();
-    let mut looks = Looks::new(world.knobs().workloads.clone());
+    let mut looks = Looks::new(world.knobs().workloads.clone(), record.ledger.clone());
     record.judge_as_it_grows(Box::new(move |history| looks.look(history)));
     let violated = record.observer.first_violation();
     match select(pin!(course), violated).await {

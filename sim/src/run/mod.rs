@@ -205,6 +205,9 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
         let wrong = workload.check(history, end.reads_from).expect("a recorded history is well-formed");
         wrong.into_iter().for_each(|finding| record.observer.finding(workload.invariant(), at, finding));
     }
+    if let Some((seen, finding)) = record.ledger.judge() {
+        record.observer.finding(Invariant::Transactions, seen, finding);
+    }
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
     let missing = serving::check(history, keys, &plan.serving).expect("a recorded history is well-formed");
     missing.into_iter().for_each(|finding| record.observer.finding(Invariant::Converged, at, finding));

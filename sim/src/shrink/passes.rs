@@ -150,7 +150,7 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 21] = [
+    let changes: [&dyn Fn(&mut Knobs); 22] = [
         &|knobs| knobs.changes_users = false,
         &|knobs| knobs.is_inspected = false,
         &|knobs| knobs.workloads.clear(),
@@ -160,6 +160,7 @@ fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
         &without(Workload::Counter),
         &without(Workload::Leases),
         &without(Workload::Commands),
+        &without(Workload::Transactions),
         &|knobs| knobs.bursts = false,
         &|knobs| knobs.ages = false,
         &|knobs| knobs.backs_up = false,

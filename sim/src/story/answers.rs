@@ -2,13 +2,14 @@
 //! a history lacks: versions, conditions, lifetimes, and the answers to copies of a write.
 //!
 //! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
-//! first page. The end of a lifetime is a removal that is never answered, as in `workload::lifetime`.
+//! first page. A transaction writes with its first decision. The end of a lifetime is a removal that is never answered, as in `workload::lifetime`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::wire::{
-    Answer, DataReply, Edit, Exported, Found, Lifetime, Op, ReadDetail, When, Write, WriteDetail, Written,
+    Answer, Change, DataReply, Edit, Exported, Found, Lifetime, Op, ReadDetail, Step, StepResult, TxnAnswer, TxnOp,
+    When, Write, WriteDetail, Written,
 };
 
 use crate::history::{Event, EventType, Function, Value};
@@ -89,6 +90,30 @@ impl Call<'_> {
         }
     }
 
+    /// The contents that it writes as a transaction, unless it is known not to have happened.
+    fn committed(&self) -> Vec<(String, Content)> {
+        let Op::Txn(op) = &self.request.op else { return Vec::new() };
+        let is_done = |answer: &Answer| matches!(answer, Answer::Txn(TxnAnswer::Ran(_) | TxnAnswer::Decided { .. }));
+        match &**op {
+            _ if self.answer.is_some_and(|(_, answer)| !is_done(answer)) => Vec::new(),
+            TxnOp::Run(program, _) => {
+                let written = |step: &Step| match step {
+                    Step::Write(key, Edit::Put(value), _) => Some((text(key), Some(text(value)))),
+                    Step::Write(key, ..) => Some((text(key), None)),
+                    _ => None,
+                };
+                program.then.iter().filter_map(written).collect()
+            }
+            TxnOp::Decide(_, effects) => {
+                let changes = effects.iter().filter_map(|(key, effect)| Some((key, effect.as_ref()?.change.as_ref()?)));
+                let content =
+                    |change: &Change| if let Change::Put(value, _) = change { Some(text(value)) } else { None };
+                changes.map(|(key, change)| (text(key), content(change))).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// The content before a write, if the answer has it.
     fn old(&self) -> Option<Content> {
         self.write().filter(|write| write.detail == WriteDetail::OldValue)?;
@@ -105,6 +130,10 @@ pub(super) fn history(requests: &[Request]) -> (Vec<Event>, Option<String>) {
         match call.write() {
             Some(write) => history.write(call, write),
             None => history.read(call, &calls),
+        }
+        for (key, content) in call.committed() {
+            let f = if content.is_some() { Function::Set } else { Function::Delete };
+            history.add(call, key, f, Value::Text(content), None);
         }
         history.judge_version(call, &calls);
     }
@@ -140,7 +169,9 @@ impl History {
             };
             let call = Call { ticket, request, answer };
             let has_id = call.write().is_some_and(|write| write.id.is_some());
-            match calls.iter_mut().find(|first| has_id && first.request.op == request.op) {
+            let is_decision = matches!(&request.op, Op::Txn(op) if matches!(**op, TxnOp::Decide(..)));
+            match calls.iter_mut().find(|first| (has_id || is_decision) && first.request.op == request.op) {
+                Some(_) if is_decision => {}
                 Some(first) => self.merge(first, &call),
                 None => calls.push(call),
             }
@@ -158,6 +189,10 @@ impl History {
 
     fn learn(&mut self, call: &Call) {
         let key = text(call.key());
+        for (key, _) in call.committed() {
+            self.keys.insert(key.clone());
+            self.edited.insert(key);
+        }
         if let Some(Write { edit, lifetime, .. }) = call.change() {
             self.keys.insert(key.clone());
             if *edit != Edit::Remove && (call.put().is_none() || *lifetime == Lifetime::Keep) {
@@ -215,6 +250,7 @@ impl History {
             (Op::Scan { range, .. }, Answer::Rows { rows, next }) => {
                 self.read_rows(call, call, rows, next.as_deref().unwrap_or(&range.end));
             }
+            (Op::Txn(op), Answer::Txn(answer)) => self.read_in_transaction(call, op, answer),
             (Op::Export { view, .. }, Answer::Exported(Exported { rows, end, next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
                     Some((_, Answer::Exported(Exported { next: Some((_, held)), .. }))) => Some(*held) == *view,
@@ -222,6 +258,26 @@ impl History {
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
                 self.read_rows(call, first_page, rows, next.as_ref().map_or(end, |(next, _)| next));
+            }
+            _ => {}
+        }
+    }
+
+    /// A key that is in doubt was not read. The programs of stories read no key that they write.
+    fn read_in_transaction(&mut self, call: &Call, op: &TxnOp, answer: &TxnAnswer) {
+        let mut add = |key: &Bytes, found: &Option<Found>| {
+            self.add_read(call, text(key), found.as_ref().map(|found| text(&found.value)));
+        };
+        match (op, answer) {
+            (TxnOp::Run(program, _), TxnAnswer::Ran(ran)) => {
+                for (step, result) in program.then.iter().zip(ran.results.iter().flatten()) {
+                    if let (Step::Get(key), StepResult::Found(found)) = (step, result) {
+                        add(key, found);
+                    }
+                }
+            }
+            (_, TxnAnswer::Seen(seen)) => {
+                op.keys().zip(seen).filter(|(_, seen)| !seen.is_in_doubt).for_each(|(key, seen)| add(key, &seen.found));
             }
             _ => {}
         }

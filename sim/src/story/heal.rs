@@ -73,6 +73,7 @@ impl Cluster {
         self.exporters().into_iter().for_each(|id| self.ask_next_page(id));
         let open = (1..).zip(&self.requests.all).find(|(_, request)| request.is_open);
         let open = open.map(|(ticket, request)| format!("store {} has not answered request {ticket}", request.store));
+        let open = open.or_else(|| observer.held_key());
         open.or_else(|| observer.leak()).or_else(|| observer.laggard()).or_else(|| observer.lingering())
     }
 

@@ -20,6 +20,7 @@ mod prophet;
 mod requests;
 mod settings;
 mod turns;
+mod txn;
 mod words;
 
 use std::collections::BTreeMap;

@@ -16,6 +16,7 @@ use super::{
     commands::Words,
     settings::SELDOM,
     turns::WAVES_MAX,
+    txn,
 };
 use crate::check::Invariant;
 
@@ -67,6 +68,8 @@ impl Cluster {
             "learn" => self.requests.router = words.optional(1).map_or(Router::Asked, Router::Store),
             "remember" => self.requests.router = Router::Remembered(self.store(words.number(1)).status().routes),
             "page" => self.ask_next_page(words.number(1)),
+            "txn" => self.ask(words.number(1), txn::op(words, &self.requests.all)),
+            "moment" => self.input(words.number(1), txn::cut_input(words)),
             "late" => {
                 let mut request = self.new_request(words.number(1), set(words.word(2), words.word(3)));
                 request.deduct_wait(self.clock(words.number(1)) + SELDOM);

@@ -6,11 +6,13 @@ use matrixkv::{
     store::Send,
     types::Fact,
     wire::{
-        Answer, Confirmation, DataReply, Exported, Found, Judged, RaftMessage, ReadDetail, Refusal, WriteDetail,
-        Written,
+        Answer, Confirmation, CutReply, CutRow, DataReply, Exported, Found, Judged, RaftMessage, Ran, ReadDetail,
+        Refusal, Seen, StepResult, TxnAnswer, WriteDetail, Written,
     },
 };
 use protobuf::Message as _;
+
+use crate::show;
 
 pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
     match send {
@@ -37,7 +39,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         }
         Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
         Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.holder.id).unwrap(),
-        Send::Cut { ticket, reply } => writeln!(out, "  {id}: request {} {reply:?}", ticket.0).unwrap(),
+        Send::Cut { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
         Send::Checkup { .. } | Send::ReadAhead { .. } => {}
     }
 }
@@ -84,10 +86,51 @@ fn answer(reply: &DataReply) -> String {
                 if next.is_some() { "and has more" } else { "to the end" }
             )
         }
-        DataReply::Done(Answer::Txn(answer)) => format!("{answer:?}"),
+        DataReply::Done(Answer::Txn(answer)) => transacted(answer),
         DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
         DataReply::Refused(refusal) => format!("refused: {refusal}"),
         DataReply::Unknown(why) => format!("unknown: {why}"),
+    }
+}
+
+fn transacted(answer: &TxnAnswer) -> String {
+    let value = |found: &Option<Found>| found.as_ref().map_or("nothing".into(), |found| show::bytes(&found.value));
+    match answer {
+        TxnAnswer::Ran(Ran { results, .. }) => {
+            let result = |result: &StepResult| match result {
+                StepResult::Found(found) => format!("read {}", value(found)),
+                StepResult::Written { .. } => "wrote".into(),
+            };
+            show::list(results.iter().flatten().map(result))
+        }
+        TxnAnswer::Seen(seen) => {
+            let one = |Seen { found, revision, removed, is_in_doubt, .. }: &Seen| {
+                let removed = if found.is_none() { format!(" (not removed after {removed})") } else { String::new() };
+                format!(
+                    "{}{removed} at revision {revision}{}",
+                    value(found),
+                    if *is_in_doubt { " in doubt" } else { "" }
+                )
+            };
+            format!("saw {}", show::list(seen.iter().map(one)))
+        }
+        TxnAnswer::Committed(effects) => format!("is committed, with {} effects", effects.len()),
+        other => format!("{other:?}"),
+    }
+}
+
+fn cut(reply: &CutReply) -> String {
+    match reply {
+        CutReply::Pieces(ranges) if ranges.is_empty() => "has no pieces".into(),
+        CutReply::Pieces(ranges) => format!("has the pieces {}", show::list(ranges.iter().map(show::range))),
+        CutReply::Page(page) => {
+            let row = |CutRow { key, content, writer }: &CutRow| {
+                let value = content.as_ref().map_or("nothing".into(), |(value, _)| show::bytes(value));
+                format!("{}={value}{}", key.escape_ascii(), if writer.is_some() { " (held)" } else { "" })
+            };
+            format!("has {}", show::list(page.rows.iter().map(row)))
+        }
+        other => format!("{other:?}"),
     }
 }
 

@@ -1,5 +1,6 @@
 //! An administrator writes awkward keys, and backs the cluster up with the product's code while the faults go on. The
-//! backup is interrupted and continued, and must have what was acknowledged before it began.
+//! backup is interrupted and continued, and must have what was acknowledged before it began. Where clients make
+//! transactions it is of one moment, and counts as one read of all their keys.
 
 use std::{path::Path, time::Duration};
 
@@ -16,10 +17,11 @@ use crate::{
     check::{
         Invariant,
         backup::{Content, Rows, has_rows},
+        ledger::Key,
     },
     cluster::Cluster,
     env::{SimDisk, SimEnv},
-    knobs::{BACKUP_KEYS, pick, seeded_rng},
+    knobs::{BACKUP_KEYS, READERS, pick, seeded_rng},
     world::World,
 };
 
@@ -59,7 +61,13 @@ fn awkward_rows() -> Rows {
 /// watcher's machine.
 pub async fn back_up_under_faults(world: World, heal_at: Duration) -> Option<BackedUp> {
     let (env, mut rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, "backup"));
-    let at = rng.duration(heal_at / 4, heal_at);
+    let mut at = rng.duration(heal_at / 4, heal_at);
+    let moments = if world.knobs().has_transactions() { Moments::One } else { Moments::PerShard };
+    if moments == Moments::One {
+        // Transactions are under way then.
+        let (round, latency) = (world.knobs().transaction_round, world.knobs().links.latency.1);
+        at = round * at.div_duration_f64(round) as u32 + rng.duration(Duration::ZERO, latency * 8);
+    }
     let written = write_rows(&world, &env, &mut rng, at).await;
     world.sleep_until(at).await;
     let has_user = world.record().counters().get("users added") > 0;
@@ -68,7 +76,7 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration) -> Option<Bac
         let began = world.now();
         let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
-        let copying = back_up(&env, &nodes, Path::new(BACKUP_FOLDER), BACKUP_PACE, Moments::PerShard, |_| {});
+        let copying = back_up(&env, &nodes, Path::new(BACKUP_FOLDER), BACKUP_PACE, moments, |_| {});
         let copied = match patience.take() {
             Some(patience) => within(&env, patience, copying).await,
             None => Some(copying.await),
@@ -81,10 +89,24 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration) -> Option<Bac
         }
     };
     let content = Content::of_files(&text(env.disk()));
+    if backup.is_of_one_moment() {
+        note_read(&world, &content, at);
+    } else if moments == Moments::One && !world.knobs().old_builds {
+        return wrong(&world, "is not of one moment".into());
+    }
     match judge(&world, &backup, &content, written, has_user, at) {
         Ok(()) => Some(BackedUp { disk: env.disk().clone(), content }),
         Err(why) => wrong(&world, why),
     }
+}
+
+/// Writes a backup of one moment into the ledger. The restore is compared with the backup, so its sum is exact too.
+fn note_read(world: &World, content: &Content, began: Duration) {
+    let value = |key: Key| content.rows.get(key.name(world.knobs()).as_bytes());
+    let found = Key::all().map(|key| (key, value(key).map(|(value, _)| String::from_utf8_lossy(value).into_owned())));
+    let watcher = world.knobs().clients + READERS;
+    world.record().ledger.read(watcher, "the backup".into(), [began, world.now()], found.into());
+    world.record().count("backups of one moment", 1);
 }
 
 fn wrong(world: &World, why: String) -> Option<BackedUp> {

@@ -1,4 +1,5 @@
-//! The clients of the workloads beside the registers: each drives an [`Asker`], but for those of [`commands`].
+//! The clients of the workloads beside the registers: each drives an [`Asker`], but for those of [`commands`] and
+//! [`transactions`].
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use matrixkv::types::Rng;
 use super::{
     Asker,
     client::{BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
-    commands, lifetime,
+    commands, lifetime, transactions,
 };
 use crate::{
     cluster::Cluster,
@@ -24,7 +25,7 @@ struct Beside<G: Cluster> {
 
 /// The clients of the knob `workloads`, by number, each as a task that works until the end of the plan.
 pub fn clients_beside<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl Future<Output = ()> + Send + use<G>)> {
-    let (knobs, until) = (cluster.knobs(), plan.end_at);
+    let (knobs, heal_at, until) = (cluster.knobs(), plan.heal_at, plan.end_at);
     let places = knobs.workloads.iter().flat_map(|workload| (0..workload.clients()).map(|place| (*workload, place)));
     // Behind the readers' numbers and the watcher's.
     let numbers = knobs.clients + READERS + 1..;
@@ -37,7 +38,8 @@ pub fn clients_beside<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl 
             client.clocks = clocks;
             match asker {
                 Some(asker) => Beside { workload, asker, rng, client }.work(until).await,
-                None => commands::work(client, place, rng, until).await,
+                None if workload == Workload::Commands => commands::work(client, place, rng, until).await,
+                None => transactions::work(client, place, rng, heal_at, until).await,
             }
         };
         (number, work)

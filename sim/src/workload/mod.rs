@@ -35,6 +35,7 @@ mod resp;
 mod scan;
 mod set;
 mod swap;
+mod transactions;
 
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ pub use prober::{Prober, Served};
 pub use registers::{clients, read_all, serve_all};
 
 use crate::{
-    check::{Finding, Invariant, comeback, order, set as elements},
+    check::{Finding, Invariant, comeback, ledger, order, set as elements},
     history::{Event, HistoryError},
     knobs::{Knobs, USUAL_ANSWER, Workload},
 };
@@ -76,6 +77,7 @@ impl Workload {
             Workload::Counter => counter::PREFIX,
             Workload::Leases => lease::PREFIX,
             Workload::Commands => commands::PREFIX,
+            Workload::Transactions => ledger::PREFIX,
         }
     }
 
@@ -86,6 +88,7 @@ impl Workload {
             Workload::Monotonic => Invariant::Order,
             Workload::Churn => Invariant::Comeback,
             Workload::Counter | Workload::Leases | Workload::Commands => Invariant::Linearizable,
+            Workload::Transactions => Invariant::Transactions,
         }
     }
 
@@ -99,6 +102,8 @@ impl Workload {
             Workload::Counter | Workload::Leases => Ok(Vec::new()),
             // Its clients judge each answer at once.
             Workload::Commands => Ok(Vec::new()),
+            // Its requests are in the ledger.
+            Workload::Transactions => Ok(Vec::new()),
         }
     }
 
@@ -108,6 +113,7 @@ impl Workload {
             Workload::Set => set::PAUSE_MAX,
             Workload::Leases => lease::pause_max(knobs),
             Workload::Commands => commands::PAUSE_MAX,
+            Workload::Transactions => knobs.transaction_round,
             Workload::Monotonic | Workload::Churn | Workload::Counter => fair_pause(knobs),
         }
     }
@@ -119,7 +125,7 @@ impl Workload {
             Workload::Churn => churn::askers(),
             Workload::Counter => counter::askers(),
             Workload::Leases => lease::askers(knobs),
-            Workload::Commands => return Vec::new(),
+            Workload::Commands | Workload::Transactions => return Vec::new(),
         };
         assert_eq!(askers.len(), self.clients(), "{self}: as many machines as were counted");
         askers

@@ -11,7 +11,7 @@ use matrixkv::types::Rng;
 
 use super::{
     client::{Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
-    export, foreign, lifetime, once, scan, swap,
+    export, foreign, lifetime, once, scan, swap, transactions,
 };
 use crate::{
     cluster::Cluster,
@@ -47,7 +47,8 @@ pub fn clients<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl Future<
 pub async fn read_all<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
     let mut reader = Client::new(cluster, number);
     reader.read_all(until).await?;
-    scan::read_all(&mut reader, until).await
+    scan::read_all(&mut reader, until).await?;
+    if reader.cluster.knobs().has_transactions() { transactions::read_all(&reader, until).await } else { Ok(()) }
 }
 
 /// Writes each key through one of `nodes` in turn and reads it through all of them, as client `number`, in the history

@@ -32,10 +32,8 @@ pub(super) type Rows = BTreeMap<String, String>;
 
 /// Reads the keys of all workloads through each node that runs, trying again until `until`.
 pub(super) async fn read_all(client: &mut Client<impl Cluster>, until: Duration) -> Result<(), String> {
-    // The keys of that workload are not in the history.
-    for workload in
-        client.cluster.knobs().workloads.clone().into_iter().filter(|workload| *workload != Workload::Commands)
-    {
+    let is_in_history = |workload: &Workload| !matches!(workload, Workload::Commands | Workload::Transactions);
+    for workload in client.cluster.knobs().workloads.clone().into_iter().filter(is_in_history) {
         for node in client.cluster.nodes_up() {
             while let Err(why) = read(client, workload, node).await {
                 if client.cluster.now() >= until {

@@ -8,7 +8,7 @@ use matrixkv::planted::Bug;
 use crate::{
     backups, connections, crashes, disasters, links, liveness, machines, moves, prophet, snapshots, splits,
     support::{breaks, share},
-    upgrades, workloads,
+    transactions, upgrades, workloads,
 };
 
 /// The scenario that a bug breaks; `None` where only seeds find it.
@@ -53,37 +53,23 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::JudgeTooSoon => workloads::clients_race_to_replace_the_same_value,
         Bug::UseVersionEarly => upgrades::nodes_get_a_newer_build_one_after_the_other,
         Bug::SnapshotIndex | Bug::KeepOldRows => snapshots::the_receiver_of_a_snapshot_crashes_at_every_step,
+        Bug::ReadOnce | Bug::CutIgnoresAnchor => transactions::hot_keys_in_a_calm_cluster,
+        Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking => transactions::hot_keys_in_a_calm_cluster,
+        Bug::AnchorFirst | Bug::ReleaseUndecided | Bug::ResentDecisionAborts | Bug::CountLatePause => {
+            transactions::coordinators_and_leaders_fail
+        }
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
         Bug::AgreeInAnyTerm | Bug::AskerIsMajority | Bug::ConfirmTooSoon | Bug::ConfirmLaterReads => return None,
         Bug::AppliedAhead => return None,
-        Bug::WriteOverHold
-        | Bug::RunOverHold
-        | Bug::ExpireHeld
-        | Bug::SkipReadHolds
-        | Bug::ReadPastHold
-        | Bug::FollowerReadsPastHold
-        | Bug::DecideWithoutAnchor
-        | Bug::IgnoreFence
-        | Bug::SplitLosesFence
-        | Bug::AnchorFirst
-        | Bug::SettleAnyVersion
-        | Bug::ReleaseUndecided
-        | Bug::ResentDecisionAborts
-        | Bug::ReadOnce
-        | Bug::LookPastHold
-        | Bug::IgnoreRemovals
-        | Bug::SecondTryNoWait
-        | Bug::HoldOutOfOrder
-        | Bug::ResolveWorking
-        | Bug::MissOldHolds
-        | Bug::CountLatePause
-        | Bug::CutChangedLog
-        | Bug::CutUnconfirmed
-        | Bug::CutIgnoresAnchor
-        | Bug::CutFromNewest => return None,
+        Bug::WriteOverHold | Bug::RunOverHold | Bug::ExpireHeld | Bug::SkipReadHolds | Bug::MissOldHolds => {
+            return None;
+        }
+        Bug::ReadPastHold | Bug::FollowerReadsPastHold | Bug::LookPastHold | Bug::IgnoreRemovals => return None,
+        Bug::DecideWithoutAnchor | Bug::IgnoreFence | Bug::SplitLosesFence | Bug::SettleAnyVersion => return None,
+        Bug::CutChangedLog | Bug::CutUnconfirmed | Bug::CutFromNewest => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.

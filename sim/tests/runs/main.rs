@@ -24,6 +24,7 @@ mod seeds;
 mod snapshots;
 mod splits;
 mod support;
+mod transactions;
 mod upgrades;
 mod workloads;
 

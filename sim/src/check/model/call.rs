@@ -14,6 +14,8 @@ pub enum Ttl {
     Forever,
     /// This one.
     For(Duration),
+    /// This one, which the client has named by its end: milliseconds since 1970.
+    Until(Duration, u64),
     /// A lifetime that is over, so the key is removed.
     Over,
 }
@@ -67,6 +69,8 @@ pub enum Claim {
     Exists(bool),
     /// The milliseconds that were left of its lifetime; `None` if it had none.
     Left(Option<RangeInclusive<u64>>),
+    /// The milliseconds since 1970 at which its lifetime ends, and those that are left then by the clock of the node.
+    Ends(RangeInclusive<u64>, RangeInclusive<u64>),
     /// Whether the condition held.
     Done(bool),
     /// The value did not fit the action, and stayed.

@@ -38,6 +38,7 @@ struct Version {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Watch {
     number: u64,
+    asked: Duration,
     was_missing: bool,
     is_written: bool,
 }
@@ -101,16 +102,21 @@ impl State {
             return Vec::new();
         }
         let watch = |number| self.watches.iter().find(|watch| watch.number == number).expect("it came before");
-        // A missing key has no version, so a transaction may miss that it was there in between.
-        let may_run = |watch: &Watch| !watch.is_written || watch.was_missing && self.value.is_none();
+        // A missing key has no version. Only the memory of a replica shows that it was not there in between.
+        let may_abort = |watch: &Watch| watch.is_written || watch.was_missing && !timing.is_steady_since(watch.asked);
         match call.guard {
             Guard::Watch(number) => {
                 let mut state = self.clone();
-                state.watches.push(Watch { number, was_missing: self.value.is_none(), is_written: false });
+                state.watches.push(Watch {
+                    number,
+                    asked: call.asked,
+                    was_missing: self.value.is_none(),
+                    is_written: false,
+                });
                 vec![state]
             }
-            Guard::Aborted(number) => Vec::from_iter(watch(number).is_written.then(|| self.clone())),
-            Guard::Exec(Some(number)) if !may_run(watch(number)) => Vec::new(),
+            Guard::Aborted(number) => Vec::from_iter(may_abort(watch(number)).then(|| self.clone())),
+            Guard::Exec(Some(number)) if watch(number).is_written => Vec::new(),
             Guard::Once(id) if self.results.iter().any(|first| first.id == id) => self.after_copy(id, call),
             _ => self.after_steps(call, timing, until),
         }
@@ -194,7 +200,7 @@ impl State {
             Action::Add(by) => {
                 return keeping_ttl(self.number::<i64>().and_then(|old| old.checked_add(*by)).map(digits));
             }
-            Action::AddFloat(by) => return keeping_ttl(self.number::<f64>().map(|old| digits(old + by))),
+            Action::AddFloat(by) => return keeping_ttl(sum_of_quarters(self.value.as_deref().unwrap_or(b"0"), *by)),
             Action::Put(value, when, ttl) => (self.meets(*when), Some(value.clone()), *ttl),
             Action::Remove(when) => (self.meets(*when), None, Ttl::Over),
             Action::Expire(ttl, condition) => (self.takes_ttl(*ttl, *condition, moment), self.value.clone(), *ttl),
@@ -202,8 +208,8 @@ impl State {
         let (value, expiry) = match ttl {
             Ttl::Keep => (value, self.expiry),
             Ttl::Forever => (value, None),
-            Ttl::For(lifetime) => {
-                (value, Some(Expiry { lifetime, asked: moment.call.asked, answered: moment.call.answered }))
+            Ttl::For(_) | Ttl::Until(..) => {
+                (value, Some(Expiry { answered: moment.call.answered, ..moment.expiry(ttl) }))
             }
             Ttl::Over => (None, None),
         };
@@ -235,15 +241,20 @@ impl State {
             let takes = matches!(condition, TtlIf::Always | TtlIf::Unlimited | TtlIf::Shorter);
             return Some(takes && self.value.is_some());
         };
-        let lifetime = if let Ttl::For(lifetime) = ttl { lifetime } else { Duration::ZERO };
+        let new = moment.expiry(ttl);
         let (old_least, old_most) = moment.left(expiry);
-        let (new_least, new_most) = moment.left(Expiry { lifetime, asked: moment.call.asked, answered: None });
+        let (new_least, new_most) = moment.left(new);
         let is_longer = if new_least > old_most { Some(true) } else { (new_most < old_least).then_some(false) };
+        // Two ends that clients have named are compared as they are, whatever the clocks of their nodes showed.
+        let (is_longer, is_shorter) = match new.named_end.zip(expiry.named_end) {
+            Some((new, old)) => (Some(new > old), Some(new < old)),
+            None => (is_longer, is_longer.map(|is_longer| !is_longer)),
+        };
         match condition {
             TtlIf::Always | TtlIf::Limited => Some(true),
             TtlIf::Unlimited => Some(false),
             TtlIf::Longer => is_longer,
-            TtlIf::Shorter | TtlIf::LimitedAndShorter => is_longer.map(|is_longer| !is_longer),
+            TtlIf::Shorter | TtlIf::LimitedAndShorter => is_shorter,
         }
     }
 }
@@ -256,6 +267,16 @@ struct Moment<'a> {
 }
 
 impl Moment<'_> {
+    /// The lifetime that the call begins, as long as it has no answer.
+    fn expiry(&self, ttl: Ttl) -> Expiry {
+        let (lifetime, named_end) = match ttl {
+            Ttl::For(lifetime) => (lifetime, None),
+            Ttl::Until(lifetime, end) => (lifetime, Some(end)),
+            Ttl::Keep | Ttl::Forever | Ttl::Over => (Duration::ZERO, None),
+        };
+        Expiry { lifetime, asked: self.call.asked, answered: None, named_end }
+    }
+
     /// The least and the most that is left of a lifetime.
     fn left(&self, expiry: Expiry) -> (Duration, Duration) {
         (self.timing.least_left(expiry, self.until), self.timing.most_left(expiry, self.call.asked))
@@ -272,6 +293,10 @@ impl Moment<'_> {
             Claim::Left(Some(millis)) => before.expiry.map(|expiry| self.left(expiry)).is_some_and(|(least, most)| {
                 least.as_millis() as u64 <= *millis.end() && *millis.start() <= most.as_millis() as u64
             }),
+            Claim::Ends(end, left) => match before.expiry.and_then(|expiry| expiry.named_end) {
+                Some(named) => end.contains(&named),
+                None => self.holds(&Claim::Left(Some(left.clone())), before, after, effect),
+            },
             Claim::Done(is_done) => (effect == Effect::Written) == *is_done,
             Claim::Leaves(value) => after.value.as_ref() == Some(value),
             Claim::Length(length) => after.value.as_ref().map_or(0, Bytes::len) == *length,
@@ -283,6 +308,16 @@ impl Moment<'_> {
 
 fn digits(number: impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
+}
+
+/// The exact sum of a decimal and `by`, which both are multiples of a quarter; `None` if `old` is no number.
+fn sum_of_quarters(old: &[u8], by: f64) -> Option<Vec<u8>> {
+    let old = str::from_utf8(old).ok().filter(|old| !old.is_empty())?;
+    let (whole, fraction) = old.split_once('.').unwrap_or((old, ""));
+    let hundredths = format!("{whole}{fraction:0<2}").parse::<i128>().ok()? + (by * 100.0) as i128;
+    let text =
+        format!("{}{}.{:02}", if hundredths < 0 { "-" } else { "" }, hundredths.abs() / 100, hundredths.abs() % 100);
+    Some(text.trim_end_matches('0').trim_end_matches('.').into())
 }
 
 /// `None` where the value would be too long.

@@ -108,7 +108,12 @@ fn a_transaction_runs_if_and_only_if_its_watched_key_was_not_written() {
     let exec = |guard| Call { guard, ..call(8, 9, put("b", Ttl::Forever), &[]) };
     let other = call(4, 5, put("a", Ttl::Forever), &[]);
     assert!(passes(&[&[watch.clone(), exec(Guard::Exec(Some(1)))]]));
-    assert!(!passes(&[&[watch.clone(), exec(Guard::Aborted(1))]]));
+    let calm = Timing { calm_since: Some(Duration::ZERO), ..Timing::default() };
+    assert!(!passes_with(&calm, &[&[watch.clone(), exec(Guard::Aborted(1))]]));
+    let later_watch = Call { guard: Guard::Watch(1), ..call(6, 7, Action::Read, &[]) };
+    assert!(!passes(&[&[other.clone(), later_watch, exec(Guard::Aborted(1))]]));
+    let gone_again = call(6, 7, Action::Remove(When::Always), &[]);
+    assert!(!passes(&[&[watch.clone(), other.clone(), gone_again, exec(Guard::Exec(Some(1)))]]));
     assert!(passes(&[&[watch.clone(), other.clone(), exec(Guard::Aborted(1))]]));
     assert!(!passes(&[&[watch, other, exec(Guard::Exec(Some(1)))]]));
 }

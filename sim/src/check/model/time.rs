@@ -39,6 +39,8 @@ pub(super) struct Expiry {
     pub lifetime: Duration,
     pub asked: Duration,
     pub answered: Option<Duration>,
+    /// Its end in milliseconds since 1970, if the client has named that.
+    pub named_end: Option<u64>,
 }
 
 impl Timing {
@@ -61,6 +63,12 @@ impl Timing {
     /// Whether a key must be gone from `from` on, whose write was answered at `answered`.
     pub fn is_over(&self, answered: Duration, lifetime: Duration, from: Duration) -> bool {
         self.counted_between(answered, from) >= lifetime + GRACE
+    }
+
+    /// Whether the cluster has been calm since `at`, and no shard has split or got another leader.
+    pub(super) fn is_steady_since(&self, at: Duration) -> bool {
+        self.calm_since.is_some_and(|calm| calm <= at)
+            && self.leader_changes.last().is_none_or(|last| *last + CHANGE_MAX <= at)
     }
 
     fn surely_counted(&self, expiry: Expiry, from: Duration) -> Duration {

@@ -81,7 +81,8 @@ impl Http {
     /// Sends any request to `node`, and judges the answer.
     pub async fn ask(&mut self, tenant: &mut Tenant, node: usize, login: Login) {
         let asking = tenant.begin(node, login);
-        match tenant.rng.below(10) {
+        match tenant.rng.below(12) {
+            10.. => self.transact(tenant, &asking).await,
             0..2 => self.read(tenant, &asking).await,
             2..6 => self.write(tenant, &asking).await,
             6..8 => self.scan(tenant, &asking).await,
@@ -120,6 +121,19 @@ impl Http {
         let called = self.judged(tenant, asking, &call, &Need::Write(vec![key])).await;
         let fate = called.fate(tenant.world().now());
         tenant.note_write(asking, key, value, fate);
+        if fate == Fate::Refused && verdict(&called).is_some() {
+            tenant.verify(asking.node, key).await;
+        }
+    }
+
+    /// A transaction that writes one key. Its other branch, which never runs, writes another one.
+    async fn transact(&mut self, tenant: &mut Tenant, asking: &Asking) {
+        let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.new_value());
+        let set = |key| json!([{ "op": "set", "key": key, "value": value }]);
+        let call = Call::post("/txn", json!({ "then": set(key), "else": set(other) }));
+        let called = self.judged(tenant, asking, &call, &Need::Write(vec![key, other])).await;
+        let fate = called.fate(tenant.world().now());
+        tenant.note_write(asking, key, Some(value), fate);
         if fate == Fate::Refused && verdict(&called).is_some() {
             tenant.verify(asking.node, key).await;
         }

@@ -92,7 +92,11 @@ impl Session {
         }
         let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.new_value());
         let (any, read) = (Need::Role(Role::Client), Need::Read(vec![key]));
-        match tenant.rng.below(24) {
+        match tenant.rng.below(26) {
+            24.. => {
+                let script = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('SET', KEYS[2], ARGV[1]) return 1";
+                self.write(tenant, &["EVAL", script, "2", key, other, &value], &[key, other], Some(&value)).await
+            }
             0..2 => self.read(tenant, "GET", &[key]).await,
             2..4 => self.read(tenant, "MGET", &[key, other]).await,
             4 => self.only_judge(tenant, &["EXISTS", key, other], &Need::Read(vec![key, other])).await,
@@ -152,7 +156,7 @@ impl Session {
         Some(())
     }
 
-    /// A write of several keys is not atomic: it is `UNKNOWN` if the user may write only some of them.
+    /// Sends a write of these keys. If it is refused, they are as before.
     async fn write(
         &mut self,
         tenant: &mut Tenant,

@@ -134,7 +134,8 @@ impl<G: Cluster> Lane<G> {
             return (Ttl::Over, units(time - self.draw_days()).to_string());
         }
         let end = units(time + self.draw_days());
-        (Ttl::For(Duration::from_millis(end * unit.as_millis() as u64) - time), end.to_string())
+        let millis = end * unit.as_millis() as u64;
+        (Ttl::Until(Duration::from_millis(millis) - time, millis), end.to_string())
     }
 
     /// A lifetime as an option of `SET` or `GETEX`.
@@ -321,5 +322,6 @@ fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -
     // Seconds are rounded to the nearest.
     let (least, most) = (shown.saturating_sub(millis(unit) / 2), shown + millis(unit) / 2);
     let (earliest, latest) = time.map_or((0, 0), |time| (millis(time), millis(time + reading.passed) + 1));
-    Some(vec![Claim::Left(Some(least.saturating_sub(latest)..=most.checked_sub(earliest)?))])
+    let left = least.saturating_sub(latest)..=most.checked_sub(earliest)?;
+    Some(vec![if time.is_some() { Claim::Ends(least..=most, left) } else { Claim::Left(Some(left)) }])
 }

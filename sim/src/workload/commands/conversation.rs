@@ -10,7 +10,11 @@ use super::{
     turn::{Keys, Lane},
     wrong,
 };
-use crate::{cluster::Cluster, knobs::pick, workload::resp::Reply};
+use crate::{
+    cluster::Cluster,
+    knobs::{COMMAND_KEYS, pick},
+    workload::resp::Reply,
+};
 
 /// A request, and the meaning of its reply.
 pub(super) struct Line {
@@ -32,9 +36,12 @@ pub(super) enum Expects {
     Hello(u8),
     /// `OK` to the `WATCH` with this number, of the key in this slot.
     Watch(usize, u64),
-    /// That of a transaction with these commands on the key in this slot, after the `WATCH` with this number.
-    Exec(usize, Vec<Command>, Option<u64>),
+    /// That of a transaction with these commands.
+    Exec(Vec<Command>, Watches),
 }
+
+/// By slot, the number of the first `WATCH` of that key.
+pub(super) type Watches = [Option<u64>; COMMAND_KEYS];
 
 /// Lines that are sent together.
 pub(super) type Batch = Vec<Line>;
@@ -55,8 +62,7 @@ impl<G: Cluster> Lane<G> {
             3..7 => vec![(0..self.rng.between(2, 6)).flat_map(|_| self.draw_in_pipeline(keys, time)).collect()],
             7 | 8 => self.draw_watched(keys, time),
             _ => {
-                let slot = self.draw_slot();
-                let lines = self.draw_transaction(keys, slot, None, time);
+                let lines = self.draw_transaction(keys, Watches::default(), time);
                 self.in_batches(lines)
             }
         }
@@ -64,10 +70,7 @@ impl<G: Cluster> Lane<G> {
 
     fn draw_in_pipeline(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Line> {
         match self.rng.below(20) {
-            0 => {
-                let slot = self.draw_slot();
-                self.draw_transaction(keys, slot, None, time)
-            }
+            0 => self.draw_transaction(keys, Watches::default(), time),
             1 | 2 => self.draw_on_connection(),
             3 | 4 => {
                 let slot = self.draw_slot();
@@ -90,33 +93,44 @@ impl<G: Cluster> Lane<G> {
         if self.rng.chance(0.4) {
             batches.push(vec![on_keys(self.draw_on_one(keys, slot, time))]);
         }
+        let mut watches = Watches::default();
+        watches[slot] = Some(number);
         // A second `WATCH` of the key must not forget a write since the first.
-        let (lines, watched) = match self.rng.below(8) {
-            0 => (vec![begins(watch(), "OK")], Some(number)),
-            1 => (vec![begins(words!["UNWATCH"], "OK")], None),
-            2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], None),
-            3 => (vec![begins(words!["WATCH", keys[1 - slot].name], "ERR")], Some(number)),
-            _ => (Vec::new(), Some(number)),
+        let (lines, watches) = match self.rng.below(8) {
+            0 => (vec![begins(watch(), "OK")], watches),
+            1 => (vec![begins(words!["UNWATCH"], "OK")], Watches::default()),
+            2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], Watches::default()),
+            3 | 4 => {
+                let (other, number) = (1 - slot, self.rng.id());
+                batches.push(vec![Line {
+                    words: words!["WATCH", keys[other].name],
+                    expects: Expects::Watch(other, number),
+                }]);
+                watches[other] = Some(number);
+                (Vec::new(), watches)
+            }
+            _ => (Vec::new(), watches),
         };
-        let lines = lines.into_iter().chain(self.draw_transaction(keys, slot, watched, time)).collect();
+        let lines = lines.into_iter().chain(self.draw_transaction(keys, watches, time)).collect();
         batches.extend(self.in_batches(lines));
         batches
     }
 
-    /// Most transactions run. The others are discarded, have a wrong command, or name a second key.
-    fn draw_transaction(&mut self, keys: &Keys, slot: usize, watch: Option<u64>, time: Option<Duration>) -> Vec<Line> {
-        let commands: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_on_one(keys, slot, time)).collect();
+    /// Most transactions run. The others are discarded, or have a wrong command.
+    fn draw_transaction(&mut self, keys: &Keys, watches: Watches, time: Option<Duration>) -> Vec<Line> {
+        let commands: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_command(keys, time)).collect();
         let mut lines = vec![begins(words!["MULTI"], "OK")];
         lines.extend(commands.iter().map(|command| begins(command.words.clone(), "QUEUED")));
-        let exec = |reply| begins(words!["EXEC"], reply);
+        let exec = Line { words: words!["EXEC"], expects: Expects::Exec(commands, watches) };
         match self.rng.below(16) {
             0 => lines.push(begins(words!["DISCARD"], "OK")),
             1 => {
-                let wrong = pick(&mut self.rng, &["GET", "MULTI", "DBSIZE"]);
-                lines.extend([begins(words![wrong], "ERR"), exec("EXECABORT")]);
+                let wrong = pick(&mut self.rng, &["GET", "LPUSH"]);
+                lines.extend([begins(words![wrong], "ERR"), begins(words!["EXEC"], "EXECABORT")]);
             }
-            2 => lines.extend([begins(words!["DEL", keys[1 - slot].name], "QUEUED"), exec("ERR nothing is done")]),
-            _ => lines.push(Line { words: words!["EXEC"], expects: Expects::Exec(slot, commands, watch) }),
+            // This error leaves the transaction as it is.
+            2 => lines.extend([begins(words!["MULTI"], "ERR MULTI calls can not be nested"), exec]),
+            _ => lines.push(exec),
         }
         lines
     }
@@ -129,7 +143,17 @@ impl<G: Cluster> Lane<G> {
             |reply, version| matches!((reply, version), (Reply::List(Some(_)), 2) | (Reply::Map(_), 3));
         let is_number: fn(&Reply, u8) -> bool = |reply, _| matches!(reply, Reply::Number(_));
         let name = || Line { words: words!["CLIENT", "GETNAME"], expects: Expects::Text(text.clone()) };
-        match self.rng.below(12) {
+        match self.rng.below(13) {
+            12 => vec![
+                fits(
+                    words!["ROLE"],
+                    |reply, _| matches!(reply, Reply::List(Some(role)) if role.first() == Some(&Reply::Text(Some("master".into())))),
+                ),
+                fits(words!["SENTINEL", "get-master-addr-by-name", "matrixkv"], |reply, _| match reply {
+                    Reply::List(Some(address)) => address.len() == 2,
+                    other => matches!(other, Reply::List(None) | Reply::Null),
+                }),
+            ],
             0 => vec![begins(words!["PING"], "PONG"), begins(words!["SELECT", "0"], "OK")],
             1 => {
                 vec![Line { words: words![pick(&mut self.rng, &["PING", "ECHO"]), text], expects: Expects::Text(text) }]

@@ -15,7 +15,7 @@ use super::{
     wrong,
 };
 use crate::{
-    check::model::{Action, Claim, Guard, Ttl},
+    check::model::{Action, Claim, Guard, Ttl, TtlIf},
     cluster::Cluster,
     knobs::pick,
     show,
@@ -127,11 +127,26 @@ fn exact(object: &Value, name: &str) -> Option<Bytes> {
     BASE64_STANDARD.decode(base64).ok().filter(|bytes| str::from_utf8(bytes).is_err()).map(Bytes::from)
 }
 
+/// The claims of the result of a step of a transaction.
+fn step_claims(action: &Action, result: &Value) -> Option<Vec<Claim>> {
+    let mut claims = vec![Claim::Exists(result["found"].as_bool()?)];
+    match action {
+        Action::Read => {
+            let left = result["ttl"].as_str().and_then(|ttl| ttl.strip_suffix("ms")?.parse::<u64>().ok());
+            claims.extend([Claim::Found(exact(result, "value")), Claim::Left(left.map(|left| left..=left))]);
+        }
+        Action::Append(_) => claims.push(Claim::Length(result["number"].as_u64()? as usize)),
+        _ => {}
+    }
+    Some(claims)
+}
+
 impl<G: Cluster> Lane<G> {
     pub async fn speak_http(&mut self, keys: &Keys) {
         let slot = self.draw_slot();
         let key = &keys[slot];
-        match self.rng.below(20) {
+        match self.rng.below(23) {
+            20.. => self.transact(keys).await,
             0..3 => drop(self.read(slot, key).await),
             3..7 => {
                 let found = self.read(slot, key).await;
@@ -280,6 +295,62 @@ impl<G: Cluster> Lane<G> {
         };
         let (ended, end) = self.ask(request, claims).await;
         self.finish_listing(&ended, end);
+    }
+
+    /// `POST /txn` with steps on both keys, of which one is no text.
+    async fn transact(&mut self, keys: &Keys) {
+        let steps: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_step(keys)).collect();
+        let then: Vec<_> = steps.iter().map(|(_, _, step)| step).collect();
+        let request = Request::new("POST", "/txn".into(), json!({ "then": then }).to_string());
+        let claims = |answer: &Answer| {
+            let body = Some(body(answer)).filter(|body| answer.status() == 200 && body["branch"] == "then")?;
+            let results = body["results"].as_array().filter(|results| results.len() == steps.len())?;
+            steps
+                .iter()
+                .zip(results)
+                .map(|((_, action, _), result)| step_claims(action, result))
+                .collect::<Option<Vec<_>>>()
+        };
+        let (ended, end) = self.ask(request, claims).await;
+        let Some(claims) = self.conclude(&ended, end) else { return };
+        for slot in 0..keys.len() {
+            let places: Vec<_> = (0..steps.len()).filter(|place| steps[*place].0 == slot).collect();
+            let own = claims.as_ref().map(|claims| places.iter().map(|place| claims[*place].clone()).collect());
+            self.note(
+                slot,
+                &ended,
+                Guard::Exec(None),
+                places.iter().map(|place| steps[*place].1.clone()).collect(),
+                own,
+            );
+        }
+    }
+
+    /// The slot of its key, its action, and its JSON.
+    fn draw_step(&mut self, keys: &Keys) -> (usize, Action, Value) {
+        let (slot, lifetime) =
+            (self.rng.below(keys.len() as u64) as usize, self.draw_lifetime(Duration::from_millis(1)));
+        let limited = (Ttl::For(lifetime), format!("{}ms", lifetime.as_millis()));
+        let (ttl, ttl_text) = match self.rng.below(4) {
+            0 => (Ttl::Forever, "none".into()),
+            1 => (Ttl::Keep, "keep".into()),
+            _ => limited.clone(),
+        };
+        let (value, text) = (self.draw_value(), self.draw_text());
+        let (action, mut step) = match self.rng.below(8) {
+            0..3 => (Action::Read, json!({ "op": "get" })),
+            3 | 4 => {
+                let step = json!({ "op": "set", "value-base64": BASE64_STANDARD.encode(&value), "ttl": ttl_text });
+                (Action::Put(value, When::Always, ttl), step)
+            }
+            5 => {
+                (Action::Append(text.clone()), json!({ "op": "append", "value-base64": BASE64_STANDARD.encode(text) }))
+            }
+            6 => (Action::Expire(limited.0, TtlIf::Always), json!({ "op": "expire", "ttl": limited.1 })),
+            _ => (Action::Remove(When::Present), json!({ "op": "delete" })),
+        };
+        step["key-base64"] = BASE64_STANDARD.encode(&keys[slot].name).into();
+        (slot, action, step)
     }
 
     /// Sends a request. `read` gives the meaning of an answer that is no failure of the cluster.

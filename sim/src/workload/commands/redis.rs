@@ -10,7 +10,7 @@ use matrixkv::{
 
 use super::{
     command::{Command, Reading, words},
-    conversation::{Batch, Expects, Line},
+    conversation::{Batch, Expects, Line, Watches},
     turn::{End, Ended, Keys, Lane},
     wrong,
 };
@@ -138,7 +138,7 @@ impl<G: Cluster> Lane<G> {
     fn judge(&mut self, expects: Expects, heard: Heard, ended: &Ended) -> bool {
         match expects {
             Expects::Keys(command) => self.judge_command(command, heard, ended),
-            Expects::Exec(slot, commands, watch) => self.judge_exec(slot, commands, watch, heard, ended),
+            Expects::Exec(commands, watches) => self.judge_exec(commands, watches, heard, ended),
             Expects::Watch(slot, number) => {
                 let end = heard.end(|reply| (*reply == Reply::Status("OK".into())).then(Vec::new));
                 let is_done = matches!(end, End::Done(_));
@@ -171,21 +171,35 @@ impl<G: Cluster> Lane<G> {
         }
     }
 
-    fn judge_exec(&mut self, slot: usize, commands: Vec<Command>, watch: Option<u64>, heard: Heard, ended: &Ended) {
+    /// Each key's model gets the transaction's actions on that key.
+    fn judge_exec(&mut self, commands: Vec<Command>, watches: Watches, heard: Heard, ended: &Ended) {
+        let watched = watches.iter().flatten().count();
         let end = heard.end(|reply| match (reply, heard.reading.version) {
-            (Reply::List(None), 2) | (Reply::Null, 3) => Some((Guard::Aborted(watch?), Vec::new())),
+            (Reply::List(None), 2) | (Reply::Null, 3) => (watched > 0).then_some(None),
             (Reply::List(Some(replies)), _) if replies.len() == commands.len() => {
                 let claims = commands.iter().zip(replies).map(|(command, reply)| command.claims(reply, heard.reading));
-                Some((Guard::Exec(watch), claims.collect::<Option<Vec<_>>>()?.concat()))
+                Some(Some(claims.collect::<Option<Vec<_>>>()?.concat()))
             }
             _ => None,
         });
         let Some(done) = self.conclude(ended, end) else { return };
         let queued: Vec<_> = commands.iter().map(|command| shown(&command.words)).collect();
         let ended = Ended { words: format!("MULTI; {}; {}", queued.join("; "), ended.words), ..*ended };
-        let actions = commands.into_iter().flat_map(|command| command.actions).map(|(_, action)| action).collect();
-        let (guard, claims) = done.map_or((Guard::Exec(watch), None), |(guard, claims)| (guard, Some(claims)));
-        self.note(slot, &ended, guard, actions, claims);
+        let actions: Vec<_> = commands.into_iter().flat_map(|command| command.actions).collect();
+        for (slot, watch) in watches.into_iter().enumerate() {
+            let places = || (0..actions.len()).filter(|place| actions[*place].0 == slot);
+            let (guard, claims) = match (&done, watch) {
+                (Some(None), Some(number)) if watched == 1 => (Guard::Aborted(number), Some(Vec::new())),
+                // Either of two watched keys may have been written.
+                (Some(None), _) => continue,
+                (_, None) if places().next().is_none() => continue,
+                (Some(Some(claims)), _) => {
+                    (Guard::Exec(watch), Some(places().map(|place| claims[place].clone()).collect()))
+                }
+                (None, _) => (Guard::Exec(watch), None),
+            };
+            self.note(slot, &ended, guard, places().map(|place| actions[place].1.clone()).collect(), claims);
+        }
     }
 
     /// Sends bytes after which the connection is of no use. None of them may write.

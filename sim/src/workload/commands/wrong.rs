@@ -10,12 +10,19 @@ use crate::knobs::pick;
 const LONG_KEY_BYTES: usize = 4097;
 
 /// Commands, in which `KEY` stands for a key and `LONG` for one that is too long, and how their errors begin.
-const COMMANDS: [(&str, &str); 37] = [
+const COMMANDS: [(&str, &str); 44] = [
     ("GET", "ERR wrong number"),
     ("MGET", "ERR wrong number"),
     ("SET KEY", "ERR wrong number"),
     ("MSET KEY wrong KEY", "ERR wrong number"),
-    ("MSETNX KEY wrong other wrong", "ERR MSETNX takes one key"),
+    ("MSETNX KEY wrong other", "ERR wrong number"),
+    ("RENAME commands/missing KEY", "ERR no such key"),
+    ("COPY KEY KEY", "ERR source and destination objects are the same"),
+    ("EVAL return 2 KEY", "ERR Number of keys"),
+    ("EVAL return( 1 KEY", "ERR Error compiling script"),
+    ("EVAL redis.call('SET',ARGV[1],'wrong') 0 KEY", "ERR"),
+    ("EVAL_RO redis.call('SET',KEYS[1],'wrong') 1 KEY", "ERR"),
+    ("EVALSHA 0123456789012345678901234567890123456789 1 KEY", "NOSCRIPT"),
     ("SET KEY wrong NX XX", "ERR syntax"),
     ("SET KEY wrong EX", "ERR syntax"),
     ("SET KEY wrong EX 5 KEEPTTL", "ERR syntax"),
@@ -41,7 +48,7 @@ const COMMANDS: [(&str, &str); 37] = [
     ("SELECT 1", "ERR DB index"),
     ("EXEC", "ERR EXEC without MULTI"),
     ("DISCARD", "ERR DISCARD without MULTI"),
-    ("WATCH KEY other", "ERR WATCH"),
+    ("WATCH", "ERR wrong number"),
     ("HELLO 4", "NOPROTO"),
     ("HELLO 3 LOUDLY", "ERR Syntax error in HELLO"),
     ("CLIENT KILL", "ERR unknown subcommand"),
@@ -65,7 +72,7 @@ const ENDINGS: [(&str, &[&str], bool); 7] = [
 type Wrong = (&'static str, &'static [(&'static str, &'static str)], &'static str, u16);
 
 /// `KEY` and `LONG` stand for the same as in [`COMMANDS`].
-const REQUESTS: [Wrong; 61] = [
+const REQUESTS: [Wrong; 69] = [
     ("POST /set", &[], "", 400),
     ("POST /set", &[], r#"["KEY"]"#, 400),
     ("POST /set", &[], r#"{"key":"KEY"}"#, 400),
@@ -116,6 +123,14 @@ const REQUESTS: [Wrong; 61] = [
     ("HEAD /version?probe=1", &[], "", 200),
     ("DELETE /kv/KEY", &[("if-match", "*"), ("if-none-match", "*")], "", 400),
     ("PUT /kv/KEY", &[("idempotency-key", "")], "wrong", 400),
+    ("GET /txn", &[], "", 405),
+    ("POST /txn", &[], r#"{"then":[{"op":"set","key":"KEY","value":"wrong"},{"op":"frob","key":"KEY"}]}"#, 400),
+    ("POST /txn", &[], r#"{"then":[{"op":"set","key":"KEY","value":"wrong"},{"op":"get","key":"LONG"}]}"#, 400),
+    ("POST /txn", &[], r#"{"if":[{"key":"KEY"}],"then":[{"op":"delete","key":"KEY"}]}"#, 400),
+    ("POST /txn", &[], r#"{"then":[{"op":"delete","key":"KEY","value":"wrong"}]}"#, 400),
+    ("POST /txn?ttl=1s", &[], r#"{"then":[{"op":"set","key":"KEY","value":"wrong"}]}"#, 400),
+    ("GET /scan?consistent=perhaps", &[], "", 400),
+    ("GET /scan?cut=first", &[], "", 400),
     ("POST /scan", &[], "", 405),
     ("GET /scan?limit=0", &[], "", 400),
     ("GET /scan?start=b&end=a", &[], "", 400),

@@ -1,0 +1,105 @@
+//! The accounts and the twins, in each transaction that has read them.
+//!
+//! - All balances add up to zero.
+//! - A balance has each transfer that was done before, and none that was refused or sent later.
+//! - The twins are equal, unless the lifetime of one may be over.
+//! - A twin has the value of a write that no other one had replaced before.
+
+use std::collections::BTreeMap;
+
+use super::{Content, Key, Step, Transaction, Wrong};
+use crate::history::Outcome;
+
+/// The first wrong read of `all`.
+pub(super) fn judge(all: &[Transaction]) -> Option<Wrong<'_>> {
+    let mut done = all.iter().filter(|transaction| transaction.outcome == Outcome::Done);
+    done.find_map(|reader| {
+        let others = || all.iter().filter(|other| !std::ptr::eq(*other, reader));
+        let why = judge_accounts(reader, others()).and_then(|()| judge_twins(reader, others())).err()?;
+        Some((why, vec![reader]))
+    })
+}
+
+/// The sum of what these steps add to an account.
+fn added(steps: &[Step], account: Key) -> i64 {
+    steps
+        .iter()
+        .map(|step| {
+            if let Step::Add(key, amount) = step
+                && *key == account
+            {
+                *amount
+            } else {
+                0
+            }
+        })
+        .sum()
+}
+
+fn judge_accounts<'a>(
+    reader: &Transaction,
+    others: impl Iterator<Item = &'a Transaction> + Clone,
+) -> Result<(), String> {
+    // As they were before the reader's own steps.
+    let mut balances = BTreeMap::new();
+    for (place, step) in reader.steps.iter().enumerate() {
+        let Step::Read(key @ Key::Account(_), found) = step else { continue };
+        let shown: i64 = found.as_deref().unwrap_or("0").parse().map_err(|_| format!("T1 finds no number in {key}"))?;
+        let balance = shown - added(&reader.steps[..place], *key);
+        if balances.insert(*key, balance).is_some_and(|earlier| earlier != balance) {
+            return Err(format!("{key} changes within T1 by another amount than T1 adds"));
+        }
+    }
+    let sum: i64 = balances.values().sum();
+    if balances.len() == Key::ACCOUNTS.len() && sum != 0 {
+        return Err(format!("the balances that T1 reads add up to {sum}, and every transfer keeps their sum at 0"));
+    }
+    for (key, balance) in balances {
+        let (mut least, mut most) = (0, 0);
+        for other in others.clone().filter(|other| other.may_precede(reader)) {
+            let amount = added(&other.steps, key);
+            let surely = if other.precedes(reader) { amount } else { 0 };
+            (least, most) = (least + amount.min(surely), most + amount.max(surely));
+        }
+        if !(least..=most).contains(&balance) {
+            return Err(format!("T1 finds {balance} in {key}, and the transfers so far leave {least} to {most}"));
+        }
+    }
+    Ok(())
+}
+
+/// The last write of the twins in a transaction: its value, and whether that has a lifetime.
+fn twin_write(transaction: &Transaction) -> Option<(Content, bool)> {
+    transaction.steps.iter().rev().find_map(|step| match step {
+        Step::Set(_, number, lifetime) => Some((Some(number.to_string()), lifetime.is_some())),
+        Step::Delete(_) => Some((None, false)),
+        _ => None,
+    })
+}
+
+fn judge_twins<'a>(reader: &Transaction, others: impl Iterator<Item = &'a Transaction>) -> Result<(), String> {
+    let before_own = reader.steps.iter().take_while(|step| !matches!(step, Step::Set(..) | Step::Delete(_)));
+    let found: Vec<_> = before_own
+        .filter_map(|step| if let Step::Read(Key::Twin(_), found) = step { Some(found) } else { None })
+        .collect();
+    if found.is_empty() {
+        return Ok(());
+    }
+    let writes: Vec<_> = others.filter_map(|other| Some((other, twin_write(other)?))).collect();
+    let last =
+        writes.iter().map(|(writer, _)| *writer).filter(|writer| writer.precedes(reader)).max_by_key(|last| last.asked);
+    let is_current =
+        |writer: &Transaction| writer.may_precede(reader) && last.is_none_or(|last| !writer.precedes(last));
+    let mut possible: Vec<_> =
+        writes.iter().filter(|(writer, _)| is_current(writer)).map(|(_, write)| write.clone()).collect();
+    possible.extend(last.is_none().then_some((None, false)));
+    let explains =
+        |(value, may_end): &(Content, bool)| found.iter().all(|found| *found == value || *may_end && found.is_none());
+    match possible.iter().any(explains) {
+        true => Ok(()),
+        false => {
+            let values: Vec<_> = possible.iter().map(|(value, _)| value.as_deref().unwrap_or("nothing")).collect();
+            Err(format!("no single write explains the twins that T1 reads: the last wrote {}", values.join(" or ")))
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The commands `txn` and `moment`: the story coordinates a transaction or a cut, and sends each request by hand.
+//!
+//! A transaction has a name such as `p1`. That word is the key of its anchor, and its digits are its number.
+
+use bytes::Bytes;
+use matrixkv::{
+    store::{Input, Ticket},
+    types::{Incarnation, KeyRange, StoreId},
+    wire::{
+        Answer, Change, CutId, CutStep, DataReply, Edit, Effect, Holder, KeyUse, Lifetime, Op, Program, Settlements,
+        Step, Take, TxnAnswer, TxnId, TxnOp,
+    },
+};
+
+use super::{answers::Request, commands::Words, settings::SELDOM};
+
+fn bytes(word: &str) -> Bytes {
+    Bytes::copy_from_slice(word.as_bytes())
+}
+
+fn holder(name: &str) -> Holder {
+    let number = name.trim_start_matches(char::is_alphabetic).parse();
+    let number = number.unwrap_or_else(|_| panic!("the end of the transaction's name {name} is no number"));
+    Holder { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, anchor: bytes(name) }
+}
+
+/// The request of `txn STORE KIND ...`, after the `earlier` ones.
+pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
+    let from = |first| (first..).map_while(|place| words.get(place));
+    let named = || holder(words.word(3));
+    let settlements = || settlements(&named(), from(4), earlier);
+    let op = match words.word(2) {
+        "run" => TxnOp::Run(Program { then: from(3).map(step).collect(), ..Program::default() }, None),
+        "look" => TxnOp::Look(from(3).map(|key| (bytes(key), true)).collect()),
+        kind @ ("hold" | "await") => {
+            let keys = from(4).map(|word| key_use(word, words.word(3))).collect();
+            TxnOp::Hold(Take { holder: named(), keys, waits: kind == "await", write_id: None, may_grow: true })
+        }
+        "decide" => TxnOp::Decide(named(), settlements()),
+        "settle" => TxnOp::Settle(named().id, settlements()),
+        "resolve" => TxnOp::Resolve(named()),
+        other => panic!("no such request of a transaction: {other}"),
+    };
+    Op::Txn(Box::new(op))
+}
+
+/// The input of `moment STORE STEP CUT [KEY]`.
+pub(super) fn cut_input(words: &Words) -> Input {
+    let cut = CutId(words.number(3));
+    let step = match words.word(2) {
+        "lapse" => return Input::CutTime { cut, is_over: true },
+        "pause" => CutStep::Pause(SELDOM),
+        "resume" => CutStep::Resume,
+        "page" => {
+            let range = KeyRange { start: words.word(4).into(), end: Vec::new() };
+            CutStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
+        }
+        "end" => CutStep::End,
+        other => panic!("no such step of a cut: {other}"),
+    };
+    Input::Cut(Ticket(cut.0), cut, Box::new(step))
+}
+
+/// `KEY=VALUE` writes, `KEY=` removes, and `KEY` reads.
+fn step(word: &str) -> Step {
+    match word.split_once('=') {
+        Some((key, "")) => Step::Write(bytes(key), Edit::Remove, Lifetime::Forever),
+        Some((key, value)) => Step::Write(bytes(key), Edit::Put(bytes(value)), Lifetime::Forever),
+        None => Step::Get(bytes(word)),
+    }
+}
+
+/// `KEY?` is only read.
+fn key_use(word: &str, anchor: &str) -> (Bytes, KeyUse) {
+    match word.strip_suffix('?') {
+        _ if word == anchor => (bytes(word), KeyUse::default()),
+        Some(key) => (bytes(key), KeyUse::READ),
+        None => (bytes(word), KeyUse::UPDATE),
+    }
+}
+
+/// `KEY=VALUE` writes, `KEY=` removes, and `KEY` is only released.
+fn settlements<'a>(holder: &Holder, words: impl Iterator<Item = &'a str>, earlier: &[Request]) -> Settlements {
+    let settlement = |word: &str| {
+        let Some((key, value)) = word.split_once('=') else { return (bytes(word), None) };
+        let version = earlier.iter().find_map(|request| reserved(request, holder, key));
+        let version = version.unwrap_or_else(|| panic!("the answer to a hold of {key} is missing"));
+        let change = if value.is_empty() { Change::Remove } else { Change::Put(bytes(value), Lifetime::Forever) };
+        (bytes(key), Some(Effect { version, change: Some(change), remember: None }))
+    };
+    words.map(settlement).collect()
+}
+
+/// The version that this request has reserved for the transaction's write of `key`.
+fn reserved(request: &Request, holder: &Holder, key: &str) -> Option<u64> {
+    let (Op::Txn(op), Some((_, DataReply::Done(Answer::Txn(TxnAnswer::Seen(seen)))))) = (&request.op, &request.answer)
+    else {
+        return None;
+    };
+    let TxnOp::Hold(take) = &**op else { return None };
+    let place = take.keys.iter().position(|(held, _)| held == key).filter(|_| take.holder == *holder)?;
+    Some(seen.get(place)?.revision)
+}

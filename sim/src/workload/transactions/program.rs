@@ -1,0 +1,61 @@
+//! Transactions as closures of the client for programs in Rust, [`matrixkv::client::Client::transact`].
+
+use std::time::Duration;
+
+use matrixkv::{
+    client::{Client, Failure, Transaction},
+    env::{Env, within},
+};
+
+use super::{
+    draw::element,
+    teller::{End, Teller},
+};
+use crate::{
+    check::ledger::{Content, Step},
+    cluster::Cluster,
+};
+
+/// The period in which the client sends a request again.
+const RETRIES: Duration = Duration::from_secs(2);
+
+/// How long the closure may run again and again. It loses against transactions that wait in line.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Does the steps on the keys with these names, and gives the results of the reads.
+async fn body<E: Env>(keys: Transaction<'_, E>, steps: &[(String, Step)]) -> Result<Vec<Content>, Failure> {
+    let mut found = Vec::new();
+    for (name, step) in steps {
+        let old = keys.get(name).await?.map(|old| String::from_utf8_lossy(&old).into_owned());
+        match step {
+            Step::Append(_, number) => keys.set(name, old.unwrap_or_default() + &element(*number)),
+            Step::Add(_, amount) => match old.and_then(|old| old.parse().ok()).unwrap_or(0) + amount {
+                0 => keys.delete(name),
+                balance => keys.set(name, balance.to_string()),
+            },
+            _ => found.push(old),
+        }
+    }
+    Ok(found)
+}
+
+impl<G: Cluster> Teller<G> {
+    /// Whether the transaction was done.
+    pub async fn run_closure(&mut self) -> bool {
+        let steps = if self.rng.chance(0.7) { self.draw_update() } else { self.draw_reads() };
+        let named: Vec<_> = steps.iter().map(|step| (self.name(step.key()), step.clone())).collect();
+        let (cluster, env) = (&self.client.cluster, &self.client.env);
+        let nodes = cluster.knobs().nodes;
+        let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));
+        let program = Client::with_env(env.clone(), addresses).with_retries(RETRIES);
+        let sent = self.begin("the Rust client's closure", &steps);
+        let end = match within(env, PATIENCE, program.transact(|keys| body(keys, &named))).await {
+            Some(Ok(found)) => End::Done(found),
+            Some(Err(Failure::NotNow(why) | Failure::Unauthenticated(why))) => End::Refused(why),
+            Some(Err(Failure::Unknown(why))) => End::Unknown(why),
+            Some(Err(Failure::Invalid(why) | Failure::Denied(why))) => End::Wrong(why),
+            None => End::Abandoned,
+        };
+        self.finish(sent, end)
+    }
+}

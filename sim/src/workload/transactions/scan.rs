@@ -1,0 +1,116 @@
+//! Scans of the keys of the transactions. A plain one reads each key by itself. One in a cut reads them all at one
+//! moment, which comes before its first answer however slowly the pages are fetched.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::teller::{End, Teller};
+use crate::{
+    check::ledger::{Content, Key, PREFIX},
+    cluster::{Cluster, call::encoded},
+};
+
+/// The first key behind those of the transactions.
+const END: &str = "txn0";
+
+/// A page of a scan.
+struct Page {
+    /// Each key from its start up to `next`.
+    found: Vec<(Key, Content)>,
+    next: Option<String>,
+    cut: Option<String>,
+}
+
+impl<G: Cluster> Teller<G> {
+    /// Whether all pages were read.
+    pub async fn scan_plainly(&mut self) -> bool {
+        let (began, mut start) = (self.now(), Some(PREFIX.to_owned()));
+        let mut end = End::Done(Vec::new());
+        while let Some(from) = start.take() {
+            let asked = self.now();
+            match self.page(&from, "").await {
+                Ok(page) => {
+                    let (ledger, how) =
+                        (&self.client.cluster.record().ledger, format!("a scan through node{}", self.node));
+                    for found in page.found {
+                        ledger.read(self.client.number, how.clone(), [asked, self.now()], vec![found]);
+                    }
+                    start = page.next;
+                }
+                Err(failure) => end = failure,
+            }
+        }
+        self.judge_end("a scan", self.node, began, end)
+    }
+
+    /// Scans in a cut, which the first page makes or a request of its own. Each page comes from another node.
+    pub async fn scan_one_moment(&mut self) -> bool {
+        let (asked, how) = (self.now(), format!("a scan of one moment through node{}", self.node));
+        let (mut found, mut moment_by) = (Vec::new(), None);
+        let end = self.read_cut(&mut found, &mut moment_by).await.err().unwrap_or(End::Done(Vec::new()));
+        if let Some(moment_by) = moment_by {
+            self.client.cluster.record().ledger.read(self.client.number, how, [asked, moment_by], found);
+        }
+        self.judge_end("a scan of one moment", self.node, asked, end)
+    }
+
+    async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {
+        let (mut cut, mut start) = (None, Some(PREFIX.to_owned()));
+        if self.rng.chance(0.4) {
+            cut = self.json("POST", "/cuts").await?["cut"].as_str().map(String::from);
+            *moment_by = Some(self.now());
+        }
+        while let Some(from) = start.take() {
+            if moment_by.is_some() && cut.is_none() {
+                return Err(End::Wrong("it has more pages, and names no cut".into()));
+            }
+            let page =
+                self.page(&from, &cut.as_ref().map_or("&consistent=true".into(), |cut| format!("&cut={cut}"))).await?;
+            moment_by.get_or_insert(self.now());
+            found.extend(page.found);
+            (cut, start) = (cut.or(page.cut), page.next);
+            if start.is_some() {
+                self.client.cluster.record().count("later pages of cuts", 1);
+                self.client
+                    .cluster
+                    .sleep(self.rng.duration(Duration::ZERO, self.client.cluster.knobs().tick * 2))
+                    .await;
+                self.node = self.rng.below(self.client.cluster.knobs().nodes as u64) as usize;
+            }
+        }
+        match cut.filter(|_| self.rng.chance(0.8)) {
+            Some(cut) => self.json("DELETE", &format!("/cuts?cut={cut}")).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    async fn page(&mut self, start: &str, more: &str) -> Result<Page, End> {
+        let limit = self.rng.between(2, 12);
+        let body = self.json("GET", &format!("/scan?start={}&end={END}&limit={limit}{more}", encoded(start))).await?;
+        let text = |value: &Value| value.as_str().map(String::from);
+        let next = text(&body["next"]).filter(|next| **next < *END);
+        let rows = body["rows"].as_array().map_or(&[][..], Vec::as_slice);
+        let is_covered = |name: &str| start <= name && next.as_deref().is_none_or(|next| name < next);
+        let covered = Key::all().into_iter().filter(|key| is_covered(&self.name(*key)));
+        let content = |key| rows.iter().find(|row| row["key"] == self.name(key)).and_then(|row| text(&row["value"]));
+        let found: Vec<_> = covered.map(|key| (key, content(key))).collect();
+        let has_strangers = found.iter().filter(|(_, content)| content.is_some()).count() != rows.len();
+        if has_strangers || rows.len() as u64 > limit || next.as_deref().is_some_and(|next| next <= start) {
+            return Err(End::Wrong(format!("{:.600} from {start:.40} with the limit {limit}", body.to_string())));
+        }
+        Ok(Page { found, next, cut: text(&body["cut"]) })
+    }
+
+    /// The body of an answer with status 200. A cut may be over at any time.
+    async fn json(&mut self, method: &str, path: &str) -> Result<Value, End> {
+        let answer = self.ask(self.node, method, path, None, "").await?;
+        let words = || format!("{} {:.300}", answer.status, String::from_utf8_lossy(&answer.body));
+        match answer.status {
+            200 => serde_json::from_slice(&answer.body).map_err(|_| End::Wrong(words())),
+            400..500 if path.contains("cut=") => Err(End::Refused(words())),
+            404 if self.client.cluster.knobs().old_builds => Err(End::Refused(words())),
+            _ => Err(End::Wrong(words())),
+        }
+    }
+}
