@@ -173,8 +173,20 @@ pub(crate) fn scan_to_writer(
         rows.extend(row.content.map(|content| (key.clone(), content.value)));
         true
     })?;
+    // The value under a later hold is older than the view. A page without a `next` would pass for one moment, although
+    // it lacks the keys that were removed after that transaction.
+    let scanned = scanned.map(|(next, end)| (next.or_else(|| has_passed.then(|| behind_start(range))), end));
     Ok(scanned
         .map(|(next, end)| blocked.map_or_else(|| Ok(Page { next: page_end(next, &end, &rows), rows, end }), Err)))
+}
+
+/// A short key behind the start of a range that has no other row.
+fn behind_start(KeyRange { start, end }: &KeyRange) -> Bytes {
+    match start.iter().position(|byte| *byte < u8::MAX) {
+        _ if !end.is_empty() => end.clone().into(),
+        Some(place) => [&start[..place], &[start[place] + 1]].concat().into(),
+        None => [start, &[0][..]].concat().into(),
+    }
 }
 
 fn page_end(next: Option<Bytes>, shard_end: &Bytes, rows: &[(Bytes, Bytes)]) -> Option<Bytes> {

@@ -77,6 +77,7 @@ fn answer(reply: &DataReply) -> String {
         DataReply::Done(Answer::Found(None, _)) => "found nothing".into(),
         DataReply::Done(Answer::Found(Some(value), detail)) => found(value, *detail),
         DataReply::Done(Answer::Written(result)) => written(result),
+        DataReply::Done(Answer::Rows { rows, next: Some(_) }) => format!("read {} rows, and has more", rows.len()),
         DataReply::Done(Answer::Rows { rows, .. }) => format!("read {} rows", rows.len()),
         DataReply::Done(Answer::Exported(Exported { rows, next, .. })) => {
             let rows = rows.iter().map(|(key, value)| format!("{}={} ", key.escape_ascii(), value.escape_ascii()));
