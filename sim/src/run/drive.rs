@@ -25,6 +25,9 @@ use crate::{
 /// How long the nodes may take to stop at the end.
 const STOPPING_MAX: Duration = Duration::from_secs(10);
 
+/// A store keeps a cut that no client ends for this time after its last page.
+const CUT_LASTS: Duration = Duration::from_secs(10);
+
 /// Within so many election time-outs after all is healed each shard has a leader.
 const ELECTIONS: u32 = 4;
 
@@ -178,9 +181,10 @@ async fn demand_nothing_under_way(world: &World) {
     let observer = &world.record().observer;
     observer.demand_nothing_under_way(&world.nodes_in(State::Up));
     let bound = world.knobs().store_heartbeat * 4 + world.knobs().request_deadline + Duration::from_secs(5);
-    let until = world.now() + bound;
+    let began = world.now();
     while let Some(leak) = observer.leak().or_else(|| observer.held_key()) {
-        if world.now() >= until {
+        let bound = bound + if leak.contains("cuts: ") { CUT_LASTS } else { Duration::ZERO };
+        if world.now() >= began + bound {
             let message = format!("{} after the last request {leak}", show::time(bound));
             return world.record().violation(Invariant::Converged, world.now(), message);
         }

@@ -1,5 +1,5 @@
 //! Each planted bug breaks a scenario that is built to trigger it. So detection does not depend on lucky seeds, which
-//! change with the code. `matrixkv-sim mutants` hunts all bugs with seeds.
+//! change with the code. `matrixkv-sim mutants` hunts all bugs with seeds. `BUGS=NAME,NAME` plants only those.
 
 use std::sync::Mutex;
 
@@ -53,11 +53,12 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::JudgeTooSoon => workloads::clients_race_to_replace_the_same_value,
         Bug::UseVersionEarly => upgrades::nodes_get_a_newer_build_one_after_the_other,
         Bug::SnapshotIndex | Bug::KeepOldRows => snapshots::the_receiver_of_a_snapshot_crashes_at_every_step,
-        Bug::ReadOnce | Bug::CutIgnoresAnchor => transactions::hot_keys_in_a_calm_cluster,
-        Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking => transactions::hot_keys_in_a_calm_cluster,
-        Bug::AnchorFirst | Bug::ReleaseUndecided | Bug::ResentDecisionAborts | Bug::CountLatePause => {
-            transactions::coordinators_and_leaders_fail
+        Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking => transactions::hot_keys_over_slow_links,
+        Bug::ReadOnce | Bug::CountLatePause | Bug::CutIgnoresAnchor | Bug::AnchorFirst => {
+            transactions::readers_reach_one_shard_late
         }
+        Bug::ResentDecisionAborts => transactions::connections_break_under_decisions,
+        Bug::ReleaseUndecided => transactions::coordinators_go_deaf_at_their_commits,
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
@@ -106,6 +107,10 @@ fn scenario(bug: Bug) -> Option<fn()> {
 #[ignore = "takes two minutes: run by `.ci/run`"]
 fn each_bug_breaks_its_scenario() {
     let scenarios: Vec<_> = Bug::ALL.iter().filter_map(|bug| Some((*bug, scenario(*bug)?))).collect();
+    let only = std::env::var("BUGS").unwrap_or_default();
+    let is_wanted = |bug: &Bug| only.is_empty() || only.split(',').any(|name| name == bug.name());
+    let scenarios: Vec<_> = scenarios.into_iter().filter(|(bug, _)| is_wanted(bug)).collect();
+    assert!(!scenarios.is_empty(), "no bug of {only:?} has a scenario");
     let missed = Mutex::new(Vec::new());
     share(scenarios, |(bug, scenario)| {
         if !breaks(bug, scenario) {

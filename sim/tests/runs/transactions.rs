@@ -1,47 +1,86 @@
-//! Transactions over shards, with far more of them than a seed has.
+//! Transactions over shards that leave hardly any pause, so that each fault meets some of them.
+
+use std::time::Duration;
 
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, Harm},
-    knobs::{KeyShape, Knobs, Links, Workload},
+    fault::{AtMoment, BadLink, Harm, Reset},
+    knobs::{KeyShape, Knobs, Links, Mix, Workload},
     plan::Plan,
+    target::Target,
 };
 
 use crate::support::*;
 
-/// Three nodes, and hardly any other requests than transactions, which leave no pause. Their keys soon have a shard each.
-fn dense(seed: u64) -> Knobs {
-    let knobs = patient(busy(seed));
-    let links = Links { latency: (millis(1), millis(10)), loss: 0.0, duplicate: 0.0, late: 0.0, ..knobs.links };
-    let knobs = Knobs {
+/// Three nodes with quick disks, whose messages take so many milliseconds. There are hardly any other requests.
+fn dense(seed: u64, latency: (u64, u64), request_deadline: Duration) -> Knobs {
+    let usual = patient(busy(seed));
+    let links =
+        Links { latency: (millis(latency.0), millis(latency.1)), loss: 0.0, duplicate: 0.0, late: 0.0, ..usual.links };
+    Knobs {
         nodes: 3,
         starts: vec![millis(0); 3],
+        zones: 0,
         clients: 1,
         think_max: secs(2),
         keys: 1,
         shards: 1,
+        shard_capacity: 64 << 20,
+        key_shape: KeyShape::Short,
         links,
-        ..knobs
-    };
-    let knobs = Knobs { shard_capacity: 64 << 20, key_shape: KeyShape::Short, request_deadline: secs(2), ..knobs };
-    Knobs { workloads: [Workload::Transactions].into(), transaction_round: millis(20), ..knobs }
+        disk_latency: (Duration::from_micros(50), millis(1)),
+        batch_bytes_max: 256 << 10,
+        inflight_max: 256,
+        compact_threshold: 256,
+        journal_bytes_max: 1 << 20,
+        founding_wait: secs(1),
+        shard_heartbeat: millis(300),
+        store_heartbeat: millis(300),
+        request_deadline,
+        workloads: [Workload::Transactions].into(),
+        transaction_round: millis(20),
+        ..usual
+    }
 }
 
-/// Without faults no transaction is refused, however hot its keys are.
-#[test]
-pub fn hot_keys_in_a_calm_cluster() {
-    let report = must_hold(dense(1), Plan { heal_at: secs(3), ..Plan::empty(secs(25)) });
-    at_least(&report, "transactions done", 300);
+fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
+    let report = must_hold(knobs, Plan { heal_at: until, end_at: until, ..plan });
+    at_least(&report, "transactions done", 60);
 }
 
-/// Nodes stand still and go deaf just when a transaction holds or writes a key.
+/// Without faults no transaction is refused, however hot its keys are, and although its holds last long enough for
+/// resolvers to look at them.
 #[test]
-pub fn coordinators_and_leaders_fail() {
-    let plan = repeated(secs(5), millis(2000), 12, |n| {
-        let (moment, harm) =
-            ([Moment::Held, Moment::Settled][n as usize % 2], [Harm::Deaf, Harm::Pause, Harm::Kill][n as usize % 3]);
-        AtMoment { moment, delay: millis(0), victim: None, harm, lasts: millis(1200) }
+pub fn hot_keys_over_slow_links() {
+    let knobs = Knobs { tick: millis(60), ..dense(1, (20, 30), secs(5)) };
+    let report = must_hold(knobs, Plan { heal_at: secs(1), ..Plan::empty(secs(22)) });
+    at_least(&report, "transactions done", 60);
+    assert!(report.counters.reaches("a resolver spares a coordinator that works").runs > 0, "{report}");
+}
+
+/// The requests of a read, and the pauses of a cut, reach one shard long after the other. Meanwhile the clients of other
+/// nodes commit.
+#[test]
+pub fn readers_reach_one_shard_late() {
+    let knobs = Knobs { mix: Mix::Divided, transaction_round: millis(100), ..dense(2, (1, 3), secs(2)) };
+    let links = Links { latency: (millis(100), millis(110)), ..knobs.links };
+    let plan = repeated(secs(4), secs(5), 2, |n| BadLink { from: 1, to: 2 * n as usize, links, lasts: secs(5) });
+    must_transact(knobs, plan, secs(14));
+}
+
+/// Answers to decisions are lost with their connections, so coordinators send them again.
+#[test]
+pub fn connections_break_under_decisions() {
+    let plan = repeated(secs(4), millis(50), 140, |n| Reset { a: n as usize % 3, b: (n as usize + 1) % 3 });
+    must_transact(dense(3, (3, 8), secs(2)), plan, secs(11));
+}
+
+/// A coordinator hears nothing from its commit on, and gives up before a resolver comes.
+#[test]
+pub fn coordinators_go_deaf_at_their_commits() {
+    let plan = repeated(secs(4), millis(600), 12, |n| {
+        let victim = Some(Target::Node(n as usize % 3));
+        AtMoment { moment: Moment::Settled, delay: millis(0), victim, harm: Harm::Deaf, lasts: millis(500) }
     });
-    let report = must_hold(dense(2), plan);
-    at_least(&report, "transactions done", 200);
+    must_transact(Knobs { tick: millis(40), ..dense(4, (1, 3), millis(300)) }, plan, secs(12));
 }

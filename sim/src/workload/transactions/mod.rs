@@ -2,7 +2,7 @@
 //! protocol, beside plain requests and scans of the same keys. The [`Ledger`](crate::check::ledger::Ledger) judges them.
 //!
 //! All clients begin at the same moments, and each then asks a few times in a row. So they meet on the keys, although
-//! they make few requests in all.
+//! they make few requests in all. With [`Mix::Divided`] each only reads or only writes, and through one node.
 
 mod draw;
 mod http;
@@ -17,7 +17,11 @@ use matrixkv::types::Rng;
 
 use self::teller::Teller;
 use super::client::{BACK_OFF, Client};
-use crate::{check::ledger::Key, cluster::Cluster, knobs::pick};
+use crate::{
+    check::ledger::Key,
+    cluster::Cluster,
+    knobs::{Mix, pick},
+};
 
 /// The requests of a client in one round, at most.
 const ROW_MAX: u64 = 3;
@@ -42,8 +46,9 @@ pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, 
             teller.split().await;
         }
         for _ in 0..teller.rng.between(1, ROW_MAX) {
-            teller.node = teller.rng.below(cluster.knobs().nodes as u64) as usize;
-            if !teller.ask_any().await {
+            let is_divided = cluster.knobs().mix == Mix::Divided;
+            teller.node = if is_divided { place } else { teller.rng.id() as usize } % cluster.knobs().nodes;
+            if !teller.ask_any(is_divided.then_some(place % 2 == 1)).await {
                 cluster.sleep(teller.rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
                 break;
             }
@@ -74,17 +79,22 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
 }
 
 impl<G: Cluster> Teller<G> {
-    /// Whether the request was done.
-    async fn ask_any(&mut self) -> bool {
+    /// Whether the request was done. `only_reads` is `None` for a client that reads and writes.
+    async fn ask_any(&mut self, only_reads: Option<bool>) -> bool {
         let speaks_redis = self.client.cluster.knobs().has_redis() && self.rng.chance(0.5);
-        let steps = match self.rng.below(32) {
-            0..4 if speaks_redis => return Box::pin(self.watch_and_replace()).await,
-            0..4 => return Box::pin(self.compare_and_replace()).await,
-            4 => return Box::pin(self.scan_plainly()).await,
-            5 => return Box::pin(self.scan_one_moment()).await,
-            6 if !self.client.cluster.may_ignore_write_ids() => return Box::pin(self.run_closure()).await,
-            6..10 => vec![self.draw_plain()],
-            10..16 => self.draw_reads(),
+        let kinds = match only_reads {
+            None => (0, 31),
+            Some(true) => (0, 7),
+            Some(false) => (11, 31),
+        };
+        let steps = match self.rng.between(kinds.0, kinds.1) {
+            0 => return Box::pin(self.scan_plainly()).await,
+            1 => return Box::pin(self.scan_one_moment()).await,
+            2..8 => self.draw_reads(),
+            8..11 => vec![self.draw_plain()],
+            11 if !self.client.cluster.may_ignore_write_ids() => return Box::pin(self.run_closure()).await,
+            12..16 if speaks_redis => return Box::pin(self.watch_and_replace()).await,
+            12..16 => return Box::pin(self.compare_and_replace()).await,
             16..19 => self.draw_twin_write(),
             _ => self.draw_update(),
         };

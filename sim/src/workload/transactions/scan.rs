@@ -14,6 +14,9 @@ use crate::{
 /// The first key behind those of the transactions.
 const END: &str = "txn0";
 
+/// The reasons for which a calm cluster may refuse a cut: a store limits its pauses, and its views.
+const OTHER_CUTS: [&str; 2] = ["has just paused for another cut", "cuts already"];
+
 /// A page of a scan.
 struct Page {
     /// Each key from its start up to `next`.
@@ -52,7 +55,8 @@ impl<G: Cluster> Teller<G> {
         if let Some(moment_by) = moment_by {
             self.client.cluster.record().ledger.read(self.client.number, how, [asked, moment_by], found);
         }
-        self.judge_end("a scan of one moment", self.node, asked, end)
+        let is_crowded = matches!(&end, End::Refused(why) if OTHER_CUTS.iter().any(|words| why.contains(words)));
+        self.judge_end("a scan of one moment", self.node, asked, if is_crowded { End::Unmet } else { end })
     }
 
     async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {
