@@ -58,7 +58,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
             transactions::readers_reach_one_shard_late
         }
         Bug::ResentDecisionAborts => transactions::connections_break_under_decisions,
-        Bug::ReleaseUndecided => transactions::coordinators_go_deaf_at_their_commits,
+        Bug::ReleaseUndecided => transactions::leaders_stall_at_their_commits,
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,

@@ -7,7 +7,6 @@ use matrixkv_sim::{
     fault::{AtMoment, BadLink, Harm, Reset},
     knobs::{KeyShape, Knobs, Links, Mix, Workload},
     plan::Plan,
-    target::Target,
 };
 
 use crate::support::*;
@@ -75,12 +74,12 @@ pub fn connections_break_under_decisions() {
     must_transact(dense(3, (3, 8), secs(2)), plan, secs(11));
 }
 
-/// A coordinator hears nothing from its commit on, and gives up before a resolver comes.
+/// A leader stands still just after it has applied a decision, and the coordinator gives up before the answer comes.
 #[test]
-pub fn coordinators_go_deaf_at_their_commits() {
-    let plan = repeated(secs(4), millis(600), 12, |n| {
-        let victim = Some(Target::Node(n as usize % 3));
-        AtMoment { moment: Moment::Settled, delay: millis(0), victim, harm: Harm::Deaf, lasts: millis(500) }
+pub fn leaders_stall_at_their_commits() {
+    let plan = repeated(secs(4), millis(600), 11, |n| {
+        let harm = [Harm::Pause, Harm::DiskStall][n as usize % 2];
+        AtMoment { moment: Moment::Settled, delay: millis(0), victim: None, harm, lasts: millis(450) }
     });
-    must_transact(Knobs { tick: millis(40), ..dense(4, (1, 3), millis(300)) }, plan, secs(12));
+    must_transact(Knobs { tick: millis(100), ..dense(4, (1, 3), millis(300)) }, plan, secs(11));
 }

@@ -69,8 +69,9 @@ pub enum Claim {
     Exists(bool),
     /// The milliseconds that were left of its lifetime; `None` if it had none.
     Left(Option<RangeInclusive<u64>>),
-    /// The milliseconds since 1970 at which its lifetime ends, and those that are left then by the clock of the node.
-    Ends(RangeInclusive<u64>, RangeInclusive<u64>),
+    /// The milliseconds since 1970 at which its lifetime ends, and those that are left then by the clock of the node,
+    /// unless that clock is past them.
+    Ends(RangeInclusive<u64>, Option<RangeInclusive<u64>>),
     /// Whether the condition held.
     Done(bool),
     /// The value did not fit the action, and stayed.

@@ -295,7 +295,7 @@ impl Moment<'_> {
             }),
             Claim::Ends(end, left) => match before.expiry.and_then(|expiry| expiry.named_end) {
                 Some(named) => end.contains(&named),
-                None => self.holds(&Claim::Left(Some(left.clone())), before, after, effect),
+                None => left.is_some() && self.holds(&Claim::Left(left.clone()), before, after, effect),
             },
             Claim::Done(is_done) => (effect == Effect::Written) == *is_done,
             Claim::Leaves(value) => after.value.as_ref() == Some(value),

@@ -322,6 +322,6 @@ fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -
     // Seconds are rounded to the nearest.
     let (least, most) = (shown.saturating_sub(millis(unit) / 2), shown + millis(unit) / 2);
     let (earliest, latest) = time.map_or((0, 0), |time| (millis(time), millis(time + reading.passed) + 1));
-    let left = least.saturating_sub(latest)..=most.checked_sub(earliest)?;
-    Some(vec![if time.is_some() { Claim::Ends(least..=most, left) } else { Claim::Left(Some(left)) }])
+    let left = most.checked_sub(earliest).map(|most| least.saturating_sub(latest)..=most);
+    Some(vec![if time.is_some() { Claim::Ends(least..=most, left) } else { Claim::Left(Some(left?)) }])
 }
