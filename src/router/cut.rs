@@ -87,7 +87,7 @@ impl<E: Env> Router<E> {
     }
 
     /// Sends a step whose answers are not needed.
-    fn tell_stores(&self, addresses: Vec<String>, cut: CutId, step: CutStep) {
+    fn send_step(&self, addresses: Vec<String>, cut: CutId, step: CutStep) {
         let router = self.clone();
         self.env.spawn("step of a cut", async move { drop(router.step_stores(&addresses, cut, step, PATIENCE).await) });
     }
@@ -136,7 +136,7 @@ impl<E: Env> Router<E> {
         let replies =
             self.step_stores(&all, cut, CutStep::Pause(self.cut_pause_max), self.cut_pause_max * 7 / 10).await;
         if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
-            self.tell_stores(all, cut, CutStep::End);
+            self.send_step(all, cut, CutStep::End);
             return Err(why.clone());
         }
         let (mut paused, mut late) = (Vec::new(), Vec::new());
@@ -145,10 +145,10 @@ impl<E: Env> Router<E> {
             if counts { &mut paused } else { &mut late }.push(address);
         }
         probe!(!late.is_empty(), "a store answers the pause of a cut too late");
-        self.tell_stores(late, cut, CutStep::End);
+        self.send_step(late, cut, CutStep::End);
         let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
         if !pieces.cover(needed) {
-            self.tell_stores(paused, cut, CutStep::End);
+            self.send_step(paused, cut, CutStep::End);
             return Err("a shard has no leader, or it or its store needs more than limits.cut-pause-max".into());
         }
         self.remember_cut(cut, pieces);
@@ -159,7 +159,7 @@ impl<E: Env> Router<E> {
     pub(crate) async fn end_cut(&self, cut: CutId) {
         lock(&self.cuts).0.remove(&cut);
         if self.knows(ClusterVersion::TRANSACTIONS) {
-            self.tell_stores(self.store_addresses(), cut, CutStep::End);
+            self.send_step(self.store_addresses(), cut, CutStep::End);
         }
     }
 
@@ -172,7 +172,7 @@ impl<E: Env> Router<E> {
             Some((pieces.find(key)?.1.clone(), is_due))
         });
         if let Some((address, is_due)) = known {
-            is_due.then(|| self.tell_stores(self.store_addresses(), cut, CutStep::Pieces));
+            is_due.then(|| self.send_step(self.store_addresses(), cut, CutStep::Pieces));
             return Ok(address);
         }
         probe!("a node asks the stores for the pieces of a cut");

@@ -106,7 +106,7 @@ pub enum Event {
         /// The old shard.
         left: Shard,
         /// The new shard's machine, from which its replicas start.
-        right: KvMachine,
+        right: Box<KvMachine>,
     },
 }
 

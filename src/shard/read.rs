@@ -149,7 +149,7 @@ pub fn scan_with_expiries(
 pub(crate) struct Blocked(pub Bytes, pub Holder);
 
 /// As [`scan`], but the page ends before a key that a transaction may write. If that is the start of the range and the
-/// scan has `waited` for another transaction, this one began during the scan. Then the page is that key as it was before.
+/// scan has `waited` for another transaction, this one began during the scan. Then the page has only that key.
 pub(crate) fn scan_to_writer(
     shard: &ShardView,
     range: &KeyRange,

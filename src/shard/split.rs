@@ -59,7 +59,7 @@ impl KvMachine {
         self.sums = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
-        self.events.push(Event::Split { left: self.shard.clone(), right });
+        self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });
         Ok(Reply::Changed(self.shard.clone()))
     }
 

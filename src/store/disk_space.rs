@@ -148,6 +148,11 @@ impl Store {
         }
     }
 
+    /// Whether clients' writes are refused.
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.disk_space.is_full
+    }
+
     /// Whether entries and snapshots of leaders are dropped.
     pub(super) fn has_no_space_for_entries(&self) -> bool {
         self.disk_space.capacity > 0 && self.disk_space.available < self.config.disk_reserve / 2

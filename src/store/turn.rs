@@ -281,7 +281,7 @@ impl Store {
                 removed.into_iter().for_each(|peer| self.applied_removal(id, peer));
                 Ok(())
             }
-            Event::Split { left, right } => self.split_off(left, right, batch),
+            Event::Split { left, right } => self.split_off(left, *right, batch),
         }
     }
 

@@ -276,11 +276,12 @@ impl Store {
     pub(in crate::store) fn tick_cuts(&mut self) {
         let late = self.cuts.pause.as_ref().filter(|pause| pause.until <= self.now).map(|pause| pause.cut);
         late.into_iter().for_each(|cut| self.end_pause(cut));
-        let now = self.now;
+        let (now, is_full) = (self.now, self.is_disk_full());
         let over = self.cuts.held.iter_mut().filter_map(|(id, cut)| {
             cut.ticks += 1;
             let patience = if cut.candidates.is_some() { UNRESUMED_MAX } else { SILENCE_MAX };
-            (cut.ticks >= VIEW_TICKS_MAX || now.since(cut.asked) > patience).then_some(*id)
+            // A view keeps disk space from being used again, but a large backup needs its time.
+            (cut.ticks >= VIEW_TICKS_MAX && is_full || now.since(cut.asked) > patience).then_some(*id)
         });
         over.collect::<Vec<_>>().into_iter().for_each(|id| self.end_cut(id));
     }
