@@ -7,6 +7,7 @@ mod accept;
 mod access;
 mod clients;
 mod cuts;
+mod gather;
 mod memory;
 mod requests;
 mod txn;

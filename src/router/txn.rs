@@ -24,7 +24,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     types::{ClusterVersion, Incarnation, Instant},
-    wire::{Answer, Holder, LongHold, Op, Request, Response, Settlements, TxnAnswer, TxnId, TxnOp},
+    wire::{Answer, Holder, KEYS_MAX, LongHold, Op, Request, Response, Settlements, TxnAnswer, TxnId, TxnOp},
 };
 
 /// Shards that a transaction asks at once.
@@ -33,6 +33,8 @@ pub(crate) const SHARDS_AT_ONCE: usize = 64;
 const COORDINATOR_PATIENCE: Duration = Duration::from_millis(600);
 /// Transactions of others that a node looks after at once. Its store reports the rest again.
 const RESOLVING_MAX: usize = 256;
+/// The anchors of finished transactions gather for this time, and share a command. No request waits for them.
+const FORGET_AFTER: Duration = Duration::from_millis(20);
 /// A hold lasts too long when a request for its key would fail.
 const LONG_HOLD: Duration = Duration::from_secs(5);
 /// A hold that the store has not reported for this time is over.
@@ -47,6 +49,8 @@ pub(super) struct Transactions {
     last_number: u64,
     /// The numbers of the tries that have not ended.
     working: BTreeSet<u64>,
+    /// The anchors of those that are settled, until they are released together.
+    finished: Vec<(Bytes, TxnId)>,
     resolving: BTreeSet<TxnId>,
     /// With the time of their last report.
     long_holds: BTreeMap<TxnId, (LongHold, Instant)>,
@@ -65,19 +69,20 @@ enum End {
 /// One try of a transaction. Dropping it releases its keys, unless it is committed.
 pub(crate) struct Try {
     pub holder: Holder,
-    /// The keys that it may hold, with the anchor.
-    pub keys: BTreeSet<Bytes>,
+    /// Its keys and its anchor, ascending, each with whether it may hold it.
+    pub keys: Vec<(Bytes, bool)>,
     may_be_decided: bool,
     end: Option<oneshot::Sender<End>>,
 }
 
 impl Drop for Try {
     fn drop(&mut self) {
-        let keys = std::mem::take(&mut self.keys).into_iter().collect();
+        let Some(task) = self.end.take() else { return };
+        let keys = self.keys.drain(..).filter_map(|(key, may_be_held)| may_be_held.then_some(key)).collect();
         let may_be_decided = self.may_be_decided && !planted(Bug::ReleaseUndecided);
         let end = if may_be_decided { End::Resolve(keys) } else { End::Release(keys) };
         // The task is gone if the node stops.
-        let _ = self.end.take().map(|task| task.send(end));
+        let _ = task.send(end);
     }
 }
 
@@ -104,6 +109,11 @@ impl<E: Env> Router<E> {
         }
     }
 
+    /// Whether one shard has both keys, as far as the routes are known.
+    pub(crate) fn is_one_shard(&self, first: &[u8], last: &[u8]) -> bool {
+        lock(&self.state).cache.find_before(last).is_none_or(|route| *route.shard.range.start <= *first)
+    }
+
     /// The places of ascending keys, in one range for each shard, as far as the routes are known.
     pub(crate) fn by_shard<T>(&self, keys: &[(Bytes, T)]) -> Vec<Range<usize>> {
         let state = lock(&self.state);
@@ -116,9 +126,9 @@ impl<E: Env> Router<E> {
         places.collect()
     }
 
-    /// Begins a try on these keys. Its anchor has `anchor_bytes_max` bytes at most, and follows the first of them.
-    pub(crate) fn begin_try<T>(&self, keys: &BTreeMap<Bytes, T>, anchor_bytes_max: usize) -> Try {
-        let (store, first) = (self.store(), keys.keys().next().expect("a transaction has a key"));
+    /// Begins a try on these ascending keys. Its anchor has `anchor_bytes_max` bytes at most, and follows the first of them.
+    pub(crate) fn begin_try<T>(&self, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Try {
+        let (store, (first, _)) = (self.store(), keys.first().expect("a transaction has a key"));
         let mut transactions = lock(&self.transactions);
         let holder = loop {
             transactions.last_number += 1;
@@ -126,7 +136,7 @@ impl<E: Env> Router<E> {
             let name = format!("!txn.{id}");
             let kept = first.len().min(anchor_bytes_max.saturating_sub(name.len()));
             let anchor = Bytes::from([&first[..kept], name.as_bytes()].concat());
-            if !keys.contains_key(&anchor) {
+            if keys.iter().all(|(key, _)| *key != anchor) {
                 break Holder { id, anchor };
             }
         };
@@ -134,15 +144,22 @@ impl<E: Env> Router<E> {
         drop(transactions);
         let ((end, ended), router, own) = (oneshot::channel(), self.clone(), holder.clone());
         self.env.spawn("end of a transaction", async move {
-            match ended.await {
-                Ok(End::Release(keys)) => drop(router.settle(own.id, released(keys)).await),
-                Ok(End::Resolve(keys)) => drop(router.resolve(&own, keys).await),
-                Ok(End::Settle(settlements, has_anchor)) => drop(router.finish(&own, settlements, has_anchor).await),
-                Err(_) => {}
+            // The task waits as long as the try, so it has the memory for its work only afterwards.
+            if let Ok(end) = ended.await {
+                let _ = Box::pin(router.end_try(&own, end)).await;
             }
             lock(&router.transactions).working.remove(&own.id.number);
         });
-        Try { holder, keys: BTreeSet::new(), may_be_decided: false, end: Some(end) }
+        Try { holder, keys: Vec::new(), may_be_decided: false, end: Some(end) }
+    }
+
+    /// After a failure, the nodes that lead its keys end the transaction.
+    async fn end_try(&self, holder: &Holder, end: End) -> Result<(), Failure> {
+        match end {
+            End::Release(keys) => self.settle(holder.id, released(keys)).await,
+            End::Resolve(keys) => Box::pin(self.resolve(holder, keys)).await.map(drop),
+            End::Settle(settlements, has_anchor) => self.finish(holder, settlements, has_anchor).await,
+        }
     }
 
     /// A shard refuses anchors up to this number.
@@ -180,28 +197,59 @@ impl<E: Env> Router<E> {
 
     /// Writes and releases keys, in all their shards.
     async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Failure> {
-        let (deadline, settlements) = (self.env.now() + self.deadline, &settlements);
-        let parts = stream::iter(self.by_shard(settlements)).map(|mut part| async move {
+        self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
+    }
+
+    /// Sends `op` for ascending keys, until their shards have released them all.
+    async fn release<T: Clone>(
+        &self,
+        keys: &[(Bytes, T)],
+        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
+    ) -> Result<(), Failure> {
+        let (deadline, op) = (self.env.now() + self.deadline, &op);
+        let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
-                match self.ask_shard(TxnOp::Settle(id, settlements[part.clone()].to_vec()), deadline).await? {
+                let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
+                match self.ask_shard(op(some), deadline).await? {
                     (TxnAnswer::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
                     _ => return Err(unexpected()),
                 }
             }
             Ok(())
-        });
+        };
+        let parts = self.by_shard(keys);
+        if let [only] = &parts[..] {
+            return release(only.clone()).await;
+        }
         // A shard that fails keeps no other one from its keys.
-        parts.buffer_unordered(SHARDS_AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
+        stream::iter(parts)
+            .map(release)
+            .buffer_unordered(SHARDS_AT_ONCE)
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .collect()
     }
 
     /// Settles the keys of a committed transaction, and then its anchor.
     async fn finish(&self, holder: &Holder, settlements: Settlements, has_anchor: bool) -> Result<(), Failure> {
-        let anchor = released(has_anchor.then(|| holder.anchor.clone()));
-        let order = if planted(Bug::AnchorFirst) { [anchor, settlements] } else { [settlements, anchor] };
-        for settlements in order {
-            self.settle(holder.id, settlements).await?;
+        if has_anchor && planted(Bug::AnchorFirst) {
+            self.settle(holder.id, released([holder.anchor.clone()])).await?;
         }
-        Ok(())
+        self.settle(holder.id, settlements).await?;
+        let is_first = has_anchor && {
+            let finished = &mut lock(&self.transactions).finished;
+            finished.push((holder.anchor.clone(), holder.id));
+            finished.len() == 1
+        };
+        if !is_first {
+            return Ok(());
+        }
+        self.env.sleep(FORGET_AFTER).await;
+        let mut anchors = std::mem::take(&mut lock(&self.transactions).finished);
+        anchors.sort_unstable();
+        anchors.dedup_by(|(a, _), (b, _)| a == b);
+        self.release(&anchors, TxnOp::Forget).await
     }
 
     /// Ends a transaction that holds these keys, and perhaps others. True if it is committed.

@@ -227,7 +227,9 @@ impl KvMachine {
             }
         }
         let Some(bytes) = self.read_row(key, batch)? else { return Ok(Default::default()) };
-        Ok((Row::decode(&bytes)?, Sums::of(key, &bytes)))
+        let row = Row::decode(&bytes)?;
+        let sums = Sums::of_decoded(key, &bytes, &row);
+        Ok((row, sums))
     }
 
     /// Writes the row of a key, or removes it, and counts the difference. Gives the sums of the new row.
@@ -236,7 +238,8 @@ impl KvMachine {
             self.removals.add(&key, self.revision);
         }
         let (bytes, is_held) = (new.encode(), new.hold.is_some());
-        let new = Stored::new(&key, bytes.as_deref(), new.content.as_ref());
+        let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
+        let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
             Some(bytes) => batch.put(Table::Data, key.to_vec(), bytes),

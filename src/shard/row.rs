@@ -8,7 +8,7 @@ use super::writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
-    wire::{Found, Holder, Settlements, Value},
+    wire::{Found, Holder, Settlements, Value, encoded_bytes},
 };
 
 /// The version follows.
@@ -113,9 +113,12 @@ impl Row {
 
     fn encode_with(&self, kind: u8, more: &impl Serialize) -> Bytes {
         let known = self.content.as_ref().map(|content| (content.version, content.expiry));
-        let head = postcard::to_extend(&(known, &self.writes, more), vec![kind]).expect("a vector grows");
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
-        [&head, value].concat().into()
+        let head = (kind, known, &self.writes, more);
+        let mut bytes = Vec::with_capacity(encoded_bytes(&head) + value.len());
+        bytes = postcard::to_extend(&head, bytes).expect("a vector grows");
+        bytes.extend_from_slice(value);
+        bytes.into()
     }
 
     /// The row with these bytes.

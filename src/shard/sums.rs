@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::row::value_bytes;
+use super::{Row, row::value_bytes};
 use crate::engine::{EngineError, row_hash};
 
 /// The sums over a set of rows.
@@ -28,6 +28,12 @@ impl Sums {
     /// The sums of one row. The row's head counts for the content only.
     pub fn of(key: &[u8], row: &[u8]) -> Sums {
         Sums { bytes: (key.len() + value_bytes(row)) as u64, content: row_hash(key, row) }
+    }
+
+    /// As [`Self::of`], without decoding `bytes` again.
+    pub(super) fn of_decoded(key: &[u8], bytes: &[u8], row: &Row) -> Sums {
+        let value_bytes = row.content.as_ref().map_or(0, |content| content.value.len());
+        Sums { bytes: (key.len() + value_bytes) as u64, content: row_hash(key, bytes) }
     }
 
     /// The sums over a scan.

@@ -6,8 +6,6 @@
 //! - a transaction commits only over the hold of its anchor, and an aborted one gets no new anchor. So one log decides;
 //! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::{Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted, kv::Stored};
@@ -69,6 +67,7 @@ impl KvMachine {
             TxnOp::Decide(holder, settlements) => Ok(applying.decide(holder, settlements)?),
             TxnOp::Settle(id, settlements) => Ok(TxnAnswer::Settled(applying.settle(id, &settlements)?)),
             TxnOp::Resolve(holder) => Ok(applying.resolve(holder)?),
+            TxnOp::Forget(anchors) => Ok(TxnAnswer::Settled(applying.forget(&anchors)?)),
             TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
         };
         let Applying { released, dues, bytes, .. } = applying;
@@ -125,7 +124,7 @@ impl Applying<'_> {
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
         let keys = program.keys();
-        let id = id.zip(Program::key_of_id(&keys));
+        let id = id.zip(Program::place_of_id(&keys).map(|place| &keys[place].0));
         let mut rows = Vec::with_capacity(keys.len());
         for (key, key_use) in &keys {
             if !self.may_take(key) {
@@ -144,16 +143,20 @@ impl Applying<'_> {
         }
         rows.iter_mut().for_each(|open| self.remove_if_expired(open));
         let version = self.machine.revision + 1;
-        let slot = |open: &Open| Slot { found: self.found(open, keys[&open.key].needs_value), next_version: version };
-        let slots: BTreeMap<_, _> = rows.iter().map(|open| (open.key.clone(), slot(open))).collect();
-        let (ran, mut changes) = match program.evaluate(slots, value_bytes_max) {
-            Ok(evaluated) => evaluated,
+        let slots = rows.iter().zip(&keys).map(|(open, (key, key_use))| Slot {
+            key: key.clone(),
+            found: self.found(open, key_use.needs_value),
+            next_version: version,
+            change: None,
+        });
+        let mut slots: Vec<_> = slots.collect();
+        let ran = match program.evaluate(&mut slots, value_bytes_max) {
+            Ok(ran) => ran,
             Err(why) => return Ok(Err(Reply::Invalid(why))),
         };
         self.machine.revision = version;
-        for mut open in rows {
+        for (mut open, Slot { change, .. }) in rows.into_iter().zip(slots) {
             let remember = id.filter(|(_, of)| **of == open.key).map(|(id, _)| (id, ran.is_then));
-            let change = changes.remove(&open.key);
             if change.is_some() || remember.is_some() {
                 self.write(&mut open, Some(&Effect { version, change, remember }));
             }
@@ -246,6 +249,16 @@ impl Applying<'_> {
             self.release(open, effect);
         }
         Ok(settlements.len())
+    }
+
+    /// Releases the first anchors, and gives their number.
+    fn forget(&mut self, anchors: &[(Bytes, TxnId)]) -> Result<usize, EngineError> {
+        for (place, (anchor, id)) in anchors.iter().enumerate() {
+            if self.settle(*id, &[(anchor.clone(), None)])? == 0 {
+                return Ok(place);
+            }
+        }
+        Ok(anchors.len())
     }
 
     fn resolve(&mut self, holder: Holder) -> Result<TxnAnswer, EngineError> {

@@ -1,8 +1,6 @@
 //! A transaction as data: conditions, and the steps of two branches. One function evaluates it, in shards and in
 //! coordinators.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
@@ -117,10 +115,19 @@ pub enum StepResult {
 
 /// A key during an evaluation.
 pub struct Slot {
+    /// The key.
+    pub key: Bytes,
     /// Its content.
     pub found: Option<Found>,
     /// The version that a write gives it.
     pub next_version: u64,
+    /// The sum of the steps that have written it.
+    pub change: Option<Change>,
+}
+
+/// The slot of `key` among ascending ones.
+fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
+    &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("each key has a slot")]
 }
 
 impl Program {
@@ -129,6 +136,14 @@ impl Program {
     }
 
     /// The keys of the conditions and of both branches, with repetitions.
+    pub(super) fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let sources =
+            self.steps().filter_map(|step| if let Step::Copy { from, .. } = step { Some(from) } else { None });
+        let targets = self.steps().map(|(Step::Get(key) | Step::Write(key, ..) | Step::Copy { to: key, .. })| key);
+        self.conditions.iter().map(|(key, _)| key).chain(targets).chain(sources)
+    }
+
+    /// The same, each with its use.
     pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
@@ -143,18 +158,20 @@ impl Program {
         tested.chain(used.flatten())
     }
 
-    /// Each key once, with all its uses.
-    pub fn keys(&self) -> BTreeMap<Bytes, KeyUse> {
-        let mut keys = BTreeMap::<Bytes, KeyUse>::new();
-        for (key, key_use) in self.uses() {
-            keys.entry(key.clone()).and_modify(|known| *known = known.and(key_use)).or_insert(key_use);
-        }
+    /// Each key once and ascending, with all its uses.
+    pub fn keys(&self) -> Vec<(Bytes, KeyUse)> {
+        let mut keys: Vec<_> = self.uses().map(|(key, key_use)| (key.clone(), key_use)).collect();
+        keys.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        keys.dedup_by(|(key, key_use), (kept, uses)| {
+            *uses = if key == kept { uses.and(*key_use) } else { *uses };
+            key == kept
+        });
         keys
     }
 
-    /// The key that remembers the id of a program with these keys: the first that it may write.
-    pub fn key_of_id(keys: &BTreeMap<Bytes, KeyUse>) -> Option<&Bytes> {
-        keys.iter().find(|(_, key_use)| key_use.may_write).map(|(key, _)| key)
+    /// The place of the key that remembers the id of a program with these keys: the first that it may write.
+    pub fn place_of_id(keys: &[(Bytes, KeyUse)]) -> Option<usize> {
+        keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 
     /// Whether it may begin a lifetime.
@@ -171,7 +188,7 @@ impl Program {
     pub fn bytes(&self) -> usize {
         let tested =
             self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
-        self.uses().map(|(key, _)| key.len()).chain(tested).chain(self.value_lengths()).sum()
+        self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
     /// Whether all its writes are removals.
@@ -184,27 +201,24 @@ impl Program {
         WriteId(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
-    /// Evaluates it on `slots`, which has all its keys. The error says why a step does not fit; then nothing changes.
-    pub fn evaluate(
-        &self,
-        mut slots: BTreeMap<Bytes, Slot>,
-        value_bytes_max: u64,
-    ) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
-        let is_then = self.conditions.iter().all(|(key, test)| test.holds(slots[key].found.as_ref()));
-        let (mut results, mut changes) = (Vec::new(), BTreeMap::new());
+    /// Evaluates it on one slot for each of [`Self::keys`]. The error says why a step does not fit; then no slot counts.
+    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<Ran, String> {
+        let is_then = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
+        let steps = if is_then { &self.then } else { &self.otherwise };
+        let mut results = Vec::with_capacity(steps.len());
         // Short steps may copy long values, again and again.
         let (mut made, made_max) = (0, value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX));
-        for (place, step) in if is_then { &self.then } else { &self.otherwise }.iter().enumerate() {
-            let result = step.run(&mut slots, &mut changes, value_bytes_max);
+        for (place, step) in steps.iter().enumerate() {
+            let result = step.run(slots, value_bytes_max);
             results.push(result.map_err(|why| format!("step {}: {why}", place + 1))?);
             if let Some(key) = step.copied_key() {
-                made += slots[key].found.as_ref().map_or(0, |found| found.value.len() as u64);
+                made += slot(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if made > made_max {
                 return Err(format!("the steps get, copy or extend more than {made_max} bytes of values"));
             }
         }
-        Ok((Ran { is_then, results: Some(results) }, changes))
+        Ok(Ran { is_then, results: Some(results) })
     }
 }
 
@@ -226,27 +240,22 @@ impl Step {
         }
     }
 
-    fn run(
-        &self,
-        slots: &mut BTreeMap<Bytes, Slot>,
-        changes: &mut BTreeMap<Bytes, Change>,
-        value_bytes_max: u64,
-    ) -> Result<StepResult, String> {
+    fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, String> {
         let (key, edit, lifetime, was_there) = match self {
-            Step::Get(key) => return Ok(StepResult::Found(slots[key].found.clone())),
-            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, slots[key].found.is_some()),
+            Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
+            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, slot(slots, key).found.is_some()),
             Step::Copy { from, to } => {
-                let Some(Found { value, millis_left, .. }) = &slots[from].found else {
-                    let version = slots[to].found.as_ref().map(|found| found.version);
+                let Some(Found { value, millis_left, .. }) = slot(slots, from).found.clone() else {
+                    let version = slot(slots, to).found.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { was_there: false, version, number: 0 });
                 };
-                (to, Edit::Put(value.clone()), millis_left.map_or(Lifetime::Forever, Lifetime::Millis), true)
+                (to, Edit::Put(value), millis_left.map_or(Lifetime::Forever, Lifetime::Millis), true)
             }
         };
-        let slot = slots.get_mut(key).expect("each key has a slot");
+        let slot = slot(slots, key);
         let is_kept = edit == Edit::Keep;
         let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
-        let earlier = changes.remove(key);
+        let earlier = slot.change.take();
         let lifetime = match (lifetime, &earlier) {
             (Lifetime::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
             (Lifetime::Keep, Some(Change::Remove)) => Lifetime::Forever,
@@ -255,25 +264,28 @@ impl Step {
         let before = slot.found.take().and_then(|found| found.millis_left);
         let millis_left = if lifetime == Lifetime::Keep { before } else { lifetime.millis() };
         slot.found = value.clone().map(|value| Found { value, version: slot.next_version, millis_left });
-        let change = match value {
+        slot.change = Some(match value {
             None => Change::Remove,
             Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(lifetime),
             Some(value) => Change::Put(value, lifetime),
-        };
-        changes.insert(key.clone(), change);
+        });
         Ok(StepResult::Written { was_there, version: slot.found.as_ref().map(|found| found.version), number })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     /// Evaluates steps where `a` is "1" for five more milliseconds, and `b` is missing.
     fn evaluate(conditions: Vec<(Bytes, Test)>, then: Vec<Step>) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
         let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
-        let slots = [("a", a), ("b", None)].map(|(key, found)| (key.into(), Slot { found, next_version: 9 }));
-        Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(slots.into(), 2 << 20)
+        let mut slots =
+            [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
+        let ran = Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
+        Ok((ran, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
     }
 
     fn write(key: &'static str, edit: Edit, lifetime: Lifetime) -> Step {

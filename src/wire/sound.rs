@@ -106,7 +106,7 @@ fn transaction(op: &TxnOp) -> bool {
     let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
-        TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) => are_keys_sound(),
+        TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
         TxnOp::Resolve(holder) => number(holder.id.number),
     }

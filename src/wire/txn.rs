@@ -112,6 +112,8 @@ pub enum TxnOp {
     Settle(TxnId, Settlements),
     /// Abort, unless the transaction is committed.
     Resolve(Holder),
+    /// Release the anchors of transactions whose writes are all settled.
+    Forget(Vec<(Bytes, TxnId)>),
 }
 
 impl TxnOp {
@@ -119,21 +121,26 @@ impl TxnOp {
     pub fn key(&self) -> &[u8] {
         let first = match self {
             TxnOp::Decide(holder, _) | TxnOp::Resolve(holder) => Some(&holder.anchor),
-            TxnOp::Run(..) => self.keys().min(),
-            _ => self.keys().next(),
+            TxnOp::Run(program, _) => program.named_keys().min(),
+            _ => self.listed_key(0),
         };
         first.map_or(&[], |key| key)
     }
 
-    /// The keys that it names, without those of its [`Holder`].
-    pub fn keys(&self) -> Box<dyn Iterator<Item = &Bytes> + '_> {
+    fn listed_key(&self, place: usize) -> Option<&Bytes> {
         match self {
-            TxnOp::Run(program, _) => Box::new(program.uses().map(|(key, _)| key)),
-            TxnOp::Look(keys) => Box::new(keys.iter().map(|(key, _)| key)),
-            TxnOp::Hold(take) => Box::new(take.keys.iter().map(|(key, _)| key)),
-            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => Box::new(keys.iter().map(|(key, _)| key)),
-            TxnOp::Resolve(_) => Box::new(std::iter::empty()),
+            TxnOp::Look(keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::Hold(take) => take.keys.get(place).map(|(key, _)| key),
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
+            TxnOp::Run(..) | TxnOp::Resolve(_) => None,
         }
+    }
+
+    /// The keys that it names, without those of its [`Holder`].
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let program = if let TxnOp::Run(program, _) = self { Some(program) } else { None };
+        (0..).map_while(|place| self.listed_key(place)).chain(program.into_iter().flat_map(Program::named_keys))
     }
 
     /// The bytes of its keys and values.
@@ -159,7 +166,7 @@ impl TxnOp {
 
     /// Whether it ends a transaction.
     pub fn is_ending(&self) -> bool {
-        matches!(self, TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::Resolve(_))
+        matches!(self, TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::Resolve(_) | TxnOp::Forget(_))
     }
 
     /// Whether it begins a transaction that may add bytes. A nearly full disk takes all others, so that keys can be

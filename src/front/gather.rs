@@ -1,0 +1,193 @@
+//! Reads or holds the keys of a transaction in all their shards.
+//!
+//! Invariants:
+//! - a try waits for a key only if it holds none after it, so no two tries wait for each other;
+//! - the values that a transaction has read count as the memory of answers.
+
+use std::{collections::VecDeque, ops::Range};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+
+use super::{Front, Pool, Tally};
+use crate::{
+    client::Failure,
+    env::Env,
+    planted::{Bug, planted},
+    probe::probe,
+    router::txn::{SHARDS_AT_ONCE, Try, unexpected},
+    types::Instant,
+    wire::{KeyUse, Seen, Take, TxnAnswer, TxnOp, WriteId},
+};
+
+/// Bytes of values that a transaction reads without counting them, so that short ones work while the memory is full.
+const FREE_BYTES: usize = 16 << 10;
+
+/// The keys that a transaction is to hold.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted<'a> {
+    /// Ascending.
+    pub uses: &'a [(Bytes, KeyUse)],
+    /// The place of the key that remembers the transaction's id, and that id.
+    pub id: Option<(usize, WriteId)>,
+    /// See [`Take::may_grow`].
+    pub may_grow: bool,
+    /// Whether it has met another transaction already.
+    pub waits: bool,
+    pub deadline: Instant,
+}
+
+/// A try that holds all its keys.
+pub(super) struct Taken {
+    pub own: Try,
+    pub deadline: Instant,
+    _memory: Tally,
+}
+
+/// The answers of all shards, or the answer that has ended the requests.
+type Gathered = Result<Vec<Seen>, TxnAnswer>;
+
+/// The requests for some keys.
+struct Gathering<'a, T> {
+    keys: &'a [(Bytes, T)],
+    /// The places of the keys that no request is on its way for, by shard.
+    parts: VecDeque<Range<usize>>,
+    at_once: usize,
+    deadline: Instant,
+    /// The number of requests so far.
+    requests: usize,
+    memory: Tally,
+}
+
+impl<E: Env> Front<E> {
+    /// Reads ascending keys twice, or once if one shard has answered for all. `None` if they may have changed.
+    pub(super) async fn read_unchanged(
+        &self,
+        keys: &[(Bytes, bool)],
+        deadline: Instant,
+    ) -> Result<Option<Vec<Seen>>, Failure> {
+        let mut reading = self.gathering(keys, SHARDS_AT_ONCE, deadline);
+        let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
+        let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
+        if is_moment && reading.requests > 1 && !planted(Bug::ReadOnce) {
+            let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+            let second =
+                self.gather(&mut self.gathering(&again, SHARDS_AT_ONCE, deadline), TxnOp::Look, |_, _| {}).await?;
+            let is_same = |(second, first): (&Seen, &Seen)| !second.is_in_doubt && second.is_unchanged_since(first);
+            is_moment = second.is_ok_and(|second| second.iter().zip(&first).all(is_same));
+        }
+        Ok(is_moment.then_some(first))
+    }
+
+    /// Holds all keys, and reads them. If the id is remembered, it gives whether the conditions of that request held.
+    pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), bool>, Failure> {
+        let Wanted { uses, id, may_grow, mut waits, deadline } = wanted;
+        let write_id = id.map(|(place, id)| (uses[place].0.clone(), id));
+        loop {
+            let mut own = self.router.begin_try(uses, self.limits.key_bytes_max);
+            let holder = own.holder.clone();
+            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| *key < holder.anchor));
+            let keys = [before, &[(holder.anchor.clone(), KeyUse::default())], after].concat();
+            own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+            // The rest of the time is for the decision.
+            let until = self.env.now() + (deadline - self.env.now()) * 9 / 10;
+            let mut holding = self.gathering(&keys, if waits { 1 } else { SHARDS_AT_ONCE }, until);
+            if waits && planted(Bug::HoldOutOfOrder) && holder.id.number % 2 == 1 {
+                holding.parts.make_contiguous().reverse();
+            }
+            let op =
+                |keys| TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id: write_id.clone(), may_grow });
+            let note = |part: Range<usize>, is_asked| {
+                own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
+            };
+            match self.gather(&mut holding, op, note).await.map_err(did_not_happen)? {
+                Ok(mut seen) => {
+                    seen.remove(before.len());
+                    return Ok(Ok((Taken { own, deadline, _memory: holding.memory }, seen)));
+                }
+                Err(TxnAnswer::Remembered(judged)) => {
+                    probe!("the retry of a transaction meets the result of its first try");
+                    return Ok(Err(judged.is_done));
+                }
+                Err(TxnAnswer::Fenced(fence)) => self.router.pass_fence(fence),
+                Err(TxnAnswer::Conflict) => {
+                    probe!("a transaction meets another one and takes its keys in order");
+                    self.metrics.transaction("conflict");
+                    waits = !planted(Bug::SecondTryNoWait);
+                }
+                Err(_) => return Err(did_not_happen(unexpected())),
+            }
+        }
+    }
+
+    fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
+        let parts = self.router.by_shard(keys).into();
+        Gathering { keys, parts, at_once, deadline, requests: 0, memory: Tally::default() }
+    }
+
+    /// Sends `op` for the keys of each shard. `note` hears of the places that a request may hold, and that it has not.
+    /// After another answer or a failure it waits for the requests under way, so that no release overtakes them.
+    async fn gather<T: Clone>(
+        &self,
+        gathering: &mut Gathering<'_, T>,
+        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
+        mut note: impl FnMut(Range<usize>, bool),
+    ) -> Result<Gathered, Failure> {
+        let (keys, deadline) = (gathering.keys, gathering.deadline);
+        let (mut all, mut bytes, mut stop) = (vec![None; keys.len()], 0, None);
+        let mut running = FuturesUnordered::new();
+        loop {
+            while stop.is_none()
+                && running.len() < gathering.at_once
+                && let Some(part) = gathering.parts.pop_front()
+            {
+                gathering.requests += 1;
+                note(part.clone(), true);
+                let asked = self.router.ask_shard(op(keys[part.clone()].to_vec()), deadline);
+                running.push(async move { (part, asked.await) });
+            }
+            let Some((part, answer)) = running.next().await else { break };
+            let end = match answer {
+                Ok((TxnAnswer::Seen(seen), _)) if (1..=part.len()).contains(&seen.len()) => {
+                    let rest = part.start + seen.len()..part.end;
+                    (!rest.is_empty()).then(|| gathering.parts.push_front(rest));
+                    bytes += seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len())).sum::<usize>();
+                    let counted = self.count_read(&mut gathering.memory, bytes);
+                    all[part]
+                        .iter_mut()
+                        .zip(seen)
+                        .filter(|_| counted.is_ok())
+                        .for_each(|(place, seen)| *place = Some(seen));
+                    counted.err().map(Err)
+                }
+                Ok((other, was_sent_before)) => {
+                    note(part, was_sent_before);
+                    Some(Ok(Err(other)))
+                }
+                Err(failure) => Some(Err(failure)),
+            };
+            stop = stop.or(end);
+        }
+        stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
+    }
+
+    fn count_read(&self, memory: &mut Tally, bytes: usize) -> Result<(), Failure> {
+        // The other half is for the answer that the caller makes of the values.
+        let max = (self.memory.capacity(Pool::Answers) / 2).max(self.limits.value_bytes_max);
+        if bytes > max {
+            return Err(Failure::Invalid(format!(
+                "a transaction reads more than {max} bytes of values (limits.memory-max)"
+            )));
+        }
+        let counted = bytes.saturating_sub(FREE_BYTES).min(self.memory.capacity(Pool::Answers) / 2);
+        self.memory.resize(Pool::Answers, memory, counted).map_err(|full| Failure::NotNow(full.to_string()))
+    }
+}
+
+/// The failure of a step that changes no value.
+pub(super) fn did_not_happen(failure: Failure) -> Failure {
+    match failure {
+        Failure::Unknown(why) => Failure::NotNow(why.trim_start_matches("the outcome is unknown: ").into()),
+        other => other,
+    }
+}
