@@ -25,6 +25,8 @@ pub struct Holding<E: Env> {
     taken: Taken,
     uses: Vec<(Bytes, KeyUse)>,
     seen: BTreeMap<Bytes, Seen>,
+    /// When the last key was taken.
+    since: Instant,
 }
 
 impl<E: Env> Front<E> {
@@ -56,7 +58,7 @@ impl<E: Env> Front<E> {
         let wanted = Wanted { uses: &uses, id: None, may_grow, waits: false, deadline: self.deadline() };
         let (taken, seen) = self.measured("hold", self.take(wanted)).await?.map_err(|_| unexpected())?;
         let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
-        Ok(Holding { front: self.clone(), taken, uses, seen })
+        Ok(Holding { front: self.clone(), taken, uses, seen, since: self.env.now() })
     }
 
     fn deadline(&self) -> Instant {
@@ -204,11 +206,13 @@ impl<E: Env> Holding<E> {
         &self.seen
     }
 
-    /// Makes the changes, and releases all keys. Success also shows that the holds have lasted until now.
+    /// Makes the changes, and releases all keys. Success also shows that the holds have lasted until now. Lifetimes
+    /// count from the moment of [`Self::seen`], so that a slow script lengthens none that it copies.
     pub async fn commit(self, mut changes: BTreeMap<Bytes, Change>) -> Result<(), Failure> {
-        let Holding { front, taken, uses, seen } = self;
+        let Holding { front, taken, uses, seen, since } = self;
+        let passed = front.env.now().since(since).as_millis() as u64;
         let settlements = uses.into_iter().zip(seen.into_values()).map(|((key, key_use), seen)| {
-            let change = key_use.may_write.then(|| changes.remove(&key)).flatten();
+            let change = key_use.may_write.then(|| changes.remove(&key)).flatten().map(|change| change.after(passed));
             (key, change.is_some().then_some(Effect { version: seen.revision, change, remember: None }))
         });
         let settlements = settlements.collect();

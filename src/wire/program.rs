@@ -81,6 +81,16 @@ pub enum Change {
 }
 
 impl Change {
+    /// This change when so many milliseconds of its lifetime have passed.
+    pub fn after(mut self, passed: u64) -> Change {
+        if let Change::Put(_, lifetime) | Change::Keep(lifetime) = &mut self
+            && let Lifetime::Millis(millis) | Lifetime::Until { millis, .. } = lifetime
+        {
+            *millis = millis.saturating_sub(passed).max(1);
+        }
+        self
+    }
+
     /// The bytes of its value.
     pub fn bytes(&self) -> usize {
         if let Change::Put(value, _) = self { value.len() } else { 0 }
@@ -318,6 +328,13 @@ mod tests {
         let copy = |from: &'static str, to: &'static str| Step::Copy { from: from.into(), to: to.into() };
         assert_eq!(change("b", vec![add(), copy("a", "b")]), Some(Change::Put("2".into(), Millis(5))));
         assert_eq!(change("a", vec![copy("b", "a")]), None);
+    }
+
+    #[test]
+    fn time_shortens_only_a_lifetime_that_begins() {
+        let until = |millis| Change::Keep(Lifetime::Until { millis, unix_end: 99 });
+        assert_eq!((until(9).after(4), until(9).after(40)), (until(5), until(1)));
+        assert_eq!(Change::Keep(Lifetime::Keep).after(4), Change::Keep(Lifetime::Keep));
     }
 
     #[test]
