@@ -193,6 +193,9 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if tries.is_multiple_of(TRIES_IN_CUT) && self.source.cut().is_some() && self.cuts < CUTS_MAX {
             self.source = Source::NextCut;
         }
+        if let (Trouble::Nodes(why), Source::NextCut, 1) = (&trouble, &self.source, *tries) {
+            (self.on_progress)(Progress::Note(&format!("the backup waits for a cut: {why}")));
+        }
         self.nodes.rotate();
         self.nodes.env.sleep(PAUSE).await;
         Ok(())

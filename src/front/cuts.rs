@@ -17,7 +17,7 @@ impl<E: Env> Front<E> {
     /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
     pub async fn cut(&self) -> Result<CutId, Failure> {
         self.caller.demand(Role::Client)?;
-        self.measured("cut", self.router.begin_cut(&KeyRange::default())).await
+        self.measured("cut", self.router.begin_cut(&KeyRange::default(), self.caller.demand(Role::Admin).is_ok())).await
     }
 
     /// Ends a cut, so that the stores free its views.
@@ -83,7 +83,7 @@ impl<E: Env> Front<E> {
             } else if parts.is_empty() {
                 return Ok((Answer::Rows { rows: Vec::new(), next: None }, None));
             }
-            let cut = self.router.begin_cut(&range).await?;
+            let cut = self.router.begin_cut(&range, false).await?;
             let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
             if let Ok(Answer::Rows { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));

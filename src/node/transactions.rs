@@ -21,7 +21,7 @@ pub(super) fn look_after<E: Env>(parts: &Arc<Parts<E>>, Overdue { hold, holder, 
 
 /// Passes a step of a cut to the store, and tells it when half of a pause is over, and all of it.
 pub(super) fn step_cut<E: Env>(parts: &Arc<Parts<E>>, reply_to: ReplyTo, cut: CutId, mut step: CutStep) {
-    if let CutStep::Pause(length) = &mut step {
+    if let CutStep::Pause(length, _) = &mut step {
         *length = parts.config.limits.cut_pause_max.min(*length);
         let (half, own) = (*length / 2, parts.clone());
         parts.env.spawn("time a pause", async move {

@@ -112,12 +112,12 @@ impl<E: Env> Router<E> {
         pieces
     }
 
-    /// Makes a cut that has these keys at least.
-    pub(crate) async fn begin_cut(&self, needed: &KeyRange) -> Result<CutId, Failure> {
+    /// Makes a cut that has these keys at least. Other users cannot use up the place of an administrator.
+    pub(crate) async fn begin_cut(&self, needed: &KeyRange, is_admin: bool) -> Result<CutId, Failure> {
         self.demand_version(ClusterVersion::TRANSACTIONS)?;
         let (deadline, mut pause) = (self.env.now() + self.deadline, RETRY_MIN);
         loop {
-            let why = match self.try_cut(needed).await {
+            let why = match self.try_cut(needed, is_admin).await {
                 Ok(cut) => return Ok(cut),
                 Err(why) => why,
             };
@@ -131,10 +131,11 @@ impl<E: Env> Router<E> {
         }
     }
 
-    async fn try_cut(&self, needed: &KeyRange) -> Result<CutId, String> {
+    async fn try_cut(&self, needed: &KeyRange, is_admin: bool) -> Result<CutId, String> {
         let (cut, all) = (CutId(lock(&self.rng).id()), self.store_addresses());
-        let replies =
-            self.step_stores(&all, cut, CutStep::Pause(self.cut_pause_max), self.cut_pause_max * 7 / 10).await;
+        let replies = self
+            .step_stores(&all, cut, CutStep::Pause(self.cut_pause_max, is_admin), self.cut_pause_max * 7 / 10)
+            .await;
         if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
             self.send_step(all, cut, CutStep::End);
             return Err(why.clone());

@@ -31,7 +31,8 @@ impl FromStr for CutId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutStep {
     /// Keep writes waiting, for this time at most. Take a view when the logs are applied, or after half of that time.
-    Pause(Duration),
+    /// The flag says that an administrator asks, for whom a store keeps its last place.
+    Pause(Duration, bool),
     /// Go on, and confirm the shards whose logs have not changed since the view. They are the store's pieces.
     Resume,
     /// Name the pieces again.

@@ -83,6 +83,17 @@ fn all_pages_of_a_cut_show_its_moment() {
 }
 
 #[test]
+fn scans_that_are_not_finished_leave_a_place_for_a_backup() {
+    let folder = Folder::new();
+    let node = single(&folder, "limits.request-deadline = \"1s\"\nlimits.memory-max = \"256MB\"");
+    write_both(&node, "1");
+    let is_full = || node.request("GET", "/scan?consistent=true&limit=1", b"").body.contains("has 3 cuts already");
+    within("scans fill their places", is_full);
+    let (code, _, error) = ctl(&node, &["backup", folder.0.join("backup").to_str().unwrap()]);
+    assert!(code == 0 && !error.contains("cuts already"), "{error}");
+}
+
+#[test]
 fn an_interrupted_backup_mixes_no_moments_unless_it_says_so() {
     let folder = Folder::new();
     let node = two_shards(&folder);

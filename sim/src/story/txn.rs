@@ -49,7 +49,7 @@ pub(super) fn cut_input(words: &Words) -> Input {
     let cut = CutId(words.number(3));
     let step = match words.word(2) {
         "lapse" => return Input::CutTime { cut, is_over: true },
-        "pause" => CutStep::Pause(SELDOM),
+        "pause" => CutStep::Pause(SELDOM, true),
         "resume" => CutStep::Resume,
         "page" => {
             let range = KeyRange { start: words.word(4).into(), end: Vec::new() };

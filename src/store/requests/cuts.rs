@@ -111,7 +111,7 @@ impl Store {
         let now = self.now;
         self.cuts.held.get_mut(&id).into_iter().for_each(|cut| cut.asked = now);
         let reply = match step {
-            CutStep::Pause(length) => self.begin_pause(ticket, id, length),
+            CutStep::Pause(length, is_admin) => self.begin_pause(ticket, id, length, is_admin),
             CutStep::Resume => self.resume(ticket, id),
             CutStep::Pieces => Some(self.cuts.held.get(&id).map_or(CutReply::Over, Cut::ranges)),
             CutStep::End => {
@@ -127,11 +127,11 @@ impl Store {
         reply.into_iter().for_each(|reply| self.reply_to_cut(ticket, reply));
     }
 
-    fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration) -> Option<CutReply> {
+    fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration, is_admin: bool) -> Option<CutReply> {
         if self.cuts.is_paused() || self.now < self.cuts.not_before || self.cuts.held.contains_key(&cut) {
             return Some(CutReply::Later(format!("{} has just paused for another cut", self.id)));
         }
-        let most = self.config.snapshots_max.max(2);
+        let most = self.config.snapshots_max.max(2) - usize::from(!is_admin);
         if self.cuts.held.len() >= most {
             return Some(CutReply::Later(format!("{} has {most} cuts already (limits.memory-max)", self.id)));
         }
