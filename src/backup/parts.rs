@@ -90,6 +90,13 @@ impl Backup {
         for name in disk.list(folder).map_err(|error| error.to_string())?.iter().filter(is_part) {
             let path = folder.join(name);
             let is_next = path == backup.next_path(folder) && !backup.is_complete();
+            if !is_next && !backup.is_complete() && path > backup.next_path(folder) {
+                let (missing, next) = (backup.next_path(folder), path.display());
+                return Err(format!(
+                    "{} is missing; put it back, or remove {next} and all after it",
+                    missing.display()
+                ));
+            }
             if !is_next || backup.add(&read(disk, &path)?).is_none() {
                 return Err(damaged(&path));
             }

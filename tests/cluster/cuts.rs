@@ -117,6 +117,9 @@ fn an_interrupted_backup_mixes_no_moments_unless_it_says_so() {
     assert!(error.contains("is per shard"), "{error}");
     interrupt("4");
     assert_eq!(back_up(&["--per-shard"]), (false, true, "24".into()));
+    fs::remove_file(backup.join("000001.rows")).unwrap();
+    let (_, _, error) = ctl(&node, &["restore", backup.to_str().unwrap()]);
+    assert!(error.contains("000001.rows is missing"), "{error}");
 }
 
 /// The address of a proxy that passes on each request as `change` returns it. Each must arrive in one piece.
