@@ -66,6 +66,22 @@ impl Replier<'_> {
         if let Some(text) = self.field(table, "ok")? {
             return Ok(Reply::Status(text.into()));
         }
+        let double: Value = table.raw_get("double")?;
+        if let Some(number) = double.as_number().or(double.as_integer().map(|number| number as f64)) {
+            return Ok(Reply::text(number.to_string().to_ascii_lowercase()));
+        }
+        if let Value::Table(map) = table.raw_get("map")? {
+            let mut pairs = Vec::new();
+            for pair in map.pairs::<Value, Value>() {
+                let (name, value) = pair?;
+                pairs.push((self.reply(&name, depth + 1)?, self.reply(&value, depth + 1)?));
+            }
+            return Ok(Reply::Map(pairs));
+        }
+        if let Value::Table(set) = table.raw_get("set")? {
+            let members = set.pairs::<Value, Value>().map(|pair| self.reply(&pair?.0, depth + 1));
+            return members.collect::<Result<_, _>>().map(Reply::List);
+        }
         let mut items = Vec::new();
         loop {
             match table.raw_get(items.len() + 1)? {
