@@ -159,7 +159,8 @@ impl Workload {
             Workload::Leases => leases(knobs) as usize,
             // A key that was given up may stay.
             Workload::Commands => 2 * self.clients() * COMMAND_KEYS,
-            Workload::Transactions => TRANSACTION_KEYS,
+            // One key is renamed to another.
+            Workload::Transactions => TRANSACTION_KEYS + 2,
         }
     }
 }

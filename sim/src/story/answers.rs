@@ -2,7 +2,8 @@
 //! a history lacks: versions, conditions, lifetimes, and the answers to copies of a write.
 //!
 //! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
-//! first page. A transaction writes with its first decision. The end of a lifetime is a removal that is never answered, as in `workload::lifetime`.
+//! first page. A transaction writes with its first decision. The end of a lifetime is a removal that is never
+//! answered, as in `workload::lifetime`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -57,8 +57,8 @@ pub fn hot_keys_over_slow_links() {
     assert!(report.counters.reaches("a resolver spares a coordinator that works").runs > 0, "{report}");
 }
 
-/// The requests of a read, and the pauses of a cut, reach one shard long after the other. Meanwhile the clients of other
-/// nodes commit.
+/// The requests of a read, and the pauses of a cut, reach one shard long after the other. Meanwhile the clients of
+/// other nodes commit.
 #[test]
 pub fn readers_reach_one_shard_late() {
     let knobs = Knobs { mix: Mix::Divided, transaction_round: millis(100), ..dense(2, (1, 3), secs(2)) };

@@ -179,8 +179,8 @@ impl<G: Cluster> Teller<G> {
         self.finish(sent, end)
     }
 
-    /// Sends a transaction. If it `writes`, it may get an `Idempotency-Key`, and is then sent to one node after the other
-    /// until a copy is answered. The answer comes with the body and the key of such a request.
+    /// Sends a transaction. If it `writes`, it may get an `Idempotency-Key`, and is then sent to one node after the
+    /// other until a copy is answered. The answer comes with the body and the key of such a request.
     async fn transact(&mut self, body: &Value, writes: bool) -> Result<(Ran, Option<(Value, String)>), End> {
         if !writes || self.named == NAMED_MAX || self.rng.chance(0.6) {
             let patience = self.draw_patience(0.08);
@@ -206,7 +206,7 @@ impl<G: Cluster> Teller<G> {
         Ok((ran?, Some((body.clone(), name))))
     }
 
-    /// Now and then sends one more copy of a transaction that is done. It must change nothing, and name the same branch.
+    /// Now and then sends one more copy of a transaction that is done. It changes nothing, and names the same branch.
     async fn send_again(&mut self, ran: Result<(Ran, Option<(Value, String)>), End>) -> bool {
         let Ok((first, Some((body, name)))) = ran else { return true };
         if self.rng.chance(0.6) {

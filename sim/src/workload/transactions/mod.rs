@@ -1,5 +1,5 @@
 //! Transactions over shards: appends to lists, transfers between accounts, and writes of twins, over HTTP and the Redis
-//! protocol, beside plain requests and scans of the same keys. The [`Ledger`](crate::check::ledger::Ledger) judges them.
+//! protocol, beside plain requests and scans of the same keys. [`crate::check::ledger`] judges them.
 //!
 //! All clients begin at the same moments, and each then asks a few times in a row. So they meet on the keys, although
 //! they make few requests in all. With [`Mix::Divided`] each only reads or only writes, and through one node.
@@ -29,13 +29,15 @@ const ROW_MAX: u64 = 3;
 /// The splits that the first client asks for in a run.
 const SPLITS_MAX: u64 = 2;
 
-/// Works as the client at `place` until `until`. The first one splits shards until `heal_at`.
+/// Works as the client at `place` until `until`. The first one splits shards until `heal_at`, and
+/// renames a key once after that.
 pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, heal_at: Duration, until: Duration) {
     let cluster = client.cluster.clone();
     let (period, latency) = (cluster.knobs().transaction_round, cluster.knobs().links.latency.1);
     let mut teller = Teller::new(client, place, rng);
     let splits = if place == 0 { teller.rng.between(0, SPLITS_MAX) } else { 0 };
     let mut splits: Vec<_> = (0..splits).map(|_| teller.rng.duration(Duration::ZERO, heal_at)).collect();
+    let mut renames = place == 0 && cluster.knobs().has_redis();
     loop {
         let into_round = Duration::from_nanos((cluster.now().as_nanos() % period.as_nanos()) as u64);
         cluster.think(period - into_round + teller.rng.duration(Duration::ZERO, latency * 4)).await;
@@ -44,6 +46,9 @@ pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, 
         }
         if splits.extract_if(.., |at| (*at..heal_at).contains(&cluster.now())).next().is_some() {
             teller.split().await;
+        }
+        if cluster.now() >= heal_at && std::mem::take(&mut renames) {
+            teller.rename().await;
         }
         for _ in 0..teller.rng.between(1, ROW_MAX) {
             let is_divided = cluster.knobs().mix == Mix::Divided;

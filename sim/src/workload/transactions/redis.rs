@@ -35,6 +35,18 @@ for place, key in ipairs(KEYS) do
 end
 return found";
 
+/// Commands in a row, with their replies. Their two keys lie around those of the ledger, and so in two shards.
+const RENAMES: [(&str, &str); 8] = [
+    ("SET txn- moved", "OK"),
+    ("RENAME txn- txn0", "OK"),
+    ("COPY txn0 txn-", "1"),
+    ("RENAMENX txn- txn0", "0"),
+    ("DEL txn0", "1"),
+    ("RENAMENX txn- txn0", "1"),
+    ("MGET txn- txn0", r#"[nil, "moved"]"#),
+    ("DEL txn- txn0", "1"),
+];
+
 /// The time within which a command on keys is answered.
 const ANSWER_MAX: Duration = Duration::from_millis(2500);
 
@@ -116,6 +128,23 @@ impl<G: Cluster> Teller<G> {
         };
         self.keep(connection, &end);
         self.finish(sent, end)
+    }
+
+    /// Sends [`RENAMES`] up to the first that is not done. The ledger has these commands only within `MULTI`, where the
+    /// client knows the value that they move.
+    pub async fn rename(&mut self) {
+        let Some(mut connection) = self.open().await else { return };
+        for (text, wanted) in RENAMES {
+            let (asked, command) = (self.now(), text.split(' ').map(String::from).collect());
+            let end = match self.exchange(&mut connection, &[command], None).await {
+                Ok(reply) if reply.to_string() == wanted => End::Done(Vec::new()),
+                Ok(reply) => End::Wrong(format!("{reply}, not {wanted}")),
+                Err(end) => end,
+            };
+            if !self.judge_end(text, self.node, asked, end) {
+                return;
+            }
+        }
     }
 
     fn step_command(&self, step: &Step) -> Command {
