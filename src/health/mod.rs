@@ -598,7 +598,7 @@ mod tests {
     #[test]
     fn nodes_with_an_older_build_are_named() {
         let mut cluster = observed([Contact::Answers; 4], acts());
-        cluster.stores.get_mut(&StoreId(2)).unwrap().info.build = ClusterVersion(9);
+        cluster.stores.get_mut(&StoreId(2)).unwrap().info.build = ClusterVersion(ClusterVersion::BUILD.0 + 1);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
         assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
     }

@@ -1,5 +1,5 @@
 //! The tries of transactions on this node, and the ends of transactions: its own, and those that another node has
-//! abandoned. `front::txn` takes the holds.
+//! abandoned. `front::gather` takes the holds.
 //!
 //! Invariants:
 //! - the anchor of a committed transaction is released after all its writes, since a hold without an anchor counts as
@@ -126,7 +126,7 @@ impl<E: Env> Router<E> {
         places.collect()
     }
 
-    /// Begins a try on these ascending keys. Its anchor has `anchor_bytes_max` bytes at most, and follows the first of them.
+    /// Begins a try on these ascending keys. Its anchor follows the first one, within `anchor_bytes_max` bytes.
     pub(crate) fn begin_try<T>(&self, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Try {
         let (store, (first, _)) = (self.store(), keys.first().expect("a transaction has a key"));
         let mut transactions = lock(&self.transactions);

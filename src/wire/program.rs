@@ -211,7 +211,7 @@ impl Program {
         WriteId(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
-    /// Evaluates it on one slot for each of [`Self::keys`]. The error says why a step does not fit; then no slot counts.
+    /// Evaluates it on one slot for each of [`Self::keys`]. After an error, no slot counts.
     pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<Ran, String> {
         let is_then = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
         let steps = if is_then { &self.then } else { &self.otherwise };
