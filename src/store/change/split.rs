@@ -19,7 +19,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, GroupRow, Outcome},
-    shard::{Command, KvMachine, Reply, Sums},
+    shard::{Command, KvMachine, Reply, Row, Sums},
     store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
@@ -88,14 +88,18 @@ impl Scan {
     fn read(&mut self, budget: &mut Budget, stop: impl Fn(&Scan) -> bool) -> Result<Progress, EngineError> {
         for row in self.view.scan(Table::Data, &self.range.start, &self.range.end)? {
             let (key, value) = row?;
-            if stop(self) {
+            // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
+            let is_anchor = Row::decode(&value).is_ok_and(|row| row.hold.is_some_and(|hold| hold.holder.anchor == key));
+            if !is_anchor && stop(self) {
                 self.last = key;
                 return Ok(Progress::Stopped);
             }
             self.sums = self.sums.plus(Sums::of(&key, &value));
-            self.keys += 1;
             budget.take(key.len() + value.len());
-            self.last.clone_from(&key);
+            if !is_anchor {
+                self.keys += 1;
+                self.last.clone_from(&key);
+            }
             if budget.is_over() {
                 // The next slice begins after this key.
                 self.range.start = key;
