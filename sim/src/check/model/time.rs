@@ -66,7 +66,7 @@ impl Timing {
     }
 
     /// Whether the cluster has been calm since `at`, and no shard has split or got another leader.
-    pub(super) fn is_steady_since(&self, at: Duration) -> bool {
+    pub fn is_steady_since(&self, at: Duration) -> bool {
         self.calm_since.is_some_and(|calm| calm <= at)
             && self.leader_changes.last().is_none_or(|last| *last + CHANGE_MAX <= at)
     }

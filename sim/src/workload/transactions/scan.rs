@@ -56,7 +56,11 @@ impl<G: Cluster> Teller<G> {
             self.client.cluster.record().ledger.read(self.client.number, how, [asked, moment_by], found);
         }
         let is_crowded = matches!(&end, End::Refused(why) if OTHER_CUTS.iter().any(|words| why.contains(words)));
-        self.judge_end("a scan of one moment", self.node, asked, if is_crowded { End::Unmet } else { end })
+        // A cut needs all its shards to have a leader at once.
+        let is_moving = matches!(&end, End::Refused(why) if why.contains("a shard has no leader"))
+            && !self.client.timing().is_steady_since(asked)
+            && self.client.cluster.record().observer.is_calm_since(asked);
+        self.judge_end("a scan of one moment", self.node, asked, if is_crowded || is_moving { End::Unmet } else { end })
     }
 
     async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {
