@@ -10,7 +10,7 @@ use super::{
 use crate::{
     card::card,
     edn::{Edn, excerpt},
-    history::{Event, EventType, Function, HistoryError, Outcome, Value, operations},
+    history::{Event, EventType, Function, HistoryError, Operation, Outcome, Value, operations},
     linear::{self, Budget, History, Spelling, Verdict, to_json, verdict_json},
 };
 
@@ -33,10 +33,12 @@ pub fn check(name: &str, text: &str, survey: &Survey, options: &Options) -> Resu
         Verdict::Violation { .. } if history.operations.len() > count => {
             notes.push(format!("Client {} stands for --initial: it writes the first value", history.events[0].process));
         }
-        Verdict::Violation { key, .. } => notes.extend(explaining(&history, key, budget).map(|value| {
-            let is_read_back = spelled(&options::value(&value)).as_ref() == Some(&value);
-            suggestion(&if is_read_back { value } else { Edn::Str(value.into()).to_string() })
-        })),
+        Verdict::Violation { key, shortest, .. } => {
+            notes.extend(explaining(&history, key, shortest, budget).map(|value| {
+                let is_read_back = spelled(&options::value(&value)).as_ref() == Some(&value);
+                suggestion(&if is_read_back { value } else { Edn::Str(value.into()).to_string() })
+            }))
+        }
         Verdict::Undecided { .. } => {}
     }
     let status = match verdict {
@@ -68,7 +70,8 @@ fn with_initial(events: &[Event], initial: &str) -> Vec<Event> {
 }
 
 /// A first value with which the history is linearizable. It is one of the first that operations on `key` found.
-fn explaining(history: &History, key: &str, budget: Budget) -> Option<String> {
+/// Most values fail on `piece` already, which saves a search of the whole history.
+fn explaining(history: &History, key: &str, piece: &[Operation], budget: Budget) -> Option<String> {
     let mut candidates = Vec::new();
     for one in history.operations.iter().filter(|one| one.key == key && one.outcome != Outcome::Failed) {
         if let (Function::Get, Value::Text(Some(found))) | (Function::Cas, Value::Pair([Some(found), _])) =
@@ -79,9 +82,17 @@ fn explaining(history: &History, key: &str, budget: Budget) -> Option<String> {
             candidates.push(found);
         }
     }
+    let with = |events: &[Event], value: &str| operations(&with_initial(events, value)).expect("it was paired before");
+    let first = history.events.iter().find(|event| event.key == key)?;
+    let later = |one: &Operation| Operation {
+        invoke_index: one.invoke_index + 2,
+        return_index: one.return_index.map(|answer| answer + 2),
+        ..one.clone()
+    };
     let explains = |value: &&String| {
-        let operations = operations(&with_initial(&history.events, value)).expect("it was paired before");
-        linear::is_linearizable(&operations, budget)
+        let write = with(std::slice::from_ref(first), value).into_iter().take(1);
+        linear::is_linearizable(&write.chain(piece.iter().map(later)).collect::<Vec<_>>(), budget)
+            && linear::is_linearizable(&with(&history.events, value), budget)
     };
     candidates.into_iter().find(explains).cloned()
 }
