@@ -16,6 +16,7 @@ mod discovery;
 mod health;
 mod preview;
 mod prophet;
+mod ranges;
 mod ready;
 mod recover;
 mod rotation;
@@ -24,6 +25,7 @@ mod rpc;
 mod silence;
 mod slow;
 pub(crate) mod txn;
+pub(crate) mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

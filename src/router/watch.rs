@@ -1,0 +1,1 @@
+//! Follows the changes of keys.
