@@ -100,3 +100,44 @@ pub struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
 }
+
+/// The keys to delete: a prefix, a range, or all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct DeleteRange {
+    /// The keys that begin with this. It must not be empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// The prefix in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix_base64: Option<String>,
+    /// The first key of a range. It needs an `end`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<String>,
+    /// The first key in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_base64: Option<String>,
+    /// The first key beyond the range; empty for the end of all keys. It needs a `start`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end: Option<String>,
+    /// The end in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_base64: Option<String>,
+    /// True for all keys of the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub all: Option<bool>,
+}
+
+/// The first key of a shard, in one of two forms.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Border {
+    /// The key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// The key in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+}

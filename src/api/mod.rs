@@ -1,7 +1,7 @@
 //! The JSON bodies of the HTTP API, for the server, the client and `ctl`.
 //!
 //! Invariants:
-//! - these types need serde and no other module, so the client builds without the server;
+//! - these types need no other module, so the client builds without the server;
 //! - none of them travels between nodes, where a type may not get a field;
 //! - fields are written in the order in which they stand here;
 //! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes.
@@ -17,6 +17,7 @@ pub mod settings;
 pub mod status;
 pub mod txn;
 pub mod users;
+pub mod watch;
 
 use serde::{Deserialize, Serialize};
 

@@ -28,9 +28,28 @@ pub struct Status {
     /// The numbers of the stores that do not answer.
     #[serde(default)]
     pub silent_store_ids: Vec<u64>,
+    /// The keys that get most requests of a busy shard, so that no split can spread them.
+    #[serde(default)]
+    pub hot_keys: Vec<HotKey>,
     /// The answer to the parameter `can-stop`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can_stop: Option<CanStop>,
+}
+
+/// A key that gets most requests of a busy shard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct HotKey {
+    /// The key. Bytes that are not UTF-8 are shown as replacement characters.
+    pub key: String,
+    /// The key in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+    /// The number of its shard.
+    pub shard: u64,
+    /// Its requests in a second, estimated from samples.
+    pub per_second: u64,
 }
 
 /// A problem of a cluster.

@@ -83,6 +83,7 @@ impl Status {
             replicas: health.replicas,
             problems: health.problems.into_iter().map(problem).collect(),
             silent_store_ids: diagnosis.silent_stores().map(|store| store.0).collect(),
+            hot_keys: Vec::new(),
             can_stop: can_stop.transpose()?,
         })
     }

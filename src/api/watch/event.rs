@@ -1,0 +1,296 @@
+//! The events of a watch, and their form as server-sent events.
+
+use std::borrow::Cow;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Bytes of one event that a [`Parser`] takes. Escapes and base64 make a value up to eight times as long.
+const EVENT_BYTES_MAX: usize = 1 << 30;
+
+/// An event of a watch. An empty `end` is the end of all keys.
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Event {
+    /// A key got a value or another lifetime, or the list has found it.
+    Put {
+        /// The key.
+        key: Bytes,
+        /// Its value.
+        value: Bytes,
+        /// The version of the value.
+        version: u64,
+        /// The milliseconds that it had left then, if it has a lifetime.
+        ttl_ms: Option<u64>,
+        /// Whether it is a row of the list.
+        listed: bool,
+    },
+    /// A client has removed a key.
+    Delete {
+        /// The key.
+        key: Bytes,
+    },
+    /// The lifetime of a key is over.
+    Expire {
+        /// The key.
+        key: Bytes,
+    },
+    /// All keys of a range are gone.
+    DeleteRange {
+        /// The first key.
+        start: Bytes,
+        /// The first key beyond.
+        end: Bytes,
+    },
+    /// The list is complete.
+    Listed,
+    /// Nothing has happened; the token may have advanced.
+    Position,
+    /// Changes of these keys are lost, so the watcher must drop what it knows of them.
+    ReadAgain {
+        /// The first key.
+        start: Bytes,
+        /// The first key beyond.
+        end: Bytes,
+    },
+    /// The stream ends.
+    Error {
+        /// The kind of reason.
+        code: Code,
+        /// The reason in words.
+        error: String,
+    },
+}
+
+/// The reason why a node ends a watch. After all but `forbidden` the watcher resumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum Code {
+    /// The watcher has not read its events fast enough.
+    Slow,
+    /// The user may no longer read these keys.
+    Forbidden,
+    /// The node shuts down.
+    Stopping,
+    /// The node cannot reach a shard.
+    #[serde(other)]
+    Unavailable,
+}
+
+/// The `data` of an event of a watch. Bytes that are not UTF-8 are shown as replacement characters, and come in base64
+/// too.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub struct Data<'a> {
+    /// The key of `put`, `delete` and `expire`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<Cow<'a, str>>,
+    /// The value of `put`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<Cow<'a, str>>,
+    /// The version of that value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+    /// The milliseconds that it had left then, if it has a lifetime.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// True for a row of the list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listed: Option<bool>,
+    /// The first key of `delete-range` and `read-again`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<Cow<'a, str>>,
+    /// The first key beyond their range; empty for the end of all keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end: Option<Cow<'a, str>>,
+    /// The key in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+    /// The value, likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value_base64: Option<String>,
+    /// The start, likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_base64: Option<String>,
+    /// The end, likewise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub end_base64: Option<String>,
+    /// The reason of `error`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<Cow<'a, str>>,
+    /// The kind of that reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<Code>,
+}
+
+impl Event {
+    /// Its name in the line `event`.
+    pub fn name(&self) -> &'static str {
+        self.into()
+    }
+
+    /// The JSON of its line `data`.
+    pub fn data(&self) -> Data<'_> {
+        let mut data = Data::default();
+        match self {
+            Event::Put { key, value, version, ttl_ms, listed } => {
+                (data.key, data.key_base64) = shown(key);
+                (data.value, data.value_base64) = shown(value);
+                data.version = Some(*version);
+                data.ttl_ms = *ttl_ms;
+                data.listed = listed.then_some(true);
+            }
+            Event::Delete { key } | Event::Expire { key } => (data.key, data.key_base64) = shown(key),
+            Event::DeleteRange { start, end } | Event::ReadAgain { start, end } => {
+                (data.start, data.start_base64) = shown(start);
+                (data.end, data.end_base64) = shown(end);
+            }
+            Event::Listed | Event::Position => {}
+            Event::Error { code, error } => {
+                data.code = Some(*code);
+                data.error = Some(error.into());
+            }
+        }
+        data
+    }
+
+    /// Its lines `event` and `data`. The line `id` or `step`, and an empty one, follow them.
+    pub fn lines(&self) -> Vec<u8> {
+        let mut lines = Vec::with_capacity(128);
+        for text in ["event: ", self.name(), "\ndata: "] {
+            lines.extend_from_slice(text.as_bytes());
+        }
+        serde_json::to_writer(&mut lines, &self.data()).expect("a vector takes all bytes");
+        lines.push(b'\n');
+        lines
+    }
+
+    fn of(name: &str, data: Data<'_>) -> Option<Event> {
+        Some(match name {
+            "put" => Event::Put {
+                key: exact(data.key, data.key_base64)?,
+                value: exact(data.value, data.value_base64)?,
+                version: data.version?,
+                ttl_ms: data.ttl_ms,
+                listed: data.listed == Some(true),
+            },
+            "delete" => Event::Delete { key: exact(data.key, data.key_base64)? },
+            "expire" => Event::Expire { key: exact(data.key, data.key_base64)? },
+            "delete-range" => Event::DeleteRange {
+                start: exact(data.start, data.start_base64)?,
+                end: exact(data.end, data.end_base64)?,
+            },
+            "read-again" => Event::ReadAgain {
+                start: exact(data.start, data.start_base64)?,
+                end: exact(data.end, data.end_base64)?,
+            },
+            "listed" => Event::Listed,
+            "position" => Event::Position,
+            "error" => Event::Error { code: data.code?, error: data.error?.into_owned() },
+            _ => return None,
+        })
+    }
+}
+
+fn shown(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<String>) {
+    match str::from_utf8(bytes) {
+        Ok(text) => (Some(text.into()), None),
+        Err(_) => (Some(String::from_utf8_lossy(bytes)), Some(BASE64_STANDARD.encode(bytes))),
+    }
+}
+
+fn exact(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
+    match base64 {
+        Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),
+        None => Some(text?.into_owned().into()),
+    }
+}
+
+/// An event with its place in the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// The event.
+    pub event: Event,
+    /// The token that resumes the watch behind it.
+    pub id: Option<String>,
+    /// In place of a long token, its difference from the one before.
+    pub step: Option<String>,
+}
+
+/// Reads the messages in the body of a watch, which may arrive in any pieces.
+#[derive(Debug, Default)]
+pub struct Parser {
+    buffer: Vec<u8>,
+    /// The bytes of the buffer that were returned as messages.
+    taken: usize,
+    /// No message ends before this place.
+    searched: usize,
+}
+
+impl Parser {
+    /// Adds the next bytes of the body.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.buffer.drain(..self.taken);
+        self.searched -= std::mem::take(&mut self.taken);
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// The next message, if all its bytes are there. After an error the stream is of no use.
+    pub fn next_message(&mut self) -> Result<Option<Message>, String> {
+        let Some(found) = self.buffer[self.searched..].windows(2).position(|pair| pair == b"\n\n") else {
+            self.searched = self.buffer.len().saturating_sub(1).max(self.taken);
+            let is_too_long = self.buffer.len() - self.taken > EVENT_BYTES_MAX;
+            return if is_too_long { Err("an event of the watch has no end".into()) } else { Ok(None) };
+        };
+        let lines = self.taken..self.searched + found;
+        self.taken = lines.end + 2;
+        self.searched = self.taken;
+        parse(str::from_utf8(&self.buffer[lines]).map_err(|_| "an event of the watch is not UTF-8")?).map(Some)
+    }
+}
+
+fn parse(lines: &str) -> Result<Message, String> {
+    let field = |name: &str| lines.split('\n').find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+    let name = field("event").unwrap_or_default();
+    let data = serde_json::from_str(field("data").unwrap_or_default());
+    let data = data.map_err(|error| format!("the data of the event {name:?} cannot be read: {error}"))?;
+    let event = Event::of(name, data).ok_or_else(|| format!("the event {name:?} is unknown or lacks a field"))?;
+    Ok(Message { event, id: field("id").map(Into::into), step: field("step").map(Into::into) })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn events_come_back_from_any_pieces(key in vec(any::<u8>(), 0..9), text in "[\n\r\"é:a ]{0,9}", piece in 1..99_usize) {
+            let (key, value) = (Bytes::from(key), Bytes::from(text.clone()));
+            let events = [
+                Event::Put { key: key.clone(), value: value.clone(), version: 3, ttl_ms: Some(5), listed: true },
+                Event::Put { key: value.clone(), value: key.clone(), version: 4, ttl_ms: None, listed: false },
+                Event::Delete { key: key.clone() },
+                Event::Expire { key: value.clone() },
+                Event::DeleteRange { start: key.clone(), end: value.clone() },
+                Event::ReadAgain { start: value, end: key },
+                Event::Listed,
+                Event::Position,
+                Event::Error { code: Code::Slow, error: text },
+            ];
+            let body: Vec<_> = events.iter().flat_map(|event| [event.lines(), b"id: x\n\n".into()]).flatten().collect();
+            let mut parser = Parser::default();
+            let mut messages = Vec::new();
+            for piece in body.chunks(piece) {
+                parser.push(piece);
+                messages.extend(std::iter::from_fn(|| parser.next_message().unwrap()));
+            }
+            prop_assert_eq!(messages, events.map(|event| Message { event, id: Some("x".into()), step: None }));
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! A value for each key, stored by ranges.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Included, Unbounded},
+};
+
+/// Maps all keys to values, at first to the default. Neighbours with equal values are one range. A range is its first
+/// key and the first key beyond it, which is empty for the end of all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeMap<V> {
+    /// The keys at which the value changes.
+    borders: BTreeMap<Vec<u8>, V>,
+}
+
+impl<V: Copy + Default + PartialEq> RangeMap<V> {
+    /// The value of `key`.
+    pub fn get(&self, key: &[u8]) -> V {
+        self.last_up_to(Included(key))
+    }
+
+    /// Gives `value` to the keys of a range, which must not be empty.
+    pub fn set(&mut self, start: &[u8], end: &[u8], value: V) {
+        assert!(end.is_empty() || start < end, "the range is empty");
+        let behind = (!end.is_empty()).then(|| self.get(end));
+        let inner: Vec<_> = self.inner_borders(start, end).map(|(key, _)| key.clone()).collect();
+        for key in inner {
+            self.borders.remove(&key);
+        }
+        self.set_border(start, self.last_up_to(Excluded(start)), value);
+        if let Some(behind) = behind {
+            self.set_border(end, value, behind);
+        }
+    }
+
+    /// The parts of a range with their values, ascending. The range must not be empty.
+    pub fn within<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8], V)> {
+        let mut borders = self.inner_borders(start, end);
+        let mut next = Some((start, self.get(start)));
+        std::iter::from_fn(move || {
+            let (from, value) = next?;
+            next = borders.next().map(|(key, value)| (key.as_slice(), *value));
+            Some((from, next.map_or(end, |(key, _)| key), value))
+        })
+    }
+
+    /// The number of keys at which the value changes.
+    pub fn borders(&self) -> usize {
+        self.borders.len()
+    }
+
+    fn inner_borders(&self, start: &[u8], end: &[u8]) -> std::collections::btree_map::Range<'_, Vec<u8>, V> {
+        self.borders.range::<[u8], _>((Excluded(start), if end.is_empty() { Unbounded } else { Excluded(end) }))
+    }
+
+    fn last_up_to(&self, bound: std::ops::Bound<&[u8]>) -> V {
+        self.borders.range::<[u8], _>((Unbounded, bound)).next_back().map(|(_, value)| *value).unwrap_or_default()
+    }
+
+    fn set_border(&mut self, key: &[u8], before: V, value: V) {
+        if before == value {
+            self.borders.remove(key);
+        } else if let Some(old) = self.borders.get_mut(key) {
+            *old = value;
+        } else {
+            self.borders.insert(key.to_vec(), value);
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    pub fn any_range() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
+        (vec(0..4_u8, 0..3), vec(0..4_u8, 0..3)).prop_filter("empty", |(start, end)| end.is_empty() || start < end)
+    }
+
+    proptest! {
+        #[test]
+        fn a_key_has_the_last_value_set_and_equal_neighbours_are_one_range(
+            sets in vec((any_range(), 0..3_u8), 0..12), (start, end) in any_range(), key in vec(0..4_u8, 0..4)
+        ) {
+            let has_key = |start: &[u8], end: &[u8]| start <= &key[..] && (end.is_empty() || &key[..] < end);
+            let mut map = RangeMap::default();
+            for ((start, end), value) in &sets {
+                map.set(start, end, *value);
+            }
+            let value = sets.iter().rfind(|((start, end), _)| has_key(start, end)).map_or(0, |(_, value)| *value);
+            prop_assert_eq!(map.get(&key), value);
+            let parts: Vec<_> = map.within(&start, &end).collect();
+            prop_assert!(parts.windows(2).all(|pair| pair[0].1 == pair[1].0 && pair[0].2 != pair[1].2));
+            let found: Vec<_> = parts.iter().filter(|part| has_key(part.0, part.1)).map(|part| part.2).collect();
+            prop_assert_eq!(found, Vec::from_iter(has_key(&start, &end).then_some(value)));
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Tokens: how far a watcher has got in each part of its range.
+//!
+//! A short token is the `id` of each event. A long one would outweigh the events, so they carry a `step` instead: the
+//! parts that have changed since the event before.
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{Message, RangeMap};
+
+/// The first byte of tokens and steps.
+const FORMAT: u8 = 1;
+
+/// A token with more spans is long.
+const SHORT_SPANS_MAX: usize = 16;
+
+/// A token is also long if the borders inside its range have more bytes.
+const SHORT_BYTES_MAX: usize = 1024;
+
+/// The reason why a text is no token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadToken {
+    /// Its checksum or its content is wrong.
+    #[error("the token is cut off or altered; the whole id of an event is valid")]
+    Damaged,
+    /// It has a format that this build does not know.
+    #[error("the token was made by a newer build")]
+    Newer,
+    /// It is beyond [`Token::SPANS_MAX`].
+    #[error("the token has more than {} spans", Token::SPANS_MAX)]
+    TooLong,
+}
+
+/// The content of a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Token {
+    /// The number of the cluster.
+    pub cluster: u64,
+    /// The first watched key.
+    pub start: Vec<u8>,
+    /// The first key beyond; empty for the end of all keys.
+    pub end: Vec<u8>,
+    /// Whether the watch began with a list.
+    pub lists: bool,
+    /// Whether the event `listed` is still to come.
+    pub is_listing: bool,
+    /// The revision up to which the changes of a key are delivered; `None` if the key is still to be listed.
+    pub spans: RangeMap<Option<u64>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Encoded<'a> {
+    cluster: u64,
+    lists: bool,
+    is_listing: bool,
+    start: &'a [u8],
+    /// The end and the revision of each span. Each begins where the one before it ends.
+    #[serde(borrow, deserialize_with = "bounded")]
+    spans: Vec<(&'a [u8], Option<u64>)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Step {
+    is_listing: bool,
+    spans: Vec<(Vec<u8>, Vec<u8>, Option<u64>)>,
+}
+
+impl Token {
+    /// Spans in a token that is read.
+    pub const SPANS_MAX: usize = 1 << 16;
+
+    /// Reads the `id` of an event.
+    pub fn decode(text: &str) -> Result<Token, BadToken> {
+        let bytes = unseal(text)?;
+        let Encoded { cluster, lists, is_listing, start, spans: parts } = match postcard::take_from_bytes(&bytes) {
+            Ok((encoded, [])) => encoded,
+            Err(postcard::Error::SerdeDeCustom) => return Err(BadToken::TooLong),
+            _ => return Err(BadToken::Damaged),
+        };
+        let mut spans = RangeMap::default();
+        let mut from = start;
+        for (place, &(end, revision)) in parts.iter().enumerate() {
+            let is_ascending = if end.is_empty() { place + 1 == parts.len() } else { from < end };
+            if !is_ascending || revision.is_none() && !is_listing {
+                return Err(BadToken::Damaged);
+            }
+            spans.set(from, end, revision);
+            from = end;
+        }
+        if parts.is_empty() || is_listing && !lists {
+            return Err(BadToken::Damaged);
+        }
+        Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), lists, is_listing, spans })
+    }
+
+    /// The `id` of an event.
+    pub fn encode(&self) -> String {
+        let Token { cluster, lists, is_listing, .. } = *self;
+        let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
+        seal(&Encoded { cluster, lists, is_listing, start: &self.start, spans })
+    }
+
+    /// Whether each event has the whole token as its `id`.
+    pub fn is_short(&self) -> bool {
+        let inner = || self.spans.within(&self.start, &self.end).skip(1);
+        inner().nth(SHORT_SPANS_MAX - 1).is_none()
+            && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_BYTES_MAX
+    }
+
+    /// The `step` that leads to this token from one that differs only within the ranges `changed`.
+    pub fn step<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
+        let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
+        let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
+        seal(&Step { is_listing: self.is_listing, spans })
+    }
+
+    fn take_step(&mut self, text: &str) -> Result<(), BadToken> {
+        let Step { is_listing, spans } = decode_owned(text)?;
+        if spans.iter().any(|(start, end, _)| !end.is_empty() && end <= start) {
+            return Err(BadToken::Damaged);
+        }
+        self.is_listing = is_listing;
+        for (start, end, revision) in spans {
+            self.spans.set(&start, &end, revision);
+        }
+        Ok(())
+    }
+}
+
+/// A reader's place in a watch. The default is that of a reader which has heard nothing yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Position(Option<Token>);
+
+impl Position {
+    /// The place that a token names.
+    pub fn from_token(token: &str) -> Result<Position, BadToken> {
+        Ok(Position(Some(Token::decode(token)?)))
+    }
+
+    /// Moves behind `message`. It must get all messages of a stream, in their order.
+    pub fn apply(&mut self, message: &Message) -> Result<(), BadToken> {
+        match (&message.id, &message.step) {
+            (Some(id), _) => *self = Position::from_token(id)?,
+            (None, Some(step)) => self.0.as_mut().ok_or(BadToken::Damaged)?.take_step(step)?,
+            (None, None) => {}
+        }
+        Ok(())
+    }
+
+    /// The token that resumes the watch here. The first message of a stream gives one.
+    pub fn token(&self) -> Option<String> {
+        self.0.as_ref().map(Token::encode)
+    }
+
+    /// The content of that token.
+    pub fn content(&self) -> Option<&Token> {
+        self.0.as_ref()
+    }
+}
+
+fn seal(content: &impl Serialize) -> String {
+    let mut bytes = Vec::with_capacity(96);
+    bytes.push(FORMAT);
+    let mut bytes = postcard::to_extend(content, bytes).expect("a vector takes all bytes");
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    BASE64_URL_SAFE_NO_PAD.encode(bytes)
+}
+
+fn unseal(text: &str) -> Result<Vec<u8>, BadToken> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Damaged)?;
+    let (sealed, _) = (bytes.split_last_chunk())
+        .filter(|(sealed, sum)| crc32fast::hash(sealed) == u32::from_le_bytes(**sum))
+        .ok_or(BadToken::Damaged)?;
+    match sealed {
+        [FORMAT, content @ ..] => Ok(content.to_vec()),
+        [format, ..] if *format > FORMAT => Err(BadToken::Newer),
+        _ => Err(BadToken::Damaged),
+    }
+}
+
+fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
+    postcard::from_bytes(&unseal(text)?).map_err(|_| BadToken::Damaged)
+}
+
+/// Reads the spans of a token. Two bytes make a span of thirty-two, so their number is checked first.
+fn bounded<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
+    struct Spans<T>(Vec<T>);
+
+    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for Spans<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            out.write_str("spans")
+        }
+
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(mut self, mut spans: A) -> Result<Vec<T>, A::Error> {
+            while let Some(span) = spans.next_element()? {
+                if self.0.len() == Token::SPANS_MAX {
+                    return Err(serde::de::Error::custom(BadToken::TooLong));
+                }
+                self.0.push(span);
+            }
+            Ok(self.0)
+        }
+    }
+
+    reader.deserialize_seq(Spans(Vec::new()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, option, prelude::*};
+
+    use super::{
+        super::{Event, range_map::tests::any_range},
+        *,
+    };
+
+    fn unlisted() -> Token {
+        Token { cluster: 7, start: vec![], end: vec![], lists: true, is_listing: true, spans: RangeMap::default() }
+    }
+
+    proptest! {
+        #[test]
+        fn steps_lead_to_the_same_token_as_ids(sets in vec((any_range(), option::of(0..4_u64)), 0..12)) {
+            let mut token = unlisted();
+            let mut position = Position::from_token(&token.encode()).unwrap();
+            for ((start, end), revision) in sets {
+                token.spans.set(&start, &end, revision);
+                let step = Some(token.step([(&start[..], &end[..])].into_iter()));
+                position.apply(&Message { event: Event::Position, id: None, step }).unwrap();
+                prop_assert_eq!(position.token(), Some(token.encode()));
+                prop_assert_eq!(&Token::decode(&token.encode()).unwrap(), &token);
+            }
+        }
+
+        #[test]
+        fn no_content_with_a_right_checksum_panics(content in vec(0..4_u8, 0..16)) {
+            let mut bytes = [&[FORMAT][..], &content].concat();
+            bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+            if let Ok(token) = Token::decode(&BASE64_URL_SAFE_NO_PAD.encode(bytes)) {
+                prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
+            }
+        }
+    }
+
+    #[test]
+    fn a_cut_or_altered_token_is_refused() {
+        let mut token = unlisted();
+        token.spans.set(b"a", b"b", Some(300));
+        let text = token.encode();
+        for place in 0..text.len() {
+            let other = if &text[place..=place] == "A" { "B" } else { "A" };
+            assert_eq!(Token::decode(&text[..place]), Err(BadToken::Damaged));
+            assert_eq!(Token::decode(&[&text[..place], other, &text[place + 1..]].concat()), Err(BadToken::Damaged));
+        }
+    }
+
+    #[test]
+    fn the_spans_of_a_token_are_limited() {
+        let mut token = unlisted();
+        for number in 1..=Token::SPANS_MAX as u32 {
+            assert_eq!(token.is_short(), number <= 16);
+            token.spans.set(&number.to_be_bytes(), b"", Some(number.into()));
+        }
+        assert_eq!(Token::decode(&token.encode()), Err(BadToken::TooLong));
+        token.spans.set(b"", b"", Some(1));
+        assert!(token.encode().len() < 20);
+    }
+}
