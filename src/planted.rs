@@ -273,6 +273,90 @@ bugs! {
     CutIgnoresAnchor = "cut-ignores-anchor",
     /// A page of a cut is read from the newest view.
     CutFromNewest = "cut-from-newest",
+    /// A shard is frozen although its rows have changed since they were measured.
+    FreezeAnyRows = "freeze-any-rows",
+    /// A frozen shard takes writes.
+    FrozenWrites = "frozen-writes",
+    /// A frozen shard answers reads, and is a piece of a cut.
+    FrozenReads = "frozen-reads",
+    /// A frozen shard absorbs its right neighbour.
+    FrozenAbsorbs = "frozen-absorbs",
+    /// A shard absorbs a shard again that it has absorbed, after a split at the same key.
+    IgnoreNext = "ignore-next",
+    /// A split leaves the old shard with its former right neighbour.
+    SplitKeepsNext = "split-keeps-next",
+    /// A merge leaves the grown shard with its former right neighbour.
+    MergeKeepsNext = "merge-keeps-next",
+    /// The version after a merge exceeds only that of the left shard.
+    MergeLowVersion = "merge-low-version",
+    /// A merge goes on with the revision of the left shard.
+    MergeLosesRevision = "merge-loses-revision",
+    /// A merge goes on with the fence of the left shard.
+    MergeLosesFence = "merge-loses-fence",
+    /// A merge leaves expiries in the time of the shard that has ended.
+    MergeKeepsExpiries = "merge-keeps-expiries",
+    /// A merge counts from the last time in the log, and not from that of the leader.
+    AbsorbWithoutTime = "absorb-without-time",
+    /// A merge is applied while its keys have another owner on the store.
+    AbsorbOverOwners = "absorb-over-owners",
+    /// A merge waits for others to remove the old owners of its keys.
+    LeaveOldOwners = "leave-old-owners",
+    /// A merge destroys a newer owner of its keys.
+    EvictNewer = "evict-newer",
+    /// A merge that has no effect destroys the owners of its keys.
+    VoidAbsorbEvicts = "void-absorb-evicts",
+    /// A shard is split before all members have applied its merge.
+    SplitWhileGrown = "split-while-grown",
+    /// A merge is confirmed when most members have applied it.
+    ConfirmByMajority = "confirm-by-majority",
+    /// The confirmation of a merge counts for a later one.
+    ConfirmAnyVersion = "confirm-any-version",
+    /// Prophet merges a border that an administrator has made.
+    MergePinned = "merge-pinned",
+    /// Prophet merges a shard that is busy.
+    MergeBusy = "merge-busy",
+    /// Prophet drops a shard that overlaps a newer one, wherever it begins.
+    BuryOverlapped = "bury-overlapped",
+    /// Prophet drops a shard whose first key is in an older one.
+    BuryAnyVersion = "bury-any-version",
+    /// Prophet does not answer the replicas of a shard that it has dropped.
+    ForgetBuried = "forget-buried",
+    /// The deletion of a range passes a held key.
+    DeleteHeld = "delete-held",
+    /// A read finds a value of a deleted range that is not swept yet.
+    ReadDeleted = "read-deleted",
+    /// A command finds a value of a deleted range that is not swept yet.
+    WriteOverDeleted = "write-over-deleted",
+    /// A value that was written after the deletion of its range is deleted too.
+    SweepNewer = "sweep-newer",
+    /// The new shard of a split forgets the deleted ranges.
+    SplitLosesDeleted = "split-loses-deleted",
+    /// A replica that starts takes its empty history for complete.
+    OpenWithoutFloor = "open-without-floor",
+    /// A replica keeps its history over a snapshot.
+    SnapshotKeepsFloor = "snapshot-keeps-floor",
+    /// A history that drops its oldest changes still counts as complete.
+    TrimKeepsFloor = "trim-keeps-floor",
+    /// The new shard of a split gets the floor, but not the changes.
+    SplitLosesHistory = "split-loses-history",
+    /// A history counts as complete for the keys that a merge has brought.
+    MergeWithoutFloor = "merge-without-floor",
+    /// A merge raises the floor of the left shard's own keys.
+    MergeRaisesFloors = "merge-raises-floors",
+    /// A replica answers a poll for keys that it does not have.
+    PollBeyondRange = "poll-beyond-range",
+    /// A page of a list names a later revision than that of its view.
+    ListAhead = "list-ahead",
+    /// An expiry is no event.
+    SilentExpiry = "silent-expiry",
+    /// A watch takes the revision of a lagging replica.
+    SpanGoesBack = "span-goes-back",
+    /// A watch takes an answer for another position than its own.
+    TakeAnyAnswer = "take-any-answer",
+    /// A watch passes over lost changes without a `read-again`.
+    SkipForgotten = "skip-forgotten",
+    /// A watch goes on after its user has lost the rights.
+    KeepStreamWithoutRights = "keep-stream-without-rights",
 }
 
 /// Whether this build can plant bugs.

@@ -151,6 +151,49 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         | Bug::RefreshForEver
         | Bug::WeighTheGone
         | Bug::CountRefused => ANY,
+        // A shard that has lost keys, or has them twice, is wrong for every workload.
+        Bug::FreezeAnyRows
+        | Bug::FrozenWrites
+        | Bug::FrozenReads
+        | Bug::FrozenAbsorbs
+        | Bug::IgnoreNext
+        | Bug::SplitKeepsNext
+        | Bug::MergeKeepsNext
+        | Bug::MergeLowVersion
+        | Bug::MergeLosesRevision
+        | Bug::MergeLosesFence
+        | Bug::MergeKeepsExpiries
+        | Bug::AbsorbWithoutTime
+        | Bug::AbsorbOverOwners
+        | Bug::LeaveOldOwners
+        | Bug::EvictNewer
+        | Bug::VoidAbsorbEvicts
+        | Bug::SplitWhileGrown
+        | Bug::ConfirmByMajority
+        | Bug::ConfirmAnyVersion
+        | Bug::MergePinned
+        | Bug::MergeBusy
+        | Bug::BuryOverlapped
+        | Bug::BuryAnyVersion
+        | Bug::ForgetBuried
+        | Bug::DeleteHeld
+        | Bug::ReadDeleted
+        | Bug::WriteOverDeleted
+        | Bug::SweepNewer
+        | Bug::SplitLosesDeleted
+        | Bug::OpenWithoutFloor
+        | Bug::SnapshotKeepsFloor
+        | Bug::TrimKeepsFloor
+        | Bug::SplitLosesHistory
+        | Bug::MergeWithoutFloor
+        | Bug::MergeRaisesFloors
+        | Bug::PollBeyondRange
+        | Bug::ListAhead
+        | Bug::SilentExpiry
+        | Bug::SpanGoesBack
+        | Bug::TakeAnyAnswer
+        | Bug::SkipForgotten
+        | Bug::KeepStreamWithoutRights => ANY,
         // Their author had not read the simulator.
         Bug::VoteWithoutSync
         | Bug::JoinReadIndex

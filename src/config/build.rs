@@ -110,6 +110,8 @@ fn cluster(settings: &Settings) -> ClusterSettings {
         low_space_ratio: settings.ratio("prophet.schedule.low-space-ratio"),
         high_space_ratio: settings.ratio("prophet.schedule.high-space-ratio"),
         shard_capacity: SHARD_CAPACITY,
+        merge_after: settings.duration("prophet.schedule.merge-after"),
+        split_load: settings.number("prophet.schedule.split-load"),
     }
 }
 
@@ -143,6 +145,8 @@ fn limits(settings: &Settings) -> Limits {
         failed_logins_per_client_max: settings.count("limits.failed-logins-per-client-max"),
         connections_per_client_max: settings.count("limits.connections-per-client-max"),
         requests_in_flight_max: settings.count("limits.requests-in-flight-max"),
+        watchers_max: settings.count("limits.watchers-max"),
+        watch_history_bytes: settings.number("limits.watch-history-bytes"),
         inbox_messages_max: settings.count("limits.inbox-messages-max"),
         peer_queue_bytes_max: settings.number("limits.peer-queue-bytes-max"),
         peer_queue_messages_max: settings.count("limits.peer-queue-messages-max"),

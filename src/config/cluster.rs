@@ -38,6 +38,7 @@ pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
 
 /// The settings of a cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ClusterSettings {
     /// Replicas of each shard.
     pub max_replicas: usize,
@@ -63,6 +64,12 @@ pub struct ClusterSettings {
     pub high_space_ratio: f64,
     /// A shard with more bytes of keys and values is split.
     pub shard_capacity: u64,
+    /// A small shard that has not changed for so long is merged; zero is never.
+    #[serde(default = "super::encoding::merge_after")]
+    pub merge_after: Duration,
+    /// Requests a second over which a shard is split by load; zero is never.
+    #[serde(default = "super::encoding::split_load")]
+    pub split_load: u64,
 }
 
 /// A setting as administrators see it.
@@ -115,7 +122,7 @@ impl Field<'_> {
 
 impl ClusterSettings {
     /// All settings with their keys, in the order of display.
-    fn fields(&mut self) -> [(&'static str, Field<'_>); 12] {
+    fn fields(&mut self) -> [(&'static str, Field<'_>); 14] {
         [
             ("prophet.replication.max-replicas", Field::Count(&mut self.max_replicas)),
             ("prophet.replication.location-labels", Field::Names(&mut self.location_labels)),
@@ -129,6 +136,8 @@ impl ClusterSettings {
             ("prophet.schedule.low-space-ratio", Field::Ratio(&mut self.low_space_ratio)),
             ("prophet.schedule.high-space-ratio", Field::Ratio(&mut self.high_space_ratio)),
             (SHARD_CAPACITY_KEY.path, Field::Number(&mut self.shard_capacity)),
+            ("prophet.schedule.merge-after", Field::Duration(&mut self.merge_after)),
+            ("prophet.schedule.split-load", Field::Number(&mut self.split_load)),
         ]
     }
 
@@ -240,6 +249,8 @@ mod tests {
             ("low-space-ratio", "0.9"),
             ("high-space-ratio", "0.5"),
             ("shard-capacity", r#""1MB""#),
+            ("merge-after", r#""0s""#),
+            ("split-load", "100"),
         ] {
             let mut settings = settings();
             let before = settings.describe();

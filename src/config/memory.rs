@@ -35,6 +35,11 @@ impl Limits {
         self.memory() / 32
     }
 
+    /// Bytes of the changes that a store keeps for watches.
+    pub fn history_bytes_max(&self) -> usize {
+        usize::try_from(self.watch_history_bytes.min(self.memory() / 16)).unwrap_or(usize::MAX)
+    }
+
     /// Bytes of the page cache of `store.redb`.
     pub fn cache_bytes(&self) -> usize {
         usize::try_from((self.memory() / 4).max(CACHE_MIN)).unwrap_or(usize::MAX)

@@ -15,6 +15,7 @@ mod check;
 mod cluster;
 mod default_toml;
 mod doubts;
+mod encoding;
 mod error;
 mod keys;
 mod kind;

@@ -135,6 +135,8 @@ pub struct Limits {
     /// Wrong tokens a second from one address that are answered at once.
     pub failed_logins_per_client_max: usize,
     pub requests_in_flight_max: usize,
+    pub watchers_max: usize,
+    pub watch_history_bytes: u64,
     pub inbox_messages_max: usize,
     pub peer_queue_bytes_max: u64,
     pub peer_queue_messages_max: usize,

@@ -9,6 +9,7 @@ use super::{
     dedup::{Dedup, Origin},
     forward::Forwarder,
     parts::Parts,
+    ranges,
     tickets::ReplyTo,
     transactions,
 };
@@ -182,6 +183,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
             Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
             Request::Forward(_) => Response::NotForwarded,
+            Request::Poll(_) => Response::Polled(Err(why.into())),
             Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
             // Only nodes of this cluster may ask this.
             Request::LastVersion
@@ -222,6 +224,7 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::Routes) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
             }
+            (Channel::Client, Request::Poll(poll)) => ranges::poll(&self.parts, reply_to, poll),
             (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
             (Channel::Client, Request::Inventory) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
@@ -313,6 +316,7 @@ impl<E: Env> Dispatcher<E> {
     fn local(&mut self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
+            Request::Poll(poll) => ranges::poll(&self.parts, ReplyTo::Local(reply), poll),
             Request::Routes => drop(reply.send(self.routes())),
             Request::Checkup => self.parts.check_up(ReplyTo::Local(reply)),
             Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {

@@ -140,7 +140,10 @@ async fn open_engine<E: Env>(
 }
 
 async fn migrate<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
-    let parts = [(PROPHET_FILE, Content::Prophet(config.cluster.clone())), (STORE_FILE, Content::Store)];
+    let parts = [
+        (PROPHET_FILE, Content::Prophet(config.cluster.known_in(ClusterVersion::FIRST))),
+        (STORE_FILE, Content::Store),
+    ];
     let parts = parts.map(|(name, content)| Part { name, content, segment_bytes: segment_bytes(config, name) });
     let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
     tracing::info!("the data folder has format 6: migrating it, which copies all rows");

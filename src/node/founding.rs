@@ -124,7 +124,7 @@ impl<E: Env> ProphetTask<E> {
         let cluster = ClusterId(self.parts.env.rng().id() >> 11);
         let founder = MemberInfo { id: ReplicaId(1), voter: true, ..self.own_info() };
         let mut batch = Batch::new(engine.view());
-        let (version, settings) = (self.parts.build, self.parts.config.cluster.clone());
+        let (version, settings) = (self.parts.build, self.parts.config.cluster.known_in(self.parts.build));
         Prophet::write_founding(cluster, &founder, version, settings, &mut batch)?;
         self.commit(engine, batch).await?;
         self.parts.env.observe(&Fact::Decision(format!("{} founds {cluster}", founder.node)));

@@ -17,7 +17,9 @@ use crate::{
     planted::{Bug, planted},
     store::{self, StoreStats},
     types::{ClusterId, ClusterVersion, Fact, Part, ShardId, StoreId},
-    wire::{MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState},
+    wire::{
+        Activity, MembershipAsk, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat, StoreInfo, StoreState,
+    },
 };
 
 /// The pause before another try to register.
@@ -35,6 +37,7 @@ const HOUSEKEEPING: Duration = Duration::from_secs(5);
 pub(super) enum Ask {
     Membership(Vec<MembershipAsk>),
     SplitIds { shard: ShardId, replicas: u32 },
+    Borders(Box<Activity>),
 }
 
 /// Connects a store to Prophet.
@@ -231,6 +234,11 @@ impl<E: Env> HeartbeatClient<E> {
                     for removal in removals {
                         self.parts.inboxes.to_store(store::Input::Removed(removal));
                     }
+                }
+                Ask::Borders(activity) => {
+                    let answer = self.parts.prophet.ask(ProphetRequest::Activity(activity)).await;
+                    let Ok(ProphetReply::Borders(orders)) = answer else { continue };
+                    self.parts.inboxes.to_store(store::Input::Borders(orders));
                 }
                 Ask::SplitIds { shard, replicas } => {
                     let answer = self.parts.prophet.ask(ProphetRequest::SplitIds { shard, replicas }).await;

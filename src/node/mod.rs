@@ -24,6 +24,7 @@ mod outbox;
 mod parts;
 mod peers;
 mod prophet;
+mod ranges;
 mod start;
 mod store;
 mod syncs;

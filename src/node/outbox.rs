@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{cold, elections::Elections, heartbeat::Ask, parts::Parts, transactions};
+use super::{cold, elections::Elections, heartbeat::Ask, parts::Parts, ranges, transactions};
 use crate::{
     env::{Channel, Env, Network},
     probe::probe,
@@ -91,6 +91,13 @@ impl<E: Env> Outbox<E> {
             Send::Overdue(overdue) => transactions::look_after(&self.parts, *overdue),
             Send::Cut { ticket, reply } => {
                 self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Cut(reply));
+            }
+            Send::Polled { ticket, polled } => {
+                self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Polled(polled));
+            }
+            Send::Activity(activity) => drop(self.asks.try_send(Ask::Borders(activity))),
+            Send::Absorb { shard, start, right, only_asks } => {
+                ranges::absorb(&self.parts, shard, &start, *right, only_asks)
             }
             Send::Status(change) => {
                 self.elections.count(&change);

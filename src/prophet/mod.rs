@@ -21,7 +21,9 @@ mod decide;
 mod health;
 mod invariants;
 mod io;
+mod load;
 mod members;
+mod merges;
 mod meta;
 pub mod operator;
 mod places;
@@ -219,6 +221,7 @@ impl Prophet {
                 self.raise_version();
                 self.share_settings();
                 self.recover_shards();
+                self.follow_load();
                 self.schedule();
             }
         }
@@ -316,6 +319,7 @@ impl Prophet {
         }
         out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
+        self.forget_buried();
         out.facts.extend(ready.facts);
         out.facts.append(&mut self.next_ready.facts);
         out.facts.extend(self.view.operators.take_ended());

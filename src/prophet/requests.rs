@@ -47,6 +47,9 @@ impl Prophet {
                 let orders = self.shard_heartbeats(store, heartbeats);
                 ProphetReply::Shards { orders, report_all: !self.has_heard_enough() || self.search.is_some() }
             }
+            ProphetRequest::Activity(activity) => ProphetReply::Borders(self.hear_activity(*activity)),
+            ProphetRequest::MayMerge(key) => self.may_merge(&key),
+            ProphetRequest::HotKeys => ProphetReply::HotKeys(self.view.traffic.hot_keys()),
             ProphetRequest::Cluster => self.cluster(),
             ProphetRequest::SplitIds { shard, replicas } => self.split_ids(shard, replicas),
             ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed(node, &asks)),
@@ -184,6 +187,7 @@ impl Prophet {
             || known.client_address != info.client_address
             || (known.build, known.folder) != (info.build, info.folder);
         let (id, build) = (info.id, info.build);
+        self.hear_leaderless(&heartbeat.leaderless);
         if self.view.hear_store(self.now, heartbeat) {
             // Quarantined replicas are replaced at once.
             self.next_patrol = self.now;
@@ -206,9 +210,12 @@ impl Prophet {
 
     fn shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
         let mut news = Vec::new();
-        let mut orders = Vec::new();
+        let (mut orders, mut ended) = (Vec::new(), Vec::new());
         for heartbeat in heartbeats {
             let Shard { id, epoch, .. } = heartbeat.route.shard;
+            if self.has_ended(&heartbeat.route.shard, &mut ended) {
+                continue;
+            }
             let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
             // An unknown shard comes from a split, for which Prophet gave the id. A new leader may not know of that
             // yet; then it hears of the shard again.
@@ -221,17 +228,19 @@ impl Prophet {
             if known != Some(epoch) {
                 news.push(self.view.shards[&id].route.shard.clone());
             }
+            ended.extend(self.ended_by(&self.view.shards[&id].route.shard));
             orders.extend(self.consider(id));
         }
         if !news.is_empty() {
             self.propose(Waiting::NoRequest, &Command::PutShards(news));
         }
+        self.bury(ended);
         orders.extend(self.unsent_orders(store));
         orders
     }
 
     /// Whether `id` was given: the counter is beyond it, and this leader does not keep it for later.
-    fn was_given(&self, id: u64) -> bool {
+    pub(super) fn was_given(&self, id: u64) -> bool {
         let next = self.meta().map_or(0, |meta| meta.next_id());
         id < if self.ids.is_empty() { next } else { self.ids.start }
     }
@@ -262,6 +271,11 @@ impl Prophet {
             if self.is_being_recovered(shard) {
                 // The replica may have the data.
                 return None;
+            }
+            if let Some(start) = self.meta()?.buried(shard).filter(|_| !planted(Bug::ForgetBuried)) {
+                probe!("a replica of a merged shard asks Prophet");
+                let replica = if replica.is_none() { ReplicaId(self.ids.start.checked_sub(1)?) } else { replica };
+                return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });
             }
             if replica.is_none() {
                 return self.removed_all(node, heard?);

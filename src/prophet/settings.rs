@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
 use crate::{
-    config::HEARTBEATS_IN_DOWN_TIME,
+    config::{ClusterSettings, HEARTBEATS_IN_DOWN_TIME},
     planted::{Bug, planted},
-    types::StoreId,
+    types::{ClusterVersion, StoreId},
     wire::{ProphetReply, StoreInfo, StoreState},
 };
 
@@ -29,6 +29,10 @@ impl Prophet {
             Ok(proposed) => proposed,
             Err(why) => return Some(ProphetReply::Refused(why)),
         };
+        if self.meta()?.version() < ClusterVersion::RANGES && ClusterSettings::is_of_ranges(&key) {
+            let why = format!("{key} needs {}; it rises when all nodes run a newer build", ClusterVersion::RANGES);
+            return Some(ProphetReply::Refused(why));
+        }
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;
         if let Some(store) = self.unheard_store().filter(|_| is_shorter) {
             let why = format!("Prophet's leader is new and waits for a heartbeat of {store}");

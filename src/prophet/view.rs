@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{by_store::ByStore, operator::Operators};
+use super::{by_store::ByStore, load::Traffic, merges::Merges, operator::Operators};
 use crate::{
     planted::{Bug, planted},
     types::{Instant, Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
@@ -62,6 +62,10 @@ pub struct ClusterView {
     pub decisions: VecDeque<(Instant, String)>,
     /// The stores that this leader has registered, with the times. They were not silent before.
     pub(super) registered: BTreeMap<StoreId, Instant>,
+    /// The requests of shards.
+    pub(super) traffic: Traffic,
+    /// The merges that are ordered, and the shards that they have ended.
+    pub(super) merges: Merges,
     loads: BTreeMap<StoreId, Load>,
     /// The sum of all loads.
     total: Load,
@@ -124,6 +128,17 @@ impl ClusterView {
             self.weigh(&before, u64::wrapping_sub);
         }
         true
+    }
+
+    /// The shard has ended.
+    pub(super) fn forget_shard(&mut self, shard: ShardId, now: Instant) {
+        self.shards_heard.remove(&shard);
+        self.blocked.remove(&shard);
+        self.operators.end(shard, "cancelled: the shard was merged", now);
+        let Some(last) = self.shards.remove(&shard) else { return };
+        self.held.remove(shard, stores(&last.route));
+        self.led.remove(shard, last.route.leader.map(|leader| leader.store));
+        self.weigh(&last, u64::wrapping_sub);
     }
 
     fn weigh(&mut self, heartbeat: &ShardHeartbeat, change: impl Fn(u64, u64) -> u64) {

@@ -27,7 +27,7 @@ pub use row::GroupRow;
 
 use crate::{
     engine::{Batch, EngineError, View},
-    types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
+    types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
 };
 
 /// Index and term at which the log of a new group is truncated. Above zero, so that no replica can be created from an
@@ -51,6 +51,12 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Applies a committed command. The result depends on nothing but the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
+
+    /// The shard whose keys this encoded command would add to the machine. The group applies it only after
+    /// [`Group::grant_claim`].
+    fn claim(&self, _command: &[u8]) -> Option<Shard> {
+        None
+    }
 
     /// Applies an encoded command that a build of data format 6 has logged. The state afterwards is that of a replica
     /// which applied it before its migration, see [`crate::engine::format6`].
@@ -91,6 +97,11 @@ pub trait Machine: Sized + Send + 'static {
         std::iter::empty()
     }
 
+    /// Takes out the range that the last command has deleted, for the simulator's checks.
+    fn take_deleted_range(&mut self) -> Option<KeyRange> {
+        None
+    }
+
     /// Whether a command since the last call had the time of its proposal.
     fn take_is_timed(&mut self) -> bool {
         false
@@ -117,6 +128,8 @@ pub enum RowUse {
     Reads,
     /// It may copy the old value into the batch or into its result, where it stays in memory until the turn ends.
     Copies,
+    /// It brings the rows of another machine. It has an entry of its own, which may exceed `max-entry-bytes`.
+    Brings,
 }
 
 /// A change of a group's membership.

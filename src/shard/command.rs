@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::Sums;
 use crate::{
-    types::{Epoch, Peer, ReplicaId, Shard, ShardId},
-    wire::{Holder, TxnAnswer, TxnOp, Write, Written},
+    types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
+    wire::{Frozen, Holder, RangeAnswer, TxnAnswer, TxnOp, Write, Written},
 };
 
 /// A replicated command. Its encoding carries a version byte; an unknown one stops the replica instead of being
@@ -48,6 +48,8 @@ pub enum Command {
         replicas: Vec<ReplicaId>,
         /// The rows left of the key when the preparation was applied.
         left: Sums,
+        /// Whether an administrator has asked for it, so that no merge removes the border by itself.
+        is_pinned: bool,
     },
     /// Remove values of these keys whose lifetime is over, and writes that are to be forgotten.
     Expire {
@@ -60,6 +62,39 @@ pub enum Command {
     },
     /// A step of a transaction.
     Txn(Box<TxnOp>, Proposal),
+    /// Delete the keys of a range, as far as the shard has them.
+    DeleteRange {
+        /// The version of the shard's epoch at the proposal.
+        epoch_version: u64,
+        /// The keys, of which none is held.
+        range: KeyRange,
+    },
+    /// Remove a slice of the rows of deleted ranges.
+    Sweep,
+    /// Serve nothing more, and wait to be merged into the left neighbour.
+    Freeze {
+        /// The version of the shard's epoch at the proposal.
+        epoch_version: u64,
+        /// The rows that the proposer has found small enough.
+        sums: Sums,
+    },
+    /// Take over the keys of the frozen right neighbour.
+    Absorb {
+        /// That shard.
+        right: Box<Frozen>,
+        /// This shard's time at the proposal; zero if neither has one.
+        time: u64,
+    },
+    /// No merge removes the border at the first key by itself.
+    Pin {
+        /// The version of the shard's epoch at the proposal.
+        epoch_version: u64,
+    },
+    /// All members have applied the last merge.
+    Confirm {
+        /// The version of the shard's epoch after that merge.
+        epoch_version: u64,
+    },
 }
 
 /// The facts that a leader adds to a write, so that all replicas apply it alike.
@@ -103,6 +138,19 @@ pub enum Reply {
     Transacted(Box<Transacted>),
     /// Nothing changed, because earlier transactions in this entry have copied as many rows as one turn should.
     Crowded,
+    /// The keys of a range are deleted up to this end.
+    Deleted {
+        /// The first key that stays.
+        end: Bytes,
+        /// Whether that is the end of the shard.
+        is_at_border: bool,
+    },
+    /// The answer to an `Absorb`.
+    Range(RangeAnswer),
+    /// Nothing changed for this reason, which passes.
+    Later(String),
+    /// A command of the store's own is done.
+    Done,
 }
 
 /// The result of a step of a transaction, with the facts that the shard's leader keeps.

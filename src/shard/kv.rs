@@ -3,29 +3,26 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Content, Row, Sums, removals::Removals};
+use super::{Content, Row, Sums, removals::Removals, tail::Tail};
 use crate::{
     engine::{Batch, EngineError, Outline, Table, View},
     planted::{Bug, planted},
     probe::probe,
-    types::{Cause, Peer, RowChange, RowState, Shard, ShardId},
+    types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
+    wire::{Changed, Happened},
 };
 
 /// After a recovery from a lost majority, versions go on at the number of losses, shifted by this. That is above all
 /// earlier ones, because no shard makes 2^44 writes between two losses.
 const LOSS_BIT: u32 = 44;
 
-fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
-/// Reads the last field of a row that may end before it.
-fn zero_if_missing<'de, D: Deserializer<'de>>(row: D) -> Result<u64, D::Error> {
-    Ok(u64::deserialize(row).unwrap_or_default())
+/// Reads a field of a row that may end before it.
+fn zero_if_missing<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(row: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(row).unwrap_or_default())
 }
 
 /// The state of one replica: its descriptor, and sums over its rows.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct KvMachine {
     pub(super) shard: Shard,
     /// Of all rows in the range.
@@ -35,12 +32,14 @@ pub struct KvMachine {
     pub(super) revision: u64,
     /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a lifetime:
     /// then there is no field, as older builds have it.
-    #[serde(skip_serializing_if = "is_zero", deserialize_with = "zero_if_missing")]
+    #[serde(deserialize_with = "zero_if_missing")]
     pub(super) time: u64,
     /// A transaction with a number up to this one gets no new anchor here. It is zero while `time` is, and has no field
     /// then.
-    #[serde(skip_serializing_if = "is_zero", deserialize_with = "zero_if_missing")]
+    #[serde(deserialize_with = "zero_if_missing")]
     pub(super) fence: u64,
+    #[serde(deserialize_with = "zero_if_missing")]
+    pub(super) tail: Option<Box<Tail>>,
     #[serde(skip)]
     pub(super) removals: Removals,
     /// Whether a command had a time since the last call of `take_is_timed`.
@@ -58,6 +57,12 @@ pub struct KvMachine {
     /// Changes of rows since the last call of `take_changes`.
     #[serde(skip)]
     pub(super) changes: Vec<RowChange>,
+    /// The range that a command has deleted since the last call of `take_deleted_range`.
+    #[serde(skip)]
+    pub(super) deleted_range: Option<KeyRange>,
+    /// Changes of values since the last call of `take_news`.
+    #[serde(skip)]
+    pub(super) news: Vec<Changed>,
 }
 
 /// The part of a row that is counted and reported.
@@ -108,6 +113,17 @@ pub enum Event {
         /// The new shard's machine, from which its replicas start.
         right: Box<KvMachine>,
     },
+    /// The shard serves nothing more.
+    Frozen(Shard),
+    /// The shard has taken over the keys of its right neighbour.
+    Absorbed {
+        /// The grown shard.
+        left: Shard,
+        /// The shard that has ended.
+        right: Shard,
+        /// The last revision of that one.
+        revision: u64,
+    },
 }
 
 impl KvMachine {
@@ -122,12 +138,15 @@ impl KvMachine {
             revision,
             time: 0,
             fence: 0,
+            tail: None,
             removals: Removals::since(revision),
             is_timed: false,
             bytes_read: 0,
             entry_bytes: 0,
             events: Vec::new(),
             changes: Vec::new(),
+            deleted_range: None,
+            news: Vec::new(),
         }
     }
 
@@ -166,6 +185,16 @@ impl KvMachine {
         self.sums
     }
 
+    /// The revision of the last write.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Takes out the changes of values since the last call, for watches.
+    pub(crate) fn take_news(&mut self) -> impl ExactSizeIterator<Item = Changed> {
+        self.news.drain(..)
+    }
+
     /// The split that was prepared last and not done.
     pub fn preparation(&self) -> Option<&Preparation> {
         self.preparation.as_ref()
@@ -198,15 +227,16 @@ impl KvMachine {
         Ok(Sums::count(view.scan(Table::Data, &range.start, &range.end)?)? == self.sums)
     }
 
-    /// Whether the proposer knew the present range, and the key is in it.
+    /// Whether the proposer knew the present range, the key is in it, and the shard still takes writes.
     pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
-        is_current || planted(Bug::DropEpochCheck)
+        (is_current || planted(Bug::DropEpochCheck)) && (!self.is_frozen() || planted(Bug::FrozenWrites))
     }
 
     /// The bytes of the row of `key`, for a command.
     #[inline]
-    pub(super) fn read_row(&mut self, key: &[u8], batch: &Batch) -> Result<Option<Bytes>, EngineError> {
+    pub(super) fn read_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<Option<Bytes>, EngineError> {
+        self.sweep_key(key, batch)?;
         let row = batch.get(Table::Data, key)?;
         self.bytes_read += row.as_ref().map_or(0, |row| row.len() as u64);
         Ok(row)
@@ -214,8 +244,14 @@ impl KvMachine {
 
     /// The row of `key` and its sums. Without `needs_value` it may have only the first bytes of its value, which saves
     /// the read of a long one.
-    pub(super) fn old_row(&mut self, key: &[u8], needs_value: bool, batch: &Batch) -> Result<(Row, Sums), EngineError> {
+    pub(super) fn old_row(
+        &mut self,
+        key: &[u8],
+        needs_value: bool,
+        batch: &mut Batch,
+    ) -> Result<(Row, Sums), EngineError> {
         if !needs_value {
+            self.sweep_key(key, batch)?;
             let Some(Outline { start, bytes, hash }) = batch.outline(Table::Data, key)? else {
                 return Ok(Default::default());
             };
@@ -234,10 +270,10 @@ impl KvMachine {
 
     /// Writes the row of a key, or removes it, and counts the difference. Gives the sums of the new row.
     pub(super) fn replace(&mut self, key: Bytes, old: Stored, new: &Row, cause: Cause, batch: &mut Batch) -> Sums {
-        if new.content.is_none() && old.state.version.is_some() {
-            self.removals.add(&key, self.revision);
-        }
         let (bytes, is_held) = (new.encode(), new.hold.is_some());
+        if new.content.as_ref().map(|content| content.version) != old.state.version && cause != Cause::Sweep {
+            self.announce(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
+        }
         let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
@@ -248,6 +284,25 @@ impl KvMachine {
         let (epoch, time) = (self.shard.epoch, self.time);
         self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state, is_held });
         new.sums
+    }
+
+    /// `key` has another content, which is the end of this row.
+    fn announce(&mut self, key: &Bytes, content: Option<(&Content, &Bytes)>, cause: Cause) {
+        if content.is_none() {
+            self.removals.add(key, self.revision);
+        }
+        let happened = match content {
+            // The history shares the bytes of the row with the engine.
+            Some((Content { version, expiry, value }, row)) => Happened::Put {
+                value: row.slice(row.len() - value.len()..),
+                version: *version,
+                millis_left: expiry.map(|expiry| expiry.saturating_sub(self.time).max(1)),
+            },
+            None if cause == Cause::Expiry && planted(Bug::SilentExpiry) => return,
+            None if cause == Cause::Expiry => Happened::Expire,
+            None => Happened::Delete,
+        };
+        self.news.push(Changed { revision: self.revision, key: key.clone(), happened });
     }
 
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {

@@ -7,9 +7,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Command, Proposal, Sums};
 use crate::{
-    types::{Epoch, Peer, ReplicaId, ShardId},
+    types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
-        TxnOp,
+        Frozen, TxnOp,
         legacy::{Conditional, Delete, Form, Once, Set, Update},
     },
 };
@@ -28,6 +28,19 @@ enum Logged<'a> {
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
     Once { epoch_version: u64, form: Once<'a>, time: u64 },
     Txn { epoch_version: u64, op: Cow<'a, Box<TxnOp>>, value_bytes_max: u64, time: u64 },
+    Absorb { right: Cow<'a, Box<Frozen>>, time: u64 },
+    PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: Sums },
+    DeleteRange { epoch_version: u64, range: Cow<'a, KeyRange> },
+    Sweep,
+    Freeze { epoch_version: u64, sums: Sums },
+    Confirm { epoch_version: u64 },
+    Pin { epoch_version: u64 },
+}
+
+/// Whether these are the bytes of an `Absorb`. Each entry is looked at, so this decodes nothing.
+#[inline]
+pub(super) fn is_absorb(command: &[u8]) -> bool {
+    command.starts_with(&[crate::wire::VERSION, 11])
 }
 
 impl Logged<'_> {
@@ -46,9 +59,18 @@ impl Logged<'_> {
             Command::PrepareSplit { epoch_version, ref key, shard } => {
                 Logged::PrepareSplit { epoch_version, key: Borrowed(key), shard }
             }
-            Command::Split { epoch, shard, ref replicas, left } => {
-                Logged::Split { epoch, shard, replicas: Borrowed(replicas), left }
+            Command::Split { epoch, shard, ref replicas, left, is_pinned } => match is_pinned {
+                false => Logged::Split { epoch, shard, replicas: Borrowed(replicas), left },
+                true => Logged::PinnedSplit { epoch, shard, replicas: Borrowed(replicas), left },
+            },
+            Command::DeleteRange { epoch_version, ref range } => {
+                Logged::DeleteRange { epoch_version, range: Borrowed(range) }
             }
+            Command::Sweep => Logged::Sweep,
+            Command::Pin { epoch_version } => Logged::Pin { epoch_version },
+            Command::Freeze { epoch_version, sums } => Logged::Freeze { epoch_version, sums },
+            Command::Absorb { ref right, time } => Logged::Absorb { right: Borrowed(right), time },
+            Command::Confirm { epoch_version } => Logged::Confirm { epoch_version },
             Command::Expire { epoch_version, time, ref keys } => {
                 Logged::Expire { epoch_version, time, keys: Borrowed(keys) }
             }
@@ -81,8 +103,19 @@ impl Logged<'_> {
                 Command::PrepareSplit { epoch_version, key: key.into_owned(), shard }
             }
             Logged::Split { epoch, shard, replicas, left } => {
-                Command::Split { epoch, shard, replicas: replicas.into_owned(), left }
+                Command::Split { epoch, shard, replicas: replicas.into_owned(), left, is_pinned: false }
             }
+            Logged::PinnedSplit { epoch, shard, replicas, left } => {
+                Command::Split { epoch, shard, replicas: replicas.into_owned(), left, is_pinned: true }
+            }
+            Logged::DeleteRange { epoch_version, range } => {
+                Command::DeleteRange { epoch_version, range: range.into_owned() }
+            }
+            Logged::Sweep => Command::Sweep,
+            Logged::Pin { epoch_version } => Command::Pin { epoch_version },
+            Logged::Freeze { epoch_version, sums } => Command::Freeze { epoch_version, sums },
+            Logged::Absorb { right, time } => Command::Absorb { right: right.into_owned(), time },
+            Logged::Confirm { epoch_version } => Command::Confirm { epoch_version },
             Logged::Expire { epoch_version, time, keys } => {
                 Command::Expire { epoch_version, time, keys: keys.into_owned() }
             }
@@ -131,7 +164,10 @@ mod tests {
             (Command::ChangePeer { conf_ver, peer }, b"\x02\x05\x06\x02\x01"),
             (Command::RemovePeer { conf_ver, replica }, b"\x03\x05\x06"),
             (Command::PrepareSplit { epoch_version, key: "k".into(), shard }, b"\x04\x04\x01k\x07"),
-            (Command::Split { epoch, shard, replicas: vec![replica], left }, b"\x05\x05\x04\x07\x01\x06\x08\x09"),
+            (
+                Command::Split { epoch, shard, replicas: vec![replica], left, is_pinned: false },
+                b"\x05\x05\x04\x07\x01\x06\x08\x09",
+            ),
             (Command::Write(conditional, plain), b"\x06\x04\x01k\x03\x08\x00\x01v"),
             (
                 Command::Write(timed, Proposal { epoch_version, value_bytes_max: 8, time: 3 }),
@@ -143,7 +179,10 @@ mod tests {
         for (command, bytes) in commands {
             let bytes = [&[VERSION], bytes].concat();
             assert_eq!(encode(&command), bytes, "{command:?}");
+            assert!(!is_absorb(&bytes), "{command:?}");
             assert_eq!(decode(&bytes), Ok(command));
         }
+        let right = Box::new(Frozen { machine: Bytes::new(), rows: Vec::new() });
+        assert!(is_absorb(&encode(&Command::Absorb { right, time: 3 })));
     }
 }

@@ -2,11 +2,12 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, Event, KvMachine, Reply, Sums};
+use super::{Command, Event, KvMachine, Reply, Sums, legacy};
 use crate::{
     engine::{Batch, EngineError, Table, View, format6},
+    planted::{Bug, planted},
     raft::{Machine, MemberChange, RowUse},
-    types::{Epoch, KeyRange, Peer, ReplicaId, RowChange},
+    types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
     wire::{Edit, When, Write, WriteDetail, decode, encode},
 };
 
@@ -31,8 +32,26 @@ impl Machine for KvMachine {
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
-            Command::Split { epoch, shard, replicas, left } => self.split(epoch, shard, &replicas, left),
+            Command::Split { epoch, shard, replicas, left, is_pinned } => {
+                self.split(epoch, shard, &replicas, left, is_pinned)
+            }
+            Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
+            Command::Pin { epoch_version } => Ok(self.pin(epoch_version)),
+            Command::Sweep => self.sweep(batch),
+            Command::Freeze { epoch_version, sums } => Ok(self.freeze(epoch_version, sums)),
+            Command::Absorb { right, time } => self.absorb(*right, time, batch),
+            Command::Confirm { epoch_version } => Ok(self.confirm(epoch_version)),
         }
+    }
+
+    #[inline]
+    fn claim(&self, command: &[u8]) -> Option<Shard> {
+        if !legacy::is_absorb(command) {
+            return None;
+        }
+        let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
+        let right = decode::<KvMachine>(&right.machine).ok()?.shard;
+        (self.may_absorb(&right) || planted(Bug::VoidAbsorbEvicts)).then_some(right)
     }
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {
@@ -47,6 +66,7 @@ impl Machine for KvMachine {
         }
         let reply = self.apply(command, batch);
         self.revision = format6::KEY_VERSION;
+        self.news.clear();
         self.preparation.iter_mut().for_each(|prepared| prepared.changed = Sums::default());
         reply
     }
@@ -63,7 +83,8 @@ impl Machine for KvMachine {
         match command {
             Command::Write(write, _) => row_use(write),
             // The row is written again to forget an id, though its value stays.
-            Command::Expire { .. } => RowUse::Copies,
+            Command::Expire { .. } | Command::DeleteRange { .. } | Command::Sweep => RowUse::Copies,
+            Command::Absorb { .. } => RowUse::Brings,
             Command::Txn(op, _) if op.may_multiply() => RowUse::Copies,
             // The others count the rows that they copy, see `Reply::Crowded`.
             Command::Txn(..) => RowUse::Reads,
@@ -98,6 +119,10 @@ impl Machine for KvMachine {
 
     fn take_changes(&mut self) -> impl Iterator<Item = RowChange> {
         self.changes.drain(..)
+    }
+
+    fn take_deleted_range(&mut self) -> Option<KeyRange> {
+        self.deleted_range.take()
     }
 
     fn take_is_timed(&mut self) -> bool {

@@ -9,22 +9,25 @@
 //! - conditions and lifetimes are judged when an entry is applied, with what stands in the log and in the rows alone.
 
 mod command;
+mod deletion;
 mod kv;
 mod legacy;
 mod machine;
 mod members;
+mod merge;
 mod read;
 mod removals;
 mod row;
 mod split;
 mod sums;
+mod tail;
 mod txn;
 mod write;
 mod writes;
 
 pub use command::{Command, Proposal, Reply, Transacted};
 pub use kv::{Event, KvMachine, Preparation};
-pub(crate) use read::{Blocked, look, read_row, scan_rows, scan_to_writer};
+pub(crate) use read::{Blocked, list, look, read_row, scan_rows, scan_to_writer};
 pub use read::{NotOwned, Page, ShardView, read, scan, scan_with_expiries};
 pub use row::{Content, Hold, Row};
 pub use sums::Sums;

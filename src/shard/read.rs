@@ -11,7 +11,7 @@ use crate::{
     probe::probe,
     raft::GroupRow,
     types::{KeyRange, ShardId},
-    wire::{Holder, Seen, TxnId, decode},
+    wire::{Holder, RangeAnswer, Seen, TxnId, decode},
 };
 
 /// The shard does not own the key in this view, or there is no such replica.
@@ -44,9 +44,14 @@ impl ShardView<'_> {
         ShardView { view, shard, machine: OnceCell::new() }
     }
 
-    /// `None` if the view has no replica with data.
-    fn range(&self) -> Result<Option<&KeyRange>, EngineError> {
-        Ok(self.machine()?.map(|(_, machine)| &machine.shard().range))
+    /// `None` if the view has no replica with data, or a frozen one: its keys may have changed in another shard.
+    fn serving(&self) -> Result<Option<&KvMachine>, EngineError> {
+        let machine = self.machine()?.map(|(_, machine)| machine);
+        Ok(machine.filter(|machine| !machine.is_frozen() || planted(Bug::FrozenReads)))
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        matches!(self.machine(), Ok(Some((_, machine))) if machine.is_frozen())
     }
 
     /// The applied index of the replica in this view; zero if it has no data there.
@@ -76,14 +81,23 @@ pub fn read(shard: &ShardView, key: &[u8]) -> Result<Result<Option<Content>, Not
 /// The row of `key`.
 #[inline]
 pub(crate) fn read_row(shard: &ShardView, key: &[u8]) -> Result<Result<Row, NotOwned>, EngineError> {
-    let owned = shard.range()?.is_some_and(|range| range.contains(key));
+    let machine = shard.serving()?;
+    let owned = machine.is_some_and(|machine| machine.shard().range.contains(key));
     let owned = owned || planted(Bug::DropRangeCheck) || planted(Bug::ReadAcrossSplit);
     if !owned {
         probe!("a split takes a key away while its read waits");
         return Ok(Err(NotOwned));
     }
     let row = shard.view.get(Table::Data, key)?;
-    Ok(Ok(row.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default()))
+    let row = row.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
+    Ok(Ok(without_deleted(machine, key, row)))
+}
+
+/// The row as requests find it.
+#[inline]
+fn without_deleted(machine: Option<&KvMachine>, key: &[u8], row: Row) -> Row {
+    let is_deleted = machine.is_some_and(|machine| machine.is_deleted(key, &row)) && !planted(Bug::ReadDeleted);
+    if is_deleted { Row { content: None, ..row } } else { row }
 }
 
 /// The first of these keys, each with whether its value is needed. `newest` is the replica's machine, which may be
@@ -153,9 +167,49 @@ pub(crate) struct Blocked(pub Bytes, pub Holder);
 pub(crate) fn scan_to_writer(
     shard: &ShardView,
     range: &KeyRange,
-    (rows_max, bytes_max): (usize, usize),
+    limits: (usize, usize),
     waited: Option<TxnId>,
 ) -> Result<Result<Result<Page, Blocked>, NotOwned>, EngineError> {
+    let page = |(rows, next, end): Rows<Bytes>| Page { next: page_end(next, &end, &rows), rows, end };
+    Ok(rows_to_writer(shard, range, limits, waited, |content| content.value)?.map(|rows| rows.map(page)))
+}
+
+/// As [`scan_to_writer`], with versions and the lifetimes at this `time`, and with the revision of the view. A page of no
+/// rows reaches to the end of the shard.
+pub(crate) fn list(
+    shard: &ShardView,
+    range: &KeyRange,
+    limits: (usize, usize),
+    waited: Option<TxnId>,
+    time: u64,
+) -> Result<Result<Result<RangeAnswer, Blocked>, NotOwned>, EngineError> {
+    let Some(machine) = shard.serving()?.filter(|own| own.shard().range.contains(&range.start)) else {
+        return Ok(Err(NotOwned));
+    };
+    let revision = machine.revision + u64::from(planted(Bug::ListAhead));
+    let listed = |rows, next: Option<Bytes>| RangeAnswer::Listed {
+        rows,
+        next: next.filter(|next| range.contains(next)),
+        revision,
+    };
+    if limits.0 == 0 {
+        let end = &machine.shard().range.end;
+        return Ok(Ok(Ok(listed(Vec::new(), (!end.is_empty()).then(|| end.clone().into())))));
+    }
+    let rows = rows_to_writer(shard, range, limits, waited, |content| content.found(time, true))?;
+    Ok(rows.map(|rows| rows.map(|(rows, next, _)| listed(rows, next))))
+}
+
+/// The rows of a page, the start of the next one, and the end of the shard.
+type Rows<T> = (Vec<(Bytes, T)>, Option<Bytes>, Bytes);
+
+fn rows_to_writer<T>(
+    shard: &ShardView,
+    range: &KeyRange,
+    (rows_max, bytes_max): (usize, usize),
+    waited: Option<TxnId>,
+    shown: impl Fn(Content) -> T,
+) -> Result<Result<Result<Rows<T>, Blocked>, NotOwned>, EngineError> {
     let (mut rows, mut blocked, mut has_passed) = (Vec::new(), None, false);
     let scanned = scan_rows(shard, range, bytes_max, |key, row| {
         if has_passed || rows.len() >= rows_max {
@@ -170,14 +224,13 @@ pub(crate) fn scan_to_writer(
                 return false;
             }
         }
-        rows.extend(row.content.map(|content| (key.clone(), content.value)));
+        rows.extend(row.content.map(|content| (key.clone(), shown(content))));
         true
     })?;
     // The value under a later hold is older than the view. A page without a `next` would pass for one moment, although
     // it lacks the keys that were removed after that transaction.
     let scanned = scanned.map(|(next, end)| (next.or_else(|| has_passed.then(|| behind_start(range))), end));
-    Ok(scanned
-        .map(|(next, end)| blocked.map_or_else(|| Ok(Page { next: page_end(next, &end, &rows), rows, end }), Err)))
+    Ok(scanned.map(|(next, end)| blocked.map_or(Ok((rows, next, end)), Err)))
 }
 
 /// A short key behind the start of a range that has no other row.
@@ -202,10 +255,10 @@ pub(crate) fn scan_rows(
     mut take: impl FnMut(&Bytes, Row) -> bool,
 ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
     assert!(!planted(Bug::PanicOverScan), "a scan panics on purpose");
-    let Some(own) = shard.range()? else { return Ok(Err(NotOwned)) };
-    if !own.contains(&range.start) {
+    let Some(machine) = shard.serving()?.filter(|own| own.shard().range.contains(&range.start)) else {
         return Ok(Err(NotOwned));
-    }
+    };
+    let own = &machine.shard().range;
     let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
     let end = if ends_here { &range.end } else { &own.end };
     let shard_end = Bytes::from(own.end.clone());
@@ -215,7 +268,7 @@ pub(crate) fn scan_rows(
         let key = Bytes::from(key);
         let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
         assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", shard.shard);
-        let row = Row::decode(&stored)?;
+        let row = without_deleted(Some(machine), &key, Row::decode(&stored)?);
         // Rows of missing keys count, so that a page ends among many of them.
         let length = key.len() + row.content.as_ref().map_or(stored.len(), |content| content.value.len());
         let is_deleted = row.content.is_none() && !row.writes.is_empty();

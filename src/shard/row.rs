@@ -89,6 +89,13 @@ impl Row {
         expiry.into_iter().chain(self.writes.until()).min()
     }
 
+    /// The row with other times of the shard.
+    pub(super) fn with_times(mut self, moved: impl Fn(u64) -> u64) -> Row {
+        self.content.iter_mut().for_each(|content| content.expiry = content.expiry.map(&moved));
+        self.writes.move_times(moved);
+        self
+    }
+
     /// The bytes of the row; `None` if it has nothing to keep.
     pub fn encode(&self) -> Option<Bytes> {
         if self.hold.is_some() || self.unix_end().is_some() {

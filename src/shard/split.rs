@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::{Event, KvMachine, Preparation, Reply, Sums};
+use super::{Event, KvMachine, Preparation, Reply, Sums, tail::Tail};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
@@ -19,7 +19,8 @@ use crate::{
 impl KvMachine {
     pub(super) fn prepare_split(&mut self, epoch_version: u64, key: Bytes, shard: ShardId) -> Reply {
         let range = &self.shard.range;
-        if epoch_version != self.shard.epoch.version || key <= range.start || !range.contains(&key) {
+        if epoch_version != self.shard.epoch.version || self.is_frozen() || key <= range.start || !range.contains(&key)
+        {
             return Reply::StaleEpoch(self.shard.clone());
         }
         probe!(self.preparation.is_some(), "a split is prepared over one that was abandoned");
@@ -33,11 +34,13 @@ impl KvMachine {
         shard: ShardId,
         replicas: &[ReplicaId],
         left: Sums,
+        is_pinned: bool,
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         let is_stale = is_stale && !planted(Bug::DropEpochCheck);
         let is_prepared = self.preparation.as_ref().is_some_and(|preparation| preparation.shard == shard);
-        if is_stale || !is_prepared || replicas.len() != self.shard.peers.len() {
+        let is_merging = self.is_frozen() || self.is_grown() && !planted(Bug::SplitWhileGrown);
+        if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         let Preparation { key, changed, .. } = self.preparation.take().expect("looked at just now");
@@ -49,7 +52,7 @@ impl KvMachine {
         probe!(self.time > 0, "a shard with lifetimes is split");
         let revision = self.revision;
         let revision = if planted(Bug::LoseRevision) { 0 } else { revision };
-        let right = KvMachine {
+        let mut right = KvMachine {
             revision,
             time: self.time,
             fence: if planted(Bug::SplitLosesFence) { 0 } else { self.fence },
@@ -59,8 +62,24 @@ impl KvMachine {
         self.sums = left;
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
+        if let Some(tail) = self.tail.take() {
+            let next = if planted(Bug::SplitKeepsNext) { tail.next } else { shard };
+            self.tail = Some(Box::new(Tail { is_pinned: tail.is_pinned, next, ..tail.for_part(&self.shard.range) }));
+            let deleted =
+                if planted(Bug::SplitLosesDeleted) { Tail::default() } else { tail.for_part(&right.shard.range) };
+            right.tail = Some(Box::new(Tail { next: tail.next, ..deleted }));
+        }
+        let right = if is_pinned { right.pinned() } else { right };
         self.events.push(Event::Split { left: self.shard.clone(), right: Box::new(right) });
         Ok(Reply::Changed(self.shard.clone()))
+    }
+
+    pub(super) fn pin(&mut self, epoch_version: u64) -> Reply {
+        if epoch_version != self.shard.epoch.version || self.is_frozen() {
+            return Reply::StaleEpoch(self.shard.clone());
+        }
+        self.tail_mut().is_pinned = true;
+        Reply::Done
     }
 
     fn right_of(&self, key: &[u8], id: ShardId, replicas: &[ReplicaId]) -> Shard {
@@ -107,10 +126,10 @@ mod tests {
         machine.prepare_split(4, Bytes::from_static(b"c\xff"), ShardId(2));
         let epoch = machine.shard.epoch;
         assert!(
-            matches!(machine.split(epoch, ShardId(3), &[], Sums::default()), Ok(Reply::StaleEpoch(_))),
+            matches!(machine.split(epoch, ShardId(3), &[], Sums::default(), false), Ok(Reply::StaleEpoch(_))),
             "another job's"
         );
-        assert!(matches!(machine.split(epoch, ShardId(2), &[], Sums::default()), Ok(Reply::Changed(_))));
+        assert!(matches!(machine.split(epoch, ShardId(2), &[], Sums::default(), false), Ok(Reply::Changed(_))));
         let [Event::Split { left, right }] = &machine.events[..] else { panic!() };
         let right = &right.shard;
         assert_eq!(
@@ -119,7 +138,7 @@ mod tests {
         );
         assert_eq!((left.epoch.version, right.epoch.version), (5, 5));
         assert!(
-            matches!(machine.split(epoch, ShardId(2), &[], Sums::default()), Ok(Reply::StaleEpoch(_))),
+            matches!(machine.split(epoch, ShardId(2), &[], Sums::default(), false), Ok(Reply::StaleEpoch(_))),
             "it is done once"
         );
     }

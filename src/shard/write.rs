@@ -84,7 +84,7 @@ impl KvMachine {
         keys: Vec<Bytes>,
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
-        if epoch_version != self.shard.epoch.version {
+        if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         self.learn_time(time);

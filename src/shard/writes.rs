@@ -36,6 +36,10 @@ impl RecentWrites {
         self.0.last().map(|write| write.until)
     }
 
+    pub(super) fn move_times(&mut self, moved: impl Fn(u64) -> u64) {
+        self.0.iter_mut().for_each(|write| write.until = moved(write.until));
+    }
+
     /// Forgets those whose time is over.
     pub fn forget(&mut self, time: u64) {
         self.0.retain(|write| write.until >= time);

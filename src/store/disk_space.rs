@@ -27,7 +27,7 @@ use crate::{
     probe::probe,
     raft::GroupRow,
     shard::KvMachine,
-    wire::{Op, Refusal, decode},
+    wire::{Op, RangeOp, Refusal, decode},
 };
 
 /// Free space in bytes. All is zero until the disk was measured.
@@ -85,6 +85,7 @@ impl Store {
     /// Refuses a write for which there may be no space.
     pub(super) fn check_disk_space(&self, op: &Op) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
+        let is_harmless = is_harmless || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
         let is_refused = if is_harmless || op.only_removes() && !op.may_repeat() {
             // Deletions free space in the end, unless the key has to remember them.
             self.has_no_space_for_entries()

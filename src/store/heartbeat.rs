@@ -49,6 +49,10 @@ impl Store {
             self.check_leaderships();
         }
         self.look_for_splits(now);
+        self.tick_merges();
+        self.settle_shards();
+        self.report_activity();
+        self.tick_polls();
         self.tick_lifetimes();
         self.tick_holds();
         self.tick_cuts();
@@ -117,6 +121,8 @@ impl Store {
 
     /// Counts of pending work, without zeros.
     fn unfinished(&self) -> Vec<(&'static str, u64)> {
+        let machines = || self.unsettled.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+        let unsettled = |is_so: fn(&KvMachine) -> bool| machines().filter(|machine| is_so(machine)).count();
         let counts = [
             ("requests", self.waiting.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.waiting()).sum()),
@@ -130,6 +136,10 @@ impl Store {
             ("replicas to be created", self.creations.len() + self.replicas.in_state(State::Creating).len()),
             ("replicas to be destroyed", self.replicas.removed().count()),
             ("splits", self.splits.len()),
+            ("merges", self.merges.len() + self.absorptions.len()),
+            ("frozen replicas", unsettled(KvMachine::is_frozen)),
+            ("grown replicas", unsettled(KvMachine::is_grown)),
+            ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),
             ("removals of expired keys", self.lifetimes.len()),
             ("recoveries", self.recoveries.len()),
         ];

@@ -9,9 +9,9 @@ use crate::{
     raft::GroupConfig,
     types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, Holder, Leaderless, LongHold, MembershipAsk,
-        RaftMessage, Removal, ShardHeartbeat, ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup,
-        StoreOrders,
+        Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, Frozen, Holder,
+        Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal, ShardHeartbeat,
+        ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
     },
 };
 
@@ -99,6 +99,17 @@ pub enum Input {
         /// Whether the whole pause is over, and not only its first half.
         is_over: bool,
     },
+    /// A question for changes of keys.
+    Poll(Ticket, Box<Poll>),
+    /// Prophet answered [`Send::Activity`].
+    Borders(Vec<BorderOrder>),
+    /// The result of [`Send::Absorb`].
+    Absorbed {
+        /// The frozen shard.
+        shard: ShardId,
+        /// The answer of its left neighbour, if there is one.
+        answer: Option<Box<RangeAnswer>>,
+    },
 }
 
 impl Input {
@@ -116,6 +127,9 @@ impl Input {
             Input::Rafts(messages) => messages.iter().map(|message| size_of_val(message) + message.message.len()).sum(),
             Input::Chunk(chunk) => chunk.bytes() as usize,
             Input::Request { request, .. } => request.op.bytes(),
+            Input::Poll(_, poll) => {
+                poll.spans.iter().map(|span| size_of_val(span) + span.range.start.len() + span.range.end.len()).sum()
+            }
             Input::Confirm { confirmations, .. } => size_of_val(&confirmations[..]),
             _ => 0,
         }
@@ -216,6 +230,26 @@ pub enum Send {
         /// The answer.
         reply: CutReply,
     },
+    /// The answer to [`Input::Poll`].
+    Polled {
+        /// The sender of the poll.
+        ticket: Ticket,
+        /// The news, or the reason why the store takes no poll now.
+        polled: Result<Vec<Polled>, String>,
+    },
+    /// Reports the use of this store's shards to Prophet.
+    Activity(Box<Activity>),
+    /// Asks the node to send a frozen shard to its left neighbour, and to answer with [`Input::Absorbed`].
+    Absorb {
+        /// The frozen shard.
+        shard: ShardId,
+        /// Its first key.
+        start: Bytes,
+        /// Its machine and its rows.
+        right: Box<Frozen>,
+        /// Whether the neighbour has it already, and is only asked for its confirmation.
+        only_asks: bool,
+    },
 }
 
 /// Keys of a shard that a transaction has held for some time.
@@ -293,6 +327,8 @@ pub struct StoreConfig {
     pub snapshot_chunks_max: u32,
     /// Interval at which replicas ask Prophet whether they are still members.
     pub membership_check: Duration,
+    /// Bytes of the changes that are kept for watches.
+    pub history_bytes_max: usize,
 }
 
 impl StoreConfig {
@@ -313,6 +349,7 @@ impl StoreConfig {
             snapshots_max: config.limits.snapshots_max(),
             snapshot_chunks_max: config.snapshot.max_concurrency_snap_chunks as u32,
             membership_check: config.replication.shard_state_check_duration,
+            history_bytes_max: config.limits.history_bytes_max(),
         }
     }
 }

@@ -7,12 +7,14 @@
 //!   it was removed;
 //! - each admitted request gets one answer, at the latest when role or term of its replica changes.
 
+mod activity;
 mod budget;
 mod change;
 mod confirm;
 mod contained;
 mod disk_space;
 mod heartbeat;
+mod history;
 mod inspect;
 mod invariants;
 mod io;
@@ -37,11 +39,11 @@ pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreS
 pub(crate) use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 
 use self::{
-    change::{early, split::Splits},
+    change::{absorb::Absorptions, early, merge::Merges, split::Splits},
     contained::contained,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
-    requests::{cuts::Cuts, exports, holds::Holds, waiting::WaitingRequests},
+    requests::{cuts::Cuts, exports, holds::Holds, polls::Polls, ranges::Sweeps, waiting::WaitingRequests},
     snapshot::{receive::Receivings, send::Sending},
 };
 use crate::{
@@ -70,6 +72,14 @@ pub struct Store {
     /// By shard: the lowest replica id that may still be created here.
     tombstones: BTreeMap<ShardId, ReplicaId>,
     splits: Splits,
+    merges: Merges,
+    absorptions: Absorptions,
+    sweeps: Sweeps,
+    /// Replicas whose leader may have to finish a merge or a deletion.
+    unsettled: BTreeSet<ShardId>,
+    activity: activity::Meter,
+    histories: history::Histories,
+    polls: Polls,
     lifetimes: lifetimes::Lifetimes,
     /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
     recoveries: BTreeMap<ShardId, Recovery>,
@@ -136,6 +146,13 @@ impl Store {
             receiving: Receivings::default(),
             tombstones: BTreeMap::new(),
             splits: Splits::default(),
+            merges: Merges::default(),
+            absorptions: Absorptions::default(),
+            sweeps: Sweeps::default(),
+            unsettled: BTreeSet::new(),
+            activity: activity::Meter::default(),
+            histories: history::Histories::default(),
+            polls: Polls::default(),
             lifetimes: lifetimes::Lifetimes::default(),
             recoveries: BTreeMap::new(),
             sought: Vec::new(),

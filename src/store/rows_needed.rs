@@ -8,7 +8,7 @@ use crate::{
     engine::{EngineError, Table, View},
     shard::{Command, needs_old_value},
     types::KeyRange,
-    wire::{Op, RaftMessage, TxnOp, Write, decode},
+    wire::{Op, RaftMessage, RangeOp, TxnOp, Write, decode},
 };
 
 /// Bytes of a scan that are read before.
@@ -24,6 +24,7 @@ pub(crate) fn has_values_cached(view: &View, input: &Input) -> bool {
         Op::Read(_) | Op::Write(_) => view.is_value_cached(Table::Data, request.op.key()),
         Op::Txn(op) => op.keys().all(|key| view.is_value_cached(Table::Data, key)),
         Op::Scan { .. } => false,
+        Op::Range(op) => !matches!(**op, RangeOp::List { rows_max: 1.., .. }),
         Op::Export { .. } | Op::Split { .. } => true,
     }
 }
@@ -43,6 +44,12 @@ pub(crate) fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError
             Op::Scan { range, rows_max, bytes_max } if range.end.is_empty() || range.start < range.end => {
                 read_range(view, range, *rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize))
             }
+            Op::Range(op) => match &**op {
+                RangeOp::List { range, rows_max, bytes_max } if range.contains(&range.start) => {
+                    read_range(view, range, *rows_max as usize, SCAN_BYTES_MAX.min(*bytes_max as usize))
+                }
+                _ => Ok(()),
+            },
             _ => Ok(()),
         },
         Input::Raft(message) => {

@@ -48,6 +48,9 @@ impl Store {
             Input::ReadAhead(id) => self.sending.has_read_ahead(id),
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
             Input::CutTime { cut, is_over } => self.time_cut(cut, is_over),
+            Input::Poll(ticket, poll) => self.poll(ticket, *poll),
+            Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
+            Input::Absorbed { shard, answer } => self.hear_absorbed(shard, answer.map(|answer| *answer)),
             Input::Checkup(ticket) => self.check_up(ticket),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
@@ -79,6 +82,7 @@ impl Store {
             probe!("a follower on a full disk drops entries");
             return;
         }
+        self.absorptions.hear(&message);
         self.pass_time(shard, &mut inner);
         let now = self.now;
         let has_work = self.with_group(shard, |group| {
@@ -101,6 +105,9 @@ impl Store {
             || self.replicas.removed().next().is_some()
             || !self.is_copying_paused && self.has_rows_to_copy()
             || self.splits.has_work()
+            || self.has_work_on_merges()
+            || self.has_work_on_claims()
+            || self.polls.has_work()
             || self.lifetimes.has_work()
             || self.sending.has_work(self.config.snapshot_chunks_max)
             || self.exports.has_work()
@@ -159,10 +166,12 @@ impl Store {
             self.work_on_holds(&view)?;
         }
         self.work_on_splits(&view)?;
+        self.work_on_merges(&view)?;
         self.work_on_lifetimes(&view)?;
         self.confirm();
         self.copy(batch, Store::work_on_receiving)?;
         let installed = self.copy(batch, Store::work_on_installing)?;
+        self.work_on_claims(batch)?;
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
         self.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
         if let Some(last) = self.used_up_by.take() {
@@ -179,6 +188,7 @@ impl Store {
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
         self.copy(batch, Store::sweep_garbage)?;
+        self.work_on_polls();
         self.send_confirmations();
         self.report_status();
         Ok(std::mem::take(&mut self.out))
@@ -210,6 +220,15 @@ impl Store {
                     self.status.touch(shard);
                 }
                 self.turned.push(shard);
+                let has_claim = group.claim().is_some();
+                if let Some(machine) = group.machine_mut() {
+                    self.unsettled.extend(machine.is_unsettled().then_some(shard));
+                    self.histories.record(shard, machine.take_news(), self.config.history_bytes_max);
+                }
+                if has_claim {
+                    self.note_claim(shard);
+                }
+                self.polls.stir(shard);
                 self.collect(shard, ready, batch)?;
             }
             Err(why) => self.quarantine(shard, why),
@@ -282,6 +301,15 @@ impl Store {
                 Ok(())
             }
             Event::Split { left, right } => self.split_off(left, *right, batch),
+            Event::Frozen(shard) => {
+                let replica = self.replicas.group(id).expect("it has just applied something").replica();
+                self.out.facts.push(Fact::Frozen { replica, shard });
+                Ok(())
+            }
+            Event::Absorbed { left, right, revision } => {
+                self.grow(left, right, revision);
+                Ok(())
+            }
         }
     }
 
@@ -299,6 +327,7 @@ impl Store {
             }
         }
         self.assert_invariants(&turned);
+        self.go_on_sweeping();
         self.last_turned = turned;
         sends
     }

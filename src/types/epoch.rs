@@ -12,7 +12,7 @@ const LOSS_BITS: u32 = 32;
 pub struct Epoch {
     /// Raised by each membership change.
     pub conf_ver: u64,
-    /// Raised by each split.
+    /// Raised by each split and merge.
     pub version: u64,
 }
 
@@ -22,6 +22,9 @@ impl Epoch {
 
     /// Of a replica that has no descriptor yet.
     pub const NONE: Epoch = Epoch { conf_ver: 0, version: 0 };
+
+    /// Of a shard that was merged into another one. It is newer than all of its memberships.
+    pub const ENDED: Epoch = Epoch { conf_ver: 1 << 55, version: 1 << 55 };
 
     /// The epoch of a shard that goes on after it has lost the majority of its replicas for good. Both counters are
     /// further ahead than a lost replica can have come.

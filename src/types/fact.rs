@@ -287,6 +287,44 @@ pub enum Fact {
         /// Its stamp.
         stamp: u64,
     },
+    /// A committed command deletes all values of a range. Their rows change later, with [`Cause::Sweep`].
+    RangeDeleted {
+        /// The group.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The index of the entry.
+        index: u64,
+        /// The number of the command within the entry.
+        command: u32,
+        /// The epoch of the shard.
+        epoch: Epoch,
+        /// The keys.
+        range: KeyRange,
+    },
+    /// A replica applied the command after which its shard serves nothing, and waits to be merged.
+    Frozen {
+        /// The replica.
+        replica: ReplicaId,
+        /// Its shard.
+        shard: Shard,
+    },
+    /// A committed command merges `right` into another shard, so this store destroys the older owners of its keys.
+    Absorbing {
+        /// The shard that grows.
+        shard: ShardId,
+        /// The frozen shard, which ends.
+        right: Shard,
+    },
+    /// A replica applied a merge.
+    Merged {
+        /// The replica.
+        replica: ReplicaId,
+        /// Its descriptor after the merge.
+        left: Shard,
+        /// The last descriptor of the shard that has ended.
+        right: Shard,
+    },
 }
 
 /// The change of a key's row.
@@ -327,6 +365,10 @@ pub enum Cause {
         /// The id that the key remembers for it, if there is one.
         id: Option<[u8; 16]>,
     },
+    /// A value leaves its row that no request has found since [`Fact::RangeDeleted`].
+    Sweep,
+    /// A merge brings the row from another shard. Its times move to the clock of this one, and all else stays.
+    Merge,
 }
 
 /// The row of a key. Without a row all is zero or `None`.
@@ -349,6 +391,8 @@ impl Fact {
                 | Fact::ReadTaken { .. }
                 | Fact::ReadAnswered { .. }
                 | Fact::Wrote { .. }
+                | Fact::RangeDeleted { .. }
+                | Fact::Absorbing { .. }
                 | Fact::Recovers { .. }
                 | Fact::UsersSent { .. }
         )

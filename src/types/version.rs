@@ -39,8 +39,11 @@ impl ClusterVersion {
     /// Transactions, cuts, and lifetimes whose end a client has named.
     pub const TRANSACTIONS: ClusterVersion = ClusterVersion(9);
 
+    /// Watches, deletions of ranges, merges, splits by load, and the settings for these.
+    pub const RANGES: ClusterVersion = ClusterVersion(10);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::TRANSACTIONS;
+    pub const BUILD: ClusterVersion = ClusterVersion::RANGES;
 }
 
 impl Default for ClusterVersion {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Edit, Found, Read, ReadDetail, TxnAnswer, TxnOp, Value, Write, Written};
+use super::{Edit, Found, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnOp, Value, Write, Written};
 use crate::types::{Epoch, Incarnation, KeyRange, ShardId, ShardRoute, StoreId};
 
 /// An operation on the keys of a shard.
@@ -43,6 +43,8 @@ pub enum Op {
     },
     /// A request of a transaction.
     Txn(Box<TxnOp>),
+    /// A request for a range.
+    Range(Box<RangeOp>),
 }
 
 impl Op {
@@ -68,6 +70,7 @@ impl Op {
             Op::Scan { range, .. } => &range.start,
             Op::Export { from, .. } => from,
             Op::Txn(op) => op.key(),
+            Op::Range(op) => op.key(),
         }
     }
 
@@ -86,6 +89,7 @@ impl Op {
             Op::Export { .. } => "export",
             Op::Split { .. } => "split",
             Op::Txn(_) => "txn",
+            Op::Range(op) => op.name(),
         }
     }
 
@@ -94,6 +98,7 @@ impl Op {
         match self {
             Op::Scan { range, .. } => range.start.len() + range.end.len(),
             Op::Txn(op) => op.bytes(),
+            Op::Range(op) => op.bytes(),
             _ => self.key().len() + self.value_bytes(),
         }
     }
@@ -107,6 +112,7 @@ impl Op {
     pub fn may_repeat(&self) -> bool {
         match self {
             Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None)),
+            Op::Range(op) => matches!(**op, RangeOp::List { .. } | RangeOp::Absorb { .. }),
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
     }
@@ -117,6 +123,7 @@ impl Op {
             Op::Read(_) | Op::Scan { .. } | Op::Export { .. } => true,
             Op::Write(_) | Op::Split { .. } => false,
             Op::Txn(op) => matches!(**op, TxnOp::Look(_)),
+            Op::Range(op) => matches!(**op, RangeOp::List { .. }),
         }
     }
 
@@ -125,9 +132,12 @@ impl Op {
         matches!(self, Op::Read(_))
     }
 
-    /// Whether it removes its key, so that it frees space.
+    /// Whether it removes its keys, so that it frees space.
     pub fn only_removes(&self) -> bool {
-        matches!(self, Op::Write(Write { edit: Edit::Remove, .. }))
+        match self {
+            Op::Range(op) => matches!(**op, RangeOp::Delete(_)),
+            _ => matches!(self, Op::Write(Write { edit: Edit::Remove, .. })),
+        }
     }
 }
 
@@ -199,6 +209,8 @@ pub enum Answer {
     Exported(Exported),
     /// Of a request of a transaction.
     Txn(TxnAnswer),
+    /// Of a request for a range.
+    Range(RangeAnswer),
 }
 
 /// The reason why a request did not happen. The router learns routes from it.
@@ -254,5 +266,17 @@ impl std::fmt::Display for Refusal {
 impl From<TxnAnswer> for DataReply {
     fn from(answer: TxnAnswer) -> DataReply {
         DataReply::Done(Answer::Txn(answer))
+    }
+}
+
+impl From<RangeAnswer> for DataReply {
+    fn from(answer: RangeAnswer) -> DataReply {
+        DataReply::Done(Answer::Range(answer))
+    }
+}
+
+impl From<RangeOp> for Op {
+    fn from(op: RangeOp) -> Op {
+        Op::Range(Box::new(op))
     }
 }

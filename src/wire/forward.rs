@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataRequest, ProphetRequest};
+use super::{DataRequest, Poll, ProphetRequest};
 
 /// A request that a node is asked to send on. It does so once, directly, and only to an address that it knows itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,4 +26,6 @@ pub enum Forwarded {
     Data(DataRequest),
     /// See [`super::Request::Prophet`].
     Prophet(ProphetRequest),
+    /// See [`super::Request::Poll`].
+    Poll(Box<Poll>),
 }

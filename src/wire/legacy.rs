@@ -14,8 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, Read, ReadDetail, Refusal, TxnAnswer,
-    TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
+    Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, RangeAnswer, RangeOp, Read, ReadDetail,
+    Refusal, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange};
 
@@ -152,6 +152,7 @@ enum OpForm<'a> {
     Once(Once<'a>),
     ExportTimed(Key<'a>, Option<HeldView>, u32),
     Txn(Cow<'a, Box<TxnOp>>),
+    Range(Cow<'a, Box<RangeOp>>),
 }
 
 impl Op {
@@ -169,6 +170,7 @@ impl Op {
             OpForm::Update(Update(_, _, edit, ..)) => edit.since().max(ClusterVersion::LIFETIMES),
             OpForm::Once(_) => ClusterVersion::WRITE_IDS,
             OpForm::ExportTimed(..) => ClusterVersion::REPORTS,
+            OpForm::Range(_) => ClusterVersion::RANGES,
         }
     }
 }
@@ -194,6 +196,7 @@ impl OpForm<'_> {
             }
             Op::Split { key } => OpForm::Split(Borrowed(key)),
             Op::Txn(op) => OpForm::Txn(Borrowed(op)),
+            Op::Range(op) => OpForm::Range(Borrowed(op)),
         }
     }
 
@@ -219,6 +222,7 @@ impl OpForm<'_> {
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned() },
             OpForm::Txn(op) => Op::Txn(op.into_owned()),
+            OpForm::Range(op) => Op::Range(op.into_owned()),
         }
     }
 }
@@ -257,6 +261,7 @@ enum ReplyForm<'a> {
     Updated(Judged, Cow<'a, Option<Bytes>>, i64),
     ExportedTimed(Page<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnAnswer>),
+    Range(Cow<'a, RangeAnswer>),
 }
 
 impl ReplyForm<'_> {
@@ -277,6 +282,7 @@ impl ReplyForm<'_> {
                 }
             }
             DataReply::Done(Answer::Txn(answer)) => ReplyForm::Txn(Borrowed(answer)),
+            DataReply::Done(Answer::Range(answer)) => ReplyForm::Range(Borrowed(answer)),
             DataReply::Refused(refusal) => ReplyForm::Refused(Borrowed(refusal)),
             DataReply::Unknown(why) => ReplyForm::Unknown(Borrowed(why)),
         }
@@ -321,6 +327,7 @@ impl ReplyForm<'_> {
             ReplyForm::Exported(page) => exported(page, None),
             ReplyForm::ExportedTimed(page, lifetimes) => exported(page, Some(lifetimes.into_owned())),
             ReplyForm::Txn(answer) => Answer::Txn(answer.into_owned()),
+            ReplyForm::Range(answer) => Answer::Range(answer.into_owned()),
         })
     }
 }

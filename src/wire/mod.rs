@@ -6,6 +6,7 @@
 //! - an answer says whether a write happened: [`DataReply::Refused`] means "it did not", [`DataReply::Unknown`] means
 //!   "it may have".
 
+mod activity;
 mod checkup;
 mod codec;
 mod confirm;
@@ -20,14 +21,17 @@ pub mod legacy;
 mod nodes;
 mod program;
 mod prophet;
+mod range;
 mod snapshot;
 mod sound;
 mod traffic;
 mod txn;
+mod watch;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+pub use activity::{Activity, BorderOrder, HotKey};
 pub use checkup::{Checkup, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use confirm::{ConfirmStep, Confirmation};
@@ -46,9 +50,11 @@ pub use prophet::{
     AdminRequest, Decision, JoinReply, JoinRequest, Leaderless, MembershipAsk, OperatorInfo, ProphetReply,
     ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
+pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use traffic::Traffic;
 pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
+pub use watch::{Changed, Happened, News, Poll, Polled, Span};
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,
@@ -213,6 +219,8 @@ pub enum Request {
     LongHolds,
     /// To a store: a step of a cut.
     Cut(CutId, CutStep),
+    /// To a store: the changes of some keys. Since [`crate::types::ClusterVersion::RANGES`].
+    Poll(Box<Poll>),
 }
 
 impl From<Forwarded> for Request {
@@ -221,6 +229,7 @@ impl From<Forwarded> for Request {
             Forwarded::Ping => Request::Ping,
             Forwarded::Data(request) => Request::Data(request),
             Forwarded::Prophet(request) => Request::Prophet(request),
+            Forwarded::Poll(poll) => Request::Poll(poll),
         }
     }
 }
@@ -263,4 +272,6 @@ pub enum Response {
     LongHolds(Vec<LongHold>),
     /// To [`Request::Cut`].
     Cut(CutReply),
+    /// To [`Request::Poll`]; or the reason why the store takes none now.
+    Polled(Result<Vec<Polled>, String>),
 }

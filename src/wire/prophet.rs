@@ -9,7 +9,7 @@ use crate::{
     types::{ClusterId, ClusterVersion, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId, User},
 };
 
-use super::{Health, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
+use super::{Activity, BorderOrder, Health, HotKey, Knowledge, MemberInfo, Oversight, Policy, Removal, StoreInfo};
 
 /// A store's heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -143,6 +143,13 @@ pub enum ProphetRequest {
         /// The knowledge of all nodes that are left.
         knowledge: Box<Knowledge>,
     },
+    /// The use of a store's shards. Since [`ClusterVersion::RANGES`], as are the next two.
+    Activity(Box<Activity>),
+    /// Whether an administrator may merge the shard that begins at this key into the one before it. The answer is
+    /// [`ProphetReply::Accepted`] or the reason against it, and nothing changes yet.
+    MayMerge(Vec<u8>),
+    /// The keys that get too many requests.
+    HotKeys,
 }
 
 impl ProphetRequest {
@@ -236,6 +243,10 @@ pub enum ProphetReply {
     Policy(Option<Box<Policy>>),
     /// To [`ProphetRequest::Knowledge`].
     Knowledge(Box<Knowledge>),
+    /// To [`ProphetRequest::Activity`].
+    Borders(Vec<BorderOrder>),
+    /// To [`ProphetRequest::HotKeys`], the hottest first.
+    HotKeys(Vec<HotKey>),
 }
 
 /// The answer to a store's heartbeat.

@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless, MemberInfo,
-    Op, ProphetReply, ProphetRequest, RaftMessage, Removal, Request, Response, ShardHeartbeat, ShardOrder, ShardStep,
-    StoreInfo, TxnOp,
+    Activity, Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless,
+    MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response,
+    ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, TxnOp,
 };
 use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
@@ -44,6 +44,7 @@ impl Body {
                 | Request::LongHolds => true,
                 Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
                 Request::Cut(..) => true,
+                Request::Poll(request) => poll(request),
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
@@ -56,10 +57,20 @@ impl Body {
                 }
                 Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
                 Response::Works(_) | Response::LongHolds(_) | Response::Cut(_) => true,
+                Response::Polled(polled) => polled.iter().flatten().all(|polled| {
+                    range(&polled.range) && !matches!(&polled.news, News::Elsewhere(Some(known)) if !route(known))
+                }),
                 Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
                 Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
             },
         }
+    }
+}
+
+impl Shard {
+    /// Whether the descriptor is consistent in itself.
+    pub(crate) fn is_sound(&self) -> bool {
+        shard(self)
     }
 }
 
@@ -85,7 +96,12 @@ fn forward(Forward { request, .. }: &Forward) -> bool {
         Forwarded::Ping => true,
         Forwarded::Data(request) => data_request(request),
         Forwarded::Prophet(request) => prophet_request(request),
+        Forwarded::Poll(request) => poll(request),
     }
+}
+
+fn poll(Poll { spans, .. }: &Poll) -> bool {
+    spans.len() <= Poll::SPANS_MAX && spans.iter().all(|span| range(&span.range))
 }
 
 fn data_request(DataRequest { epoch: known, op, .. }: &DataRequest) -> bool {
@@ -97,6 +113,10 @@ fn operation(op: &Op) -> bool {
         // An empty scan is a valid request.
         Op::Scan { range, .. } => range.end.is_empty() || range.start <= range.end,
         Op::Txn(op) => transaction(op),
+        Op::Range(op) => match &**op {
+            RangeOp::List { range: own, .. } | RangeOp::Delete(own) => range(own),
+            RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
+        },
         _ => true,
     }
 }
@@ -181,6 +201,10 @@ fn prophet_request(request: &ProphetRequest) -> bool {
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
         ProphetRequest::CatchUpAndGoOn { knowledge: known, .. } => knowledge(known),
+        ProphetRequest::Activity(activity) => {
+            let Activity { requests, samples, idle, .. } = &**activity;
+            number(*requests) && samples.len() <= Activity::SAMPLES_MAX && idle.len() <= Activity::IDLE_MAX
+        }
         _ => true,
     }
 }

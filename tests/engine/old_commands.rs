@@ -32,7 +32,12 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
         set("z"),
         Command::PrepareSplit { epoch_version, key: "m".into(), shard: new },
         set("b"),
-        Command::Split { epoch, shard: new, replicas: Vec::new(), left: Sums { bytes: 6, content: 12345 } },
+        Command::Split {
+            epoch,
+            shard: new,
+            replicas: Vec::new(),
+            left: Sums { bytes: 6, content: 12345, is_pinned: false },
+        },
     ];
     let mut batch = Batch::new(engine.view());
     for command in commands {

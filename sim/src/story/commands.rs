@@ -70,6 +70,7 @@ impl Cluster {
             return;
         }
         let is_known = self.set_up(&words) || self.drive(&words) || self.disturb(&words) || self.request(&words);
+        let is_known = is_known || self.request_range(&words);
         assert!(is_known, "no such command, or not with these words: {line}");
     }
 
@@ -85,7 +86,7 @@ impl Cluster {
                 self.create_whole(&words.numbers(1), &absent);
             }
             "halves" => self.create_halves(&words.numbers(1)),
-            "upgrade" => self.upgrade(),
+            "upgrade" => self.upgrade(words.optional(1)),
             "order" => self.order(words.number(1), words.word(2), words.number(3), words.optional(4)),
             "change" => self.change(words.number(1), words.word(2), words.word(3), words.number(4)),
             "recover" => self.recover(words.number(1), words.word(2)),

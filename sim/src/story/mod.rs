@@ -17,6 +17,7 @@ mod heal;
 mod memory;
 mod network;
 mod prophet;
+mod ranges;
 mod requests;
 mod settings;
 mod turns;

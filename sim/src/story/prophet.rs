@@ -1,6 +1,6 @@
 //! Prophet's part in a story: the orders that commands give in its name, and its answers to the stores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::{
     store::{Input, Send},
@@ -8,7 +8,7 @@ use matrixkv::{
     wire::{MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
 };
 
-use super::{Cluster, RIGHT, SHARD};
+use super::{Cluster, RIGHT, SHARD, ranges::Offer};
 
 /// Prophet as the sender of a message.
 const PROPHET: u64 = 0;
@@ -86,9 +86,10 @@ impl Cluster {
         }
     }
 
-    pub(super) fn upgrade(&mut self) {
+    pub(super) fn upgrade(&mut self, version: Option<u64>) {
+        let version = version.map_or(ClusterVersion::FOLLOWER_READS, |version| ClusterVersion(version as u16));
         for id in self.stores() {
-            self.input(id, Input::StoreOrders(self.orders(ClusterVersion::FOLLOWER_READS)));
+            self.input(id, Input::StoreOrders(self.orders(version)));
         }
     }
 
@@ -157,6 +158,9 @@ impl Cluster {
                 let ids = Some(self.split_ids(replicas.into()));
                 self.network.send(PROPHET, id, Input::SplitIds { shard, ids });
             }
+            Send::Absorb { shard, right, only_asks, .. } => {
+                self.requests.offers.push(Offer { store: id, shard, right: *right, only_asks, tickets: Vec::new() });
+            }
             _ if self.checks.is_none() || self.is_cut(id) => {}
             Send::StoreHeartbeat(_) => {
                 self.network.send(PROPHET, id, Input::StoreOrders(self.orders(ClusterVersion::BUILD)));
@@ -174,7 +178,9 @@ impl Cluster {
 
     fn split_ids(&mut self, replicas: u64) -> (ShardId, Vec<ReplicaId>) {
         if self.checks.is_none() {
-            return (ShardId(9), (1..=replicas).map(|n| ReplicaId(10 * n + 1)).collect());
+            // The shards of splits before a merge may be gone, and their ids are not given again.
+            let merges = self.requests.offers.iter().map(|offer| offer.shard).collect::<BTreeSet<_>>().len() as u64;
+            return (ShardId(9 + merges), (1..=replicas).map(|n| ReplicaId(10 * n + 1 + merges)).collect());
         }
         (ShardId(self.prophet.new_id()), (0..replicas).map(|_| ReplicaId(self.prophet.new_id())).collect())
     }

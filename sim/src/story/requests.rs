@@ -14,6 +14,7 @@ use super::{
     Cluster, RIGHT, SHARD,
     answers::{self, Request},
     commands::Words,
+    ranges::Offer,
     settings::SELDOM,
     turns::WAVES_MAX,
     txn,
@@ -43,6 +44,10 @@ pub(super) struct Requests {
     pub has_halves: bool,
     /// The next page of each export that has more.
     pub next_pages: Vec<(Bytes, HeldView)>,
+    /// The frozen shards that stores have wanted to send, the oldest first.
+    pub offers: Vec<Offer>,
+    /// The number of polls so far.
+    pub polls: u64,
 }
 
 impl Requests {
@@ -193,6 +198,7 @@ impl Cluster {
             DataReply::Refused(Refusal::Panicked(why)) => self.violation(Invariant::Panic, why.clone()),
             _ => {}
         }
+        self.answer_offer(self.requests.all[ticket as usize - 1].store, ticket, &reply);
         let request = &mut self.requests.all[ticket as usize - 1];
         request.is_open = false;
         if request.answer.replace((self.now, reply)).is_some() {

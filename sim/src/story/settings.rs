@@ -67,6 +67,7 @@ impl Default for Settings {
             snapshot_chunks_max: 4,
             disk_reserve: RESERVE,
             membership_check: SELDOM,
+            history_bytes_max: 1 << 20,
         };
         Settings { config, seed: 0, skew: 0, loses_unsynced: false }
     }
@@ -94,6 +95,7 @@ impl Settings {
             "chunk" => config.snapshot_chunk_bytes = value,
             "chunks" => config.snapshot_chunks_max = value as u32,
             "snapshots" => config.snapshots_max = value as usize,
+            "history" => config.history_bytes_max = value as usize,
             "capacity" => config.settings.shard_capacity = value,
             other => panic!("no such knob: {other}"),
         }

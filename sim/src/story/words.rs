@@ -4,10 +4,10 @@ use std::fmt::Write;
 
 use matrixkv::{
     store::Send,
-    types::Fact,
+    types::{Fact, Shard},
     wire::{
-        Answer, Confirmation, CutReply, CutRow, DataReply, Exported, Found, Judged, RaftMessage, Ran, ReadDetail,
-        Refusal, Seen, StepResult, TxnAnswer, WriteDetail, Written,
+        Answer, Changed, Confirmation, CutReply, CutRow, DataReply, Exported, Found, Happened, Judged, News, Polled,
+        RaftMessage, Ran, RangeAnswer, ReadDetail, Refusal, Seen, StepResult, TxnAnswer, WriteDetail, Written,
     },
 };
 use protobuf::Message as _;
@@ -40,7 +40,29 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
         Send::StoreHeartbeat(_) | Send::AskMembership(_) | Send::Status(_) | Send::Alive { .. } => {}
         Send::Overdue(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.holder.id).unwrap(),
         Send::Cut { ticket, reply } => writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap(),
-        Send::Checkup { .. } | Send::ReadAhead { .. } => {}
+        Send::Absorb { shard, only_asks: true, .. } => writeln!(out, "  {id} asks whether {shard} may go").unwrap(),
+        Send::Absorb { shard, right, .. } => {
+            writeln!(out, "  {id} offers {shard} with {} rows", right.rows.len()).unwrap()
+        }
+        Send::Polled { ticket, polled } => {
+            let news = polled.as_ref().map_or_else(String::clone, |polled| show::list(polled.iter().map(news)));
+            writeln!(out, "  {id}: poll {} has {news}", ticket.0).unwrap();
+        }
+        Send::Checkup { .. } | Send::ReadAhead { .. } | Send::Activity(_) => {}
+    }
+}
+
+fn news(Polled { range, news, .. }: &Polled) -> String {
+    let change = |Changed { revision, key, happened }: &Changed| match happened {
+        Happened::Put { value, .. } => format!("{}={}@{revision} ", key.escape_ascii(), value.escape_ascii()),
+        other => format!("{}:{other:?}@{revision} ", key.escape_ascii()),
+    };
+    match news {
+        News::Changes(changes, last) => {
+            format!("{range:?} {}up to {last}", changes.iter().map(change).collect::<String>())
+        }
+        News::Forgotten => format!("{range:?} forgotten"),
+        News::Elsewhere(_) => format!("{range:?} elsewhere"),
     }
 }
 
@@ -66,6 +88,10 @@ pub(super) fn write_fact(id: u64, fact: &Fact, out: &mut String) {
         Fact::Split { left, right, .. } => {
             writeln!(out, "  {id} splits {} {:?} from {} {:?}", right.id, right.range, left.id, left.range).unwrap()
         }
+        Fact::Frozen { shard, .. } => writeln!(out, "  {id} freezes {}", shard.id).unwrap(),
+        Fact::Merged { left: Shard { id: left, range, epoch, .. }, right, .. } => {
+            writeln!(out, "  {id} merges {} into {left} {range:?} of epoch {epoch:?}", right.id).unwrap()
+        }
         Fact::Destroyed { replica, .. } => writeln!(out, "  {id} destroys {replica}").unwrap(),
         Fact::Quarantined { replica, why, .. } => writeln!(out, "  {id} quarantines {replica}: {why}").unwrap(),
         _ => {}
@@ -88,6 +114,13 @@ fn answer(reply: &DataReply) -> String {
             )
         }
         DataReply::Done(Answer::Txn(answer)) => transacted(answer),
+        DataReply::Done(Answer::Range(RangeAnswer::Listed { rows, next, revision })) => {
+            let rows =
+                rows.iter().map(|(key, found)| format!("{}={} ", key.escape_ascii(), found.value.escape_ascii()));
+            let more = next.as_ref().map_or(String::new(), |next| format!(", and goes on at {}", next.escape_ascii()));
+            format!("listed {}at revision {revision}{more}", rows.collect::<String>())
+        }
+        DataReply::Done(Answer::Range(answer)) => format!("{answer:?}"),
         DataReply::Refused(Refusal::NotLeader(route)) => format!("refused: not the leader; {:?} is", route.leader),
         DataReply::Refused(refusal) => format!("refused: {refusal}"),
         DataReply::Unknown(why) => format!("unknown: {why}"),

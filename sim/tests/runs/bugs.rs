@@ -71,6 +71,48 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::ReadPastHold | Bug::FollowerReadsPastHold | Bug::LookPastHold | Bug::IgnoreRemovals => return None,
         Bug::DecideWithoutAnchor | Bug::IgnoreFence | Bug::SplitLosesFence | Bug::SettleAnyVersion => return None,
         Bug::CutChangedLog | Bug::CutUnconfirmed | Bug::CutFromNewest => return None,
+        Bug::FreezeAnyRows
+        | Bug::FrozenWrites
+        | Bug::FrozenReads
+        | Bug::FrozenAbsorbs
+        | Bug::IgnoreNext
+        | Bug::SplitKeepsNext
+        | Bug::MergeKeepsNext
+        | Bug::MergeLowVersion
+        | Bug::MergeLosesRevision
+        | Bug::MergeLosesFence
+        | Bug::MergeKeepsExpiries
+        | Bug::AbsorbWithoutTime
+        | Bug::AbsorbOverOwners
+        | Bug::LeaveOldOwners
+        | Bug::EvictNewer
+        | Bug::VoidAbsorbEvicts
+        | Bug::SplitWhileGrown
+        | Bug::ConfirmByMajority
+        | Bug::ConfirmAnyVersion
+        | Bug::MergePinned
+        | Bug::MergeBusy
+        | Bug::BuryOverlapped
+        | Bug::BuryAnyVersion
+        | Bug::ForgetBuried
+        | Bug::DeleteHeld
+        | Bug::ReadDeleted
+        | Bug::WriteOverDeleted
+        | Bug::SweepNewer
+        | Bug::SplitLosesDeleted
+        | Bug::OpenWithoutFloor
+        | Bug::SnapshotKeepsFloor
+        | Bug::TrimKeepsFloor
+        | Bug::SplitLosesHistory
+        | Bug::MergeWithoutFloor
+        | Bug::MergeRaisesFloors
+        | Bug::PollBeyondRange
+        | Bug::ListAhead
+        | Bug::SilentExpiry
+        | Bug::SpanGoesBack
+        | Bug::TakeAnyAnswer
+        | Bug::SkipForgotten
+        | Bug::KeepStreamWithoutRights => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::ClusterSettings,
-    types::{ReplicaId, Shard, StoreId, User},
+    types::{ReplicaId, Shard, ShardId, StoreId, User},
     wire::{MemberInfo, Recovery, StoreInfo, StoreState},
 };
 
@@ -60,6 +60,8 @@ pub enum Command {
     RemoveUser(String),
     /// Gives all members the same settings after a migration from data format 6. Void if they have them.
     ShareSettings(Box<ClusterSettings>),
+    /// These shards, with these first keys, have ended: a newer one has that key. Since `ClusterVersion::RANGES`.
+    Bury(Vec<(ShardId, Vec<u8>)>),
 }
 
 /// The result of a command.

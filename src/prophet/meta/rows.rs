@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::MetaMachine;
 use crate::{
     engine::{Batch, EngineError, Table, format6::OWN_SETTINGS},
+    types::ShardId,
     wire::{MemberInfo, Recovery, StoreInfo, decode, encode},
 };
 
@@ -14,6 +15,7 @@ pub(super) const MEMBER: u8 = b'm';
 pub(super) const REMOVED_MEMBER: u8 = b'x';
 pub(super) const STORE: u8 = b's';
 pub(super) const SHARD: u8 = b'r';
+pub(super) const BURIED: u8 = b'b';
 pub(super) const RECOVERY: u8 = b'v';
 pub(super) const USERS: u8 = b'u';
 
@@ -68,6 +70,7 @@ impl MetaMachine {
             Some(&SHARD) => {
                 self.insert_shard(read(value)?);
             }
+            Some(&BURIED) => self.buried.extend([read::<(ShardId, Vec<u8>)>(value)?]),
             Some(&RECOVERY) => {
                 let recovery: Recovery = read(value)?;
                 self.recoveries.insert(recovery.shard, recovery);

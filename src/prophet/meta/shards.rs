@@ -2,7 +2,7 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{RECOVERY, SHARD},
+    rows::{BURIED, RECOVERY, SHARD},
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -34,7 +34,48 @@ impl MetaMachine {
         };
         self.new_shards.remove(shard.id, self.shards.get(&shard.id).and_then(new_on));
         self.new_shards.add(shard.id, new_on(&shard));
+        self.forget_start(shard.id);
+        self.starts.insert((shard.range.start.clone(), shard.id));
         self.shards.insert(shard.id, shard);
+    }
+
+    fn forget_start(&mut self, id: ShardId) {
+        self.shards.get(&id).into_iter().for_each(|known| _ = self.starts.remove(&(known.range.start.clone(), id)));
+    }
+
+    /// The shards that begin within `range`, ascending.
+    pub(in crate::prophet) fn beginning_in(&self, range: &KeyRange) -> impl Iterator<Item = &Shard> {
+        let from = self.starts.range((range.start.clone(), ShardId(0))..);
+        from.take_while(|(start, _)| range.contains(start)).map(|(_, id)| &self.shards[id])
+    }
+
+    /// The last shard that begins before `key`.
+    pub(in crate::prophet) fn before(&self, key: &[u8]) -> Option<&Shard> {
+        self.starts.range(..(key.to_vec(), ShardId(0))).next_back().map(|(_, id)| &self.shards[id])
+    }
+
+    /// The shard that has `key`.
+    pub(in crate::prophet) fn shard_of(&self, key: &[u8]) -> Option<&Shard> {
+        self.before(&[key, &[0]].concat()).filter(|shard| shard.range.contains(key))
+    }
+
+    /// The first key of a shard that has ended.
+    pub(in crate::prophet) fn buried(&self, shard: ShardId) -> Option<&[u8]> {
+        self.buried.get(&shard).map(Vec::as_slice)
+    }
+
+    pub(super) fn bury(&mut self, shards: Vec<(ShardId, Vec<u8>)>, batch: &mut Batch) -> Result<Reply, EngineError> {
+        for (id, start) in shards {
+            self.forget_start(id);
+            if let Some(shard) = self.shards.remove(&id) {
+                self.new_shards.remove(id, shard.peers.iter().map(|peer| peer.store));
+                self.end_recovery(&shard, batch)?;
+                self.delete(SHARD, id.0, batch)?;
+            }
+            self.put(BURIED, id.0, &(id, &start), batch)?;
+            self.buried.insert(id, start);
+        }
+        Ok(Reply::Done)
     }
 
     pub(super) fn put_shards(&mut self, shards: Vec<Shard>, batch: &mut Batch) -> Result<Reply, EngineError> {
@@ -42,7 +83,7 @@ impl MetaMachine {
             let known = self.shards.get(&shard.id);
             let is_news =
                 known.is_none_or(|known| known.epoch != shard.epoch && !shard.epoch.is_older_than(known.epoch));
-            if is_news {
+            if is_news && !self.buried.contains_key(&shard.id) {
                 self.end_recovery(&shard, batch)?;
                 self.put(SHARD, shard.id.0, &shard, batch)?;
                 self.insert_shard(shard);
@@ -55,6 +96,7 @@ impl MetaMachine {
         let is_decided = |shard: &Shard| {
             let known = self.shards.get(&shard.id);
             known.is_some_and(|known| known.epoch.losses() >= shard.epoch.losses())
+                || self.buried.contains_key(&shard.id)
         };
         if recovery.into.iter().any(is_decided) {
             return Ok(Reply::Void);

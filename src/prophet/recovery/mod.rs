@@ -104,6 +104,16 @@ impl Prophet {
         may_have_forgotten && !self.view.shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
+    /// Whether so many stores of the shard's voters lack its replica that the others are no majority. A merge that no
+    /// leader has reported leaves a shard so.
+    fn is_evicted(&self, shard: &Shard) -> bool {
+        let lacks = |peer: &&Peer| {
+            self.is_gone(peer.store)
+                || self.view.stores.get(&peer.store).is_some_and(|heard| heard.without.contains(&shard.id))
+        };
+        2 * shard.voters().filter(lacks).count() >= shard.voters().count()
+    }
+
     /// Whether the store has reported that it lacks a replica of an unconfirmed descriptor.
     fn has_moved(&self, shard: ShardId, peer: &Peer) -> bool {
         self.is_unconfirmed(shard)

@@ -27,6 +27,17 @@ pub(super) struct Plan {
     pub is_done: bool,
 }
 
+/// The state of the shard before another one, which it may have absorbed without a report.
+#[derive(Clone, Copy, PartialEq)]
+enum Left {
+    /// Its leader has reported.
+    Led,
+    /// It has a majority, and no leader has reported.
+    Silent,
+    /// It has lost its majority, now or earlier.
+    Lost,
+}
+
 /// A recovery that is being planned.
 struct Draft {
     store: StoreId,
@@ -55,15 +66,33 @@ impl Prophet {
         let (mut plan, mut drafts, mut without_data) = (Plan::default(), Vec::new(), Vec::new());
         // The keys of shards that may yet need the rows of an unsplit replica, and the shards without a majority.
         let (mut open, mut outvoted) = (Vec::new(), BTreeSet::new());
-        for shard in shards.iter().filter(|shard| !self.had_leader(shard.id, search.since)) {
-            if self.keeps_majority(shard) && !is_refused(shard) {
+        let (may_merge, mut left) = (meta.version() >= ClusterVersion::RANGES, Left::Led);
+        for shard in &shards {
+            let own = if shard.epoch.losses() > 0 { Left::Lost } else { Left::Led };
+            let before = Some(std::mem::replace(&mut left, own)).filter(|_| may_merge);
+            if self.had_leader(shard.id, search.since) {
+                continue;
+            }
+            // A replica of a merged shard is in the layout if the other one has gone on without its keys.
+            let is_merged = meta.buried(shard.id).is_some() || before == Some(Left::Lost) && self.is_evicted(shard);
+            if self.keeps_majority(shard) && !is_refused(shard) && !is_merged {
+                left = Left::Silent;
                 if self.is_unconfirmed(shard.id) {
                     plan.blocked.push((shard.id, "no leader has reported it since Prophet's recovery".into()));
                     open.push(shard.range.clone());
+                } else if before == Some(Left::Lost) {
+                    plan.blocked.push((shard.id, "no leader reports it, and a lost shard may have absorbed it".into()));
                 }
                 continue;
             }
+            left = Left::Lost;
             outvoted.insert(shard.id);
+            if before == Some(Left::Silent) {
+                let why =
+                    "its majority is lost, and the shard before it, which may have absorbed it, has no leader yet";
+                plan.blocked.push((shard.id, why.into()));
+                continue;
+            }
             let best = longest(reports.iter().copied().filter(|(_, replica)| replica.shard.id == shard.id));
             if let Some(why) = self.obstacle(shard, best.is_some(), &silent, &heard) {
                 plan.blocked.push((shard.id, format!("its majority is lost, and {why}")));
@@ -90,7 +119,7 @@ impl Prophet {
         plan.gaps = if is_complete { gaps.clone() } else { Vec::new() };
         for range in gaps {
             // A shard that has just been split off is reported within a round.
-            match is_complete && search.gaps.contains(&range) {
+            match is_complete && search.gaps.contains(&range) && !self.view.merges.is_offered(&range, search.since) {
                 true => without_data.push(unnamed(range, &shards)),
                 false => open.push(range),
             }
@@ -100,10 +129,14 @@ impl Prophet {
             let has_rows = |(_, replica): &(_, &Leaderless)| {
                 outvoted.contains(&replica.shard.id) && replica.shard.range.covers(&shard.range)
             };
+            let had_rows = |(_, replica): &(_, &Leaderless)| {
+                meta.buried(replica.shard.id).is_some() && replica.shard.range.covers(&shard.range)
+            };
             let is_chosen = |(_, replica): &(_, &Leaderless)| drafts.iter().any(|draft| draft.source == **replica);
             // The stores of an older build take rows only from a replica whose own shard goes on with it.
             let is_usable = |report: &_| meta.version() >= ClusterVersion::REPORTS || is_chosen(report);
-            match longest(reports.iter().copied().filter(has_rows).filter(is_usable)) {
+            let best = longest(reports.iter().copied().filter(has_rows).filter(is_usable));
+            match best.or_else(|| longest(reports.iter().copied().filter(had_rows))) {
                 Some((store, source)) => add_rows(&mut drafts, store, source, shard),
                 None => empty.push(shard),
             }
@@ -154,9 +187,16 @@ impl Prophet {
 
     /// The shard as it goes on, with one new replica on `store`.
     fn renewed(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
-        let id = if old.peers.is_empty() { ShardId(self.ids.next()?) } else { old.id };
+        let meta = self.meta()?;
+        // The lost replicas may have absorbed the next shard, and with it its counters.
+        let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
+        let next =
+            next.filter(|next| meta.version() >= ClusterVersion::RANGES && next.epoch.losses() > old.epoch.losses());
+        let epoch = next.map_or(old.epoch, |next| next.epoch).after_loss();
+        let is_new = old.peers.is_empty() || meta.buried(old.id).is_some();
+        let id = if is_new { ShardId(self.ids.next()?) } else { old.id };
         let peer = Peer { replica: ReplicaId(self.ids.next()?), store, role: PeerRole::Voter };
-        Some(Shard { id, epoch: old.epoch.after_loss(), peers: vec![peer], ..old })
+        Some(Shard { id, epoch, peers: vec![peer], ..old })
     }
 }
 

@@ -74,6 +74,7 @@ fn give(
         fit.filter_map(move |peer| Some((fewer(peer.store)?, peer, heartbeat)))
     });
     let successors = successors.filter(|(.., heartbeat)| is_calm(cluster, heartbeat));
+    let successors = successors.filter(|(.., heartbeat)| !cluster.view.traffic.is_busy(heartbeat.route.shard.id));
     let (few, successor, heartbeat) = successors.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.store.cmp(&b.1.store)))?;
     let reason = format!("{giver} leads {many} shards, {} leads {few}", successor.store);
     let draft = OperatorDraft { lead: Some(successor.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) };
@@ -92,6 +93,9 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
     let gap = gap(&counts);
     let Some(leader) = heartbeat.route.leader else { return "it has no leader".into() };
     let Some(many) = counts.get(&leader.store) else { return format!("{} is not in use", leader.store) };
+    if cluster.view.traffic.is_busy(heartbeat.route.shard.id) {
+        return "it is busy, so its leader is placed by the requests that each store leads".into();
+    }
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
     let reasons = others.map(|peer| match counts.get(&peer.store) {
         None => format!("{} is not in use", peer.store),

@@ -42,7 +42,7 @@ use super::{
 use crate::{
     engine::{Batch, EngineError, Table, View, format6, group_key},
     planted::{Bug, planted},
-    types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, StoreId},
+    types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
     wire::{RaftMessage, decode, encode},
 };
 
@@ -151,6 +151,10 @@ pub struct Group<M: Machine> {
     row_bytes_left: u64,
     /// Whether the last turn has put off so many entries that a follower takes no more.
     has_backlog: bool,
+    /// The shard whose keys the next entry needs, see [`Machine::claim`].
+    claim: Option<Box<Shard>>,
+    /// Whether the next turn may apply that entry.
+    is_granted: bool,
     outstanding: Option<raft::Ready>,
     /// Output that arose between turns.
     next_ready: GroupReady<M::Reply, M::Event>,
@@ -309,6 +313,8 @@ impl<M: Machine> Group<M> {
             committed: Vec::new(),
             row_bytes_left: u64::MAX,
             has_backlog: false,
+            claim: None,
+            is_granted: false,
             outstanding: None,
             next_ready,
             heard: BTreeMap::new(),
@@ -342,6 +348,26 @@ impl<M: Machine> Group<M> {
     /// The state machine; `None` before the first snapshot.
     pub fn machine(&self) -> Option<&M> {
         self.machine.as_ref()
+    }
+
+    /// The state machine, to take out what is not replicated.
+    pub(crate) fn machine_mut(&mut self) -> Option<&mut M> {
+        self.machine.as_mut()
+    }
+
+    /// The shard whose keys the next committed entry needs. The replica applies nothing meanwhile.
+    pub(crate) fn claim(&self) -> Option<&Shard> {
+        self.claim.as_deref()
+    }
+
+    /// Those keys are free during the next turn.
+    pub(crate) fn grant_claim(&mut self) {
+        self.is_granted = self.claim.take().is_some();
+    }
+
+    /// Whether it applies its log for a recovery.
+    pub(crate) fn has_left(&self) -> bool {
+        self.has_left
     }
 
     /// The ids of the voters, ascending.

@@ -23,14 +23,14 @@ impl<M: Machine> Group<M> {
         if self.proposals.len() >= self.config.proposals_max {
             return Err(Refused::Overloaded);
         }
-        let encoded = encode(command);
-        if encoded.len() as u64 > self.config.max_entry_bytes {
+        let (encoded, row_use) = (encode(command), M::row_use(command));
+        if encoded.len() as u64 > self.config.max_entry_bytes && row_use != RowUse::Brings {
             return Err(Refused::TooLarge);
         }
         match M::membership(command) {
             Some(change) => self.propose_membership(token, change, encoded),
             None => {
-                self.proposals.queued.push((token, encoded, M::row_use(command)));
+                self.proposals.queued.push((token, encoded, row_use));
                 Ok(())
             }
         }
@@ -81,7 +81,7 @@ impl<M: Machine> Group<M> {
 
     fn has_more_than_reads(&self) -> bool {
         self.raft.has_ready()
-            || !self.committed.is_empty()
+            || !self.committed.is_empty() && self.claim.is_none()
             || !self.proposals.queued.is_empty()
             || self.may_ask()
             || self.raft.store().is_waited_for()
@@ -140,6 +140,7 @@ impl<M: Machine> Group<M> {
         if !ready.snapshot().is_empty() {
             // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
             self.committed.clear();
+            self.claim = None;
             self.install(ready.snapshot().clone(), batch, &mut out)?;
             out.timed = Some((self.row.applied, self.row.applied_term));
         }
@@ -209,14 +210,14 @@ impl<M: Machine> Group<M> {
         while queued.peek().is_some() {
             let (mut tokens, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
             let mut reads = 0;
-            while let Some((token, command, row_use)) = queued
-                .next_if(|(_, command, _)| bytes == 0 || bytes + command.len() as u64 <= self.config.batch_bytes_max)
-            {
+            while let Some((token, command, row_use)) = queued.next_if(|(_, command, row_use)| {
+                bytes == 0 || bytes + command.len() as u64 <= self.config.batch_bytes_max && *row_use != RowUse::Brings
+            }) {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
                 reads += u32::from(row_use == RowUse::Reads);
-                if row_use == RowUse::Copies || reads == ROW_READS_MAX {
+                if matches!(row_use, RowUse::Copies | RowUse::Brings) || reads == ROW_READS_MAX {
                     break;
                 }
             }
@@ -252,17 +253,22 @@ impl<M: Machine> Group<M> {
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
         self.has_backlog = false;
+        let mut is_granted = std::mem::take(&mut self.is_granted);
         if entries.is_empty() {
             return Ok(());
         }
         let mut entries = entries.into_iter();
-        if self.row_bytes_left == 0 {
+        if self.row_bytes_left == 0 || self.claim.is_some() {
             self.put_off(entries.collect());
             return Ok(());
         }
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
-            self.apply_entry(&entry, batch, out)?;
+            self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)?;
+            if self.claim.is_some() {
+                self.put_off(std::iter::once(entry).chain(entries).collect());
+                break;
+            }
             if self.row_bytes_left == 0 {
                 self.put_off(entries.collect());
                 break;
@@ -278,15 +284,20 @@ impl<M: Machine> Group<M> {
     /// Leaves committed entries to the next turn.
     #[cold]
     fn put_off(&mut self, entries: Vec<Entry>) {
-        probe!(!entries.is_empty(), "a turn has read its share of rows, and leaves committed entries to the next one");
+        probe!(
+            !entries.is_empty() && self.claim.is_none(),
+            "a turn has read its share of rows, and leaves committed entries to the next one"
+        );
         let bytes: usize = entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum();
         self.has_backlog = bytes as u64 > self.config.compact_bytes.min(APPLY_BYTES_MAX);
         self.committed = entries;
     }
 
+    /// Applies the entry, unless it claims keys that are not granted.
     fn apply_entry(
         &mut self,
         entry: &Entry,
+        is_granted: bool,
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
@@ -296,6 +307,12 @@ impl<M: Machine> Group<M> {
             empty if empty.is_empty() => Vec::new(),
             bytes => format6::decode(bytes)?,
         };
+        if let [command] = commands[..]
+            && let Some(claim) = machine.claim(command).filter(|_| !is_granted)
+        {
+            self.claim = Some(Box::new(claim));
+            return Ok(());
+        }
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
         let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
         for (command, bytes) in (0..).zip(commands) {
@@ -303,6 +320,9 @@ impl<M: Machine> Group<M> {
                 false => machine.apply(decode(bytes)?, batch)?,
                 true => machine.apply_format6(bytes, batch)?,
             };
+            if let Some(range) = machine.take_deleted_range() {
+                out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
+            }
             out.facts.extend(machine.take_changes().map(|change| Fact::Wrote {
                 shard,
                 replica,

@@ -83,6 +83,9 @@ impl Store {
         let kind = early::kind(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
             self.hear_of_leader(message);
+            if !is_range_free {
+                self.ask_membership_soon();
+            }
         }
         match kind {
             Some(MessageType::MsgAppend) if is_too_early => self.keep_early_message(message.clone()),
@@ -164,14 +167,19 @@ impl Store {
         }
     }
 
+    /// Another replica keeps a shard from its keys. It may be left over from a merge, which only Prophet knows.
+    pub(in crate::store) fn ask_membership_soon(&mut self) {
+        self.due.membership_ask = self.due.membership_ask.min(self.now + self.shard_heartbeat_interval());
+    }
+
     /// Each follower asks Prophet now and then whether it is still a member. A removed learner, or a replica whose
-    /// peers have all moved, would never hear it otherwise.
+    /// peers have all moved, would never hear it otherwise. So does the leader of a frozen shard.
     pub(in crate::store) fn ask_membership(&mut self, now: Instant) {
         if now < self.due.membership_ask {
             return;
         }
         self.due.membership_ask = now + self.config.membership_check;
-        let all = self.replicas.groups().filter(|(_, group)| !group.leads());
+        let all = self.replicas.groups().filter(|(shard, group)| !group.leads() || self.merges.has(*shard));
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let mut asks: Vec<_> = asks.chain(self.quarantine_asks()).collect();

@@ -1,7 +1,9 @@
 //! The decisions that change which replicas a store has. [`super::lifecycle`] carries them out.
 
+pub mod absorb;
 pub mod early;
 pub mod membership;
+pub mod merge;
 pub mod orders;
 pub mod quarantine;
 pub mod recover;

@@ -50,8 +50,9 @@ impl Store {
             self.keys.hold(shard, range);
         }
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.first_conf_ver));
+        let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
-        let quarantined = Quarantined { why, replica, first_conf_ver, peers, stage: None, is_removed: false };
+        let quarantined = Quarantined { why, replica, first_conf_ver, version, peers, stage: None, is_removed: false };
         self.put_out_of_service(shard, quarantined);
     }
 

@@ -114,21 +114,22 @@ impl Store {
 
     /// Carries out the recoveries whose replicas have applied their logs.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (id, recovery) in std::mem::take(&mut self.recoveries) {
+        for (id, recovery) in self.recoveries.clone() {
             if self.replicas.quarantined(id).is_some() {
                 // Prophet chooses another replica.
+                self.recoveries.remove(&id);
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
-                Some(group) => !group.has_applied_all(),
+                Some(group) => !group.has_applied_all() && !self.ends_before_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
             // A split in the log may have made shards that Prophet does not know.
             let is_splitting = !self.replicas.in_state(State::Creating).is_empty();
             if is_splitting || recovery.into.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
-                self.recoveries.insert(id, recovery);
                 continue;
             }
+            self.recoveries.remove(&id);
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
             for target in &recovery.into {
                 let holder = self.keys.shards_in(&target.range).first().copied();
@@ -167,7 +168,7 @@ impl Store {
         let held = self.keys.release(source).expect("a replica with data holds its keys");
         let mut ranges = Vec::new();
         for Shard { id, range, epoch, peers } in shards {
-            // A split in the log may have taken keys away that Prophet did not know of.
+            // A split in the log may have taken keys away that Prophet did not know of, or the log lacks a merge.
             let shared = range.shared_with(&held).expect("the source was found by these keys");
             let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
             let sums = match shared == held {
@@ -183,6 +184,7 @@ impl Store {
                 self.write_tombstone(id, replica, batch);
             }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
+            let successor = successor.with_tail_of(machine);
             let successor = if planted(Bug::ReuseVersions) { successor.with_revision_of(machine) } else { successor };
             old.write_successor(id, peer, &successor, batch);
             self.create_with_data(shard, None);

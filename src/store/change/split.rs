@@ -21,7 +21,7 @@ use crate::{
     raft::{Group, GroupRow, Outcome},
     shard::{Command, KvMachine, Reply, Row, Sums},
     store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
-    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
+    types::{ClusterVersion, Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
@@ -55,7 +55,7 @@ struct Job {
     key: Option<Bytes>,
     stage: Stage,
     since: Instant,
-    /// The administrator's request; `None` if the shard was too large.
+    /// The administrator's request; `None` if the shard was too large or too busy.
     ticket: Option<Ticket>,
 }
 
@@ -131,6 +131,11 @@ impl Splits {
         self.jobs.len() + self.tokens.len() + self.decided.len()
     }
 
+    /// Whether `shard` is being split.
+    pub fn has(&self, shard: ShardId) -> bool {
+        self.jobs.contains_key(&shard)
+    }
+
     /// Whether a job has rows to read.
     pub fn has_work(&self) -> bool {
         self.jobs.values().any(|job| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)))
@@ -160,6 +165,7 @@ impl Store {
             let is_single = self.splits.single.get(&shard) == Some(&machine.sums());
             let waits =
                 is_single || self.splits.jobs.contains_key(&shard) || self.splits.not_before.contains_key(&shard);
+            let waits = waits || machine.is_unsettled() || self.merges.has(shard);
             if !group.leads() || waits || machine.shard().peer(group.replica()).is_none() {
                 continue;
             }
@@ -168,8 +174,13 @@ impl Store {
         }
     }
 
-    /// Splits a shard at `key` for an administrator.
-    pub(in crate::store) fn split_at(&mut self, ticket: Ticket, shard: ShardId, key: Bytes) -> Result<(), Refusal> {
+    /// Splits a shard at `key` for the administrator with this ticket, or for Prophet.
+    pub(in crate::store) fn split_at(
+        &mut self,
+        ticket: Option<Ticket>,
+        shard: ShardId,
+        key: Bytes,
+    ) -> Result<(), Refusal> {
         let group = self.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(Refusal::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
@@ -184,9 +195,12 @@ impl Store {
         if self.splits.jobs.contains_key(&shard) {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
         }
+        if machine.is_grown() && !planted(Bug::SplitWhileGrown) {
+            return Err(Refusal::Overloaded(format!("a replica of {shard} has not applied its last merge yet")));
+        }
         self.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
         let (epoch, since) = (*epoch, self.now);
-        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket: Some(ticket) };
+        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket };
         self.splits.jobs.insert(shard, job);
         Ok(())
     }
@@ -317,8 +331,9 @@ impl Store {
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
         (job.stage, job.since) = (Stage::Splitting(new), self.now);
+        let is_pinned = job.ticket.is_some() && self.cluster_version >= ClusterVersion::RANGES;
         self.out.facts.push(Fact::SplitProposed { shard });
-        self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left });
+        self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left, is_pinned });
         Ok(())
     }
 
@@ -336,6 +351,8 @@ impl Store {
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
         self.stop_receiving(left.id);
         self.keys.hold(left.id, &left.range);
+        self.activity.forget(left.id);
+        let kept = left.range.clone();
         self.out.facts.push(Fact::Split { replica, left, right: shard.clone() });
         let here = shard.peer_on(self.id).map(|peer| peer.replica);
         let was_proposed_here = self.splits.decided.remove(&shard.id);
@@ -344,6 +361,7 @@ impl Store {
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
+            self.histories.split((left_id, &kept), None);
             self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
             return Ok(());
         };
@@ -356,6 +374,7 @@ impl Store {
             false => None,
         };
         self.split_clock(left_id, shard.id);
+        self.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
         Ok(())
     }

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::{Inspection, Owner, owners};
 use crate::{
     engine::{EngineError, Table, View, format6, shard_of},
-    raft,
-    shard::{Command, Content, Row},
-    wire::{Change, Edit, Settlements, Step, TxnOp, Write},
+    raft::{self, GroupRow},
+    shard::{Command, Content, KvMachine, Row},
+    wire::{Change, Edit, Settlements, Step, TxnOp, Write, decode},
 };
 
 /// A row of a stopped store.
@@ -27,11 +27,19 @@ pub enum Rescued {
 /// may not be applied.
 pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineError> {
     let owners = owners(view, &mut Inspection::default())?;
-    let mut committed = Vec::new();
+    let (mut committed, mut deleting) = (Vec::new(), Vec::new());
+    for row in view.scan(Table::Group, &[], &[])? {
+        let machine = decode::<GroupRow>(&row?.1).and_then(|group| decode::<KvMachine>(&group.machine));
+        deleting.extend(machine.ok().filter(KvMachine::has_deleted_ranges));
+    }
     let mut left = owners.iter().peekable();
     for row in view.scan(Table::Data, &[], &[])? {
         let (key, row) = row?;
-        let Row { content, hold, .. } = Row::decode(&row)?;
+        let row = Row::decode(&row)?;
+        if deleting.iter().any(|machine| machine.is_deleted(&key, &row)) {
+            continue;
+        }
+        let Row { content, hold, .. } = row;
         committed.extend(hold.and_then(|hold| hold.effects).into_iter().flat_map(writes_of));
         let Some(Content { value, .. }) = content else { continue };
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
@@ -54,6 +62,15 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
                     TxnOp::Run(program, _) => program.then.into_iter().filter_map(write_of).for_each(&mut take),
                     _ => {}
                 },
+                // The store may have destroyed the replica that had these rows.
+                Command::Absorb { right, .. } => {
+                    for (key, row) in right.rows {
+                        Row::decode(&row)?
+                            .content
+                            .into_iter()
+                            .for_each(|own| take(Rescued::Logged(key.clone(), Some(own.value))));
+                    }
+                }
                 // Other edits have nothing to show without the old value.
                 _ => {}
             }

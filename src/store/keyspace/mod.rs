@@ -73,6 +73,14 @@ impl KeySpace {
         self.reserved.remove(&shard);
     }
 
+    /// Ends the reservation of `shard`. Rows of its snapshot may lie beyond the keys that it has held, so it holds them.
+    pub fn hold_reserved(&mut self, shard: ShardId) {
+        let Some(range) = self.reserved.remove(&shard) else { return };
+        if self.held.of(shard).is_some_and(|held| !held.covers(&range)) {
+            self.held.set(shard, &range);
+        }
+    }
+
     /// The shards with a reservation.
     pub fn reserved(&self) -> impl ExactSizeIterator<Item = ShardId> {
         self.reserved.keys().copied()

@@ -9,7 +9,7 @@
 //! | active | `Installing` | `begin_install` | a start finds an interrupted installation |
 //! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion of its group fails |
-//! | active | `Removing` | `mark_removed` | a newer membership lacks it; `Quarantined` gets a flag instead |
+//! | active | `Removing` | `mark_removed` | a newer membership lacks it, or a merge ends it; `Quarantined` gets a flag |
 //! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this turn or the next |
 //! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
@@ -35,7 +35,7 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::KvMachine,
-    types::{Fact, ReplicaId, Shard, ShardId},
+    types::{ClusterVersion, Epoch, Fact, ReplicaId, Shard, ShardId},
 };
 
 /// A replica that the next batch creates.
@@ -66,7 +66,13 @@ impl Store {
                 PendingCreation::First(shard) if !self.keys.is_free(shard.id, &shard.range) => {}
                 PendingCreation::First(shard) => {
                     let replica = shard.peer_on(self.id).expect("checked when it was ordered").replica;
-                    Group::write_first(shard.id, replica, &shard.peers, &KvMachine::empty(shard.clone()), batch)?;
+                    // The borders of a cluster's first shards are those of `initial-split-keys`.
+                    let is_pinned = shard.epoch == Epoch::FIRST && !shard.range.start.is_empty();
+                    let machine = match KvMachine::empty(shard.clone()) {
+                        machine if is_pinned && self.cluster_version >= ClusterVersion::RANGES => machine.pinned(),
+                        machine => machine,
+                    };
+                    Group::write_first(shard.id, replica, &shard.peers, &machine, batch)?;
                     self.create_with_data(shard, None);
                 }
                 PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
@@ -137,6 +143,7 @@ impl Store {
             return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
         }
         self.keys.hold(shard, &descriptor.range);
+        self.histories.open(shard, machine.revision());
         // Its own log may have removed it before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
@@ -154,6 +161,7 @@ impl Store {
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
         let open = self.replicas.take_active(shard);
         self.replicas.put(shard, Replica::Installing(open, installing));
+        self.polls.stir(shard);
     }
 
     /// All rows of the snapshot are in place, so the group can take raft's message of the snapshot.
@@ -172,6 +180,7 @@ impl Store {
             why,
             replica: group.replica(),
             first_conf_ver: group.first_conf_ver(),
+            version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
             peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
             stage: self.replicas.installing_mut(shard).map(|installing| installing.stage),
             is_removed: self.replicas.is(shard, State::Removing),
@@ -252,8 +261,7 @@ impl Store {
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
         stage.into_iter().for_each(|stage| self.receiving.discard(stage));
-        // A shard never grows, so the range that the replica held contains that of the installation.
-        self.keys.end_reservation(shard);
+        self.keys.hold_reserved(shard);
         self.quarantine_changed();
         Ok(replica)
     }
@@ -294,6 +302,10 @@ impl Store {
         self.stop_sending(shard);
         self.forget_split(shard);
         self.lifetimes.forget(shard);
+        self.sweeps.forget(shard);
+        self.activity.forget(shard);
+        self.histories.forget(shard);
+        self.polls.stir(shard);
         self.check_lines(shard);
         self.forget_confirmations(shard);
         for token in self.waiting.tokens_of(shard) {

@@ -87,6 +87,8 @@ pub struct Quarantined {
     pub replica: ReplicaId,
     /// The `conf_ver` of the first membership known to include it. Only a removal with a higher one counts.
     pub first_conf_ver: u64,
+    /// The version of its range; zero if that is not known.
+    pub version: u64,
     /// The replicas of its shard, as far as they are known.
     pub peers: Vec<Peer>,
     /// The number of its staged rows, if an installation was interrupted.

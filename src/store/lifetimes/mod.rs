@@ -222,6 +222,24 @@ impl Store {
         }
     }
 
+    /// A merge has brought the rows from `start` on. A walk under way reaches them by itself.
+    pub(super) fn walk_from(&mut self, shard: ShardId, start: &[u8]) {
+        if self.lifetimes.has_clock(shard) && self.expiries(shard).is_some_and(|(expiries, _)| !expiries.must_walk) {
+            self.lifetimes.walks.entry(shard).or_insert_with(|| start.to_vec());
+        }
+    }
+
+    /// The leader of `shard` may not know the holds from this key on.
+    pub(super) fn first_key_not_walked(&self, shard: ShardId) -> Option<&[u8]> {
+        let group = self.replicas.group(shard)?;
+        let expiries = self.lifetimes.expiries.get(&shard).filter(|own| own.term == group.leadership().1);
+        let has_begun = self.applied_time(shard).is_none() || expiries.is_some_and(|expiries| !expiries.must_walk);
+        if !group.has_applied_own_term() || !has_begun {
+            return Some(&[]);
+        }
+        self.lifetimes.walks.get(&shard).map(Vec::as_slice)
+    }
+
     /// The row of `key` has something to remove at this time of the shard.
     pub(super) fn learn_due(&mut self, shard: ShardId, key: Bytes, due: u64) {
         if let Some((expiries, _)) = self.expiries(shard) {
@@ -280,7 +298,7 @@ impl Store {
     fn remove_expired_of(&mut self, shard: ShardId) {
         let is_walking = self.lifetimes.walks.contains_key(&shard);
         let entry_bytes = ENTRY_BYTES.min(self.config.group.max_entry_bytes as usize / 2);
-        let may_propose = !self.has_no_space_for_entries() && !self.cuts.is_paused();
+        let may_propose = !self.has_no_space_for_entries() && !self.cuts.is_paused() && !self.is_merging(shard);
         let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
         let has_newcomer = group.map(Group::take_has_newcomer);
         // This call forgets the expiries of a replica that leads no more.

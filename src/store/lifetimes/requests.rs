@@ -7,9 +7,10 @@ use super::OVERDUE_MILLIS;
 use crate::{
     probe::probe,
     raft::{Group, Refused},
+    shard::KvMachine,
     store::{Store, requests::read::Times},
     types::{Instant, ShardId},
-    wire::{TxnOp, Write},
+    wire::{Frozen, TxnOp, Write, decode},
 };
 
 impl Store {
@@ -36,6 +37,17 @@ impl Store {
     /// leaders of shards with a time walk over their rows, and so find the holds of earlier leaders.
     pub(in crate::store) fn transaction_time(&mut self, shard: ShardId, op: &TxnOp) -> Result<u64, Refused> {
         if matches!(op, TxnOp::Run(program, None) if !program.needs_time()) && !self.lifetimes.has_clock(shard) {
+            return Ok(0);
+        }
+        if self.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {
+            return Err(Refused::Transferring);
+        }
+        Ok(self.shard_time(shard))
+    }
+
+    /// The time for an `Absorb` of `right`. The times in its rows need one.
+    pub(in crate::store) fn absorb_time(&mut self, shard: ShardId, right: &Frozen) -> Result<u64, Refused> {
+        if decode::<KvMachine>(&right.machine).is_ok_and(|right| right.time() == 0) {
             return Ok(0);
         }
         if self.replicas.group(shard).is_some_and(|group| group.leads() && !group.has_applied_own_term()) {

@@ -254,6 +254,9 @@ impl Store {
         let led = self.replicas.groups().filter(|(shard, _)| self.replicas.active(*shard).is_some());
         let candidates = led.filter_map(|(shard, group)| {
             let (log, machine) = (group.applied_log()?, group.machine()?);
+            if machine.is_frozen() && !planted(Bug::FrozenReads) {
+                return None;
+            }
             let time = self.leader_time(shard).max(machine.time());
             Some(Piece { shard, range: machine.shard().range.clone(), log, time })
         });

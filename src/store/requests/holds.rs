@@ -9,6 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     time::Duration,
 };
 
@@ -21,7 +22,7 @@ use crate::{
     raft::Refused,
     shard::{self, ShardView, Transacted},
     store::{Overdue, Send, Store, Ticket},
-    types::{Instant, ShardId},
+    types::{Instant, KeyRange, ShardId},
     wire::{DataReply, Holder, LongHold, Op, Refusal, TxnAnswer, TxnId, TxnOp},
 };
 
@@ -84,6 +85,13 @@ impl Holds {
         !self.moving.is_empty() || !self.due.is_empty()
     }
 
+    /// The first key of `range` that is known to be held.
+    pub fn first_held(&self, shard: ShardId, range: &KeyRange) -> Option<&Bytes> {
+        let lines =
+            self.shards.get(&shard)?.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
+        lines.take_while(|(key, _)| range.contains(key)).find(|(_, line)| line.held.is_some()).map(|(key, _)| key)
+    }
+
     fn line(&mut self, shard: ShardId, key: &[u8]) -> Option<&mut Line> {
         self.shards.get_mut(&shard)?.by_key.get_mut(key)
     }
@@ -122,10 +130,10 @@ impl Way {
 }
 
 impl Store {
-    /// The term in which this store leads `shard`, and the version of its range.
+    /// The term in which this store leads `shard`, and the version of its range. A frozen shard has no lines.
     fn led(&self, shard: ShardId) -> Option<(u64, u64)> {
         let group = self.replicas.group(shard).filter(|group| group.leads())?;
-        Some((group.leadership().1, group.machine()?.shard().epoch.version))
+        Some((group.leadership().1, group.machine().filter(|own| !own.is_frozen())?.shard().epoch.version))
     }
 
     fn line_of(&mut self, shard: ShardId, key: Bytes) -> Option<&mut Line> {

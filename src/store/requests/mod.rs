@@ -3,6 +3,8 @@
 pub mod cuts;
 pub mod exports;
 pub mod holds;
+pub mod polls;
+pub mod ranges;
 pub mod read;
 pub mod waiting;
 
@@ -21,7 +23,7 @@ use crate::{
     raft::{Outcome, Refused},
     shard::{Blocked, Command, Proposal, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, Refusal, TxnAnswer, TxnOp, Written},
+    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, TxnOp, Written},
 };
 
 /// Routes in one refusal.
@@ -89,6 +91,10 @@ impl Store {
             let (_, term) = group.leadership();
             return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
         }
+        if self.is_merging(shard) && !is_unguarded(&op) {
+            probe!("a request reaches a shard that is being merged");
+            return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
+        }
         let bytes = self.waiting.bytes();
         // The requests that fill the store may wait for just this one.
         let is_ending = matches!(&op, Op::Txn(op) if op.is_ending());
@@ -100,12 +106,25 @@ impl Store {
             return Err(Refusal::Overloaded("too many requests wait in this store".into()));
         }
         probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
-        if let Op::Split { key } = op {
-            return self.split_at(ticket, shard, key);
-        }
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
-        let taken =
-            if request.op.is_read() { self.begin_read(request) } else { self.begin_write(request, epoch_version) };
+        let taken = match &request.op {
+            Op::Split { key } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
+            Op::Split { key } => return self.split_at(Some(ticket), shard, key.clone()),
+            Op::Range(op) => match &**op {
+                RangeOp::Merge(key) => return self.merge_at(ticket, shard, key),
+                RangeOp::Absorb { right, only_asks, .. } => match self.judge_absorb(shard, right, *only_asks) {
+                    Some(reply) => {
+                        self.reply_now(ticket, reply);
+                        Ok(())
+                    }
+                    None => self.begin_write(request, epoch_version),
+                },
+                RangeOp::Delete(_) => self.begin_write(request, epoch_version),
+                RangeOp::List { .. } => self.begin_read(request),
+            },
+            op if op.is_read() => self.begin_read(request),
+            _ => self.begin_write(request, epoch_version),
+        };
         taken.map_err(|refused| self.refusal_of(shard, refused))
     }
 
@@ -135,6 +154,12 @@ impl Store {
     fn check_limits(&self, op: &Op) -> Result<(), Refusal> {
         if let Op::Txn(op) = op {
             return self.check_transaction(op);
+        }
+        if let Op::Range(op) = op {
+            // The start of a range may lie just behind the longest key.
+            let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
+                || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
+            return if is_empty { Err(Refusal::Invalid("the range or the key is empty".into())) } else { Ok(()) };
         }
         let key_bytes = op.key().len();
         let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
@@ -197,6 +222,9 @@ impl Store {
                 let time = self.transaction_time(shard, &op)?;
                 Command::Txn(op, Proposal { time, ..proposal })
             }
+            Op::Range(_) | Op::Split { .. } => {
+                return self.propose_range(Waiting { ticket, shard, op, since, until, turn }, epoch_version);
+            }
             _ => unreachable!("only these are proposed"),
         };
         let token = self.new_token();
@@ -212,6 +240,7 @@ impl Store {
             Command::Txn(op, _) => Op::Txn(op),
             _ => unreachable!("made just now"),
         };
+        self.activity.count(shard, &op);
         self.waiting.insert(token, Waiting { ticket, shard, op, since, until, turn });
         Ok(())
     }
@@ -238,6 +267,7 @@ impl Store {
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
+        self.activity.count(shard, &request.op);
         self.out.facts.push(Fact::ReadTaken { shard, token });
         self.waiting.insert(token, request);
         Ok(())
@@ -260,10 +290,15 @@ impl Store {
 
     /// The answer to a proposal that has a result.
     pub(super) fn answer_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        if self.split_outcome(token, &outcome) || self.expiry_outcome(token, &outcome) {
+        if self.sweeps.outcome(token, &outcome) {
             return None;
         }
-        let request = self.waiting.remove(token)?;
+        let Some(request) = self.waiting.remove(token) else {
+            let _ = self.split_outcome(token, &outcome)
+                || self.expiry_outcome(token, &outcome)
+                || self.merge_outcome(token, &outcome);
+            return None;
+        };
         self.has_passed(&request);
         let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
@@ -273,6 +308,10 @@ impl Store {
                 due.into_iter().for_each(|due| self.learn_due(shard, Bytes::copy_from_slice(op.key()), due));
                 DataReply::Done(Answer::Written(written))
             }
+            Outcome::Applied(Reply::Range(answer)) => answer.into(),
+            Outcome::Applied(Reply::Deleted { end, is_at_border }) => ranges::deleted(op, end, is_at_border).into(),
+            Outcome::Applied(Reply::Later(why)) => DataReply::Refused(Refusal::Overloaded(why)),
+            Outcome::Applied(Reply::Done) => DataReply::Done(Answer::Written(Written::DONE)),
             Outcome::Applied(Reply::Prepared | Reply::Expired(_)) => {
                 DataReply::Unknown("another command took the write's place".into())
             }
@@ -325,7 +364,9 @@ impl Store {
                 && self.waiting.leader_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
-        if let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied()) {
+        if let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied())
+            && (read.is_ok() || !rows.is_frozen())
+        {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
@@ -346,12 +387,17 @@ impl Store {
         Some(Send::Reply { ticket, reply: DataReply::Refused(self.refusal_of(shard, Refused::NotLeader)) })
     }
 
-    fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
+    pub(super) fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
         match self.replicas.group(shard).and_then(route) {
             Some(here) => refusal(refused, here),
             None => Refusal::NoSuchShard(shard),
         }
     }
+}
+
+/// For planted bugs: whether the request gets to a frozen machine.
+fn is_unguarded(op: &Op) -> bool {
+    if op.is_read() { planted(Bug::FrozenReads) } else { planted(Bug::FrozenWrites) || planted(Bug::FrozenAbsorbs) }
 }
 
 /// Whether the request was sent with an old route.

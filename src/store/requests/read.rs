@@ -10,7 +10,10 @@ use crate::{
     shard::{self, Blocked, Content, NotOwned, Page, ShardView},
     store::lifecycle::replica::Replicas,
     types::{KeyRange, ShardId},
-    wire::{Answer, DataReply, Exported, Found, HeldView, Op, Read, ReadDetail, TxnAnswer, TxnId, TxnOp},
+    wire::{
+        Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnId,
+        TxnOp,
+    },
 };
 
 /// Bytes of rows in one page of a scan or an export.
@@ -71,6 +74,15 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
             };
             let time = times.now.unwrap_or(0).max(shard.time()?);
             shard::look(shard, keys, newest, (time, times.overdue))?.map(|seen| TxnAnswer::Seen(seen).into())
+        }
+        Op::Range(op) => {
+            let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("only a list is a read") };
+            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX));
+            match shard::list(shard, range, limits, waited, times.now.unwrap_or(0).max(shard.time()?))? {
+                Ok(Ok(listed)) => Ok(listed.into()),
+                Ok(Err(blocked)) => return Ok(Err(Unread::Held(Box::new(blocked)))),
+                Err(not_owned) => Err(not_owned),
+            }
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
     };
@@ -136,6 +148,9 @@ pub fn bytes_of(reply: &DataReply) -> u64 {
         }
         DataReply::Done(Answer::Txn(TxnAnswer::Seen(seen))) => {
             seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len() as u64)).sum()
+        }
+        DataReply::Done(Answer::Range(RangeAnswer::Listed { rows, .. })) => {
+            rows.iter().map(|(key, found)| (key.len() + found.value.len()) as u64).sum()
         }
         _ => 0,
     }

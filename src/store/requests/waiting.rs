@@ -78,6 +78,11 @@ impl WaitingRequests {
         self.by_token.iter().filter(|(_, waiting)| waiting.shard == shard).map(|(token, _)| *token).collect()
     }
 
+    /// The operations of those for one shard.
+    pub fn ops_of(&self, shard: ShardId) -> impl Iterator<Item = &Op> {
+        self.by_token.values().filter(move |waiting| waiting.shard == shard).map(|waiting| &waiting.op)
+    }
+
     pub fn get(&self, token: u64) -> Option<&Waiting> {
         self.by_token.get(&token)
     }

@@ -190,6 +190,8 @@ impl Store {
                 continue;
             }
             self.keys.end_reservation(head.shard);
+            let machine = self.replicas.group(head.shard).and_then(Group::machine);
+            machine.into_iter().for_each(|machine| self.histories.restart(head.shard, machine.revision()));
             batch.delete(Table::Install, group_key(head.shard));
             self.out.send_after_commit.push(ack(&head, id, SnapshotState::Done));
         }

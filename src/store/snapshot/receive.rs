@@ -23,7 +23,7 @@ use crate::{
         contained::contained,
         lifecycle::replica::State,
     },
-    types::{Fact, ShardId},
+    types::{Fact, Shard, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
 
@@ -102,6 +102,15 @@ impl Receivings {
         self.by_shard.contains_key(&shard)
     }
 
+    /// The shards whose snapshots bring keys of `right`, and are not newer than it.
+    pub fn older_in(&self, right: &Shard) -> Vec<ShardId> {
+        let is_older = |head: &RaftMessage| {
+            let is_within = head.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
+            is_within && head.epoch.version <= right.epoch.version
+        };
+        self.by_shard.iter().filter(|(_, receiving)| is_older(&receiving.head)).map(|(shard, _)| *shard).collect()
+    }
+
     /// Finds the stages on disk. All but those in `installing` are to be removed.
     pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<Receivings, EngineError> {
         let mut receivings = Receivings::default();
@@ -175,6 +184,7 @@ impl Store {
         let Some(range) = chunk.head.range.clone() else { return };
         if !self.keys.is_free(shard, &range) || self.receiving.by_shard.len() >= RECEIVING_MAX {
             probe!("a snapshot is refused since another replica still has its keys");
+            self.ask_membership_soon();
             return self.answer_chunk(&chunk, SnapshotState::Refused);
         }
         self.keys.reserve(shard, range);

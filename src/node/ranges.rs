@@ -1,0 +1,45 @@
+//! The tasks that a store needs for merges and watches.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{parts::Parts, tickets::ReplyTo};
+use crate::{
+    env::Env,
+    store::{Input, Ticket},
+    types::ShardId,
+    wire::{Answer, Frozen, Poll, RangeAnswer, RangeOp, Response},
+};
+
+/// Sends a frozen shard to the one that has the keys just before `start`, and passes the answer to the store.
+pub(super) fn absorb<E: Env>(parts: &Arc<Parts<E>>, shard: ShardId, start: &[u8], right: Frozen, only_asks: bool) {
+    let (own, mut via) = (parts.clone(), key_before(start));
+    parts.env.spawn("merge a shard", async move {
+        let answer = loop {
+            match own.router.execute(RangeOp::Absorb { via, right: right.clone(), only_asks }.into()).await {
+                Ok(Answer::Range(RangeAnswer::Next(further))) => via = further,
+                Ok(Answer::Range(answer)) => break Some(answer),
+                Ok(_) | Err(_) => break None,
+            }
+        };
+        own.inboxes.to_store(Input::Absorbed { shard, answer: answer.map(Box::new) });
+    });
+}
+
+/// A key shortly before `key`. Few borders lie between the two.
+fn key_before(key: &[u8]) -> Bytes {
+    match key.split_last() {
+        Some((last @ 1.., first)) => [first, &[last - 1], &[u8::MAX; 8]].concat().into(),
+        other => other.map_or_else(Bytes::new, |(_, first)| Bytes::copy_from_slice(first)),
+    }
+}
+
+/// Passes a poll to the store.
+pub(super) fn poll<E: Env>(parts: &Parts<E>, reply_to: ReplyTo, poll: Box<Poll>) {
+    let ticket = parts.store_tickets.issue(reply_to);
+    if !parts.inboxes.to_store(Input::Poll(Ticket(ticket), poll)) {
+        let refusal = Err("the store has not started, or its inbox is full".into());
+        parts.store_tickets.answer(&parts.network, ticket, Response::Polled(refusal));
+    }
+}

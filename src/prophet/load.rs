@@ -1,0 +1,195 @@
+//! Spreads the requests of busy shards: it splits a shard that takes most of them, and moves the leaders of such shards
+//! apart. Stores report samples of the keys that they serve.
+//!
+//! Invariants:
+//! - a split leaves each half a fair part of the requests, so one hot key causes none;
+//! - a leadership moves only if both stores end with less than the giver had, so no move is undone.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+
+use super::{Prophet, checker::OperatorDraft, operator::Kind, scheduler};
+use crate::{
+    probe::probe,
+    types::{ClusterVersion, Instant, ShardId, StoreId},
+    wire::{Activity, BorderOrder, HotKey},
+};
+
+/// A shard is split after so many heartbeats over `split-load`.
+const HOT_ROUNDS: u32 = 5;
+/// A shard with this part of `split-load` is busy: it is not merged, and its leader is placed by load.
+const BUSY_PART: f64 = 0.25;
+/// A shard is split if it has this many times the requests that each store would have on average.
+const SHARE_MAX: f64 = 1.5;
+/// Each half of a split gets at least this part of the requests.
+const HALF_MIN: f64 = 0.25;
+/// The taker of a leadership ends with at most this part of the giver's requests. Samples are not exact.
+const MOVE_GAIN: f64 = 0.8;
+/// Hot keys in one answer.
+const HOT_KEYS_MAX: usize = 16;
+
+/// The requests of a cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Traffic {
+    /// The last report of each store that has samples, and its time.
+    reports: BTreeMap<StoreId, (Activity, Instant)>,
+    next_round: Instant,
+    /// The requests a second of the busy shards.
+    busy: BTreeMap<ShardId, f64>,
+    /// When shards were busy last.
+    busy_at: BTreeMap<ShardId, Instant>,
+    /// The shards over `split-load`: the version of their range, and their rounds so far.
+    hot: BTreeMap<ShardId, (u64, u32)>,
+    hot_keys: Vec<HotKey>,
+    /// The splits that wait for the next report of their leader's store.
+    splits: Vec<BorderOrder>,
+}
+
+impl Traffic {
+    pub fn is_busy(&self, shard: ShardId) -> bool {
+        self.busy.contains_key(&shard)
+    }
+
+    /// The time since the shard was busy.
+    pub fn calm_for(&self, shard: ShardId, now: Instant) -> Duration {
+        self.busy_at.get(&shard).map_or(Duration::MAX, |at| now.since(*at))
+    }
+
+    pub fn hot_keys(&self) -> Vec<HotKey> {
+        self.hot_keys.iter().take(HOT_KEYS_MAX).cloned().collect()
+    }
+
+    /// The requests a second of each sampled key, by shard.
+    fn rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
+        let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
+        for (Activity { window, requests, samples, .. }, _) in self.reports.values() {
+            let each = *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64;
+            samples
+                .iter()
+                .for_each(|(shard, key)| *rates.entry(*shard).or_default().entry(key.clone()).or_default() += each);
+        }
+        rates
+    }
+}
+
+/// The key that parts these requests most evenly, if it leaves each side enough.
+fn middle(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
+    let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, own)| {
+        let smaller = before.min(rate - *before);
+        *before += own;
+        Some((smaller, key))
+    });
+    let (smaller, key) = smaller_halves.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (smaller >= rate * HALF_MIN).then(|| key.clone())
+}
+
+impl Prophet {
+    /// Takes a store's report, and gives the orders for the shards that it leads.
+    pub(super) fn hear_activity(&mut self, mut activity: Activity) -> Vec<BorderOrder> {
+        let store = activity.store;
+        let is_known = self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RANGES);
+        if !is_known || !self.view.stores.contains_key(&store) {
+            return Vec::new();
+        }
+        let mut orders = self.order_merges(store, &std::mem::take(&mut activity.idle));
+        match activity.samples.is_empty() {
+            true => drop(self.view.traffic.reports.remove(&store)),
+            false => drop(self.view.traffic.reports.insert(store, (activity, self.now))),
+        }
+        let leader = |shard| self.view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
+        let is_led = |order: &mut BorderOrder| leader(order.shard).is_some_and(|leader| leader.store == store);
+        for order in self.view.traffic.splits.extract_if(.., is_led).collect::<Vec<_>>() {
+            probe!("Prophet orders a split by load");
+            let rate = self.view.traffic.busy.get(&order.shard).copied().unwrap_or_default();
+            self.decide(format!("{} is split: it takes {rate:.0} requests a second, which is most", order.shard));
+            self.view.traffic.hot.remove(&order.shard);
+            orders.push(order);
+        }
+        orders
+    }
+
+    /// Judges the reports, once for each heartbeat of a shard.
+    pub(super) fn follow_load(&mut self) {
+        let Some(cluster) = self.look().filter(|_| self.now >= self.view.traffic.next_round) else { return };
+        let (split_load, merge_after) = (cluster.settings.split_load as f64, cluster.settings.merge_after);
+        let (now, interval, stores) = (self.now, self.shard_heartbeat_interval(), cluster.usable().count() as f64);
+        let traffic = &mut self.view.traffic;
+        traffic.next_round = now + interval;
+        traffic.reports.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.window * 2);
+        traffic.busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS);
+        let (rates, was_hot) = (traffic.rates(), std::mem::take(&mut traffic.hot));
+        let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
+        (traffic.busy, traffic.hot_keys, traffic.splits) = Default::default();
+        for (shard, keys) in rates {
+            let rate: f64 = keys.values().sum();
+            let Some(heartbeat) = self.view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_PART) else {
+                continue;
+            };
+            traffic.busy.insert(shard, rate);
+            traffic.busy_at.insert(shard, now);
+            if rate < split_load {
+                continue;
+            }
+            let version = heartbeat.route.shard.epoch.version;
+            let rounds = 1 + was_hot.get(&shard).filter(|(of, _)| *of == version).map_or(0, |(_, rounds)| *rounds);
+            traffic.hot.insert(shard, (version, rounds));
+            let hottest = keys.iter().find(|(key, own)| 2.0 * **own > rate && !key.is_empty());
+            traffic.hot_keys.extend(hottest.map(|(key, own)| HotKey {
+                key: key.clone(),
+                shard,
+                per_second: *own as u64,
+            }));
+            let split_key = middle(&keys, rate).filter(|_| rounds >= HOT_ROUNDS && rate * stores > total * SHARE_MAX);
+            traffic.splits.extend(split_key.map(|key| BorderOrder { shard, version, split_key: Some(key) }));
+        }
+        traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
+        if let Some((shard, draft)) = self.busy_leader_to_move().filter(|_| self.has_heard_enough()) {
+            probe!("Prophet moves the leader of a busy shard");
+            let _ = self.start(shard, draft);
+        }
+    }
+
+    /// The move that relieves the busiest store most. One is under way at a time, since samples follow slowly.
+    fn busy_leader_to_move(&self) -> Option<(ShardId, OperatorDraft)> {
+        let cluster = self.look().filter(|cluster| cluster.limit_reached(Kind::BalanceLeaders).is_none())?;
+        let mut busy = Vec::new();
+        let mut led: BTreeMap<StoreId, f64> = cluster.usable().map(|store| (store, 0.0)).collect();
+        for (shard, rate) in &self.view.traffic.busy {
+            let heartbeat = self.view.shards.get(shard).filter(|_| self.view.operators.get(*shard).is_none())?;
+            let leader = heartbeat.route.leader?.store;
+            *led.get_mut(&leader)? += rate;
+            busy.push((heartbeat, leader, *rate));
+        }
+        busy.retain(|(heartbeat, ..)| scheduler::unrest(&cluster, heartbeat).is_none());
+        let moves = busy.iter().flat_map(|(heartbeat, giver, rate)| {
+            let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
+            let fit = fit.filter(|peer| cluster.takes_writes(peer.store));
+            fit.filter_map(|peer| {
+                Some((led[giver], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *giver, peer))
+            })
+        });
+        let gains = moves.filter(|(before, after, ..)| *after <= before * MOVE_GAIN);
+        let (before, _, shard, giver, taker) = gains.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.total_cmp(&a.1)))?;
+        let reason =
+            format!("{giver} leads {before:.0} requests a second, {} leads {:.0}", taker.store, led[&taker.store]);
+        Some((shard, OperatorDraft { lead: Some(taker.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_split_needs_requests_on_both_sides() {
+        let split = |rates: &[f64]| {
+            let keys = (b'a'..).zip(rates).map(|(key, rate)| (Bytes::from(vec![key]), *rate)).collect();
+            middle(&keys, rates.iter().sum())
+        };
+        assert_eq!(split(&[1.0, 1.0, 1.0, 1.0]), Some("c".into()));
+        assert_eq!(split(&[6.0, 1.0, 1.0, 1.0]), Some("b".into()));
+        assert_eq!(split(&[1.0, 8.0, 1.0]), None);
+        assert_eq!(split(&[5.0]), None);
+    }
+}

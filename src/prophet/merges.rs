@@ -1,0 +1,231 @@
+//! Orders merges, and drops the shards that have ended.
+//!
+//! Invariants:
+//! - a shard has ended only if a descriptor with a higher version contains its first key. First keys never change, so
+//!   that proves it, however old both reports are;
+//! - a merge cannot be called off, so it is ordered only while both shards have all their replicas;
+//! - a merged shard is at most half full and not busy, so that no split undoes the merge.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{Command, Prophet, Waiting, cluster::Cluster};
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+    types::{ClusterVersion, Instant, KeyRange, PeerRole, Shard, ShardId, StoreId},
+    wire::{BorderOrder, Leaderless, ProphetReply, ShardHeartbeat},
+};
+
+/// Shards that take part in merges at once.
+const MERGING_MAX: usize = 256;
+/// A merge that is not reported after so many heartbeats of a shard may be ordered again.
+const HEARTBEATS_OF_PATIENCE: u32 = 3;
+
+/// A shard that has ended, and its first key.
+type Ended = (ShardId, Vec<u8>);
+
+/// The merges that this leader knows of.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Merges {
+    /// Both shards of each order, with the right one and the time.
+    ordered: BTreeMap<ShardId, (ShardId, Instant)>,
+    /// The shards that this leader has proposed to bury.
+    burying: BTreeMap<ShardId, Instant>,
+    /// Buried shards that still have a leader: their keys, and the time of its last heartbeat.
+    offered: BTreeMap<ShardId, (KeyRange, Instant)>,
+}
+
+impl Merges {
+    /// Whether a buried shard has offered some of these keys to its neighbour since that time.
+    pub fn is_offered(&self, range: &KeyRange, since: Instant) -> bool {
+        self.offered.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
+    }
+}
+
+fn ends(newer: &Shard, older: &Shard) -> bool {
+    let is_newer = newer.epoch.version > older.epoch.version || planted(Bug::BuryAnyVersion);
+    let is_within = newer.range.contains(&older.range.start);
+    newer.id != older.id
+        && is_newer
+        && (is_within || planted(Bug::BuryOverlapped) && newer.range.overlaps(&older.range))
+}
+
+impl Prophet {
+    fn knows_merges(&self) -> bool {
+        self.meta().is_some_and(|meta| meta.version() >= ClusterVersion::RANGES)
+    }
+
+    /// The known shards whose end this descriptor proves.
+    pub(super) fn ended_by(&self, shard: &Shard) -> Vec<Ended> {
+        let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return Vec::new() };
+        let before = meta.before(&shard.range.start).filter(|_| planted(Bug::BuryOverlapped));
+        let ended = meta.beginning_in(&shard.range).chain(before).filter(|other| ends(shard, other));
+        ended.map(|other| (other.id, other.range.start.clone())).collect()
+    }
+
+    /// Whether a shard that a store reports has ended. If that is news, it is added to `ended`.
+    pub(super) fn has_ended(&mut self, shard: &Shard, ended: &mut Vec<Ended>) -> bool {
+        let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return false };
+        if meta.buried(shard.id).is_some() {
+            let (now, kept) = (self.now, self.patience() * 10);
+            self.view.merges.offered.retain(|_, (_, heard)| now.since(*heard) < kept);
+            self.view.merges.offered.insert(shard.id, (shard.range.clone(), now));
+            return true;
+        }
+        let is_new = !meta.shards().contains_key(&shard.id);
+        let has_ended = is_new && self.is_covered(shard);
+        ended.extend(has_ended.then(|| (shard.id, shard.range.start.clone())));
+        has_ended
+    }
+
+    /// Whether a known descriptor proves the end of `shard`. That of a recovery is only a plan until it is reported.
+    fn is_covered(&self, shard: &Shard) -> bool {
+        let owner = self.meta().and_then(|meta| meta.shard_of(&shard.range.start));
+        owner.is_some_and(|owner| ends(owner, shard) && !self.is_being_recovered(owner.id))
+            && self.was_given(shard.id.0)
+    }
+
+    /// A replica without a leader may be the only one that shows a merge, or be left over from one.
+    pub(super) fn hear_leaderless(&mut self, replicas: &[Leaderless]) {
+        let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return };
+        let (mut grown, mut ended) = (Vec::new(), Vec::new());
+        for Leaderless { shard, .. } in replicas.iter().filter(|replica| meta.buried(replica.shard.id).is_none()) {
+            let covered = self.ended_by(shard);
+            if !meta.shards().contains_key(&shard.id) && self.is_covered(shard) {
+                ended.push((shard.id, shard.range.start.clone()));
+            } else if !covered.is_empty() && self.was_given(shard.id.0) {
+                grown.push(shard.clone());
+                ended.extend(covered);
+            }
+        }
+        if !grown.is_empty() {
+            self.propose(Waiting::NoRequest, &Command::PutShards(grown));
+        }
+        self.bury(ended);
+    }
+
+    pub(super) fn bury(&mut self, ended: Vec<Ended>) {
+        if !ended.is_empty() {
+            self.view.merges.burying.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
+            self.propose(Waiting::NoRequest, &Command::Bury(ended));
+        }
+    }
+
+    /// After a turn: forgets the heartbeats of the shards that it has buried. An earlier leader may have proposed that.
+    pub(super) fn forget_buried(&mut self) {
+        let Some(meta) = self.group.machine() else { return };
+        let is_outdated = self.view.shards.len() > meta.shards().len();
+        let heard = is_outdated.then(|| self.view.shards.keys()).into_iter().flatten();
+        let candidates = self.view.merges.burying.keys().chain(heard).copied();
+        for shard in candidates.filter(|shard| meta.buried(*shard).is_some()).collect::<Vec<_>>() {
+            probe!("Prophet drops a shard that was merged");
+            self.view.forget_shard(shard, self.now);
+            self.view.merges.burying.remove(&shard);
+            self.view.merges.ordered.retain(|_, (right, _)| *right != shard);
+        }
+    }
+
+    /// Whether a shard with a living leader has this key. Until then a replica of a buried shard may be its last copy.
+    pub(super) fn is_served(&self, key: &[u8]) -> bool {
+        let owner = self.meta().and_then(|meta| meta.shard_of(key)).filter(|owner| !self.is_being_recovered(owner.id));
+        let route = owner.and_then(|owner| self.view.shards.get(&owner.id)).map(|heartbeat| &heartbeat.route);
+        let leader = route.filter(|route| route.shard.range.contains(key)).and_then(|route| route.leader);
+        leader.is_some_and(|leader| self.view.is_alive(leader.store, self.now))
+    }
+
+    /// The heartbeats of the shard before `right` and of `right`, or the reason why these cannot be merged now.
+    fn pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
+        let (meta, cluster) = self.meta().zip(self.look()).ok_or("Prophet has not started")?;
+        if self.search.is_some() {
+            return Err("a recovery from lost stores is under way".into());
+        }
+        let left = meta.before(&right.range.start).filter(|left| left.range.end == right.range.start);
+        let left = left.ok_or_else(|| format!("the shard before {} has not reported yet", right.id))?;
+        let [left, right] = [left, right].map(|known| {
+            let heartbeat = self.view.shards.get(&known.id).filter(|heard| heard.route.shard.epoch == known.epoch);
+            let heartbeat = heartbeat.ok_or_else(|| format!("{} has not reported yet", known.id))?;
+            trouble(&cluster, heartbeat).map_or(Ok(heartbeat), |why| Err(format!("{}: {why}", known.id)))
+        });
+        Ok((left?, right?))
+    }
+
+    /// Whether an administrator may merge the shard that begins at `key`. Its leader judges its size.
+    pub(super) fn may_merge(&self, key: &[u8]) -> ProphetReply {
+        let meta = self.meta().expect("checked by request");
+        let Some(right) = meta.shard_of(key).filter(|_| self.has_heard_enough()) else {
+            return ProphetReply::Later("Prophet waits for the heartbeats of shards".into());
+        };
+        if right.range.start != key || key.is_empty() {
+            return ProphetReply::Refused(format!("key: no border between two shards is there; it is in {}", right.id));
+        }
+        let capacity = meta.settings().shard_capacity;
+        match self.pair(right) {
+            Ok((left, right)) if right.size > 0 && left.size + right.size > capacity => ProphetReply::Refused(format!(
+                "both shards have {} bytes, so they would be split again: shard-capacity is {capacity}",
+                left.size + right.size
+            )),
+            Ok(_) => ProphetReply::Accepted,
+            Err(why) => ProphetReply::Later(why),
+        }
+    }
+
+    /// Orders the merges of some of the idle shards that `store` leads. No shard takes part in two.
+    pub(super) fn order_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<BorderOrder> {
+        let (now, interval) = (self.now, self.shard_heartbeat_interval());
+        let patience = interval * HEARTBEATS_OF_PATIENCE;
+        self.view.merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
+        self.view.merges.burying.retain(|_, since| now.since(*since) < patience * 10);
+        // A new leader does not know yet which shards are busy.
+        if !self.has_heard_enough() || now.since(self.view.since) < patience {
+            return Vec::new();
+        }
+        let mut orders = Vec::new();
+        for &(shard, version) in idle {
+            let Some(left) = self.partner(store, shard, version, patience) else { continue };
+            self.view.merges.ordered.extend([(left, (shard, now)), (shard, (shard, now))]);
+            orders.push(BorderOrder { shard, version, split_key: None });
+            self.log_decision(format!("{shard} is merged into {left}"));
+        }
+        if let Some(first) = orders.first() {
+            self.decide(format!("{} small and idle shards are merged, the first is {}", orders.len(), first.shard));
+        }
+        orders
+    }
+
+    /// The shard into which an idle one is to be merged now.
+    fn partner(&self, store: StoreId, shard: ShardId, version: u64, patience: Duration) -> Option<ShardId> {
+        let (meta, ordered) = (self.meta()?, &self.view.merges.ordered);
+        let settings = meta.settings();
+        let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
+        // Shards that an older build has created do not know that their border is to stay.
+        let is_initial = self.config.initial_split_keys.binary_search(&known.range.start).is_ok();
+        if ordered.len() >= MERGING_MAX || settings.merge_after.is_zero() || is_initial && !planted(Bug::MergePinned) {
+            return None;
+        }
+        let (left, right) = self.pair(known).ok()?;
+        let is_free = |shard: ShardId| {
+            let calm = self.view.traffic.calm_for(shard, self.now);
+            !ordered.contains_key(&shard) && (calm >= settings.merge_after.max(patience) || planted(Bug::MergeBusy))
+        };
+        let fits = right.size == 0 || left.size + right.size <= settings.shard_capacity / 2;
+        let is_led = right.route.leader.is_some_and(|leader| leader.store == store);
+        Some(left.route.shard.id).filter(|left| fits && is_led && is_free(*left) && is_free(shard))
+    }
+}
+
+/// The reason why a shard cannot take part in a merge now.
+fn trouble(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Option<String> {
+    let shard = &heartbeat.route.shard;
+    if cluster.view.operators.get(shard.id).is_some() {
+        return Some("an operator is under way".into());
+    }
+    shard.peers.iter().find_map(|peer| {
+        let follows = peer.role == PeerRole::Voter && heartbeat.caught_up.contains(&peer.replica);
+        match cluster.trouble(heartbeat, peer) {
+            None if !cluster.is_alive(peer.store) => Some(format!("{} is silent", peer.store)),
+            None if !cluster.takes_writes(peer.store) => Some(format!("the disk of {} is full", peer.store)),
+            None if !follows => Some(format!("the replica on {} has not caught up", peer.store)),
+            trouble => trouble,
+        }
+    })
+}

@@ -1,0 +1,130 @@
+//! Deletes a range of keys with one command. The machine remembers the range and its revision, and from then on no
+//! request finds a value there that is not newer. Further commands sweep these rows in slices.
+//!
+//! Invariants:
+//! - the sums count the rows as they are, swept or not;
+//! - a command sweeps a row before it reads it. So a held key has no deleted value, given that none in the range was
+//!   held at the deletion. The leader sees to that: it knows the log that its command follows.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{KvMachine, Reply, Row, kv::Stored, removals::Removals};
+use crate::{
+    engine::{Batch, EngineError, Table},
+    planted::{Bug, planted},
+    probe::probe,
+    types::{Cause, KeyRange},
+    wire::{Changed, Happened},
+};
+
+/// Deleted ranges that a machine remembers. Its row is written in each turn, so it must stay small.
+const RANGES_MAX: usize = 16;
+/// A sweep ends after so many rows, or bytes of rows.
+const SLICE: (usize, usize) = (2048, 1 << 20);
+/// The same for the deletion itself. A small range needs no further command.
+const FIRST_SLICE: (usize, usize) = (4, 16 << 10);
+
+/// Keys whose values are deleted up to a version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deleted {
+    range: KeyRange,
+    revision: u64,
+}
+
+impl Deleted {
+    pub fn within(&self, range: &KeyRange) -> Option<Deleted> {
+        Some(Deleted { range: self.range.shared_with(range)?, revision: self.revision })
+    }
+}
+
+impl KvMachine {
+    /// No value of `key` up to this version exists any more.
+    #[inline]
+    fn deleted_up_to(&self, key: &[u8]) -> Option<u64> {
+        let deleted = self.tail.as_ref()?.deleted.iter().rev().find(|deleted| deleted.range.contains(key))?;
+        Some(if planted(Bug::SweepNewer) { u64::MAX } else { deleted.revision })
+    }
+
+    /// Whether this row of `key` has a value that no request may find.
+    #[inline]
+    pub(crate) fn is_deleted(&self, key: &[u8], row: &Row) -> bool {
+        self.deleted_up_to(key).zip(row.content.as_ref()).is_some_and(|(last, content)| content.version <= last)
+    }
+
+    /// Before a command reads the row of `key`.
+    #[inline]
+    pub(super) fn sweep_key(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
+        if self.deleted_up_to(key).is_none() || planted(Bug::WriteOverDeleted) {
+            return Ok(());
+        }
+        probe!("a command meets a key of a deleted range that is not swept yet");
+        let row = batch.get(Table::Data, key)?;
+        row.map_or(Ok(()), |row| self.sweep_row(Bytes::copy_from_slice(key), &row, batch))
+    }
+
+    fn sweep_row(&mut self, key: Bytes, bytes: &Bytes, batch: &mut Batch) -> Result<(), EngineError> {
+        self.bytes_read += bytes.len() as u64;
+        let row = Row::decode(bytes)?;
+        if self.is_deleted(&key, &row) {
+            let before = Stored::new(&key, Some(bytes), row.content.as_ref());
+            self.replace(key, before, &Row { content: None, ..row }, Cause::Sweep, batch);
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys of `range` that the shard has.
+    pub(super) fn delete_range(
+        &mut self,
+        epoch_version: u64,
+        range: &KeyRange,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
+        let own = range.shared_with(&self.shard.range).filter(|_| self.is_current(epoch_version, &range.start));
+        let Some(range) = own else { return Ok(Reply::StaleEpoch(self.shard.clone())) };
+        let deleted = &mut self.tail_mut().deleted;
+        if deleted.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= RANGES_MAX {
+            return Ok(Reply::Later(format!("the rows of {RANGES_MAX} deleted ranges are not swept yet")));
+        }
+        deleted.retain(|earlier| !range.covers(&earlier.range));
+        self.revision += 1;
+        let (revision, end) = (self.revision, Bytes::from(range.end.clone()));
+        self.tail_mut().deleted.push(Deleted { range: range.clone(), revision });
+        self.removals = Removals::since(revision);
+        self.news.push(Changed {
+            revision,
+            key: range.start.clone().into(),
+            happened: Happened::DeleteRange(end.clone()),
+        });
+        self.deleted_range = Some(range);
+        self.sweep_last(FIRST_SLICE, batch)?;
+        Ok(Reply::Deleted { is_at_border: end == self.shard.range.end, end })
+    }
+
+    /// Sweeps a slice of the deleted rows.
+    pub(super) fn sweep(&mut self, batch: &mut Batch) -> Result<Reply, EngineError> {
+        probe!(self.has_deleted_ranges(), "the rows of a deleted range are swept in slices");
+        self.sweep_last(SLICE, batch).map(|()| Reply::Done)
+    }
+
+    fn sweep_last(&mut self, (rows_max, bytes_max): (usize, usize), batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(Deleted { range, .. }) = self.tail.as_ref().and_then(|tail| tail.deleted.last()) else {
+            return Ok(());
+        };
+        let (mut rows, mut bytes, mut next) = (Vec::new(), 0, None);
+        for row in batch.scan(Table::Data, &range.start, &range.end)? {
+            let (key, row) = row?;
+            if rows.len() == rows_max || bytes >= bytes_max {
+                next = Some(key);
+                break;
+            }
+            bytes += key.len() + row.len();
+            rows.push((key, row));
+        }
+        rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), &row, batch))?;
+        let deleted = &mut self.tail_mut().deleted;
+        let last = deleted.pop().expect("looked at just now");
+        deleted.extend(next.map(|start| Deleted { range: KeyRange { start, ..last.range }, ..last }));
+        Ok(())
+    }
+}

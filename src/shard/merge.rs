@@ -1,0 +1,104 @@
+//! A merge takes three commands. `Freeze` ends the service of the right shard. `Absorb` brings its machine and its rows
+//! into the log of the left one. `Confirm` notes that all members of that shard have applied it. Nothing is rolled back.
+//!
+//! Invariants:
+//! - a frozen shard changes nothing but its members, so each copy of its rows is final;
+//! - a shard is absorbed once, however often and late `Absorb` arrives;
+//! - no counter of either shard goes back, and no lifetime gets shorter.
+
+use super::{Event, KvMachine, Reply, Row, Sums, kv::Stored, removals::Removals};
+use crate::{
+    engine::{Batch, EngineError},
+    planted::{Bug, planted},
+    probe::probe,
+    types::{Cause, Epoch, Shard},
+    wire::{Frozen, RangeAnswer, decode},
+};
+
+impl KvMachine {
+    /// The machine of a frozen shard, if its rows are those that it has counted.
+    pub(crate) fn of_frozen(frozen: &Frozen) -> Option<KvMachine> {
+        let machine: KvMachine = decode(&frozen.machine).ok()?;
+        let sums = frozen.rows.iter().fold(Sums::default(), |sums, (key, row)| sums.plus(Sums::of(key, row)));
+        let are_own = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
+        (machine.is_frozen() && are_own && sums == machine.sums).then_some(machine)
+    }
+
+    /// Void unless the rows are those that the proposer has measured: they must fit into one entry.
+    pub(super) fn freeze(&mut self, epoch_version: u64, sums: Sums) -> Reply {
+        let is_same = sums == self.sums || planted(Bug::FreezeAnyRows);
+        if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
+            return Reply::StaleEpoch(self.shard.clone());
+        }
+        if !std::mem::replace(&mut self.tail_mut().is_frozen, true) {
+            self.events.push(Event::Frozen(self.shard.clone()));
+        }
+        Reply::Done
+    }
+
+    /// Whether this state shows that `right` has ended. The state of any replica may, however old it is.
+    pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
+        // A shard that begins there and has a later id was split off after the merge.
+        let is_split_again = self.shard.range.end == right.range.start
+            && self.tail.as_ref().is_some_and(|tail| tail.next > right.id)
+            && !planted(Bug::IgnoreNext);
+        self.shard.epoch.version > right.epoch.version
+            && (self.shard.range.contains(&right.range.start) || is_split_again)
+    }
+
+    /// The answer to a shard that has ended. Its replicas stay until all members have its rows.
+    pub(crate) fn absorbed(&self) -> RangeAnswer {
+        if self.is_grown() { RangeAnswer::Unconfirmed } else { RangeAnswer::Done }
+    }
+
+    /// Whether `Absorb` would take effect now.
+    pub(super) fn may_absorb(&self, right: &Shard) -> bool {
+        let is_frozen = self.is_frozen() && !planted(Bug::FrozenAbsorbs);
+        let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
+        is_next && !is_frozen && !self.has_absorbed(right)
+    }
+
+    /// `time` is that of this shard's leader. The store has freed the keys.
+    pub(super) fn absorb(&mut self, frozen: Frozen, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
+        let right: KvMachine = decode(&frozen.machine)?;
+        if !self.may_absorb(&right.shard) {
+            // The copy that a recovery has made of an absorbed shard has a higher version.
+            let has_key = self.shard.range.contains(&right.shard.range.start);
+            let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
+            return Ok(if is_done { Reply::Range(self.absorbed()) } else { Reply::StaleEpoch(self.shard.clone()) });
+        }
+        probe!(right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
+        self.learn_time(if planted(Bug::AbsorbWithoutTime) { 0 } else { time });
+        let (own, other) = (self.shard.epoch, right.shard.epoch);
+        let version = if planted(Bug::MergeLowVersion) { own.version } else { own.version.max(other.version) };
+        self.shard.epoch = Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: version + 1 };
+        self.shard.range.end.clone_from(&right.shard.range.end);
+        self.revision = self.revision.max(if planted(Bug::MergeLosesRevision) { 0 } else { right.revision });
+        self.fence = self.fence.max(if planted(Bug::MergeLosesFence) { 0 } else { right.fence });
+        (self.removals, self.preparation) = (Removals::since(self.revision), None);
+        let tail = self.tail_mut();
+        tail.is_grown = true;
+        if !planted(Bug::MergeKeepsNext) {
+            tail.next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
+        }
+        self.sums = self.sums.plus(right.sums);
+        let to = if planted(Bug::MergeKeepsExpiries) { right.time } else { self.time };
+        for (key, bytes) in frozen.rows {
+            let row = Row::decode(&bytes)?;
+            probe!(row.hold.is_some(), "a merge carries a hold");
+            let before = Stored::new(&key, Some(&bytes), row.content.as_ref());
+            let row = row.with_times(|time| time.saturating_add(to).saturating_sub(right.time));
+            self.replace(key, before, &row, Cause::Merge, batch);
+        }
+        self.events.push(Event::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
+        Ok(Reply::Range(self.absorbed()))
+    }
+
+    /// All members have applied the merge that made this version.
+    pub(super) fn confirm(&mut self, epoch_version: u64) -> Reply {
+        if epoch_version == self.shard.epoch.version || planted(Bug::ConfirmAnyVersion) {
+            self.tail_mut().is_grown = false;
+        }
+        Reply::Done
+    }
+}

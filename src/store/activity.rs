@@ -1,0 +1,177 @@
+//! Reports to Prophet which shards are idle and which keys are busy, and follows its orders to merge and to split.
+//!
+//! Invariant: a request costs two counters. Only few are sampled, however many there are.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Send, Store};
+use crate::{
+    planted::{Bug, planted},
+    raft::Group,
+    shard::{KvMachine, Sums},
+    types::{ClusterVersion, Instant, Rng, ShardId},
+    wire::{Activity, BorderOrder, Frozen, Op, RangeOp},
+};
+
+/// Longer keys are not sampled.
+const KEY_BYTES_MAX: usize = 4 << 10;
+/// Samples are reported from this part of `split-load` on: the requests of a shard may be spread over its replicas.
+const REPORTED_PART: u64 = 16;
+
+/// The use of a store since its last report.
+pub struct Meter {
+    since: Option<Instant>,
+    requests: u64,
+    samples: Vec<(ShardId, Bytes)>,
+    /// One request in so many is sampled, on average.
+    stride: u64,
+    /// The number of the next one.
+    next_sample: u64,
+    rng: Rng,
+    /// The sums of each small replica, and since when it has them. A merge is no change, and leaves no sums.
+    unchanged: BTreeMap<ShardId, (Option<Sums>, Instant)>,
+    /// The next report of idle shards begins after this one.
+    last_idle: ShardId,
+}
+
+impl Default for Meter {
+    fn default() -> Meter {
+        Meter {
+            since: None,
+            requests: 0,
+            samples: Vec::new(),
+            stride: 1,
+            next_sample: 0,
+            rng: Rng::new(0),
+            unchanged: BTreeMap::new(),
+            last_idle: ShardId::default(),
+        }
+    }
+}
+
+impl Meter {
+    /// Counts a request that this store serves.
+    #[inline]
+    pub fn count(&mut self, shard: ShardId, op: &Op) {
+        let is_of_a_key = match op {
+            Op::Read(_) | Op::Write(_) | Op::Scan { .. } => true,
+            Op::Txn(op) => !op.is_ending(),
+            Op::Range(op) => matches!(**op, RangeOp::List { .. }),
+            Op::Export { .. } | Op::Split { .. } => false,
+        };
+        self.requests += u64::from(is_of_a_key);
+        if is_of_a_key && self.requests >= self.next_sample {
+            self.sample(shard, op.key());
+        }
+    }
+
+    #[cold]
+    fn sample(&mut self, shard: ShardId, key: &[u8]) {
+        if self.samples.len() == Activity::SAMPLES_MAX {
+            self.samples.retain(|_| self.rng.between(0, 1) == 0);
+            self.stride *= 2;
+        }
+        if key.len() <= KEY_BYTES_MAX && self.samples.len() < Activity::SAMPLES_MAX {
+            self.samples.push((shard, Bytes::copy_from_slice(key)));
+        }
+        // A fixed stride would see only one of two keys that take turns.
+        self.next_sample = self.requests + self.rng.between(1, 2 * self.stride - 1);
+    }
+
+    /// The shard counts as changed just now.
+    pub fn forget(&mut self, shard: ShardId) {
+        self.unchanged.remove(&shard);
+    }
+
+    /// The shard has absorbed another one, and stays as idle as it was.
+    pub fn keep_idle(&mut self, shard: ShardId) {
+        self.unchanged.get_mut(&shard).into_iter().for_each(|(sums, _)| *sums = None);
+    }
+}
+
+impl Store {
+    /// The machine of a shard that this store leads.
+    pub(super) fn led_machine(&self, shard: ShardId) -> Option<&KvMachine> {
+        self.replicas.active(shard).filter(|group| group.leads()).and_then(Group::machine)
+    }
+
+    pub(super) fn report_activity(&mut self) {
+        let window = self.now.since(*self.activity.since.get_or_insert(self.now));
+        if window < self.shard_heartbeat_interval() {
+            return;
+        }
+        let meter = &mut self.activity;
+        let (requests, mut samples) = (std::mem::take(&mut meter.requests), std::mem::take(&mut meter.samples));
+        (meter.since, meter.stride, meter.next_sample) = (Some(self.now), 1, 0);
+        if self.cluster_version < ClusterVersion::RANGES {
+            return;
+        }
+        let split_load = self.config.settings.split_load as f64;
+        if split_load == 0.0 || ((requests * REPORTED_PART) as f64) < split_load * window.as_secs_f64() {
+            samples.clear();
+        }
+        let idle = self.idle_shards();
+        if !samples.is_empty() || !idle.is_empty() {
+            let activity = Activity { store: self.id, window, requests, samples, idle };
+            self.out.send_before_commit.push(Send::Activity(Box::new(activity)));
+        }
+    }
+
+    /// Followers count too, so that a new leader need not begin anew.
+    fn idle_shards(&mut self) -> Vec<(ShardId, u64)> {
+        let (merge_after, mut idle) = (self.config.settings.merge_after, Vec::new());
+        for (shard, group) in self.replicas.groups() {
+            let Some(machine) = group.machine().filter(|machine| machine.bytes() <= Frozen::BYTES_MAX) else {
+                self.activity.forget(shard);
+                continue;
+            };
+            let (sums, since) = self.activity.unchanged.entry(shard).or_insert((None, self.now));
+            if sums.replace(machine.sums()).is_some_and(|before| before != machine.sums()) {
+                *since = self.now;
+            }
+            let is_pinned = machine.is_pinned() && !planted(Bug::MergePinned);
+            let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
+            if group.leads() && !stays && !machine.is_unsettled() && self.now.since(*since) >= merge_after {
+                idle.push((shard, machine.shard().epoch.version));
+            }
+        }
+        let first = idle.partition_point(|(shard, _)| *shard <= self.activity.last_idle);
+        idle.rotate_left(first);
+        idle.truncate(Activity::IDLE_MAX);
+        self.activity.last_idle = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
+        idle
+    }
+
+    /// An order has no answer: the next heartbeats show its effect.
+    pub(super) fn move_border(&mut self, BorderOrder { shard, version, split_key }: BorderOrder) {
+        let machine = self.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
+        let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
+        if self.merges.has(shard) || self.splits.has(shard) {
+            return;
+        }
+        let is_idle = self.activity.unchanged.get(&shard).is_none_or(|(sums, _)| *sums == Some(machine.sums()));
+        match split_key {
+            Some(key) if machine.shard().range.contains(&key) => drop(self.split_at(None, shard, key)),
+            None if is_idle && !machine.shard().range.start.is_empty() => self.begin_merge(shard, None),
+            _ => {}
+        }
+    }
+
+    /// Goes on with the merges and deletions in the shards that this store leads.
+    pub(super) fn settle_shards(&mut self) {
+        for shard in self.unsettled.clone() {
+            let machine = self.replicas.group(shard).and_then(Group::machine);
+            if !machine.is_some_and(KvMachine::is_unsettled) {
+                self.unsettled.remove(&shard);
+            }
+            match self.led_machine(shard) {
+                Some(machine) if machine.is_frozen() => self.begin_merge(shard, None),
+                Some(machine) if machine.is_grown() => self.confirm_merge(shard),
+                _ => self.absorptions.forget(shard),
+            }
+        }
+        self.sweep();
+    }
+}

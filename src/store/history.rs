@@ -1,0 +1,169 @@
+//! The last changes of the keys of a store's replicas, for watches. They are in memory alone.
+//!
+//! Invariants:
+//! - a history has every change of a key above the floor of that key;
+//! - all histories together stay within `limits.watch-history-bytes`. The oldest changes go first.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+    types::{KeyRange, ShardId},
+    wire::{Changed, Happened},
+};
+
+/// Bytes of a change beside its key and its value, about.
+const CHANGE_BYTES: usize = 2 * size_of::<Changed>();
+/// Floors of one history. Each merge adds one.
+const FLOORS_MAX: usize = 256;
+
+/// The changes of one replica.
+pub struct History {
+    /// Ascending by revision.
+    changes: VecDeque<Changed>,
+    /// The floor of the first keys.
+    floor: u64,
+    /// The floors from these keys on, ascending.
+    floors: Vec<(Vec<u8>, u64)>,
+}
+
+fn bytes_of(changed: &Changed) -> usize {
+    CHANGE_BYTES + changed.bytes()
+}
+
+impl History {
+    fn since(floor: u64) -> History {
+        History { changes: VecDeque::new(), floor, floors: Vec::new() }
+    }
+
+    fn floor_at(&mut self, key: &[u8]) -> &mut u64 {
+        let before = self.floors.partition_point(|(start, _)| **start <= *key);
+        self.floors[..before].last_mut().map_or(&mut self.floor, |(_, floor)| floor)
+    }
+
+    /// The parts of `range`, each with whether all its changes after `revision` are here.
+    pub fn parts(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
+        let mut parts = vec![(range.clone(), self.floor <= revision)];
+        for (start, floor) in &self.floors {
+            let (last, is_known) = parts.last_mut().expect("it begins with one");
+            if *start <= range.start {
+                *is_known = *floor <= revision;
+            } else if range.contains(start) && *is_known != (*floor <= revision) {
+                let rest = KeyRange { start: start.clone(), end: std::mem::replace(&mut last.end, start.clone()) };
+                parts.push((rest, *floor <= revision));
+            }
+        }
+        parts
+    }
+
+    /// The changes of `range` after `revision`.
+    pub fn after(&self, range: &KeyRange, revision: u64) -> impl Iterator<Item = Changed> {
+        let first = self.changes.partition_point(|changed| changed.revision <= revision);
+        self.changes.range(first..).filter_map(move |changed| changed.within(range))
+    }
+
+    fn forget_up_to(&mut self, revision: u64) {
+        while let Some(changed) = self.changes.pop_front_if(|changed| changed.revision <= revision) {
+            if planted(Bug::TrimKeepsFloor) {
+                continue;
+            }
+            let raise = |floor: &mut u64| *floor = changed.revision.max(*floor);
+            raise(self.floor_at(&changed.key));
+            if let Happened::DeleteRange(_) = changed.happened {
+                self.floors.iter_mut().filter(|(start, _)| **start > *changed.key).for_each(|(_, floor)| raise(floor));
+            }
+        }
+        if self.changes.capacity() > 4 * self.changes.len() + 4 {
+            self.changes.shrink_to(2 * self.changes.len());
+        }
+    }
+}
+
+/// The histories of all replicas with data.
+#[derive(Default)]
+pub struct Histories {
+    by_shard: BTreeMap<ShardId, History>,
+    /// The changes by age: those of a shard up to a revision, and their bytes.
+    ages: VecDeque<(ShardId, u64, usize)>,
+    bytes: usize,
+}
+
+impl Histories {
+    pub fn get(&self, shard: ShardId) -> Option<&History> {
+        self.by_shard.get(&shard)
+    }
+
+    /// A replica was opened at this revision. After a split it has a history already.
+    pub fn open(&mut self, shard: ShardId, revision: u64) {
+        let floor = if planted(Bug::OpenWithoutFloor) { 0 } else { revision };
+        self.by_shard.entry(shard).or_insert_with(|| History::since(floor));
+    }
+
+    /// A snapshot has taken the replica to this revision.
+    pub fn restart(&mut self, shard: ShardId, revision: u64) {
+        if !planted(Bug::SnapshotKeepsFloor) {
+            self.forget(shard);
+        }
+        self.open(shard, revision);
+    }
+
+    pub fn forget(&mut self, shard: ShardId) {
+        self.by_shard.remove(&shard);
+    }
+
+    /// Adds the changes of a turn.
+    pub fn record(&mut self, shard: ShardId, changes: impl ExactSizeIterator<Item = Changed>, bytes_max: usize) {
+        if changes.len() == 0 {
+            return;
+        }
+        let Some(history) = self.by_shard.get_mut(&shard) else { return };
+        let (mut bytes, mut last) = (0, 0);
+        history
+            .changes
+            .extend(changes.inspect(|changed| (bytes, last) = (bytes + bytes_of(changed), changed.revision)));
+        self.trim(bytes_max.saturating_sub(bytes));
+        // The newest changes stay even if they are too long, or no watcher would ever hear of a long value.
+        self.ages.push_back((shard, last, bytes));
+        self.bytes += bytes;
+    }
+
+    fn trim(&mut self, bytes_max: usize) {
+        while let Some((shard, revision, bytes)) = self.ages.pop_front_if(|_| self.bytes > bytes_max) {
+            probe!("a store forgets its oldest changes");
+            self.bytes -= bytes;
+            self.by_shard.get_mut(&shard).into_iter().for_each(|history| history.forget_up_to(revision));
+        }
+    }
+
+    /// `left` keeps the keys of its range, and `right` goes on with the others, if it has a replica here.
+    pub fn split(&mut self, (left, kept): (ShardId, &KeyRange), right: Option<(ShardId, &KeyRange)>) {
+        let Some(old) = self.by_shard.get_mut(&left) else { return };
+        let floor = *old.floor_at(&kept.end);
+        let floors = old.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
+        let changes = std::mem::take(&mut old.changes);
+        old.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
+        let Some((right, range)) = right else { return };
+        let changes = changes.iter().filter(|_| !planted(Bug::SplitLosesHistory));
+        let changes: VecDeque<_> = changes.filter_map(|changed| changed.within(range)).collect();
+        // These bytes count twice until the old shard's turn comes.
+        if let Some(last) = changes.back() {
+            let bytes = changes.iter().map(bytes_of).sum();
+            self.ages.push_back((right, last.revision, bytes));
+            self.bytes += bytes;
+        }
+        self.by_shard.insert(right, History { changes, floor, floors });
+    }
+
+    /// `shard` has got the keys from `start` on. Their changes up to `revision` have stayed behind.
+    pub fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
+        let Some(history) = self.by_shard.get_mut(&shard) else { return };
+        if planted(Bug::MergeRaisesFloors) {
+            history.floor = history.floor.max(revision);
+        }
+        if history.floors.len() == FLOORS_MAX {
+            history.floor = history.floor.max(history.floors.remove(0).1);
+        }
+        history.floors.push((start.to_vec(), if planted(Bug::MergeWithoutFloor) { 0 } else { revision }));
+    }
+}

@@ -1,0 +1,204 @@
+//! Answers polls for the changes of keys, from the histories. A poll without news waits for the turns of its shards.
+//!
+//! Invariants:
+//! - a replica answers only for its own keys, since the revisions of different shards do not compare;
+//! - a poll wakes no group and reads no row;
+//! - a poll that waits follows the revisions of its shards, so the loss of changes of other keys does not concern it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::read::SCAN_BYTES_MAX;
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+    shard::KvMachine,
+    store::{Send, Store, Ticket, history::History},
+    types::{Instant, KeyRange, ShardId},
+    wire::{Changed, News, Poll, Polled},
+};
+
+/// Polls that wait at once.
+const WAITING_MAX: usize = 4096;
+/// Parts of the spans of one poll.
+const PARTS_MAX: usize = 4 * Poll::SPANS_MAX;
+/// The longest time that a poll waits.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The keys of a span that one replica has.
+struct Part {
+    shard: ShardId,
+    /// The version of the shard's range.
+    version: u64,
+    span: u32,
+    range: KeyRange,
+    /// The revision of the span.
+    asked: u64,
+    /// These keys have not changed between that one and this one.
+    seen: u64,
+}
+
+struct Waiting {
+    /// Ascending by shard.
+    parts: Vec<Part>,
+    until: Instant,
+    bytes_max: usize,
+    asks_followers: bool,
+}
+
+/// The polls that wait.
+#[derive(Default)]
+pub struct Polls {
+    by_ticket: BTreeMap<Ticket, Waiting>,
+    by_shard: BTreeSet<(ShardId, Ticket)>,
+    /// Shards with polls that may have news.
+    stirred: BTreeSet<ShardId>,
+}
+
+impl Polls {
+    pub fn has_work(&self) -> bool {
+        !self.stirred.is_empty()
+    }
+
+    fn of(&self, shard: ShardId) -> impl Iterator<Item = Ticket> {
+        self.by_shard.range((shard, Ticket(0))..=(shard, Ticket(u64::MAX))).map(|(_, ticket)| *ticket)
+    }
+
+    /// The replica of `shard` has had a turn, or is gone.
+    #[inline]
+    pub fn stir(&mut self, shard: ShardId) {
+        if !self.by_shard.is_empty() && self.of(shard).next().is_some() {
+            self.stirred.insert(shard);
+        }
+    }
+}
+
+impl Store {
+    /// The machine and the history of a replica that may answer.
+    fn source(&self, shard: ShardId, asks_followers: bool) -> Option<(&KvMachine, &History)> {
+        let group = self.replicas.active(shard).filter(|group| asks_followers || group.leads())?;
+        group.machine().zip(self.histories.get(shard))
+    }
+
+    pub(in crate::store) fn poll(&mut self, ticket: Ticket, Poll { spans, wait, bytes_max, asks_followers }: Poll) {
+        let (mut parts, mut unknown) = (Vec::new(), Vec::new());
+        for (span, asked) in (0..).zip(spans) {
+            let mut known = Vec::new();
+            for shard in self.keys.shards_in(&asked.range) {
+                let source = self.source(shard, asks_followers);
+                let own = self.keys.held_by(shard).and_then(|own| own.shared_with(&asked.range));
+                let is_whole = planted(Bug::PollBeyondRange) && source.is_some();
+                let range = own.filter(|_| !is_whole).unwrap_or_else(|| asked.range.clone());
+                known.push(range.clone());
+                let Some((machine, history)) = source else {
+                    unknown.push(Polled { span, range, news: News::Elsewhere(self.route(shard).map(Box::new)) });
+                    continue;
+                };
+                let (version, asked) = (machine.shard().epoch.version, asked.revision);
+                for (range, is_known) in history.parts(&range, asked) {
+                    probe!(!is_known, "a poll asks for changes that a replica has forgotten");
+                    match is_known {
+                        true => parts.push(Part { shard, version, span, range, asked, seen: asked }),
+                        false => unknown.push(Polled { span, range, news: News::Forgotten }),
+                    }
+                }
+            }
+            let elsewhere = |range| Polled { span, range, news: News::Elsewhere(None) };
+            unknown.extend(asked.range.without(known).into_iter().map(elsewhere));
+            if parts.len() + unknown.len() > PARTS_MAX.max(self.replicas.durable_count() + Poll::SPANS_MAX) {
+                return self.reply_to_poll(ticket, Err("the spans of a poll have too many shards".into()));
+            }
+        }
+        parts.sort_by_key(|part| part.shard);
+        let (until, bytes_max) = (self.now + wait.min(WAIT_MAX), SCAN_BYTES_MAX.min(bytes_max as usize));
+        let mut poll = Waiting { parts, until, bytes_max, asks_followers };
+        if wait.is_zero() || !unknown.is_empty() || !poll.parts.iter_mut().all(|part| self.follow(part, asks_followers))
+        {
+            unknown.extend(self.news_for(poll));
+            return self.reply_to_poll(ticket, Ok(unknown));
+        }
+        if self.polls.by_ticket.len() >= WAITING_MAX {
+            return self.reply_to_poll(ticket, Err(format!("{WAITING_MAX} polls wait in this store")));
+        }
+        self.polls.by_shard.extend(poll.parts.iter().map(|part| (part.shard, ticket)));
+        self.polls.by_ticket.insert(ticket, poll);
+    }
+
+    fn reply_to_poll(&mut self, ticket: Ticket, polled: Result<Vec<Polled>, String>) {
+        self.out.send_before_commit.push(Send::Polled { ticket, polled });
+    }
+
+    /// The source of a part, as long as it has the same keys and all their changes.
+    fn source_of(&self, part: &Part, asks_followers: bool) -> Option<(&KvMachine, &History)> {
+        self.source(part.shard, asks_followers).filter(|(machine, history)| {
+            let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
+            machine.shard().epoch.version == part.version && history.parts(&part.range, part.seen).iter().all(is_known)
+        })
+    }
+
+    /// Moves a part on to the revision of its shard. False if it has news, or has to be asked anew.
+    fn follow(&self, part: &mut Part, asks_followers: bool) -> bool {
+        let Some((machine, history)) = self.source_of(part, asks_followers) else { return false };
+        let is_same = history.after(&part.range, part.seen).next().is_none();
+        if is_same {
+            part.seen = part.seen.max(machine.revision());
+        }
+        is_same
+    }
+
+    /// The news for all parts. One that has lost its source gets none: the next poll learns the reason.
+    fn news_for(&self, Waiting { mut parts, bytes_max, asks_followers, .. }: Waiting) -> Vec<Polled> {
+        // Each part in turn is the first one, so that a busy shard does not keep the others from their share.
+        let first = self.last_token as usize % parts.len().max(1);
+        parts.rotate_left(first);
+        let (mut polled, mut bytes) = (Vec::new(), 0);
+        for part in parts {
+            let (mut changes, mut revision) = (Vec::<Changed>::new(), part.seen);
+            if let Some((machine, history)) = self.source_of(&part, asks_followers) {
+                revision = revision.max(machine.revision());
+                for changed in history.after(&part.range, part.seen) {
+                    if bytes > bytes_max && changes.last().is_none_or(|last| last.revision < changed.revision) {
+                        revision = changed.revision - 1;
+                        break;
+                    }
+                    bytes += size_of::<Changed>() + changed.bytes();
+                    changes.push(changed);
+                }
+            }
+            if revision > part.asked {
+                polled.push(Polled { span: part.span, range: part.range, news: News::Changes(changes, revision) });
+            }
+        }
+        polled
+    }
+
+    fn answer_poll(&mut self, ticket: Ticket, poll: Waiting) {
+        poll.parts.iter().for_each(|part| _ = self.polls.by_shard.remove(&(part.shard, ticket)));
+        let polled = self.news_for(poll);
+        self.reply_to_poll(ticket, Ok(polled));
+    }
+
+    /// Answers the polls that have news.
+    pub(in crate::store) fn work_on_polls(&mut self) {
+        while let Some(shard) = self.polls.stirred.pop_first() {
+            for ticket in self.polls.of(shard).collect::<Vec<_>>() {
+                let mut poll = self.polls.by_ticket.remove(&ticket).expect("it is listed");
+                let first = poll.parts.partition_point(|part| part.shard < shard);
+                let mut own = poll.parts[first..].iter_mut().take_while(|part| part.shard == shard);
+                match own.all(|part| self.follow(part, poll.asks_followers)) {
+                    true => drop(self.polls.by_ticket.insert(ticket, poll)),
+                    false => self.answer_poll(ticket, poll),
+                }
+            }
+        }
+    }
+
+    /// Answers the polls whose time is over.
+    pub(in crate::store) fn tick_polls(&mut self) {
+        let now = self.now;
+        let over: Vec<_> = self.polls.by_ticket.extract_if(.., |_, poll| poll.until <= now).collect();
+        over.into_iter().for_each(|(ticket, poll)| self.answer_poll(ticket, poll));
+    }
+}

@@ -1,0 +1,140 @@
+//! Deletions of ranges, and the sweeps of their rows, in the shards that this store leads.
+//!
+//! Invariant: a deletion ends before the first key that is held, or that a command before it in the log may hold.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::waiting::Waiting;
+use crate::{
+    planted::{Bug, planted},
+    probe::probe,
+    raft::{Outcome, Refused},
+    shard::{Command, KvMachine, Reply},
+    store::Store,
+    types::{ClusterVersion, KeyRange, ShardId},
+    wire::{Op, RangeAnswer, RangeOp, TxnOp},
+};
+
+/// Shards that sweep at once.
+const SWEEPS_MAX: usize = 8;
+
+/// The sweeps of a store.
+#[derive(Default)]
+pub struct Sweeps {
+    /// By token of a proposal: its shard.
+    proposed: BTreeMap<u64, ShardId>,
+    /// Whether a deletion or a sweep was applied in this turn.
+    is_due: bool,
+}
+
+impl Sweeps {
+    /// The result of a proposal. False if it was no sweep.
+    pub fn outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
+        let is_sweep = self.proposed.remove(&token).is_some();
+        self.is_due |= matches!(outcome, Outcome::Applied(reply) if is_sweep || matches!(reply, Reply::Deleted { .. }));
+        is_sweep
+    }
+
+    pub fn forget(&mut self, shard: ShardId) {
+        self.proposed.retain(|_, sweeping| *sweeping != shard);
+    }
+}
+
+/// The part of a range that one command may delete.
+enum Deletable {
+    /// The keys from its start on, as far as the shard has them.
+    Range(KeyRange),
+    /// None, since its first key is held.
+    Held,
+    /// None, until the leader knows the holds of earlier leaders.
+    Unknown,
+}
+
+impl Store {
+    /// Whether `shard` begins at `key`, and an administrator's split would make that border stay.
+    pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
+        let machine = self.led_machine(shard).filter(|_| self.cluster_version >= ClusterVersion::RANGES);
+        machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
+    }
+
+    /// Proposes a deletion, the merge of a frozen shard, or a split at a border that exists.
+    pub(super) fn propose_range(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
+        let (ticket, shard) = (request.ticket, request.shard);
+        self.led_machine(shard).ok_or(Refused::NotLeader)?;
+        let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
+        let command = match op {
+            None => Command::Pin { epoch_version },
+            Some(RangeOp::Absorb { right, .. }) => {
+                Command::Absorb { time: self.absorb_time(shard, right)?, right: Box::new(right.clone()) }
+            }
+            Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
+                Deletable::Range(range) => Command::DeleteRange { epoch_version, range },
+                Deletable::Held => {
+                    self.reply_now(ticket, RangeAnswer::Held(range.start.clone().into()).into());
+                    return Ok(());
+                }
+                Deletable::Unknown => return Err(Refused::Overloaded),
+            },
+            Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
+        };
+        let token = self.new_token();
+        self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
+        self.dirty.insert(shard);
+        self.waiting.insert(token, request);
+        Ok(())
+    }
+
+    fn deletable(&self, shard: ShardId, range: &KeyRange) -> Deletable {
+        let unseen = self.first_key_not_walked(shard);
+        if unseen.is_some_and(|unseen| *unseen <= *range.start) {
+            return Deletable::Unknown;
+        }
+        let proposed = self.waiting.ops_of(shard).filter_map(|op| match op {
+            Op::Txn(op) if matches!(**op, TxnOp::Hold(_)) => op.keys().find(|key| range.contains(key)),
+            _ => None,
+        });
+        let held = proposed.chain(self.holds.first_held(shard, range)).map(|key| &key[..]);
+        let held = held.filter(|_| !planted(Bug::DeleteHeld));
+        let end = held.chain(unseen).filter(|key| range.contains(key)).min();
+        probe!(end.is_some(), "the deletion of a range ends before a held key");
+        match end {
+            Some(end) if *end == *range.start => Deletable::Held,
+            _ => Deletable::Range(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() }),
+        }
+    }
+
+    /// After a turn: the next sweeps follow those that are done.
+    pub(in crate::store) fn go_on_sweeping(&mut self) {
+        if std::mem::take(&mut self.sweeps.is_due) {
+            self.sweep();
+        }
+    }
+
+    /// Proposes the next sweeps, unless the store has other things to do.
+    pub(in crate::store) fn sweep(&mut self) {
+        if self.is_copying_paused || self.cuts.is_paused() || self.has_no_space_for_entries() {
+            return;
+        }
+        let is_due = |shard: &ShardId| {
+            self.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges)
+                && self.sweeps.proposed.values().all(|sweeping| sweeping != shard)
+        };
+        let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX - self.sweeps.proposed.len());
+        for shard in due.collect::<Vec<_>>() {
+            let token = self.propose(shard, &Command::Sweep);
+            self.sweeps.proposed.extend(token.map(|token| (token, shard)));
+        }
+    }
+}
+
+/// The answer to a deletion whose keys before `end` are deleted.
+pub(super) fn deleted(op: &Op, end: Bytes, is_at_border: bool) -> RangeAnswer {
+    let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
+    match (is_all, is_at_border) {
+        (true, _) => RangeAnswer::Done,
+        (false, true) => RangeAnswer::Next(end),
+        (false, false) => RangeAnswer::Held(end),
+    }
+}

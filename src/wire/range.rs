@@ -1,0 +1,105 @@
+//! Requests that concern a range of keys, or the border between two. Since [`crate::types::ClusterVersion::RANGES`].
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Found;
+use crate::types::KeyRange;
+
+/// A request to the shard of a range's first key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RangeOp {
+    /// A page as that of a scan, with the revision from which a watch goes on. A page of no rows reads none, and
+    /// reaches to the end of the shard.
+    List {
+        /// The keys.
+        range: KeyRange,
+        /// Rows at the most.
+        rows_max: u32,
+        /// Bytes of keys and values at the most, about.
+        bytes_max: u32,
+    },
+    /// Removes the keys of a range with one command, as far as this shard has them and no transaction holds one.
+    Delete(KeyRange),
+    /// Merges the shard that begins at this key into the one before it.
+    Merge(Bytes),
+    /// Takes over the keys of a frozen shard.
+    Absorb {
+        /// A key before those. The request goes to its shard.
+        via: Bytes,
+        /// The frozen shard.
+        right: Frozen,
+        /// Whether it only asks if the merge is confirmed, and has no rows.
+        only_asks: bool,
+    },
+}
+
+/// A shard that takes no more writes, with all that its left neighbour needs of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Frozen {
+    /// The row of its state machine.
+    pub machine: Bytes,
+    /// Its keys with their rows, ascending.
+    pub rows: Vec<(Bytes, Bytes)>,
+}
+
+impl Frozen {
+    /// Bytes of the rows of a shard that may be merged.
+    pub const BYTES_MAX: u64 = 256 << 10;
+
+    /// Bytes of its keys and rows.
+    pub fn bytes(&self) -> usize {
+        self.machine.len() + self.rows.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>()
+    }
+}
+
+impl RangeOp {
+    /// The key that decides its shard.
+    pub fn key(&self) -> &[u8] {
+        match self {
+            RangeOp::List { range, .. } | RangeOp::Delete(range) => &range.start,
+            RangeOp::Merge(key) | RangeOp::Absorb { via: key, .. } => key,
+        }
+    }
+
+    /// Its kind, for metrics and logs.
+    pub fn name(&self) -> &'static str {
+        match self {
+            RangeOp::List { .. } => "list",
+            RangeOp::Delete(_) => "delete_range",
+            RangeOp::Merge(_) | RangeOp::Absorb { .. } => "merge",
+        }
+    }
+
+    /// The bytes of its keys and rows.
+    pub fn bytes(&self) -> usize {
+        match self {
+            RangeOp::List { range, .. } | RangeOp::Delete(range) => range.start.len() + range.end.len(),
+            RangeOp::Merge(key) => key.len(),
+            RangeOp::Absorb { via, right, .. } => via.len() + right.bytes(),
+        }
+    }
+}
+
+/// The result of a [`RangeOp`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RangeAnswer {
+    /// A page, which has all keys up to `next` or to the end of the range.
+    Listed {
+        /// Ascending by key.
+        rows: Vec<(Bytes, Found)>,
+        /// The start of the next page; `None` at the end of the range.
+        next: Option<Bytes>,
+        /// The revision of the view that the rows come from.
+        revision: u64,
+    },
+    /// The whole range is deleted, or the merge is done.
+    Done,
+    /// The keys before this one are deleted, or the shard to absorb begins further right. The request goes on there.
+    Next(Bytes),
+    /// The keys before this one are deleted, and a transaction holds this one. It needs a removal of its own, which
+    /// waits for the transaction. The request goes on behind it.
+    Held(Bytes),
+    /// The frozen shard is absorbed, but a member of the shard that has it may lack its rows yet.
+    Unconfirmed,
+}
