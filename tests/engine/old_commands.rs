@@ -36,7 +36,8 @@ fn an_old_split_counts_both_halves_and_old_writes_keep_the_first_version() {
             epoch,
             shard: new,
             replicas: Vec::new(),
-            left: Sums { bytes: 6, content: 12345, is_pinned: false },
+            left: Sums { bytes: 6, content: 12345 },
+            is_pinned: false,
         },
     ];
     let mut batch = Batch::new(engine.view());
