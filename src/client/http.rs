@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     Request, Response,
+    body::Incoming,
     client::conn::http1::{self, SendRequest},
     header::ETAG,
 };
@@ -113,6 +114,17 @@ impl Connection {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<Response<Bytes>, RequestError> {
+        complete(self.send(method, path, headers, body).await?).await
+    }
+
+    /// Sends a request, and waits for the head of the answer.
+    pub(super) async fn send(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Response<Incoming>, RequestError> {
         // Only a connection that was closed before this proves that nothing has left.
         self.sender.ready().await.map_err(|error| RequestError::NotSent(error.to_string()))?;
         let request = Request::builder().method(method).uri(path).header("host", &self.host);
@@ -122,11 +134,15 @@ impl Connection {
         let request = request
             .body(Full::new(Bytes::copy_from_slice(body)))
             .map_err(|error| RequestError::NotSent(error.to_string()))?;
-        let answer = self.sender.send_request(request).await.map_err(|error| without_answer(&error))?;
-        let (head, body) = answer.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
-        Ok(Response::from_parts(head, body.map_err(|error| RequestError::Lost(error.to_string()))?.to_bytes()))
+        self.sender.send_request(request).await.map_err(|error| without_answer(&error))
     }
+}
+
+/// The answer with its whole body.
+pub(super) async fn complete(answer: Response<Incoming>) -> Result<Response<Bytes>, RequestError> {
+    let (head, body) = answer.into_parts();
+    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+    Ok(Response::from_parts(head, body.map_err(|error| RequestError::Lost(error.to_string()))?.to_bytes()))
 }
 
 /// A request got no answer. hyper's own words leave the cause out. A stream fails with `PermissionDenied` if the other

@@ -2,18 +2,22 @@
 
 mod failure;
 pub mod http;
+mod keys;
 mod nodes;
 mod program;
 mod retries;
 mod transact;
 mod txn;
+mod watch;
 
 pub use failure::Failure;
+pub use keys::Keys;
 pub(crate) use program::page;
 pub use program::{Client, KEY_PATH, Page, key_path};
 pub use transact::Transaction;
 pub(crate) use txn::txn_result;
 pub use txn::{Step, StepResult, Txn, TxnResult};
+pub use watch::{Event, Start, Watch};
 
 // Programs that name the router's items by these paths keep compiling.
 #[cfg(feature = "server")]

@@ -12,6 +12,8 @@ use std::{
     time::Duration,
 };
 
+use hyper::{Response, body::Incoming};
+
 use super::http::{Answer, Connection, PATIENCE, RequestError, host_of};
 use crate::{
     env::{Env, within},
@@ -45,6 +47,7 @@ impl Request<'_> {
 }
 
 /// The nodes, in the order in which the program has named them.
+#[derive(Clone)]
 pub(super) struct Nodes<E: Env> {
     pub env: E,
     /// The time for one node to take a connection and to answer.
@@ -52,7 +55,8 @@ pub(super) struct Nodes<E: Env> {
     all: Vec<Arc<Node>>,
 }
 
-struct Node {
+/// A node, and how it has behaved.
+pub(super) struct Node {
     address: String,
     state: Mutex<State>,
 }
@@ -102,7 +106,7 @@ impl<E: Env> Nodes<E> {
     }
 
     /// The nodes by rank. Those that are passed over get a check, so that they can regain their places.
-    fn in_order(&self) -> Vec<&Arc<Node>> {
+    pub fn in_order(&self) -> Vec<&Arc<Node>> {
         let now = self.env.now();
         let mut ranked: Vec<_> = self.all.iter().map(|node| (node.rank(now), node)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -151,7 +155,7 @@ impl Node {
             Ok((connection, Answer::from(answer)))
         };
         let result = within(env, timeout, asking).await;
-        let host = host_of(&self.address);
+        let host = self.host();
         let error = match result {
             Some(Ok((connection, answer))) => {
                 self.note_answer(env.now(), answer.status, connection);
@@ -163,6 +167,22 @@ impl Node {
         };
         self.note_failure(env.now());
         Err(error)
+    }
+
+    /// Sends a request whose answer is a stream, on a connection of its own. Gives the head of that answer.
+    pub async fn open_stream<E: Env>(&self, env: &E, request: Request<'_>) -> Result<Response<Incoming>, RequestError> {
+        let mut connection = Connection::open(env, &self.address).await?;
+        connection.send(request.method, request.path, request.headers, request.body).await
+    }
+
+    /// Its `host:port`.
+    pub fn host(&self) -> &str {
+        host_of(&self.address)
+    }
+
+    /// Notes that it has refused or ended a stream.
+    pub fn note_refusal(&self, now: Instant) {
+        self.state().refused = Some(now);
     }
 
     /// Notes that a request begins. Returns a connection for it, if one is kept.
@@ -182,7 +202,7 @@ impl Node {
     }
 
     /// The other connections are dropped too: if they are just as dead, each would leave a write unknown.
-    fn note_failure(&self, now: Instant) {
+    pub fn note_failure(&self, now: Instant) {
         let mut state = self.state();
         state.silent_from = Some(state.silent_from.map_or(now, |from| from.min(now)));
         state.idle.clear();

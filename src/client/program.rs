@@ -32,6 +32,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use super::{
     Failure,
     http::{Answer, RequestError, reason},
+    keys::Keys,
     nodes::{Nodes, Request},
     retries::Retries,
 };
@@ -137,6 +138,29 @@ impl<E: Env> Client<E> {
     /// Removes `key` if the condition holds. Whether it held.
     pub async fn delete_if(&self, key: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
         self.write("DELETE", &key_path(key.as_ref()), when, &[]).await
+    }
+
+    /// Removes all `keys`, with one command for each of their shards. That is not atomic: after [`Failure::Unknown`]
+    /// some of them may be gone. Such a request is not repeated even [with retries](Self::with_retries), since a copy
+    /// would remove a key that was written after its removal. The program may call this again if it wants that.
+    pub async fn delete_range(&self, keys: Keys) -> Result<(), Failure> {
+        let body = keys.deletion();
+        let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body };
+        let try_once = || async {
+            match self.try_to_write(request).await {
+                Err(refusal @ Failure::NotNow(_)) => Err(refusal),
+                last => Ok(last.map(drop)),
+            }
+        };
+        self.retrying(try_once).await?
+    }
+
+    /// As [`Self::delete_range`], for the keys that begin with `prefix`. An empty one is refused.
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<(), Failure> {
+        if prefix.as_ref().is_empty() {
+            return Err(Failure::Invalid("an empty prefix would delete all keys; that takes Keys::all()".into()));
+        }
+        self.delete_range(Keys::prefix(prefix)).await
     }
 
     /// Up to `rows_max` rows from the key `start` on. Each shard shows one moment, another one may show a later one.

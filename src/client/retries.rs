@@ -20,8 +20,8 @@ use crate::{
 const PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// The pause after a try is doubled from the shortest to the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The retries of a client.
 pub(super) struct Retries {
