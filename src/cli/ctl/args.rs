@@ -112,9 +112,17 @@ pub enum CtlCommand {
         /// Keys at the most.
         limit: u64,
     },
-    /// Split the shard that holds KEY, so that KEY is the first one of the right part
+    /// Split the shard that holds KEY, so that KEY is the first one of the right part. Prophet never merges these two
     Split {
         /// The key.
+        key: String,
+        /// The time limit.
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Merge the small shard that begins at KEY into the one before it, also where `split` has made this border
+    Merge {
+        /// The first key of the shard.
         key: String,
         /// The time limit.
         #[command(flatten)]

@@ -87,30 +87,30 @@ pub(super) async fn bench<E: Env>(env: &E, nodes: &[String], load: Load) -> End 
         });
     }
     drop(done);
-    let splits = watch(env, nodes, before, began + load.duration, &mut finished).await;
-    report(&found, load, &splits, before, env.now().since(began))
+    let (splits, after) = watch(env, nodes, before, began + load.duration, &mut finished).await;
+    report(&found, load, &splits, [before, after], env.now().since(began))
 }
 
-/// Looks for splits until all writers are done.
+/// Looks for splits until all writers are done. Gives them, and the shards in the end, of which some may have merged.
 async fn watch<E: Env>(
     env: &E,
     nodes: &[String],
     mut known: usize,
     end: Instant,
     finished: &mut tokio::sync::mpsc::Receiver<()>,
-) -> Vec<(Instant, usize)> {
+) -> (Vec<(Instant, usize)>, usize) {
     let mut splits = Vec::new();
     while env.now() < end {
         let current = shards(env, nodes).await.unwrap_or(known);
         if current > known {
             splits.push((env.now(), current - known));
-            known = current;
         }
+        known = current;
         env.sleep(LOOK_PAUSE).await;
     }
     // Resolves when every writer has dropped its end.
     let _ = finished.recv().await;
-    splits
+    (splits, known)
 }
 
 async fn shards<E: Env>(env: &E, nodes: &[String]) -> Result<usize, String> {
@@ -179,7 +179,7 @@ impl<E: Env> Writer<E> {
     }
 }
 
-fn report(found: &Found, load: Load, splits: &[(Instant, usize)], before: usize, took: Duration) -> End {
+fn report(found: &Found, load: Load, splits: &[(Instant, usize)], [before, after]: [usize; 2], took: Duration) -> End {
     if let Some(why) = found.refused.lock().expect("no holder panics").take() {
         eprintln!("matrixkv: {why}");
         return End::NotDone;
@@ -203,7 +203,7 @@ fn report(found: &Found, load: Load, splits: &[(Instant, usize)], before: usize,
         load.keys,
         load.value_bytes,
         found.tried_again.lock().expect("no holder panics"),
-        before + split,
+        after,
     );
     if !reads.is_empty() {
         print_line!("all reads          {}", quantiles(reads.to_vec()));

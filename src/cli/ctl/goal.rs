@@ -46,6 +46,8 @@ pub(super) enum Goal {
     Empty { store: Store },
     /// A shard begins at that key, and Prophet knows it.
     Begins { key: String },
+    /// A shard has that key, and does not begin there.
+    Merged { key: String },
     /// The store is in that state.
     State { store: Store, state: StoreState },
     /// Each shard has a leader and a majority.
@@ -62,6 +64,7 @@ impl fmt::Display for Goal {
             Goal::HasNot { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
             Goal::Empty { store } => write!(f, "{store} is empty, and gets nothing new"),
             Goal::Begins { key } => write!(f, "a shard begins at {key:?}"),
+            Goal::Merged { key } => write!(f, "the shards are merged at {key:?}"),
             Goal::State { store, state } => write!(f, "{store} is {}", word(state)),
             Goal::Served => write!(f, "every shard can be read and written"),
             Goal::NoMember { name, .. } => write!(f, "{name} is no member of Prophet"),
@@ -74,7 +77,7 @@ impl Goal {
     pub fn shard(&self) -> Option<u64> {
         match *self {
             Goal::Leads { shard, .. } | Goal::Has { shard, .. } | Goal::HasNot { shard, .. } => Some(shard),
-            Goal::Begins { .. } | Goal::Empty { .. } | Goal::State { .. } => None,
+            Goal::Begins { .. } | Goal::Merged { .. } | Goal::Empty { .. } | Goal::State { .. } => None,
             Goal::Served | Goal::NoMember { .. } => None,
         }
     }
@@ -116,6 +119,11 @@ impl<E: Env> Asker<'_, E> {
                 // Prophet explains a shard once its leader has reported it.
                 let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
                 Ok(explanation.err().map(|why| format!("Prophet does not know the new shard yet: {why}")))
+            }
+            Goal::Merged { key } => {
+                let known: Shards = self.get("/shards").await?;
+                let is_merged = !has_gap(&known) && known.all().iter().all(|shard| shard.range.start != *key);
+                Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
             Goal::Leads { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
@@ -164,6 +172,11 @@ impl<E: Env> Asker<'_, E> {
         let is_heard = |info: &cluster::Store| info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down;
         let own = self.info(store).await?.filter(is_heard).map_or(0, |info| info.shard_count);
         Ok((own > 0).then(|| format!("{store} still has {own} replicas by its last heartbeat")))
+    }
+
+    /// Whether other shards have all keys, so that this one was merged, if it ever was there.
+    pub async fn is_gone(&self, shard: u64) -> bool {
+        self.get::<Shards>("/shards").await.is_ok_and(|known| known.find(shard).is_none() && !has_gap(&known))
     }
 
     /// The first shard without a leader.

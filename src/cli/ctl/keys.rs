@@ -9,25 +9,23 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use clap::{Args, Subcommand};
-use futures_util::{StreamExt, stream};
 use serde_json::json;
 
 use super::{
     End, accepted, decode, get_path, load,
     operate::refused,
     print_done,
+    ranges::{self, Range},
     rows::RowsFile,
-    scan::{self, PAGE_ROWS, Pages, Scan},
+    scan::{self, Scan},
     show, tries,
     txn::{self, TxnFile},
     usage, verify,
+    watch::{self, Watched},
 };
 use crate::{
     api::keys::{self, Key, Pair},
-    cli::{
-        out::{self, print_line},
-        values,
-    },
+    cli::{out, values},
     client::{
         Client,
         http::{Answer, RequestError},
@@ -39,9 +37,6 @@ use crate::{
 
 /// Bytes of a value from standard input: no node can be configured to take more.
 const VALUE_BYTES_MAX: u64 = 1 << 30;
-
-/// Deletes at once of `delete --prefix`.
-const DELETES_IN_FLIGHT: usize = 32;
 
 /// The commands for keys.
 #[derive(Debug, Subcommand)]
@@ -68,22 +63,28 @@ pub enum KeyCommand {
         #[arg(long)]
         print_version: bool,
     },
-    /// Remove a key, or all keys with a prefix
+    /// Remove a key, or all keys with a prefix or in a range
     Delete {
         /// The key.
         #[arg(required_unless_present = "prefix")]
         key: Option<String>,
-        /// Remove all keys that begin with PREFIX, one by one; without a value, with KEY
+        /// Remove all keys that begin with PREFIX; without a value, with KEY
         #[arg(long)]
         prefix: Option<Option<String>>,
+        /// Remove all keys from KEY on and before END
+        #[arg(long, conflicts_with = "prefix")]
+        end: Option<String>,
         /// Only if its value has this version
-        #[arg(long, value_name = "VERSION", conflicts_with = "prefix")]
+        #[arg(long, value_name = "VERSION", conflicts_with_all = ["prefix", "end"])]
         if_version: Option<u64>,
     },
     /// Read and write several keys at one moment; exit code 1 if a condition does not hold
     Txn(TxnFile),
     /// Read the keys from START on, in order, as rows that `load` reads back exactly
     Scan(Scan),
+    /// Print the changes of a key, a prefix or a range as they happen, until Ctrl-C. It goes on through the other given
+    /// nodes when one fails
+    Watch(Watched),
     /// Write the rows of FILE, each key TAB value or CSV, through all given nodes; 0 only when every key is in
     Load(Bulk),
     /// Read every key of FILE through each given node and say what differs
@@ -141,14 +142,20 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
                 Err(end) => end,
             }
         }
-        KeyCommand::Delete { key: Some(key), prefix: None, if_version } => {
+        KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version } => {
             report(delete(&client, &key, Condition { if_version, ..Condition::default() }).await, &key, "deleted")
         }
         KeyCommand::Delete { key: Some(prefix), prefix: Some(None), .. }
-        | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => delete_all(&client, &prefix).await,
+        | KeyCommand::Delete { key: None, prefix: Some(Some(prefix)), .. } => {
+            ranges::delete(&client, Range::Prefix(prefix)).await
+        }
+        KeyCommand::Delete { key: Some(start), end: Some(end), .. } => {
+            ranges::delete(&client, Range::Between(start, end)).await
+        }
         KeyCommand::Delete { .. } => usage("give either a key or --prefix PREFIX"),
         KeyCommand::Txn(options) => txn::txn(&client, options).await,
         KeyCommand::Scan(options) => scan::scan(&client, options).await,
+        KeyCommand::Watch(options) => watch::watch(env, &client, options).await,
         KeyCommand::Load(Bulk { file, in_flight, give_up }) => match file.read() {
             Ok(pairs) => load::load(env, nodes, pairs, tries(in_flight, give_up)).await,
             Err(why) => refused(&why),
@@ -231,39 +238,4 @@ fn print_value(key: &str, answer: &Answer, prints_version: bool) -> End {
         _ => out::bytes(value),
     }
     End::Done
-}
-
-/// Deletes the keys that a scan finds. That is not atomic, so after a failure the command can be given again.
-async fn delete_all<E: Env>(client: &Client<E>, prefix: &str) -> End {
-    if prefix.is_empty() {
-        return usage("an empty prefix would delete all keys");
-    }
-    let mut deleted = 0;
-    let end = delete_pages(client, Pages::of_prefix(prefix, ""), &mut deleted).await.err().unwrap_or(End::Done);
-    if end != End::Done {
-        eprintln!("matrixkv: at least {deleted} keys are deleted; the same command goes on with the others");
-    } else if out::is_json() {
-        out::print(json!({ "prefix": prefix, "deleted": deleted }));
-    } else {
-        print_line!("{deleted} keys that begin with {prefix:?} are deleted");
-    }
-    end
-}
-
-async fn delete_pages<E: Env>(client: &Client<E>, mut pages: Pages, deleted: &mut u64) -> Result<(), End> {
-    while !pages.is_done() {
-        let (page, _) = pages.read(client, PAGE_ROWS).await?;
-        let deletes = stream::iter(page.rows).map(|(key, _)| async move {
-            match str::from_utf8(&key) {
-                Ok(key) => delete(client, key, Condition::default()).await,
-                Err(_) => client.request("DELETE", &key_path(&key), None, &[]).await,
-            }
-        });
-        let mut answers = deletes.buffer_unordered(DELETES_IN_FLIGHT);
-        while let Some(answer) = answers.next().await {
-            accepted(answer)?;
-            *deleted += 1;
-        }
-    }
-    Ok(())
 }

@@ -13,6 +13,7 @@ mod goal;
 mod keys;
 mod load;
 mod operate;
+mod ranges;
 mod recover;
 #[cfg(test)]
 mod reference;
@@ -24,6 +25,7 @@ mod show;
 mod txn;
 mod user;
 mod verify;
+mod watch;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
@@ -41,6 +43,7 @@ pub use self::{
     rows::RowsFile,
     scan::Scan,
     txn::TxnFile,
+    watch::Watched,
 };
 use super::{
     out,
@@ -53,7 +56,7 @@ use crate::{
     },
     backup::Tries,
     client::{
-        Client,
+        Client, Failure,
         http::{Answer, Connection, RequestError, reason},
     },
     env::{
@@ -147,7 +150,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             on_keys(KeyCommand::Set { key, value: Some(value), ttl: None, condition: Condition::default() }).await
         }
         CtlCommand::Delete { key } => {
-            on_keys(KeyCommand::Delete { key: Some(key), prefix: None, if_version: None }).await
+            on_keys(KeyCommand::Delete { key: Some(key), prefix: None, end: None, if_version: None }).await
         }
         CtlCommand::Get { key } => on_keys(KeyCommand::Get { key, print_version: false }).await,
         CtlCommand::Shards { local } => {
@@ -171,6 +174,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             on_keys(KeyCommand::Scan(Scan { start, end, prefix: None, limit, all: false, consistent: false })).await
         }
         CtlCommand::Split { key, wait } => wait.asker(env, nodes).split(&key).await,
+        CtlCommand::Merge { key, wait } => wait.asker(env, nodes).merge(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
             let order = |store: Store| (Admin::TransferLeader { shard, store: store.id }, Goal::Leads { shard, store });
             wait.asker(env, nodes).about_replica(shard, &store, order).await
@@ -310,6 +314,15 @@ fn accepted(answer: Result<Answer, RequestError>) -> Result<Answer, End> {
     };
     eprintln!("matrixkv: {why}");
     Err(end)
+}
+
+/// Prints why a read of the client has failed.
+fn failed(failure: &Failure) -> End {
+    let why = failure.to_string();
+    eprintln!("matrixkv: {why}");
+    // A `Failure` has only the words of a request that has not left.
+    let is_unsent = why.starts_with(&RequestError::NotSent(String::new()).to_string());
+    if is_unsent { End::Unreachable } else { End::NotDone }
 }
 
 /// Prints what is wrong with the command line.

@@ -160,6 +160,31 @@ impl<E: Env> Asker<'_, E> {
         self.wait_for(Goal::Begins { key: key.to_owned() }).await
     }
 
+    /// `POST /merge`, repeated while a shard is not ready for it. Then waits until the shards show it.
+    pub async fn merge(&self, key: &str) -> End {
+        let (body, deadline) = (json(Key { key }), self.env.now() + self.patience);
+        let goal = Goal::Merged { key: key.to_owned() };
+        let mut last_reason = String::new();
+        loop {
+            match ask(self.env, self.nodes, "POST", "/merge", body.as_bytes()).await {
+                Ok(Answer { status: 200, .. }) => return self.wait_for(goal).await,
+                Ok(Answer { status: 503, body, .. }) if self.env.now() < deadline => {
+                    let why = reason(503, &body);
+                    if std::mem::replace(&mut last_reason, why.clone()) != why {
+                        eprintln!("matrixkv: {why}; trying again");
+                    }
+                    self.env.sleep(PAUSE).await;
+                }
+                // A merge that has begun goes on by itself. Another request could undo a later split.
+                Ok(Answer { status: 504, body, .. }) => {
+                    eprintln!("matrixkv: {}; checking whether the command took effect", reason(504, &body));
+                    return if self.wait_for(goal).await == End::Done { End::Done } else { End::Unknown };
+                }
+                refusal => return print_done(refusal, Vec::new()),
+            }
+        }
+    }
+
     /// Waits until `goal` is reached, or gives up.
     async fn look_on(&self, goal: &Goal, began: Instant, deadline: Instant, is_decided: bool) -> Looked {
         let mut failures = 0;
@@ -195,6 +220,11 @@ impl<E: Env> Asker<'_, E> {
                     }
                 }
                 Err(error) => {
+                    if let Some(shard) = goal.shard()
+                        && self.is_gone(shard).await
+                    {
+                        return Looked::End(missing(&format!("shard {shard} was merged into the one before it")));
+                    }
                     failures += 1;
                     error
                 }
@@ -234,7 +264,9 @@ impl<E: Env> Asker<'_, E> {
             }
             // Their operators show it.
             Goal::Leads { .. } | Goal::Has { .. } | Goal::HasNot { .. } => true,
-            Goal::Begins { .. } | Goal::State { .. } | Goal::Served | Goal::NoMember { .. } => false,
+            Goal::Begins { .. } | Goal::Merged { .. } | Goal::State { .. } | Goal::Served | Goal::NoMember { .. } => {
+                false
+            }
         }
     }
 

@@ -68,6 +68,11 @@ impl Pages {
         Pages::new(next, text_behind(prefix), prefix)
     }
 
+    /// The keys from `start` on and before `end`; to the last key if that is empty.
+    pub fn between(start: &str, end: &str) -> Pages {
+        Pages::new(Some(start.to_owned().into()), end.to_owned(), "")
+    }
+
     /// Whether all pages are read.
     pub fn is_done(&self) -> bool {
         self.next.is_none()
@@ -124,7 +129,7 @@ pub(super) async fn scan<E: Env>(client: &Client<E>, Scan { start, end, prefix, 
     let mut pages = match prefix {
         Some(None) if start.is_empty() => return usage("--prefix needs a value"),
         Some(prefix) => Pages::of_prefix(prefix.as_ref().unwrap_or(&start), &start),
-        None => Pages::new(Some(start.into()), end, ""),
+        None => Pages::between(&start, &end),
     };
     pages.is_consistent = consistent;
     let mut left = if all { u64::MAX } else { limit };

@@ -52,14 +52,15 @@ struct Look {
 
 pub(super) async fn settled<E: Env>(env: &E, nodes: &[String], demand: Demand) -> End {
     let began = env.now();
-    let mut since: Option<(Instant, u64)> = None;
+    let mut since: Option<(Instant, u64, usize)> = None;
     loop {
         let now = env.now();
         let wrong = match look(env, nodes, demand).await {
             Ok(Look { wrong: Some(why), .. }) | Err(why) => Some(why),
             Ok(Look { shards, stores, begun, .. }) => {
-                let (from, before) = *since.get_or_insert((now, begun));
-                match begun == before {
+                let (from, before, shards_before) = *since.get_or_insert((now, begun, shards));
+                // A merge is no operator.
+                match begun == before && shards >= shards_before {
                     true if now.since(from) >= demand.calm => {
                         let took = from.since(began);
                         print_line!(

@@ -1,0 +1,132 @@
+//! `ctl delete --prefix` and `--end`: deletes a range of keys with one request.
+
+use futures_util::{StreamExt, stream};
+use serde_json::json;
+
+use super::{
+    End, accepted,
+    scan::{PAGE_ROWS, Pages},
+    show, usage,
+};
+use crate::{
+    api::keys::Key,
+    cli::out::{self, print_line},
+    client::{Client, Keys, http::Answer, key_path},
+    env::Env,
+};
+
+/// Keys and bytes after which the count ends: it costs by the key, and the deletion does not.
+const COUNTED_KEYS_MAX: u64 = PAGE_ROWS;
+const COUNTED_BYTES_MAX: usize = 16 << 20;
+
+/// Deletes at once in a cluster that cannot delete a range.
+const DELETES_IN_FLIGHT: usize = 32;
+
+/// The keys to delete.
+pub(super) enum Range {
+    Prefix(String),
+    Between(String, String),
+}
+
+impl Range {
+    fn keys(&self) -> Result<Keys, &'static str> {
+        // A variable that is not set must not widen the range.
+        match self {
+            Range::Prefix(prefix) if prefix.is_empty() => Err("an empty prefix would delete all keys"),
+            Range::Prefix(prefix) => Ok(Keys::prefix(prefix)),
+            Range::Between(start, end) if start.is_empty() || end <= start => {
+                Err("KEY must not be empty, and must come before END")
+            }
+            Range::Between(start, end) => Ok(Keys::range(start, end)),
+        }
+    }
+
+    fn pages(&self) -> Pages {
+        match self {
+            Range::Prefix(prefix) => Pages::of_prefix(prefix, ""),
+            Range::Between(start, end) => Pages::between(start, end),
+        }
+    }
+
+    fn report(&self, Count { keys, is_complete }: Count) {
+        let (mut object, words) = match self {
+            Range::Prefix(prefix) => (json!({ "prefix": prefix }), format!("that begin with {prefix:?}")),
+            Range::Between(start, end) => {
+                (json!({ "start": start, "end": end }), format!("from {start:?} on and before {end:?}"))
+            }
+        };
+        object["deleted"] = keys.into();
+        if !is_complete {
+            object["at-least"] = true.into();
+        }
+        if out::is_json() {
+            out::print(object);
+        } else {
+            print_line!("{}{keys} keys {words} are deleted", if is_complete { "" } else { "at least " });
+        }
+    }
+}
+
+/// The keys that a scan has found.
+#[derive(Clone, Copy)]
+struct Count {
+    keys: u64,
+    is_complete: bool,
+}
+
+/// The deletion is not atomic, so after a failure the command can be given again.
+pub(super) async fn delete<E: Env>(client: &Client<E>, range: Range) -> End {
+    let keys = match range.keys() {
+        Ok(keys) => keys,
+        Err(why) => return usage(why),
+    };
+    let deleting = async {
+        let count = count(client, range.pages()).await?;
+        let answer = client.request("POST", "/delete-range", None, &keys.deletion()).await;
+        if matches!(answer, Ok(Answer { status: 404, .. })) {
+            return delete_one_by_one(client, range.pages()).await;
+        }
+        accepted(answer).map(|_| count).inspect_err(|end| {
+            if *end == End::Unknown {
+                eprintln!("matrixkv: some of the keys may be deleted; the same command goes on with the others");
+            }
+        })
+    };
+    deleting.await.map(|count| range.report(count)).err().unwrap_or(End::Done)
+}
+
+/// The cluster gives no count, and an administrator wants to see a prefix that had no keys.
+async fn count<E: Env>(client: &Client<E>, mut pages: Pages) -> Result<Count, End> {
+    let (mut keys, mut bytes) = (0, 0);
+    while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
+        let (page, body) = pages.read(client, COUNTED_KEYS_MAX - keys).await?;
+        keys += page.rows.len() as u64;
+        bytes += body.len();
+    }
+    Ok(Count { keys, is_complete: pages.is_done() })
+}
+
+/// For a cluster in which a node runs an older build.
+async fn delete_one_by_one<E: Env>(client: &Client<E>, mut pages: Pages) -> Result<Count, End> {
+    let mut keys = 0;
+    let deleting = async {
+        while !pages.is_done() {
+            let (page, _) = pages.read(client, PAGE_ROWS).await?;
+            let deletes = stream::iter(page.rows).map(|(key, _)| async move {
+                match str::from_utf8(&key) {
+                    Ok(key) => client.request("POST", "/delete", None, show::json(Key { key }).as_bytes()).await,
+                    Err(_) => client.request("DELETE", &key_path(&key), None, &[]).await,
+                }
+            });
+            let mut answers = deletes.buffer_unordered(DELETES_IN_FLIGHT);
+            while let Some(answer) = answers.next().await {
+                accepted(answer)?;
+                keys += 1;
+            }
+        }
+        Ok(())
+    };
+    deleting.await.map(|()| Count { keys, is_complete: true }).inspect_err(|_| {
+        eprintln!("matrixkv: at least {keys} keys are deleted; the same command goes on with the others");
+    })
+}

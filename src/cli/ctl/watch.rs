@@ -1,0 +1,179 @@
+//! `ctl watch`: prints the changes of some keys as they happen, a line for each.
+
+use std::{future::pending, io::stdout, os::fd::AsFd, pin::pin, process, time::Duration};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use clap::Args;
+use futures_util::future::{Either, FutureExt, select};
+use serde_json::{Map, Value, json};
+use tokio::{
+    io::Interest,
+    net::unix::pipe,
+    signal::unix::{SignalKind, signal},
+    sync::oneshot,
+};
+
+use super::{End, failed, usage};
+use crate::{
+    cli::{out, values},
+    client::{Client, Event, Keys, Start, Watch},
+    env::Env,
+    text::printable,
+};
+
+/// The time after a signal in which the command must have printed its token.
+const LAST_WORDS_WITHIN: Duration = Duration::from_secs(2);
+
+/// The options of `watch`.
+#[derive(Debug, Args)]
+pub struct Watched {
+    /// The key
+    #[arg(required_unless_present_any = ["prefix", "resume"])]
+    key: Option<String>,
+    /// All keys that begin with PREFIX; without a value, with KEY. An empty one stands for all keys
+    #[arg(long, conflicts_with = "end")]
+    prefix: Option<Option<String>>,
+    /// All keys from KEY on and before END; to the last key if it is empty
+    #[arg(long)]
+    end: Option<String>,
+    /// Print the present keys first, without a gap between them and their changes
+    #[arg(long)]
+    list: bool,
+    /// Go on behind the last line of an earlier watch, which has printed this token; file:PATH reads it from a file
+    #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, conflicts_with_all = ["key", "prefix", "end", "list"])]
+    resume: Option<String>,
+    /// End after so many changes; listed keys do not count
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+}
+
+impl Watched {
+    fn keys(&self) -> Result<Keys, &'static str> {
+        match (&self.key, &self.prefix, &self.end) {
+            (Some(start), None, Some(end)) => Ok(Keys::range(start, end)),
+            (Some(key), None, None) if key.is_empty() => Err("a key is not empty; --prefix '' watches all keys"),
+            (Some(key), None, None) => Ok(Keys::one(key)),
+            (Some(prefix), Some(None), _) | (None, Some(Some(prefix)), _) => Ok(Keys::prefix(prefix)),
+            _ => Err("give either a key or --prefix PREFIX"),
+        }
+    }
+}
+
+pub(super) async fn watch<E: Env>(env: &E, client: &Client<E>, options: Watched) -> End {
+    let begun = match (options.resume.as_deref().map(values::token), options.keys()) {
+        (Some(Ok(token)), _) => client.resume_watch(&token).await,
+        (Some(Err(why)), _) => return usage(&why),
+        (None, Ok(keys)) => client.watch(keys, if options.list { Start::List } else { Start::Now }).await,
+        (None, Err(why)) => return usage(why),
+    };
+    let mut watch = match begun {
+        Ok(watch) => watch,
+        Err(failure) => return failed(&failure),
+    };
+    let end = print_events(env, &mut watch, options.count).await;
+    if out::is_json() {
+        print_json(&Event::Position, &watch);
+    } else {
+        eprintln!("matrixkv: to go on from here: --resume {}", printable(&watch.token()));
+    }
+    end
+}
+
+/// Prints until `count` changes have come, a signal asks for the end, or the cluster refuses.
+async fn print_events<E: Env>(env: &E, watch: &mut Watch, mut count: Option<u64>) -> End {
+    let (signalled, reader_gone) = (pin!(on_signal(env)), pin!(on_closed_pipe()));
+    let mut asked_to_end = select(signalled, reader_gone);
+    // A script may write from this line on.
+    if out::is_json() {
+        print_json(&Event::Position, watch);
+    } else {
+        eprintln!("matrixkv: watching");
+    }
+    while count != Some(0) {
+        let event = match select(&mut asked_to_end, pin!(watch.event())).await {
+            Either::Left(_) => break,
+            Either::Right((Ok(event), _)) => event,
+            Either::Right((Err(failure), _)) => return failed(&failure),
+        };
+        match &event {
+            Event::Interrupted(why) => {
+                eprintln!("matrixkv: the watch is interrupted, and goes on when it can: {}", printable(why))
+            }
+            _ if out::is_json() => print_json(&event, watch),
+            Event::Position => {}
+            _ => out::print(line(&event)),
+        }
+        count = count.map(|left| left - u64::from(is_change(&event)));
+    }
+    End::Done
+}
+
+/// Resolves at SIGINT or SIGTERM, which are caught from this call on.
+fn on_signal<E: Env>(env: &E) -> impl Future<Output = ()> {
+    let [mut interrupt, mut terminate] =
+        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("these can be caught"));
+    let (caught, heard) = oneshot::channel();
+    let sleeper = env.clone();
+    env.spawn("signals", async move {
+        select(pin!(interrupt.recv()), pin!(terminate.recv())).await;
+        let _ = caught.send(());
+        // The command may hang in a write to a pipe that is full.
+        sleeper.sleep(LAST_WORDS_WITHIN).await;
+        process::exit(1);
+    });
+    heard.map(drop)
+}
+
+/// Ends the process quietly when the reader of its pipe is gone. A write would show that too, but may never come.
+async fn on_closed_pipe() {
+    // A file cannot be polled. The checked function would make the writes to the pipe non-blocking.
+    if let Ok(output) = stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked)
+        && output.ready(Interest::ERROR).await.is_ok()
+    {
+        process::exit(0);
+    }
+    pending().await
+}
+
+fn is_change(event: &Event) -> bool {
+    matches!(event, Event::Put { is_listed: false, .. } | Event::Delete(_) | Event::Expire(_) | Event::DeleteRange(_))
+}
+
+/// The name of the event in the HTTP API, and its keys and values with the names of their fields.
+fn parts(event: &Event) -> (&'static str, Vec<(&'static str, &[u8])>) {
+    match event {
+        Event::Put { key, value, .. } => ("put", vec![("key", key), ("value", value)]),
+        Event::Delete(key) => ("delete", vec![("key", key)]),
+        Event::Expire(key) => ("expire", vec![("key", key)]),
+        Event::DeleteRange(Keys { start, end }) => ("delete-range", vec![("start", start), ("end", end)]),
+        Event::ReadAgain(Keys { start, end }) => ("read-again", vec![("start", start), ("end", end)]),
+        Event::Listed => ("listed", Vec::new()),
+        Event::Position | Event::Interrupted(_) => ("position", Vec::new()),
+    }
+}
+
+/// Fields with TABs between them. They always have escapes, since no line around them could say so.
+fn line(event: &Event) -> String {
+    let (name, fields) = parts(event);
+    fields.iter().fold(name.to_owned(), |line, (_, bytes)| format!("{line}\t{}", out::escape(bytes)))
+}
+
+fn print_json(event: &Event, watch: &Watch) {
+    let (name, fields) = parts(event);
+    let mut object = Map::from_iter([("event".into(), name.into())]);
+    for (name, bytes) in fields {
+        object.insert(name.into(), String::from_utf8_lossy(bytes).into());
+        if str::from_utf8(bytes).is_err() {
+            object.insert(format!("{name}-base64"), BASE64_STANDARD.encode(bytes).into());
+        }
+    }
+    if let Event::Put { version, lifetime, is_listed, .. } = event {
+        // Readers of JSON would round a long number.
+        object.insert("version".into(), version.to_string().into());
+        object.extend(lifetime.map(|left| ("ttl-ms".into(), json!(left.as_millis() as u64))));
+        object.extend(is_listed.then(|| ("listed".into(), true.into())));
+    }
+    let token = if *event == Event::Position { Some(watch.token()) } else { watch.short_token() };
+    object.extend(token.map(|token| ("token".into(), token.into())));
+    out::print(Value::Object(object));
+}
