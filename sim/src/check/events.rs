@@ -8,16 +8,22 @@ use std::{
 
 use matrixkv::types::{DiskFact, Fact, KeyRange, ReplicaId, Shard, ShardId};
 
-use crate::show::Homes;
+use super::FIRST_COMMIT;
+use crate::show::{self, Homes};
 
 /// Events that are kept, the last ones: those of some ten busy minutes.
 const KEPT_MAX: usize = 50_000;
+
+/// The beginnings of the faults that only keep nodes from hearing each other.
+const CUTS: [&str; 5] = ["cut-", "isolate:", "split:", "swizzle:", "flapping:"];
 
 /// All that happened so far.
 #[derive(Default)]
 pub struct Events {
     pub(super) kept: VecDeque<(Duration, What)>,
     pub(super) faults: Vec<Fault>,
+    /// When each node has started last.
+    pub(super) starts: BTreeMap<usize, Duration>,
     /// Which shard has had which keys, and since when.
     ranges: Vec<(Duration, ShardId, KeyRange)>,
     versions: BTreeMap<ShardId, u64>,
@@ -70,6 +76,16 @@ impl Events {
         self.world(at, "all faults are healed".into());
     }
 
+    /// See [`super::Observer::is_unharmed`]. A node may stay away for longer than its fault was to last.
+    pub(super) fn is_unharmed(&self, node: usize, since: Duration) -> bool {
+        let spares = |text: &str| {
+            let is_cut = CUTS.iter().any(|kind| text.starts_with(kind));
+            is_cut || show::nodes_in(text).next().is_some() && show::nodes_in(text).all(|named| named != node)
+        };
+        let has_run = self.starts.get(&node).is_some_and(|start| *start <= since);
+        has_run && self.faults.iter().all(|fault| fault.until + FIRST_COMMIT < since || spares(&fault.text))
+    }
+
     /// The shard that had `key` at that time.
     pub(super) fn holder(&self, key: &str, at: Duration) -> Option<ShardId> {
         let known = self.ranges.iter().take_while(|(since, ..)| *since <= at);
@@ -115,4 +131,21 @@ fn is_kept(fact: &Fact) -> bool {
                 | Fact::Unfinished { .. }
                 | Fact::Disk(DiskFact::Committed { .. })
         )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use crate::check::Observer;
+
+    #[test]
+    fn a_node_that_stays_away_after_its_fault_is_harmed_until_it_starts() {
+        let (observer, secs) = (Observer::default(), Duration::from_secs);
+        (0..2).for_each(|node| observer.started(node, secs(0)));
+        observer.fault(secs(10), secs(2), "lose-majority: node0 loses all that was on its disk".into());
+        observer.started(0, secs(20));
+        assert!(!observer.is_unharmed(0, secs(19)));
+        assert!(observer.is_unharmed(0, secs(20)) && observer.is_unharmed(1, secs(11)));
+    }
 }

@@ -71,9 +71,6 @@ const VIOLATIONS_MAX: usize = 8;
 /// In a calm cluster a new leader has committed its first entry after this time.
 const FIRST_COMMIT: Duration = Duration::from_millis(500);
 
-/// The beginnings of the faults that only keep nodes from hearing each other.
-const CUTS: [&str; 5] = ["cut-", "isolate:", "split:", "swizzle:", "flapping:"];
-
 /// Something that must not be.
 #[derive(Clone, Debug)]
 pub struct Violation {
@@ -357,13 +354,9 @@ impl Observer {
         model::Timing { clocks, calm_since: inner.calm_since, leader_changes }
     }
 
-    /// Whether no fault since `since` can have delayed `node` itself, or its connections to clients.
+    /// Whether `node` has run since `since`, and no fault can have delayed it or its connections to clients.
     pub fn is_unharmed(&self, node: usize, since: Duration) -> bool {
-        let spares = |text: &str| {
-            let is_cut = CUTS.iter().any(|kind| text.starts_with(kind));
-            is_cut || show::nodes_in(text).next().is_some() && show::nodes_in(text).all(|named| named != node)
-        };
-        self.lock().events.faults.iter().all(|fault| fault.until + FIRST_COMMIT < since || spares(&fault.text))
+        self.lock().events.is_unharmed(node, since)
     }
 
     /// Whether anything was violated so far.
@@ -373,8 +366,9 @@ impl Observer {
 
     /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it reports which
     /// replicas it has.
-    pub fn started(&self, node: usize) {
+    pub fn started(&self, node: usize, at: Duration) {
         let mut inner = self.lock();
+        inner.events.starts.insert(node, at);
         inner.logs.started(node);
         inner.ranges.started(node);
     }

@@ -89,7 +89,7 @@ impl Cluster {
         node.disk.sync();
         (node.store, node.incarnation) = (store, incarnation);
         self.requests.give_up(id);
-        self.checks.iter().for_each(|checks| checks.observer.started(id as usize));
+        self.checks.iter().for_each(|checks| checks.observer.started(id as usize, self.now()));
         self.turn_if_quick(id);
     }
 

@@ -48,7 +48,7 @@ impl World {
 
     /// One incarnation of `node`, from its start to its end.
     async fn live(self, node: usize) {
-        self.0.record.observer.started(node);
+        self.0.record.observer.started(node, self.now());
         self.0.record.observer.event(self.now(), format!("node{node} starts"));
         self.recording(node, NodeState::Up);
         let (incarnation, stop) = self.nodes()[node].incarnation();
