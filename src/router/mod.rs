@@ -387,11 +387,17 @@ impl<E: Env> Router<E> {
     /// The route, replica and address to try. That is the replica on this node if it can answer, then the leader if it
     /// is known, otherwise the replicas in turn. If no shard is known for the key, the shard before it may have had
     /// the key before a split, and names the new one when it refuses. The later pages of an export are on the store
-    /// that holds its view.
+    /// that holds its view, also if its replica has moved away.
     fn guess(&self, op: &Op, tries: u32, now: Instant) -> Option<(ShardRoute, Peer, String, Heard)> {
+        let is_in_use =
+            |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
+        let holder = op.holder().filter(is_in_use);
         let mut state = lock(&self.state);
         let route = state.cache.find_before(op.key())?.clone();
-        let holder = op.holder().and_then(|store| route.shard.peer_on(store).copied());
+        let holder = holder.and_then(|store| {
+            let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
+            route.shard.peer_on(store).copied().or((tries < FORMER_HOLDER_TRIES).then_some(former))
+        });
         let peer = match holder.or_else(|| self.own_voter(&state, &route, op)).or(route.leader) {
             Some(peer) => peer,
             None => state.rotation.next(&route.shard.peers, tries, now)?,

@@ -20,7 +20,7 @@ use matrixkv::{
 use serde_json::{Value, json};
 
 use crate::{
-    stores::cluster,
+    stores::{cluster, leader, shard_at},
     support::{Folder, Node, asked, ctl, done, single, within},
     transactions::{runtime, set, two_shards, txn},
 };
@@ -80,6 +80,25 @@ fn all_pages_of_a_cut_show_its_moment() {
         within("the cut is over", || node.request("GET", &format!("/scan?cut={ended}"), b"").status == 400);
     }
     assert_eq!(done(&node, &["scan", "--consistent", "--all"]), "a\t3\nz\t3\n");
+}
+
+#[test]
+fn an_export_outlives_the_replica_that_holds_its_view() {
+    let folder = Folder::new();
+    let nodes = cluster(&folder, 2, 1);
+    write_both(&nodes[0], "1");
+    let holder = leader(&shard_at(&nodes[0], "")).unwrap();
+    let [first, second] = [(); 2].map(|()| asked(&nodes[0], "/export?bytes=1"));
+    let page_after = |page: &Value| {
+        let [from, view] = ["from", "view"].map(|field| page["next"][field].as_str().unwrap());
+        nodes[0].request("GET", &format!("/export?from={from}&view={view}"), b"")
+    };
+    done(&nodes[0], &["drain", &holder.to_string()]);
+    write_both(&nodes[0], "2");
+    let last = page_after(&first);
+    assert!(last.status == 200 && last.body.contains(r#""z\t1\n""#), "{last:?}");
+    assert_eq!(page_after(&first).status, 400, "the view is given up after its last page");
+    assert_eq!(page_after(&second).status, 200);
 }
 
 #[test]
