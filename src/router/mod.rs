@@ -73,6 +73,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_DOUBLINGS: u32 = 5;
 /// Even with a new route, one try in this many is followed by a pause: two stores may each name the other as leader.
 const TRIES_PER_PAUSE: u32 = 4;
+/// A store that holds the view of an export and has no replica any more gets so many tries. It may be dead, and then a
+/// replica says that the export is over.
+const FORMER_HOLDER_TRIES: u32 = 2;
 
 #[derive(Default)]
 struct State {
@@ -287,8 +290,8 @@ impl<E: Env> Router<E> {
         let must_ping = heard == Heard::LongAgo && !op.is_read();
         let left = if must_ping { Box::pin(self.ping(&address, left)).await } else { Some(left) };
         let next = match left {
-            Some(left) => self.try_peer(op, &route, peer, &address, left).await,
-            None => Next::Later(self.no_answer(route.shard.id, peer.store)),
+            Some(left) => self.try_peer(op, &route, peer, &address, now, left).await,
+            None => Next::Later(self.no_answer(&route, peer.store)),
         };
         if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
             lock(&self.state).answers.note(peer.store, now);
@@ -316,7 +319,15 @@ impl<E: Env> Router<E> {
         left.min(READ_TIMEOUT_MAX).min(self.deadline / READ_TRIES_MIN)
     }
 
-    async fn try_peer(&self, op: &Op, route: &ShardRoute, peer: Peer, address: &str, left: Duration) -> Next {
+    async fn try_peer(
+        &self,
+        op: &Op,
+        route: &ShardRoute,
+        peer: Peer,
+        address: &str,
+        now: Instant,
+        left: Duration,
+    ) -> Next {
         // A retried write would queue behind the original, so the first try gets all the time.
         let timeout = if op.is_read() { self.read_timeout(left) } else { left };
         let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
@@ -325,11 +336,16 @@ impl<E: Env> Router<E> {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
             Ok(_) => Next::Later(format!("{} sent a reply of an unexpected type", peer.store)),
             Err(CallError::NotSent) => {
-                lock(&self.state).cache.forget_leader(route.shard.id);
+                let mut state = lock(&self.state);
+                state.forget_leader_on(route, peer.store);
+                // It has waited for a connection that is neither opened nor refused, and the next try would too.
+                if self.env.now() >= now + timeout / 2 {
+                    state.distrust(peer.store, self.env.now());
+                }
                 Next::Later(format!("{} cannot be reached", peer.store))
             }
             Err(CallError::Lost) => {
-                let no_answer = self.no_answer(route.shard.id, peer.store);
+                let no_answer = self.no_answer(route, peer.store);
                 if op.is_read() { Next::Later(no_answer) } else { unsure(op, no_answer) }
             }
         }

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Router, lock};
+use super::{Router, State, lock};
 use crate::{
     env::{Channel, Env},
     probe::probe,
-    types::{ClusterVersion, Instant, ShardId, StoreId},
+    types::{ClusterVersion, Instant, ShardRoute, StoreId},
     wire::{Forwarded, Op},
 };
 
@@ -42,6 +42,22 @@ impl Answers {
     }
 }
 
+impl State {
+    /// A try with `route` has failed at `store`. Another request may have found the new leader meanwhile.
+    pub(super) fn forget_leader_on(&mut self, route: &ShardRoute, store: StoreId) {
+        let leader = self.cache.find(&route.shard.range.start).and_then(|known| known.leader);
+        if leader.is_some_and(|leader| leader.store == store) {
+            self.cache.forget_leader(route.shard.id);
+        }
+    }
+
+    /// `store` has kept a request waiting in vain. It is asked last, and pinged before it gets a write.
+    pub(super) fn distrust(&mut self, store: StoreId, now: Instant) {
+        self.rotation.avoid(store, now);
+        self.answers.0.remove(&store);
+    }
+}
+
 impl<E: Env> Router<E> {
     /// The part of `left` that remains for a write after a ping; `None` if the store at `address` does not answer. A
     /// cluster of an older version knows no ping.
@@ -54,11 +70,10 @@ impl<E: Env> Router<E> {
     }
 
     /// `store` did not answer, so the next try goes to another replica. Gives the reason in words.
-    pub(super) fn no_answer(&self, shard: ShardId, store: StoreId) -> String {
+    pub(super) fn no_answer(&self, route: &ShardRoute, store: StoreId) -> String {
         let mut state = lock(&self.state);
-        state.cache.forget_leader(shard);
-        state.rotation.avoid(store, self.env.now());
-        state.answers.0.remove(&store);
+        state.forget_leader_on(route, store);
+        state.distrust(store, self.env.now());
         format!("no answer from {store}")
     }
 
@@ -72,5 +87,24 @@ impl<E: Env> Router<E> {
             Some(format!("; {} at {}: {cause}", store.full_name(), store.client_address))
         });
         format!("not done in time: {why}{}", causes.collect::<String>())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId};
+
+    #[test]
+    fn a_try_that_fails_late_leaves_the_new_leader_known() {
+        let peers = [1, 2].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+        let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers: peers.into() };
+        let [old, new] = [0, 1].map(|at| ShardRoute { shard: shard.clone(), leader: Some(peers[at]), term: at as u64 });
+        let mut state = State::default();
+        state.cache.learn(&new);
+        state.forget_leader_on(&old, StoreId(1));
+        assert_eq!(state.cache.find(b"k"), Some(&new));
+        state.forget_leader_on(&new, StoreId(2));
+        assert_eq!(state.cache.find(b"k").unwrap().leader, None);
     }
 }
