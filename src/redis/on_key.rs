@@ -141,7 +141,7 @@ impl OnKey {
     pub fn op(&self, key: &Bytes, clock: impl FnOnce() -> Clock) -> Option<Op> {
         use WriteDetail::{Number, OldValue, Version};
         let write = |when, edit, expiry: Expiry, detail| {
-            let (edit, lifetime) = expiry.of(edit, clock());
+            let (edit, lifetime) = expiry.of(edit, clock())?;
             Some(Op::Write(Write { key: key.clone(), when, edit, lifetime, id: None, detail }))
         };
         match self.clone() {
@@ -188,9 +188,11 @@ impl OnKey {
     /// The step of a program that does it, if there is one and the reply is short.
     pub fn step(&self, key: &Bytes, clock: Clock) -> Option<Step> {
         let (edit, lifetime) = match self.clone() {
-            OnKey::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => expiry.of(Edit::Put(value), clock),
+            OnKey::Set { value, when: When::Always, expiry, reply: SetReply::Ok } => {
+                expiry.of(Edit::Put(value), clock)?
+            }
             OnKey::Add(by) => (Edit::Add(by), Lifetime::Keep),
-            OnKey::Expire(expiry, ExpireIf::Always) => expiry.of(Edit::Keep, clock),
+            OnKey::Expire(expiry, ExpireIf::Always) => expiry.of(Edit::Keep, clock)?,
             OnKey::Remove => (Edit::Remove, Lifetime::Forever),
             _ => return None,
         };

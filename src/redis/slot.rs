@@ -40,9 +40,13 @@ impl Expiry {
         }
     }
 
-    /// How the store writes `edit` with it. A lifetime that is over removes the key.
-    pub fn of(self, edit: Edit, clock: Clock) -> (Edit, Lifetime) {
-        self.lifetime(clock).map_or((Edit::Remove, Lifetime::Forever), |lifetime| (edit, lifetime))
+    /// How the store writes `edit` with it. A lifetime that is over removes the key. `None` if that key would be new:
+    /// a single edit cannot let it come and go, which `WATCH` must notice.
+    pub fn of(self, edit: Edit, clock: Clock) -> Option<(Edit, Lifetime)> {
+        match self.lifetime(clock) {
+            Some(lifetime) => Some((edit, lifetime)),
+            None => (edit == Edit::Keep).then_some((Edit::Remove, Lifetime::Forever)),
+        }
     }
 }
 

@@ -152,6 +152,11 @@ impl<E: Env> Batch<E> {
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
                 let version = seen[&key].found.as_ref().map(|found| found.version);
                 drop(seen);
+                // The key has come and gone, and a plain write would leave no trace of that for `WATCH`.
+                if can_hold && version.is_none() && change == Change::Remove {
+                    may_race = false;
+                    continue;
+                }
                 if self.in_time(false, self.write_if(version, write_of(key, change))).await? {
                     return Ok(outcome.replies);
                 }

@@ -287,7 +287,12 @@ impl Applying<'_> {
     fn write(&mut self, open: &mut Open, effect: Option<&Effect>) {
         let time = self.machine.time;
         let id = effect.and_then(|effect| effect.remember).map(|(id, _)| id.bytes());
-        let cause = match effect.and_then(|effect| effect.change.as_ref()) {
+        let change = effect.and_then(|effect| effect.change.as_ref());
+        if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
+            probe!("a key comes and goes within one transaction");
+            self.machine.removals.add(&open.key, self.machine.revision);
+        }
+        let cause = match change {
             Some(_) => Cause::Transaction { id },
             None if id.is_some() => Cause::Write { id, is_done: false },
             None => Cause::Hold,

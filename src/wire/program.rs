@@ -76,7 +76,7 @@ pub enum Change {
     Put(Bytes, Lifetime),
     /// It keeps its value, if it has one, and gets a new version.
     Keep(Lifetime),
-    /// It is removed.
+    /// It is removed. A key that was missing has come and gone.
     Remove,
 }
 
@@ -265,6 +265,10 @@ impl Step {
         let slot = slot(slots, key);
         let is_kept = edit == Edit::Keep;
         let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
+        if slot.found.is_none() && value.is_none() {
+            slot.change.get_or_insert(Change::Keep(Lifetime::Keep));
+            return Ok(StepResult::Written { was_there, version: None, number });
+        }
         let earlier = slot.change.take();
         let lifetime = match (lifetime, &earlier) {
             (Lifetime::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
@@ -328,6 +332,9 @@ mod tests {
         let copy = |from: &'static str, to: &'static str| Step::Copy { from: from.into(), to: to.into() };
         assert_eq!(change("b", vec![add(), copy("a", "b")]), Some(Change::Put("2".into(), Millis(5))));
         assert_eq!(change("a", vec![copy("b", "a")]), None);
+        let remove = || write("b", Edit::Remove, Forever);
+        assert_eq!(change("b", vec![remove(), write("b", Edit::Keep, Millis(7))]), Some(Change::Keep(Keep)));
+        assert_eq!(change("b", vec![copy("a", "b"), remove(), remove()]), Some(Change::Remove));
     }
 
     #[test]

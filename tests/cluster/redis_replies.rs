@@ -77,6 +77,38 @@ fn no_client_sees_half_of_a_transaction() {
 }
 
 #[test]
+fn a_watch_notices_a_key_that_a_transaction_has_made_and_removed() {
+    let folder = Folder::new();
+    let node = start_with(&folder, SHARDS);
+    let (mut watcher, mut writer) = (connect(&node), connect(&node));
+    // Each runs in the shard of its key, and with a key of another shard.
+    for other in ["SET b 1", "SET z 1"] {
+        for (commands, is_noticed) in [
+            (&["SET a 1 PXAT 1"][..], true),
+            (&["SET a 1", "DEL a"], true),
+            (&["INCR a", "EXPIREAT a 1"], true),
+            (&["APPEND a 1", "GETEX a EXAT 1"], true),
+            (&["SET a 1", "RENAME a m"], true),
+            (&["DEL a"], false),
+            (&["EXPIRE a 100", "EXPIREAT a 1"], false),
+            (&["SET a 1 XX PXAT 1", "GETEX a EXAT 1"], false),
+        ] {
+            assert_eq!(watcher.ask("WATCH a"), "+OK\r\n");
+            for command in [&["MULTI", other], commands, &["EXEC"]].concat() {
+                assert!(!writer.ask(command).contains("-ERR"), "{command}");
+            }
+            assert_eq!([watcher.ask("MULTI"), watcher.ask("EXISTS a")], ["+OK\r\n", "+QUEUED\r\n"]);
+            assert_eq!(
+                watcher.ask("EXEC"),
+                if is_noticed { "*-1\r\n" } else { "*1\r\n:0\r\n" },
+                "{other} {commands:?}"
+            );
+        }
+    }
+    node.stop();
+}
+
+#[test]
 fn a_watch_that_fails_lets_no_transaction_pass() {
     let folder = Folder::new();
     let node = start_with(&folder, SHARDS);

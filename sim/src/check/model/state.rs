@@ -136,19 +136,23 @@ impl State {
 
     fn after_steps(&self, call: &Call, timing: &Timing, until: Duration) -> Vec<State> {
         let moment = Moment { call, timing, until };
-        let mut states = vec![(self.clone(), false)];
+        let mut states = vec![(self.clone(), false, false)];
         for (action, claims) in &call.steps {
-            let step = |(before, is_written): (State, bool)| {
+            let step = |(before, is_written, has_come): (State, bool, bool)| {
                 let mut afters = before.act(action, &moment);
                 afters
                     .retain(|(after, effect)| claims.iter().all(|claim| moment.holds(claim, &before, after, *effect)));
-                afters.into_iter().map(move |(after, effect)| (after, is_written || effect == Effect::Written))
+                let may_come = before.value.is_none() && !matches!(action, Action::Remove(_));
+                afters.into_iter().map(move |(after, effect)| {
+                    let writes = effect == Effect::Written;
+                    (after, is_written || writes, has_come || writes && may_come)
+                })
             };
             states = states.into_iter().flat_map(step).collect();
         }
         let mut ends = Vec::new();
-        for (mut state, is_written) in states {
-            if is_written && self.may_keep_version(&state, call) {
+        for (mut state, is_written, has_come) in states {
+            if is_written && !has_come && self.may_keep_version(&state, call) {
                 ends.push((state.clone(), is_written));
             }
             if is_written {
@@ -159,7 +163,8 @@ impl State {
         ends.into_iter().filter_map(|(state, is_written)| state.answer(call, is_written)).collect()
     }
 
-    /// Transactions and commands that read first write nothing if they would leave the key as it was.
+    /// Transactions and commands that read first may write nothing if they would leave the key as it was, unless it
+    /// has come and gone in between.
     fn may_keep_version(&self, after: &State, call: &Call) -> bool {
         let is_plain = !matches!(call.guard, Guard::Exec(_)) && matches!(call.steps[..], [(Action::Put(..), _)]);
         !is_plain && self.value == after.value && self.expiry.is_some() == after.expiry.is_some()
