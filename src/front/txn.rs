@@ -66,15 +66,15 @@ impl<E: Env> Front<E> {
     }
 
     /// Checks keys, each with whether it may be written.
-    fn check_keys<'a>(&self, keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone) -> Result<(), Failure> {
+    fn check_keys<'a>(
+        &self,
+        mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone,
+    ) -> Result<(), Failure> {
         keys.clone().try_for_each(|(key, may_write)| self.caller.demand_key(key, !may_write))?;
         if keys.len() > KEYS_MAX {
             return Err(Failure::Invalid(format!("a transaction has {} keys; {KEYS_MAX} are valid", keys.len())));
         }
-        let max = self.limits.key_bytes_max;
-        if let Some(bytes) = keys.map(|(key, _)| key.len()).find(|bytes| !(1..=max).contains(bytes)) {
-            return Err(Failure::Invalid(format!("key: {bytes} bytes; 1 to {max} are valid")));
-        }
+        keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Failure::Invalid)?;
         self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
         match self.router.store().is_none() {
             true => Err(Failure::NotNow("this node is not registered with Prophet yet".into())),
@@ -83,8 +83,7 @@ impl<E: Env> Front<E> {
     }
 
     fn check_value(&self, bytes: usize) -> Result<(), Failure> {
-        let max = self.limits.value_bytes_max;
-        if bytes > max { Err(Failure::Invalid(format!("value: {bytes} bytes; 0 to {max} are valid"))) } else { Ok(()) }
+        Program::check_value(bytes, self.limits.value_bytes_max).map_err(Failure::Invalid)
     }
 
     fn check_writes(&self, bytes: usize) -> Result<(), Failure> {

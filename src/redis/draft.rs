@@ -13,7 +13,7 @@ use super::{
 use crate::{
     client::Failure,
     config::Limits,
-    wire::{Change, KeyUse, Seen},
+    wire::{Change, KeyUse, Program, Seen},
 };
 
 /// A transaction may fill in the zeros of so many longest values. It could remove and fill its value again and again.
@@ -102,8 +102,8 @@ impl KeyCommand {
 pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(), String> {
     for (key, command) in parts {
         check_key(key, command.may_create(), limits)?;
-        if matches!(command, OnKey::Set { value, .. } if value.len() > limits.value_bytes_max) {
-            return Err(format!("value: {} bytes; 0 to {} are valid", command.bytes(), limits.value_bytes_max));
+        if let OnKey::Set { value, .. } = command {
+            Program::check_value(value.len(), limits.value_bytes_max)?;
         }
     }
     Ok(())
@@ -111,10 +111,7 @@ pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(
 
 /// The store has no empty key, so that one is always missing.
 pub(super) fn check_key(key: &[u8], may_create: bool, limits: &Limits) -> Result<(), String> {
-    if is_storable(key, limits) || key.is_empty() && !may_create {
-        return Ok(());
-    }
-    Err(format!("key: {} bytes; 1 to {} are valid", key.len(), limits.key_bytes_max))
+    if key.is_empty() && !may_create { Ok(()) } else { Program::check_key(key, limits.key_bytes_max) }
 }
 
 /// Whether the store can have this key.

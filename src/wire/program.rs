@@ -141,6 +141,17 @@ fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
 }
 
 impl Program {
+    /// Refuses a key of a transaction that is empty, or longer than `max`.
+    pub(crate) fn check_key(key: &[u8], max: usize) -> Result<(), String> {
+        let bytes = key.len();
+        if (1..=max).contains(&bytes) { Ok(()) } else { Err(format!("key: {bytes} bytes; 1 to {max} are valid")) }
+    }
+
+    /// Refuses a value of more than `max` bytes.
+    pub(crate) fn check_value(bytes: usize, max: usize) -> Result<(), String> {
+        if bytes > max { Err(format!("value: {bytes} bytes; 0 to {max} are valid")) } else { Ok(()) }
+    }
+
     pub(super) fn steps(&self) -> impl Iterator<Item = &Step> {
         self.then.iter().chain(&self.otherwise)
     }
