@@ -6,6 +6,7 @@ use super::Front;
 use crate::{
     client::Failure,
     env::Env,
+    router::join_pages,
     types::{Incarnation, KeyRange, Role, StoreId},
     wire::{Answer, CutId, CutPage, CutRow, Exported, HeldView, Op},
 };
@@ -40,29 +41,16 @@ impl<E: Env> Front<E> {
     async fn scan_parts(
         &self,
         cut: CutId,
-        parts: Vec<KeyRange>,
+        mut parts: Vec<KeyRange>,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<Answer, Failure> {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
-        for KeyRange { start, end } in parts {
-            let mut next = Some(Bytes::from(start)).filter(|start| end.is_empty() || **start < *end);
-            while let Some(start) = next {
-                if rows.len() >= rows_max || bytes >= bytes_max {
-                    return Ok(Answer::Rows { rows, next: Some(start) });
-                }
-                // With a few bytes left a page would hardly get past the rows of deleted keys.
-                let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
-                let range = KeyRange { start: start.to_vec(), end: end.clone() };
-                let page = self.router.cut_page(cut, range, (rows_max - rows.len()) as u32, bytes_left).await?;
-                for (key, value) in page.rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))) {
-                    bytes += key.len() + value.len();
-                    rows.push((key, value));
-                }
-                next = page.next;
-            }
-        }
-        Ok(Answer::Rows { rows, next: None })
+        let page = |range, rows_max, bytes_max| async move {
+            let CutPage { rows, next, .. } = self.router.cut_page(cut, range, rows_max, bytes_max).await?;
+            Ok((rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))).collect(), next))
+        };
+        parts.retain(|part| part.end.is_empty() || part.start < part.end);
+        join_pages(parts, rows_max, bytes_max, page).await
     }
 
     /// As [`Self::scan`], of one moment. It makes a cut only if one shard cannot answer at once, and gives that cut if

@@ -34,6 +34,7 @@ use std::{
 };
 
 pub use address_book::AddressBook;
+use bytes::Bytes;
 pub use cluster::ClusterStatus;
 use detours::Detours;
 pub use discovery::Discovery;
@@ -249,25 +250,13 @@ impl<E: Env> Router<E> {
     /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
     /// bytes. Each shard's part is linearizable.
     pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
-        let (mut rows, mut bytes, mut start) = (Vec::new(), 0, range.start);
-        loop {
-            let part = KeyRange { start, end: range.end.clone() };
-            let is_endless = planted(Bug::ScanPastEnd) && !rows.is_empty();
-            let part = if is_endless { KeyRange { start: part.start, end: Vec::new() } } else { part };
-            // With a few bytes left the next part would hardly get past the rows of deleted keys.
-            let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
-            let rows_left = (rows_max - rows.len()) as u32;
-            let op = Op::Scan { range: part, rows_max: rows_left, bytes_max: bytes_left };
-            let Answer::Rows { rows: more, next } = self.execute(op).await? else {
-                return Err(Failure::NotNow("a scan got a reply of an unexpected type".into()));
-            };
-            bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-            rows.extend(more);
-            match next {
-                Some(next) if rows.len() < rows_max && bytes < bytes_max => start = next.to_vec(),
-                next => return Ok(Answer::Rows { rows, next }),
-            }
-        }
+        let page = |range, rows_max, bytes_max| {
+            self.execute(Op::Scan { range, rows_max, bytes_max }).map(|answer| match answer? {
+                Answer::Rows { rows, next } => Ok((rows, next)),
+                _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
+            })
+        };
+        join_pages(vec![range], rows_max, bytes_max, page).await
     }
 
     /// Sends a request to Prophet's leader.
@@ -423,6 +412,34 @@ impl<E: Env> Router<E> {
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();
         Some((route, peer, address, heard))
     }
+}
+
+/// The first rows of ascending ranges, from as many pages as it takes: at most `rows_max` rows and about `bytes_max`
+/// bytes. `page` reads a range within such limits, and gives its rows and the key at which the next page begins.
+pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Failure>>>(
+    ranges: Vec<KeyRange>,
+    rows_max: usize,
+    bytes_max: usize,
+    page: impl Fn(KeyRange, u32, u32) -> F,
+) -> Result<Answer, Failure> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    for KeyRange { start, end } in ranges {
+        let mut next = Some(Bytes::from(start));
+        while let Some(start) = next {
+            if rows.len() >= rows_max || bytes >= bytes_max {
+                return Ok(Answer::Rows { rows, next: Some(start) });
+            }
+            let is_endless = planted(Bug::ScanPastEnd) && !rows.is_empty();
+            let part = KeyRange { start: start.into(), end: if is_endless { Vec::new() } else { end.clone() } };
+            // With a few bytes left a page would hardly get past the rows of deleted keys.
+            let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
+            let (more, after) = page(part, (rows_max - rows.len()) as u32, bytes_left).await?;
+            bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+            rows.extend(more);
+            next = after;
+        }
+    }
+    Ok(Answer::Rows { rows, next: None })
 }
 
 /// The step after a write that may have happened.
