@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use matrixkv::wire::When;
+use matrixkv::wire::{KEYS_MAX, When};
 
 use super::turn::{Keys, Lane};
 use crate::{
@@ -223,6 +223,16 @@ impl<G: Cluster> Lane<G> {
         let name = format!("{prefix}EXPIRE{}", if time.is_some() { "AT" } else { "" });
         let words = words![name, number].into_iter().chain(options.iter().copied().map(Bytes::from));
         (words.collect(), Action::Expire(ttl, condition), Shape::Flag)
+    }
+
+    /// A command that names more keys than a transaction may have, so that it runs key by key. All but the client's
+    /// two keys are missing.
+    pub fn draw_on_too_many(&mut self, keys: &Keys) -> Command {
+        let name = pick(&mut self.rng, &["DEL", "UNLINK"]);
+        let missing = (0..KEYS_MAX).map(|number| Bytes::from(format!("{}none/{number}", keys[0].prefix)));
+        let [first, last] = [0, 1].map(|slot| keys[slot].name.clone());
+        let words = words![name, first].into_iter().chain(missing).chain([last]).collect();
+        Command { words, actions: [0, 1].map(|slot| (slot, Action::Remove(When::Present))).into(), shape: Shape::Count }
     }
 
     /// A command on two keys, which may be the same.

@@ -57,6 +57,9 @@ fn on_keys(command: Command) -> Line {
 impl<G: Cluster> Lane<G> {
     /// `time` is the Unix time of the node, if the connection has asked for it.
     pub fn draw_conversation(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
+        if self.rng.chance(0.02) && self.may_name_too_many() {
+            return vec![vec![on_keys(self.draw_on_too_many(keys))]];
+        }
         match self.rng.below(10) {
             0..3 => vec![vec![on_keys(self.draw_command(keys, time))]],
             3..7 => vec![(0..self.rng.between(2, 6)).flat_map(|_| self.draw_in_pipeline(keys, time)).collect()],
@@ -66,6 +69,13 @@ impl<G: Cluster> Lane<G> {
                 self.in_batches(lines)
             }
         }
+    }
+
+    /// A command on a thousand keys is costly, so it is sent only when a fault may break it off.
+    fn may_name_too_many(&self) -> bool {
+        let cluster = &self.client.cluster;
+        let is_harmed = || cluster.record().observer.faults().iter().any(|(span, _)| span.contains(&self.now()));
+        !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
     }
 
     fn draw_in_pipeline(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Line> {

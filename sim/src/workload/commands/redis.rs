@@ -31,6 +31,9 @@ const ANSWER_MAX: Duration = Duration::from_millis(2500);
 /// How long a client waits for the replies of a batch.
 const PATIENCE: Duration = Duration::from_secs(6);
 
+/// The words of a command that a report shows.
+const WORDS_SHOWN: usize = 10;
+
 type Connection<G> = resp::Connection<<<G as Cluster>::Env as Env>::Stream>;
 
 /// How a batch reached the node.
@@ -45,7 +48,8 @@ enum Arrival {
 fn shown(words: &[Bytes]) -> String {
     let is_plain = |word: &Bytes| !word.is_empty() && word.iter().all(u8::is_ascii_graphic);
     let word = |word: &Bytes| if is_plain(word) { String::from_utf8_lossy(word).into() } else { show::bytes(word) };
-    words.iter().map(word).collect::<Vec<_>>().join(" ")
+    let rest = (words.len() > WORDS_SHOWN).then(|| format!("and {} more", words.len() - WORDS_SHOWN));
+    words.iter().take(WORDS_SHOWN).map(word).chain(rest).collect::<Vec<_>>().join(" ")
 }
 
 impl<G: Cluster> Lane<G> {
