@@ -1,10 +1,14 @@
 //! `ctl status`: whether the cluster is healthy, what is wrong, and what to do.
 
-use std::fs;
+use std::{fs, thread};
+
+use serde_json::json;
 
 use crate::{
     members::{three, three_with_heartbeats},
+    stores::{HEARTBEATS, cluster_that_heartbeats, id, shard_at, store_of, voters},
     support::{Folder, Node, Plan, asked, ctl, done, within},
+    transactions::{set, txn},
 };
 
 /// `ctl status` ends with `code`, and names all of `parts`.
@@ -36,6 +40,41 @@ fn status_names_the_cause_and_the_remedy() {
     nodes.extend([first.start(), second.start()]);
     within("all is well again", || reports(&nodes[0], 0, &["The cluster is healthy (stores in use: 3, "]));
     nodes.into_iter().for_each(|node| drop(node.stop()));
+}
+
+/// Whether the only replica of the shard at `start` is on `store`. Otherwise it asks for a step towards that.
+fn place(node: &Node, start: &str, store: u64) -> bool {
+    let shard = shard_at(node, start);
+    let (voters, shard) = (voters(&shard), id(&shard).to_string());
+    let Some(other) = voters.iter().find(|voter| **voter != store) else { return true };
+    let (command, store) = if voters.contains(&store) { ("remove-replica", *other) } else { ("add-replica", store) };
+    ctl(node, &[command, &shard, &store.to_string()]);
+    false
+}
+
+/// The coordinator waits for the shard of its first key, and holds the other key meanwhile.
+#[test]
+#[ignore = "waits until a hold is five seconds old: run by `just soak`"]
+fn status_names_holds_that_last_too_long() {
+    let folder = Folder::new();
+    let mut nodes = cluster_that_heartbeats(&format!("{HEARTBEATS}limits.request-deadline = \"2m\"\n"), &folder, 2, 1);
+    let (own, other) = (store_of(&nodes[0]), store_of(&nodes[1]));
+    done(&nodes[0], &["split", "m"]);
+    for (start, store) in [("", other), ("m", own)] {
+        within("each store has one shard", || place(&nodes[0], start, store));
+    }
+    let held = id(&shard_at(&nodes[0], "m"));
+    within("all is well", || reports(&nodes[0], 0, &["The cluster is healthy"]));
+
+    let stopped = nodes.pop().unwrap().kill();
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| txn(&nodes[0], "", &json!({ "then": [set("a", "1"), set("z", "1")] })));
+        let line = format!("transactions hold keys of shard-{held} for too long; store-{own} began the oldest");
+        within("the hold is named", || reports(&nodes[0], 5, &[&line, "the keys are released when"]));
+        let _returned = stopped.start();
+        assert_eq!(waiting.join().unwrap()["branch"], "then");
+        within("all is well again", || reports(&nodes[0], 0, &["The cluster is healthy"]));
+    });
 }
 
 #[test]
