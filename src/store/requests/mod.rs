@@ -23,7 +23,7 @@ use crate::{
     raft::{Outcome, Refused},
     shard::{Blocked, Command, Proposal, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, TxnOp, Written},
+    wire::{Answer, DataReply, DataRequest, Found, Op, Program, RangeOp, Refusal, TxnAnswer, TxnOp, Written},
 };
 
 /// Routes in one refusal.
@@ -183,13 +183,10 @@ impl Store {
     fn check_transaction(&self, op: &TxnOp) -> Result<(), Refusal> {
         let anchor = if let TxnOp::Hold(take) = op { Some(&take.holder.anchor) } else { None };
         let (key_max, value_max) = (self.config.key_bytes_max, self.config.value_bytes_max);
-        let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending()).map(Bytes::len);
-        if let Some(bytes) = keys.find(|bytes| !(1..=key_max).contains(bytes)) {
-            return Err(Refusal::Invalid(format!("key: {bytes} bytes; 1 to {key_max} are valid")));
-        }
+        let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending());
+        keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::Invalid)?;
         let TxnOp::Run(program, _) = op else { return Ok(()) };
-        let long = program.value_lengths().find(|bytes| *bytes > value_max);
-        long.map_or(Ok(()), |bytes| Err(Refusal::Invalid(format!("value: {bytes} bytes; 0 to {value_max} are valid"))))
+        program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::Invalid)
     }
 
     /// Proposes a write or a step of a transaction, unless it has to wait.
