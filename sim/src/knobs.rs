@@ -588,6 +588,12 @@ impl Knobs {
         (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).max(millis(50))
     }
 
+    /// The longest pause for a cut on a node without faults. The timer of the pause may find the store in a commit, or
+    /// its inbox full, and then the next tick ends the pause.
+    pub(crate) fn longest_pause(&self) -> Duration {
+        self.cut_pause_max() + self.disk_latency.1 * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
+    }
+
     /// Keys that are used beside the registers, at most.
     pub fn keys_beside(&self) -> usize {
         let tenant = if self.changes_users { TENANT_KEYS } else { 0 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{ClusterVersion, Epoch, KeyRange, ReplicaId, Shard, ShardId, StoreId};
+use super::{ClusterVersion, Epoch, Instant, KeyRange, ReplicaId, Shard, ShardId, StoreId};
 
 /// A step of a raft group, or of a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -324,6 +324,13 @@ pub enum Fact {
         left: Shard,
         /// The last descriptor of the shard that has ended.
         right: Shard,
+    },
+    /// A store takes writes again after its pause for a cut. The times are those of its own clock.
+    Resumed {
+        /// The beginning of the pause.
+        since: Instant,
+        /// Its length.
+        lasted: Duration,
     },
 }
 

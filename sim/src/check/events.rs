@@ -128,6 +128,7 @@ fn is_kept(fact: &Fact) -> bool {
                 | Fact::OperatorEnded { .. }
                 | Fact::Stale { .. }
                 | Fact::WentQuiet { .. }
+                | Fact::Resumed { .. }
                 | Fact::Unfinished { .. }
                 | Fact::Disk(DiskFact::Committed { .. })
         )

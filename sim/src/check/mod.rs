@@ -27,6 +27,7 @@ pub mod members;
 pub mod model;
 mod moment;
 pub mod order;
+mod pauses;
 pub mod progress;
 pub mod quarantine;
 pub mod ranges;
@@ -60,7 +61,7 @@ pub use self::{
 };
 use self::{
     coverage::Coverage, election::Elections, events::Events, fresh::Reads, idle::Unfinished, keys::Keys, log::Logs,
-    members::Members, quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
+    members::Members, pauses::Pauses, quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
 };
 pub use crate::invariant::Invariant;
 use crate::{history::Operation, show};
@@ -152,6 +153,7 @@ struct Inner {
     keys: Keys,
     reads: Reads,
     synced: Synced,
+    pauses: Pauses,
     users: Users,
     ranges: Ranges,
     members: Members,
@@ -208,6 +210,7 @@ impl Observer {
             inner.reads.fact(node, fact),
             inner.synced.fact(node, fact),
             inner.users.fact(node, fact),
+            inner.pauses.fact(node, fact, |lasted| inner.events.is_unharmed(node, at.saturating_sub(lasted))),
         ];
         for (invariant, message) in found.into_iter().chain(at_causes.into_iter().flatten()) {
             inner.violation(Violation::new(invariant, at, message));
@@ -217,6 +220,11 @@ impl Observer {
     /// Each shard is to have so many voters.
     pub fn want_voters(&self, voters: usize) {
         self.lock().members.want(voters);
+    }
+
+    /// A node that no fault has harmed may pause its writes for this time.
+    pub fn bound_pauses(&self, lasts_max: Duration) {
+        self.lock().pauses.lasts_max = Some(lasts_max);
     }
 
     /// An administrator is about to ask for so many voters in each shard.
@@ -371,6 +379,7 @@ impl Observer {
         inner.events.starts.insert(node, at);
         inner.logs.started(node);
         inner.ranges.started(node);
+        inner.pauses.started(node);
     }
 
     /// The node at which this moment comes next; `None` where the run ends before.

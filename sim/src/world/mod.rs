@@ -134,6 +134,7 @@ impl World {
         let nodes = (0..knobs.nodes).map(|node| Node::new(&knobs, node, &trace)).collect();
         let watcher = client_machine(knobs.clients + READERS);
         record.observer.want_voters(knobs.replicas.min(knobs.nodes));
+        record.observer.bound_pauses(knobs.longest_pause());
         let (began, nodes) = (time::Instant::now(), Mutex::new(nodes));
         let (rush, flooded_until) = (Notify::new(), Mutex::default());
         let truth = Mutex::new(Truth::new(&knobs));

@@ -15,7 +15,7 @@ use crate::{
     probe::probe,
     shard::{self, ShardView},
     store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
-    types::{Instant, KeyRange, ShardId},
+    types::{Fact, Instant, KeyRange, ShardId},
     wire::{CutId, CutPage, CutReply, CutRow, CutStep},
 };
 
@@ -157,7 +157,9 @@ impl Store {
         let Some(Pause { ticket, since, writes, .. }) = self.cuts.pause.take_if(|pause| pause.cut == cut) else {
             return;
         };
-        self.cuts.not_before = self.now + self.now.since(since).min(UNRESUMED_MAX) * REST_TIMES;
+        let lasted = self.now.since(since);
+        self.out.facts.push(Fact::Resumed { since, lasted });
+        self.cuts.not_before = self.now + lasted.min(UNRESUMED_MAX) * REST_TIMES;
         ticket
             .into_iter()
             .for_each(|ticket| self.reply_to_cut(ticket, CutReply::Later("the pause was too short".into())));

@@ -1,0 +1,64 @@
+//! V, for cuts: a store keeps writes waiting for no longer than `limits.cut-pause-max`, and for a tenth of its time at
+//! most.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::types::{Fact, Instant};
+
+use super::{Found, Invariant};
+use crate::show;
+
+/// Writes go on for this many times the length of a pause.
+const REST_TIMES: u32 = 9;
+
+/// A longer pause comes of a fault, and counts as one of this length.
+const COUNTED_MAX: Duration = Duration::from_secs(1);
+
+/// The pauses of all stores.
+#[derive(Default)]
+pub(super) struct Pauses {
+    /// The longest pause of a node that no fault has harmed, if the run has such a bound.
+    pub lasts_max: Option<Duration>,
+    /// The end and the length of each node's last pause, by the clock of its present incarnation.
+    last: BTreeMap<usize, (Instant, Duration)>,
+}
+
+impl Pauses {
+    /// `node` reports `fact`. `is_unharmed` says whether no fault can have delayed it during the last so much time.
+    pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_unharmed: impl Fn(Duration) -> bool) -> Found {
+        let Fact::Resumed { since, lasted } = *fact else { return None };
+        let before = self.last.insert(node, (since + lasted, lasted));
+        let wrong = |why: String| Some((Invariant::Converged, format!("node{node} has paused its writes {why}")));
+        if let Some(max) = self.lasts_max.filter(|max| lasted > *max && is_unharmed(lasted)) {
+            return wrong(format!("for {}, and may for {}", show::time(lasted), show::time(max)));
+        }
+        let (rested, earlier) = before.map(|(end, earlier)| (since.since(end), earlier))?;
+        if rested < earlier.min(COUNTED_MAX) * REST_TIMES {
+            return wrong(format!("again, {} after a pause of {}", show::time(rested), show::time(earlier)));
+        }
+        None
+    }
+
+    /// `node` begins a new incarnation, whose clock is a new one.
+    pub(super) fn started(&mut self, node: usize) {
+        self.last.remove(&node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_is_short_and_followed_by_a_rest() {
+        let millis = Duration::from_millis;
+        let mut pauses = Pauses { lasts_max: Some(millis(50)), ..Pauses::default() };
+        let mut is_wrong = |since, lasted, is_unharmed| {
+            let fact = Fact::Resumed { since: Instant::default() + millis(since), lasted: millis(lasted) };
+            pauses.fact(0, &fact, |_| is_unharmed).is_some()
+        };
+        assert!(!is_wrong(0, 50, true) && !is_wrong(500, 10, true));
+        assert!(is_wrong(599, 1, true));
+        assert!(is_wrong(1000, 51, true) && !is_wrong(2000, 51, false));
+    }
+}
