@@ -104,7 +104,7 @@ impl<G: Cluster> Owner<G> {
             let mut models = self.models.clone().into_iter().enumerate();
             models.try_for_each(|(slot, mut model)| model.judge(calls_on(slot, turns, Some(there)), None, timing))
         };
-        judge(0).or_else(|_| judge(1))
+        either_way(judge)
     }
 
     /// Goes on with a new key. The old one is deleted if that is possible now, so that shards do not multiply.
@@ -113,6 +113,14 @@ impl<G: Cluster> Owner<G> {
         let old: Bytes = std::mem::replace(&mut self.keys[slot], next).name;
         self.models[slot] = KeyModel::default();
         self.lanes[0].discard(&old).await;
+    }
+}
+
+/// Wrong only if `judge` finds the answers wrong for both slots. One that it cannot judge may be the right one.
+fn either_way(judge: impl Fn(usize) -> Result<(), Stuck>) -> Result<(), Stuck> {
+    match judge(0) {
+        Err(Stuck::Wrong(_)) => judge(1),
+        other => other,
     }
 }
 
@@ -130,4 +138,20 @@ fn calls_on(slot: usize, turns: &[Turn], mut there: Option<usize>) -> Vec<Call> 
         }
     }
     calls
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_is_wrong_only_if_neither_key_explains_it() {
+        let is_wrong =
+            |ends: [Result<(), Stuck>; 2]| matches!(either_way(|slot| ends[slot].clone()), Err(Stuck::Wrong(_)));
+        let wrong = || Err(Stuck::Wrong(String::new()));
+        assert!(is_wrong([wrong(), wrong()]));
+        for other in [Ok(()), Err(Stuck::TooManyUnknown)] {
+            assert!(!is_wrong([wrong(), other.clone()]) && !is_wrong([other, wrong()]));
+        }
+    }
 }
