@@ -81,29 +81,17 @@ impl<E: Env> Front<E> {
 
     /// Holds all keys, and reads them. If the id is remembered, it gives whether the conditions of that request held.
     pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), bool>, Failure> {
-        let Wanted { uses, id, may_grow, mut waits, deadline } = wanted;
-        let write_id = id.map(|(place, id)| (uses[place].0.clone(), id));
+        let Wanted { uses, mut waits, deadline, .. } = wanted;
         loop {
             let mut own = self.router.begin_try(uses, self.limits.key_bytes_max);
-            let holder = own.holder.clone();
-            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| *key < holder.anchor));
-            let keys = [before, &[(holder.anchor.clone(), KeyUse::default())], after].concat();
-            own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-            // The rest of the time is for the decision.
-            let until = self.env.now() + (deadline - self.env.now()) * 9 / 10;
-            let mut holding = self.gathering(&keys, if waits { 1 } else { SHARDS_AT_ONCE }, until);
-            if waits && planted(Bug::HoldOutOfOrder) && holder.id.number % 2 == 1 {
-                holding.parts.make_contiguous().reverse();
-            }
-            let op =
-                |keys| TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id: write_id.clone(), may_grow });
-            let note = |part: Range<usize>, is_asked| {
-                own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
-            };
-            match self.gather(&mut holding, op, note).await.map_err(did_not_happen)? {
+            let anchor = &own.holder.anchor;
+            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
+            let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
+            let (gathered, memory) = self.try_to_hold(&mut own, &keys, Wanted { waits, ..wanted }).await?;
+            match gathered {
                 Ok(mut seen) => {
                     seen.remove(before.len());
-                    return Ok(Ok((Taken { own, deadline, _memory: holding.memory }, seen)));
+                    return Ok(Ok((Taken { own, deadline, _memory: memory }, seen)));
                 }
                 Err(TxnAnswer::Remembered(judged)) => {
                     probe!("the retry of a transaction meets the result of its first try");
@@ -118,6 +106,40 @@ impl<E: Env> Front<E> {
                 Err(_) => return Err(did_not_happen(unexpected())),
             }
         }
+    }
+
+    /// Holds the keys from the place `first` on, without the anchor, and reads them. `None` if one of them is held.
+    pub(super) async fn take_later(
+        &self,
+        wanted: Wanted<'_>,
+        first: usize,
+    ) -> Result<Option<(Taken, Vec<Seen>)>, Failure> {
+        let mut own = self.router.begin_try(wanted.uses, self.limits.key_bytes_max);
+        let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted).await?;
+        Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
+    }
+
+    /// Asks the shards of these keys once. Gives their answers, and the memory of the values.
+    async fn try_to_hold(
+        &self,
+        own: &mut Try,
+        keys: &[(Bytes, KeyUse)],
+        Wanted { uses, id, may_grow, waits, deadline }: Wanted<'_>,
+    ) -> Result<(Gathered, Tally), Failure> {
+        let (holder, write_id) = (&own.holder, id.map(|(place, id)| (uses[place].0.clone(), id)));
+        own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        // The rest of the time is for the decision.
+        let until = self.env.now() + (deadline - self.env.now()) * 9 / 10;
+        let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, until);
+        if waits && planted(Bug::HoldOutOfOrder) && holder.id.number % 2 == 1 {
+            holding.parts.make_contiguous().reverse();
+        }
+        let op = |keys| TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id: write_id.clone(), may_grow });
+        let note = |part: Range<usize>, is_asked| {
+            own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
+        };
+        let gathered = self.gather(&mut holding, op, note).await.map_err(did_not_happen)?;
+        Ok((gathered, holding.memory))
     }
 
     fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
@@ -151,7 +173,7 @@ impl<E: Env> Front<E> {
                 Ok((TxnAnswer::Seen(seen), _)) if (1..=part.len()).contains(&seen.len()) => {
                     let rest = part.start + seen.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.parts.push_front(rest));
-                    bytes += seen.iter().filter_map(|seen| Some(seen.found.as_ref()?.value.len())).sum::<usize>();
+                    bytes += seen.iter().map(Seen::bytes).sum::<usize>();
                     let counted = self.count_read(&mut gathering.memory, bytes);
                     all[part]
                         .iter_mut()

@@ -13,11 +13,17 @@ use super::{
 use crate::{
     client::Failure,
     env::Env,
+    planted::{Bug, planted},
     probe::probe,
     router::txn::{Decision, unexpected},
     types::{ClusterVersion, Instant},
     wire::{Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, TxnAnswer, TxnOp, WriteId},
 };
+
+/// Bytes of a program and of the values that it has found, up to which they are sent to the shard of its first key.
+const COMMIT_BYTES_MAX: u64 = 64 << 10;
+/// Bytes that count for each key of such a program, beside the key and its values.
+const KEY_BYTES_BESIDE: usize = 64;
 
 /// Keys that a transaction holds. Dropping it releases them.
 pub struct Holding<E: Env> {
@@ -110,6 +116,14 @@ impl<E: Env> Front<E> {
                 }
                 _ => return Err(unexpected()),
             }
+        } else if let Some(first) = self.first_to_hold(&program, wanted) {
+            if let Some(ran) = Box::pin(self.commit_in_first_shard(&program, wanted, first)).await? {
+                return Ok(ran);
+            }
+            probe!("a transaction that the shard of its first key cannot commit holds all its keys");
+            self.metrics.transaction("conflict");
+            // Its own holds may be in the way, too.
+            wanted.waits = !planted(Bug::SecondTryNoWait);
         }
         let result = Box::pin(self.coordinate(&program, wanted, &mut may_be_done)).await;
         result.map_err(|failure| match failure {
@@ -117,6 +131,36 @@ impl<E: Env> Front<E> {
             _ if may_be_done => Failure::Unknown(format!("the outcome is unknown: {failure}")),
             _ => failure,
         })
+    }
+
+    /// The place of the first key beyond the first shard, if that shard may evaluate the program. With an id the
+    /// coordinator does, since it can then send each request again.
+    fn first_to_hold(&self, program: &Program, wanted: Wanted<'_>) -> Option<usize> {
+        let is_plain = wanted.id.is_none() && !program.may_copy() && self.is_short(program, 0, wanted);
+        let parts = (is_plain && self.router.knows(TxnOp::COMMIT_SINCE)).then(|| self.router.by_shard(wanted.uses))?;
+        parts.get(1).map(|second| second.start)
+    }
+
+    /// Whether a program and so many bytes of its keys' values make a short command.
+    fn is_short(&self, program: &Program, found_bytes: usize, wanted: Wanted<'_>) -> bool {
+        let keys = wanted.uses.iter().map(|(key, _)| 2 * key.len() + KEY_BYTES_BESIDE).sum::<usize>();
+        (program.bytes() + found_bytes + keys) as u64 <= COMMIT_BYTES_MAX.min(self.router.entry_bytes_max() / 2)
+    }
+
+    /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the
+    /// holds in this shard. `None` if nothing has happened.
+    async fn commit_in_first_shard(
+        &self,
+        program: &Program,
+        wanted: Wanted<'_>,
+        first: usize,
+    ) -> Result<Option<Ran>, Failure> {
+        let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(None) };
+        if !self.is_short(program, seen.iter().map(Seen::bytes).sum(), wanted) {
+            return Ok(None);
+        }
+        let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();
+        self.router.commit(taken.own, program.clone(), held, taken.deadline).await
     }
 
     /// Holds the keys of a program, evaluates it, and commits.
@@ -146,13 +190,7 @@ impl<E: Env> Front<E> {
     }
 
     fn evaluate<T>(&self, program: &Program, keys: &[(Bytes, T)], seen: &[Seen]) -> Result<(Ran, Vec<Slot>), Failure> {
-        let slots = keys.iter().zip(seen).map(|((key, _), seen)| Slot {
-            key: key.clone(),
-            found: seen.found.clone(),
-            next_version: seen.revision,
-            change: None,
-        });
-        let mut slots: Vec<_> = slots.collect();
+        let mut slots: Vec<_> = keys.iter().zip(seen).map(|((key, _), seen)| seen.slot(key)).collect();
         let ran = program.evaluate(&mut slots, self.limits.value_bytes_max as u64).map_err(Failure::Invalid)?;
         Ok((ran, slots))
     }

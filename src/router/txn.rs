@@ -24,7 +24,10 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     types::{ClusterVersion, Incarnation, Instant},
-    wire::{Answer, Holder, KEYS_MAX, LongHold, Op, Request, Response, Settlements, TxnAnswer, TxnId, TxnOp},
+    wire::{
+        Answer, Holder, KEYS_MAX, LongHold, Op, Program, Ran, Request, Response, Seen, Settlements, TxnAnswer, TxnId,
+        TxnOp,
+    },
 };
 
 /// Shards that a transaction asks at once.
@@ -193,6 +196,35 @@ impl<E: Env> Router<E> {
                 Err(unexpected())
             }
         }
+    }
+
+    /// Lets the anchor's shard evaluate and commit a program whose other keys the try has found as `held`. `None` if
+    /// nothing has happened, and another try is needed.
+    pub(crate) async fn commit(
+        &self,
+        mut own: Try,
+        program: Program,
+        held: Vec<(Bytes, Seen)>,
+        deadline: Instant,
+    ) -> Result<Option<Ran>, Failure> {
+        own.may_be_decided = true;
+        let answer = self.ask_shard(TxnOp::Commit(own.holder.clone(), program, held), deadline).await;
+        own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
+        probe!(own.may_be_decided, "the answer to a commit in one command is lost");
+        match answer?.0 {
+            TxnAnswer::Concluded(ran, settlements) => {
+                let has_anchor = settlements.iter().any(|(_, effect)| effect.is_some());
+                let _ = own.end.take().map(|task| task.send(End::Settle(settlements, has_anchor)));
+                return Ok(Some(ran));
+            }
+            TxnAnswer::Fenced(fence) => self.pass_fence(fence),
+            TxnAnswer::Conflict | TxnAnswer::Spans => {}
+            _ => {
+                own.may_be_decided = true;
+                return Err(unexpected());
+            }
+        }
+        Ok(None)
     }
 
     /// Writes and releases keys, in all their shards.

@@ -1,8 +1,8 @@
 //! Applies the commands of transactions.
 //!
 //! Invariants:
-//! - the content of a held key changes only by the effect that has the hold's reserved version. So a copy of any of
-//!   these commands, however late, writes nothing twice;
+//! - the content of a held key changes only by the effect that has the hold's reserved version. So a copy of a
+//!   command that evaluates no program, however late, writes nothing twice;
 //! - a transaction commits only over the hold of its anchor, and an aborted one gets no new anchor. So one log decides;
 //! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one.
 
@@ -62,7 +62,10 @@ impl KvMachine {
         self.learn_time(proposal.time);
         let mut applying = Applying { machine: self, batch, bytes: 0, released: Vec::new(), dues: Vec::new() };
         let answer = match op {
-            TxnOp::Run(program, id) => applying.run(&program, id, proposal.value_bytes_max)?,
+            TxnOp::Run(program, id) => applying.run(&program, id, &[], proposal.value_bytes_max)?,
+            TxnOp::Commit(holder, program, held) => {
+                applying.commit(holder, &program, &held, proposal.value_bytes_max)?
+            }
             TxnOp::Hold(take) => applying.hold(take)?,
             TxnOp::Decide(holder, settlements) => Ok(applying.decide(holder, settlements)?),
             TxnOp::Settle(id, settlements) => Ok(TxnAnswer::Settled(applying.settle(id, &settlements)?)),
@@ -117,13 +120,16 @@ impl Applying<'_> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
 
+    /// Evaluates a program, and writes its keys but the last ones, which its transaction has found as `held`.
     fn run(
         &mut self,
         program: &Program,
         id: Option<WriteId>,
+        held: &[(Bytes, Seen)],
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let keys = program.keys();
+        let mut keys = program.keys();
+        keys.truncate(keys.len().saturating_sub(held.len()));
         let id = id.zip(Program::place_of_id(&keys).map(|place| &keys[place].0));
         let mut rows = Vec::with_capacity(keys.len());
         for (key, key_use) in &keys {
@@ -149,19 +155,61 @@ impl Applying<'_> {
             next_version: version,
             change: None,
         });
-        let mut slots: Vec<_> = slots.collect();
+        let mut slots: Vec<_> = slots.chain(held.iter().map(|(key, seen)| seen.slot(key))).collect();
         let ran = match program.evaluate(&mut slots, value_bytes_max) {
             Ok(ran) => ran,
             Err(why) => return Ok(Err(Reply::Invalid(why))),
         };
         self.machine.revision = version;
-        for (mut open, Slot { change, .. }) in rows.into_iter().zip(slots) {
+        let mut slots = slots.into_iter();
+        for (mut open, Slot { change, .. }) in rows.into_iter().zip(&mut slots) {
             let remember = id.filter(|(_, of)| **of == open.key).map(|(id, _)| (id, ran.is_then));
             if change.is_some() || remember.is_some() {
                 self.write(&mut open, Some(&Effect { version, change, remember }));
             }
         }
-        Ok(Ok(TxnAnswer::Ran(ran)))
+        let settlement = |Slot { key, next_version: version, change, .. }| {
+            (key, change.is_some().then_some(Effect { version, change, remember: None }))
+        };
+        Ok(Ok(if held.is_empty() {
+            TxnAnswer::Ran(ran)
+        } else {
+            TxnAnswer::Concluded(ran, slots.map(settlement).collect())
+        }))
+    }
+
+    /// The effect of [`Self::hold`] for the anchor and the first keys, and then that of [`Self::decide`].
+    fn commit(
+        &mut self,
+        holder: Holder,
+        program: &Program,
+        held: &[(Bytes, Seen)],
+        value_bytes_max: u64,
+    ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
+        let mut anchor = self.open(&holder.anchor, true)?;
+        // A client's key has this name. The leader must know of its hold before, or a range deletion could pass it.
+        if anchor.row != Row::default() {
+            return Ok(Ok(TxnAnswer::Spans));
+        }
+        if self.is_fenced(holder.id) {
+            return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
+        }
+        let answer = self.run(program, None, held, value_bytes_max)?;
+        if let Ok(TxnAnswer::Concluded(_, settlements)) = &answer {
+            let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
+            if !effects.is_empty() {
+                let hold = Hold { holder, reserved: None, effects: Some(effects) };
+                self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+            }
+        }
+        Ok(answer)
+    }
+
+    /// Whether a resolver may have aborted the transaction, so that it gets no anchor.
+    fn is_fenced(&self, id: TxnId) -> bool {
+        let is_fenced = id.number <= self.machine.fence && !planted(Bug::IgnoreFence);
+        probe!(is_fenced, "an anchor is refused by the fence of its shard");
+        is_fenced
     }
 
     fn hold(
@@ -181,8 +229,7 @@ impl Applying<'_> {
                     break;
                 }
                 return Ok(Err(held));
-            } else if *key == holder.anchor && holder.id.number <= self.machine.fence && !planted(Bug::IgnoreFence) {
-                probe!("an anchor is refused by the fence of its shard");
+            } else if *key == holder.anchor && self.is_fenced(holder.id) {
                 return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
             }
             match write_id.iter().find(|(of, _)| of == key).map_or(Ok(None), |(_, id)| self.remembered(&open, *id)) {

@@ -111,7 +111,7 @@ impl Op {
     /// Whether it may be sent again without harm: it changes nothing, or it or its transaction has an id.
     pub fn may_repeat(&self) -> bool {
         match self {
-            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None)),
+            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::Commit(..)),
             Op::Range(op) => matches!(**op, RangeOp::List { .. } | RangeOp::Absorb { .. }),
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }

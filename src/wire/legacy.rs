@@ -161,8 +161,8 @@ impl Op {
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
             OpForm::Update(Update(_, _, _, Lifetime::Until { .. }, _))
-            | OpForm::Once(Once(_, _, _, Lifetime::Until { .. }, _))
-            | OpForm::Txn(_) => ClusterVersion::TRANSACTIONS,
+            | OpForm::Once(Once(_, _, _, Lifetime::Until { .. }, _)) => ClusterVersion::TRANSACTIONS,
+            OpForm::Txn(op) => op.since(),
             OpForm::Get(_) | OpForm::Set(_) | OpForm::Delete(_) => ClusterVersion::FIRST,
             OpForm::Scan(..) | OpForm::Export(..) | OpForm::Split(_) => ClusterVersion::FIRST,
             OpForm::GetVersioned(_) | OpForm::Conditional(_) => ClusterVersion::CONDITIONS,

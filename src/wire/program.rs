@@ -212,6 +212,11 @@ impl Program {
         self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
+    /// Whether it may write a value that is longer than the program itself.
+    pub fn may_copy(&self) -> bool {
+        self.steps().any(|step| matches!(step, Step::Copy { .. } | Step::Write(_, Edit::Append(_), _)))
+    }
+
     /// Whether all its writes are removals.
     pub fn only_removes(&self) -> bool {
         self.steps().all(|step| matches!(step, Step::Get(_) | Step::Write(_, Edit::Remove, _)))

@@ -129,6 +129,11 @@ fn transaction(op: &TxnOp) -> bool {
         TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
         TxnOp::Resolve(holder) => number(holder.id.number),
+        TxnOp::Commit(holder, program, held) => {
+            let keys = program.keys();
+            let later = keys.iter().skip(keys.len().saturating_sub(held.len())).map(|(key, _)| key);
+            later.eq(held.iter().map(|(key, _)| key)) && keys.iter().all(|(key, _)| *key != holder.anchor)
+        }
     }
 }
 

@@ -8,8 +8,8 @@ use std::{fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Found, Judged, KeyUse, Program, Ran, Step, WriteId};
-use crate::types::{Incarnation, ShardId, StoreId};
+use super::{Change, Found, Judged, KeyUse, Program, Ran, Slot, Step, WriteId};
+use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// Steps of a program that may copy a value before it counts as multiplying them.
 const COPIES_MAX: usize = 4;
@@ -57,6 +57,16 @@ pub struct Seen {
 }
 
 impl Seen {
+    /// The bytes of its value.
+    pub fn bytes(&self) -> usize {
+        self.found.as_ref().map_or(0, |found| found.value.len())
+    }
+
+    /// The slot of a key that was found like this.
+    pub fn slot(&self, key: &Bytes) -> Slot {
+        Slot { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
+    }
+
     /// Whether the key was not written since `earlier`. A missing key may be called changed without cause, after
     /// many removals in its shard, a split, or the start of its leader's node.
     pub fn is_unchanged_since(&self, earlier: &Seen) -> bool {
@@ -114,13 +124,29 @@ pub enum TxnOp {
     Resolve(Holder),
     /// Release the anchors of transactions whose writes are all settled.
     Forget(Vec<(Bytes, TxnId)>),
+    /// Hold the anchor and the first keys of a program, evaluate it, and decide, all in one command. The transaction
+    /// holds the other keys, and has found these. A copy would evaluate it again, so it is sent only once.
+    Commit(Holder, Program, Vec<(Bytes, Seen)>),
 }
 
 impl TxnOp {
+    /// The first version of a cluster whose nodes know [`TxnOp::Commit`].
+    pub(crate) const COMMIT_SINCE: ClusterVersion = ClusterVersion::RANGES;
+
+    /// The first version of a cluster whose nodes know it.
+    pub fn since(&self) -> ClusterVersion {
+        if let TxnOp::Commit(..) = self { TxnOp::COMMIT_SINCE } else { ClusterVersion::TRANSACTIONS }
+    }
+
+    /// The program that its shard evaluates.
+    pub fn program(&self) -> Option<&Program> {
+        if let TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) = self { Some(program) } else { None }
+    }
+
     /// The key whose shard gets it.
     pub fn key(&self) -> &[u8] {
         let first = match self {
-            TxnOp::Decide(holder, _) | TxnOp::Resolve(holder) => Some(&holder.anchor),
+            TxnOp::Decide(holder, _) | TxnOp::Resolve(holder) | TxnOp::Commit(holder, ..) => Some(&holder.anchor),
             TxnOp::Run(program, _) => program.named_keys().min(),
             _ => self.listed_key(0),
         };
@@ -133,20 +159,25 @@ impl TxnOp {
             TxnOp::Hold(take) => take.keys.get(place).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
-            TxnOp::Run(..) | TxnOp::Resolve(_) => None,
+            TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Commit(..) => None,
         }
     }
 
-    /// The keys that it names, without those of its [`Holder`].
+    /// The keys that it names, without those of its [`Holder`] and those that a commit has found.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let program = if let TxnOp::Run(program, _) = self { Some(program) } else { None };
-        (0..).map_while(|place| self.listed_key(place)).chain(program.into_iter().flat_map(Program::named_keys))
+        let held = if let TxnOp::Commit(.., held) = self { held.first() } else { None };
+        let named = self.program().into_iter().flat_map(Program::named_keys);
+        let named = named.filter(move |key| held.is_none_or(|(first, _)| *key < first));
+        (0..).map_while(|place| self.listed_key(place)).chain(named)
     }
 
     /// The bytes of its keys and values.
     pub fn bytes(&self) -> usize {
         let values = match self {
             TxnOp::Run(program, _) => return program.bytes(),
+            TxnOp::Commit(_, program, held) => {
+                return program.bytes() + held.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
+            }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
                 keys.iter().filter_map(|(_, effect)| effect.as_ref()?.change.as_ref()).map(Change::bytes).sum()
             }
@@ -158,7 +189,9 @@ impl TxnOp {
     /// Whether it may make or return many more bytes than it and its rows have.
     pub fn may_multiply(&self) -> bool {
         match self {
-            TxnOp::Run(program, _) => program.steps().filter_map(Step::copied_key).nth(COPIES_MAX).is_some(),
+            TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
+                program.steps().filter_map(Step::copied_key).nth(COPIES_MAX).is_some()
+            }
             TxnOp::Resolve(_) => true,
             _ => false,
         }
@@ -175,6 +208,7 @@ impl TxnOp {
         match self {
             TxnOp::Run(program, id) => id.is_some() || !program.only_removes(),
             TxnOp::Hold(take) => take.may_grow,
+            TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,
         }
     }
@@ -208,6 +242,9 @@ pub enum TxnAnswer {
     Committed(Settlements),
     /// There is no anchor, and there will be no new one: the transaction is aborted, or it is over.
     NoAnchor,
+    /// The program is evaluated and committed, and the keys that it held before are to be settled. If one of them has
+    /// an effect, there is an anchor.
+    Concluded(Ran, Settlements),
 }
 
 /// Keys of one shard that a transaction has held for longer than it should need.

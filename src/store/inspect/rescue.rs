@@ -59,7 +59,9 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
                     TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
                         writes_of(settlements).for_each(&mut take)
                     }
-                    TxnOp::Run(program, _) => program.then.into_iter().filter_map(write_of).for_each(&mut take),
+                    TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
+                        program.then.into_iter().filter_map(write_of).for_each(&mut take)
+                    }
                     _ => {}
                 },
                 // The store may have destroyed the replica that had these rows.

@@ -121,6 +121,8 @@ impl Way {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
                 TxnOp::Hold(take) => take.waits,
+                // It holds later keys, so it could wait for a transaction that waits for it.
+                TxnOp::Commit(..) => false,
                 _ => request.turn == Turn::First,
             },
             _ => true,
@@ -162,7 +164,7 @@ impl Store {
         let closed = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
             Op::Txn(op) => match &mut **op {
-                TxnOp::Run(program, _) => program.uses().map(|(key, _)| key).find(|key| is_closed(key, None)).cloned(),
+                op @ (TxnOp::Run(..) | TxnOp::Commit(..)) => op.keys().find(|key| is_closed(key, None)).cloned(),
                 TxnOp::Hold(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.holder.id))) {
                     Some(place) if take.waits && place > 0 => {
                         take.keys.truncate(place);
@@ -242,6 +244,12 @@ impl Store {
             && let TxnOp::Hold(take) = &**op
         {
             take.keys.iter().take(seen.len()).for_each(|(key, _)| self.learn_hold(shard, key.clone(), &take.holder));
+        }
+        if let (Op::Txn(op), TxnAnswer::Concluded(_, settlements)) = (&request.op, &answer)
+            && let TxnOp::Commit(holder, ..) = &**op
+            && settlements.iter().any(|(_, effect)| effect.is_some())
+        {
+            self.learn_hold(shard, holder.anchor.clone(), holder);
         }
         released.into_iter().for_each(|key| self.holds.release(shard, key));
         dues.into_iter().for_each(|(key, due)| self.learn_due(shard, key, due));

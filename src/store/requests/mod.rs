@@ -185,7 +185,7 @@ impl Store {
         let (key_max, value_max) = (self.config.key_bytes_max, self.config.value_bytes_max);
         let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending());
         keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::Invalid)?;
-        let TxnOp::Run(program, _) = op else { return Ok(()) };
+        let Some(program) = op.program() else { return Ok(()) };
         program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::Invalid)
     }
 
