@@ -316,11 +316,11 @@ bugs! {
     /// Prophet merges a shard that is busy.
     MergeBusy = "merge-busy",
     /// Prophet drops a shard that overlaps a newer one, wherever it begins.
-    BuryOverlapped = "bury-overlapped",
+    DropOverlapped = "drop-overlapped",
     /// Prophet drops a shard whose first key is in an older one.
-    BuryAnyVersion = "bury-any-version",
+    DropAnyVersion = "drop-any-version",
     /// Prophet does not answer the replicas of a shard that it has dropped.
-    ForgetBuried = "forget-buried",
+    ForgetDropped = "forget-dropped",
     /// The deletion of a range passes a held key.
     DeleteHeld = "delete-held",
     /// A read finds a value of a deleted range that is not swept yet.

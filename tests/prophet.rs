@@ -1,5 +1,7 @@
 //! Prophet turned by hand: ids, registrations, heartbeats, orders, joins.
 
+#[path = "prophet/borders.rs"]
+mod borders;
 #[path = "support/garble.rs"]
 mod garble;
 #[path = "prophet/garbled.rs"]
@@ -10,6 +12,8 @@ mod members;
 mod memory;
 #[path = "prophet/recovery.rs"]
 mod recovery;
+#[path = "support/skipped.rs"]
+mod skipped;
 #[path = "prophet/users.rs"]
 mod users;
 #[path = "prophet/version.rs"]

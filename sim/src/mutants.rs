@@ -173,9 +173,9 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         | Bug::ConfirmAnyVersion
         | Bug::MergePinned
         | Bug::MergeBusy
-        | Bug::BuryOverlapped
-        | Bug::BuryAnyVersion
-        | Bug::ForgetBuried
+        | Bug::DropOverlapped
+        | Bug::DropAnyVersion
+        | Bug::ForgetDropped
         | Bug::DeleteHeld
         | Bug::ReadDeleted
         | Bug::WriteOverDeleted

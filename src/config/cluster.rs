@@ -65,11 +65,20 @@ pub struct ClusterSettings {
     /// A shard with more bytes of keys and values is split.
     pub shard_capacity: u64,
     /// A small shard that has not changed for so long is merged; zero is never.
-    #[serde(default = "super::encoding::merge_after")]
+    #[serde(default = "merge_after")]
     pub merge_after: Duration,
     /// Requests a second over which a shard is split by load; zero is never.
-    #[serde(default = "super::encoding::split_load")]
+    #[serde(default = "split_load")]
     pub split_load: u64,
+}
+
+/// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
+pub(super) fn merge_after() -> Duration {
+    Duration::from_secs(3600)
+}
+
+pub(super) fn split_load() -> u64 {
+    3000
 }
 
 /// A setting as administrators see it.

@@ -1,25 +1,16 @@
 //! The encoding of the cluster's settings in messages and rows. It has no names, and older builds know only its first
-//! fields. So the later ones are left out while they have their defaults. Otherwise they come first, behind a zero in the
-//! place of `max_replicas`, which is never valid.
+//! fields. So the later ones are left out while they have their defaults. Otherwise they come first, behind a zero in
+//! the place of `max_replicas`, which is never valid.
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{Error, SeqAccess, Visitor},
 };
 
-use super::ClusterSettings;
+use super::cluster::{ClusterSettings, merge_after, split_load};
 use crate::types::ClusterVersion;
-
-/// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
-pub(super) fn merge_after() -> Duration {
-    Duration::from_secs(3600)
-}
-
-pub(super) fn split_load() -> u64 {
-    3000
-}
 
 impl ClusterSettings {
     /// These settings without those that a cluster of this version cannot have.

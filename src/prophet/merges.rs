@@ -29,25 +29,25 @@ type Ended = (ShardId, Vec<u8>);
 pub(super) struct Merges {
     /// Both shards of each order, with the right one and the time.
     ordered: BTreeMap<ShardId, (ShardId, Instant)>,
-    /// The shards that this leader has proposed to bury.
-    burying: BTreeMap<ShardId, Instant>,
-    /// Buried shards that still have a leader: their keys, and the time of its last heartbeat.
+    /// The shards that this leader has proposed to drop.
+    dropping: BTreeMap<ShardId, Instant>,
+    /// Dropped shards that still have a leader: their keys, and the time of its last heartbeat.
     offered: BTreeMap<ShardId, (KeyRange, Instant)>,
 }
 
 impl Merges {
-    /// Whether a buried shard has offered some of these keys to its neighbour since that time.
+    /// Whether a dropped shard has offered some of these keys to its neighbour since that time.
     pub fn is_offered(&self, range: &KeyRange, since: Instant) -> bool {
         self.offered.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
     }
 }
 
 fn ends(newer: &Shard, older: &Shard) -> bool {
-    let is_newer = newer.epoch.version > older.epoch.version || planted(Bug::BuryAnyVersion);
+    let is_newer = newer.epoch.version > older.epoch.version || planted(Bug::DropAnyVersion);
     let is_within = newer.range.contains(&older.range.start);
     newer.id != older.id
         && is_newer
-        && (is_within || planted(Bug::BuryOverlapped) && newer.range.overlaps(&older.range))
+        && (is_within || planted(Bug::DropOverlapped) && newer.range.overlaps(&older.range))
 }
 
 impl Prophet {
@@ -58,7 +58,7 @@ impl Prophet {
     /// The known shards whose end this descriptor proves.
     pub(super) fn ended_by(&self, shard: &Shard) -> Vec<Ended> {
         let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return Vec::new() };
-        let before = meta.before(&shard.range.start).filter(|_| planted(Bug::BuryOverlapped));
+        let before = meta.before(&shard.range.start).filter(|_| planted(Bug::DropOverlapped));
         let ended = meta.beginning_in(&shard.range).chain(before).filter(|other| ends(shard, other));
         ended.map(|other| (other.id, other.range.start.clone())).collect()
     }
@@ -66,7 +66,7 @@ impl Prophet {
     /// Whether a shard that a store reports has ended. If that is news, it is added to `ended`.
     pub(super) fn has_ended(&mut self, shard: &Shard, ended: &mut Vec<Ended>) -> bool {
         let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return false };
-        if meta.buried(shard.id).is_some() {
+        if meta.dropped(shard.id).is_some() {
             let (now, kept) = (self.now, self.patience() * 10);
             self.view.merges.offered.retain(|_, (_, heard)| now.since(*heard) < kept);
             self.view.merges.offered.insert(shard.id, (shard.range.clone(), now));
@@ -89,7 +89,7 @@ impl Prophet {
     pub(super) fn hear_leaderless(&mut self, replicas: &[Leaderless]) {
         let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return };
         let (mut grown, mut ended) = (Vec::new(), Vec::new());
-        for Leaderless { shard, .. } in replicas.iter().filter(|replica| meta.buried(replica.shard.id).is_none()) {
+        for Leaderless { shard, .. } in replicas.iter().filter(|replica| meta.dropped(replica.shard.id).is_none()) {
             let covered = self.ended_by(shard);
             if !meta.shards().contains_key(&shard.id) && self.is_covered(shard) {
                 ended.push((shard.id, shard.range.start.clone()));
@@ -101,31 +101,31 @@ impl Prophet {
         if !grown.is_empty() {
             self.propose(Waiting::NoRequest, &Command::PutShards(grown));
         }
-        self.bury(ended);
+        self.drop_shards(ended);
     }
 
-    pub(super) fn bury(&mut self, ended: Vec<Ended>) {
+    pub(super) fn drop_shards(&mut self, ended: Vec<Ended>) {
         if !ended.is_empty() {
-            self.view.merges.burying.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
-            self.propose(Waiting::NoRequest, &Command::Bury(ended));
+            self.view.merges.dropping.extend(ended.iter().map(|(shard, _)| (*shard, self.now)));
+            self.propose(Waiting::NoRequest, &Command::DropShards(ended));
         }
     }
 
-    /// After a turn: forgets the heartbeats of the shards that it has buried. An earlier leader may have proposed that.
-    pub(super) fn forget_buried(&mut self) {
+    /// After a turn: forgets the heartbeats of the shards that it has dropped. An earlier leader may have proposed that.
+    pub(super) fn forget_dropped(&mut self) {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.view.shards.len() > meta.shards().len();
         let heard = is_outdated.then(|| self.view.shards.keys()).into_iter().flatten();
-        let candidates = self.view.merges.burying.keys().chain(heard).copied();
-        for shard in candidates.filter(|shard| meta.buried(*shard).is_some()).collect::<Vec<_>>() {
+        let candidates = self.view.merges.dropping.keys().chain(heard).copied();
+        for shard in candidates.filter(|shard| meta.dropped(*shard).is_some()).collect::<Vec<_>>() {
             probe!("Prophet drops a shard that was merged");
             self.view.forget_shard(shard, self.now);
-            self.view.merges.burying.remove(&shard);
+            self.view.merges.dropping.remove(&shard);
             self.view.merges.ordered.retain(|_, (right, _)| *right != shard);
         }
     }
 
-    /// Whether a shard with a living leader has this key. Until then a replica of a buried shard may be its last copy.
+    /// Whether a shard with a living leader has this key. Until then a replica of a dropped shard may be its last copy.
     pub(super) fn is_served(&self, key: &[u8]) -> bool {
         let owner = self.meta().and_then(|meta| meta.shard_of(key)).filter(|owner| !self.is_being_recovered(owner.id));
         let route = owner.and_then(|owner| self.view.shards.get(&owner.id)).map(|heartbeat| &heartbeat.route);
@@ -174,7 +174,7 @@ impl Prophet {
         let (now, interval) = (self.now, self.shard_heartbeat_interval());
         let patience = interval * HEARTBEATS_OF_PATIENCE;
         self.view.merges.ordered.retain(|_, (_, since)| now.since(*since) < patience);
-        self.view.merges.burying.retain(|_, since| now.since(*since) < patience * 10);
+        self.view.merges.dropping.retain(|_, since| now.since(*since) < patience * 10);
         // A new leader does not know yet which shards are busy.
         if !self.has_heard_enough() || now.since(self.view.since) < patience {
             return Vec::new();

@@ -319,7 +319,7 @@ impl Prophet {
         }
         out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
         out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
-        self.forget_buried();
+        self.forget_dropped();
         out.facts.extend(ready.facts);
         out.facts.append(&mut self.next_ready.facts);
         out.facts.extend(self.view.operators.take_ended());

@@ -234,7 +234,7 @@ impl Prophet {
         if !news.is_empty() {
             self.propose(Waiting::NoRequest, &Command::PutShards(news));
         }
-        self.bury(ended);
+        self.drop_shards(ended);
         orders.extend(self.unsent_orders(store));
         orders
     }
@@ -272,7 +272,7 @@ impl Prophet {
                 // The replica may have the data.
                 return None;
             }
-            if let Some(start) = self.meta()?.buried(shard).filter(|_| !planted(Bug::ForgetBuried)) {
+            if let Some(start) = self.meta()?.dropped(shard).filter(|_| !planted(Bug::ForgetDropped)) {
                 probe!("a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { ReplicaId(self.ids.start.checked_sub(1)?) } else { replica };
                 return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });

@@ -1,5 +1,6 @@
 //! A merge takes three commands. `Freeze` ends the service of the right shard. `Absorb` brings its machine and its rows
-//! into the log of the left one. `Confirm` notes that all members of that shard have applied it. Nothing is rolled back.
+//! into the log of the left one. `Confirm` notes that all members of that shard have applied it.
+//! Nothing is rolled back.
 //!
 //! Invariants:
 //! - a frozen shard changes nothing but its members, so each copy of its rows is final;

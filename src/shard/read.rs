@@ -174,8 +174,8 @@ pub(crate) fn scan_to_writer(
     Ok(rows_to_writer(shard, range, limits, waited, |content| content.value)?.map(|rows| rows.map(page)))
 }
 
-/// As [`scan_to_writer`], with versions and the lifetimes at this `time`, and with the revision of the view. A page of no
-/// rows reaches to the end of the shard.
+/// As [`scan_to_writer`], with versions and the lifetimes at this `time`, and with the revision of the view.
+/// A page of no rows reaches to the end of the shard.
 pub(crate) fn list(
     shard: &ShardView,
     range: &KeyRange,

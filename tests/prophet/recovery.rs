@@ -10,7 +10,7 @@ use super::*;
 impl Member {
     /// A store's heartbeat with its replicas that know no leader; then a second one, which says that it has no others.
     /// Returns the recoveries that Prophet orders.
-    fn report(&mut self, id: StoreId, node: u64, leaderless: &[Leaderless]) -> Vec<Recovery> {
+    pub(super) fn report(&mut self, id: StoreId, node: u64, leaderless: &[Leaderless]) -> Vec<Recovery> {
         self.report_receiving(id, node, leaderless, None)
     }
 
@@ -36,7 +36,7 @@ impl Member {
         send(sought).recover
     }
 
-    fn give_up(&mut self, store: StoreId) -> ProphetReply {
+    pub(super) fn give_up(&mut self, store: StoreId) -> ProphetReply {
         self.ask(1, ProphetRequest::Admin(AdminRequest::GiveUp(store)))
     }
 }

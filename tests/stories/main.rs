@@ -89,6 +89,39 @@ const BUGS: &[(Bug, &str)] = &[
     (Bug::CutFromNewest, "a_cut_shows_the_moment_of_its_pause"),
     (Bug::CutChangedLog, "a_cut_shows_the_moment_of_its_pause"),
     (Bug::CutUnconfirmed, "a_deposed_leader_has_no_piece_of_a_cut"),
+    (Bug::FrozenWrites, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::FrozenReads, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::MergeLowVersion, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::MergeLosesRevision, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::MergeLosesFence, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::MergeKeepsExpiries, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::AbsorbWithoutTime, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::AbsorbOverOwners, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::LeaveOldOwners, "a_merge_loses_nothing_of_either_shard"),
+    (Bug::IgnoreNext, "a_late_copy_of_a_merged_shard_changes_nothing"),
+    (Bug::SplitKeepsNext, "a_late_copy_of_a_merged_shard_changes_nothing"),
+    (Bug::MergeKeepsNext, "a_late_copy_of_a_merged_shard_changes_nothing"),
+    (Bug::FrozenAbsorbs, "a_frozen_shard_absorbs_nothing"),
+    (Bug::FreezeAnyRows, "a_write_before_the_freeze_calls_off_the_merge"),
+    (Bug::SplitWhileGrown, "no_split_until_all_members_have_merged"),
+    (Bug::ConfirmByMajority, "no_split_until_all_members_have_merged"),
+    (Bug::ConfirmAnyVersion, "no_split_until_all_members_have_merged"),
+    (Bug::EvictNewer, "a_late_merge_destroys_no_newer_shard"),
+    (Bug::VoidAbsorbEvicts, "a_second_copy_of_a_merge_destroys_nothing"),
+    (Bug::ReadDeleted, "a_deleted_range_is_gone_before_it_is_swept"),
+    (Bug::WriteOverDeleted, "a_deleted_range_is_gone_before_it_is_swept"),
+    (Bug::SweepNewer, "a_deleted_range_is_gone_before_it_is_swept"),
+    (Bug::SplitLosesDeleted, "a_split_divides_a_deleted_range"),
+    (Bug::DeleteHeld, "the_deletion_of_a_range_ends_before_a_held_key"),
+    (Bug::ListAhead, "a_watch_hears_each_change_once"),
+    (Bug::SilentExpiry, "a_watch_hears_each_change_once"),
+    (Bug::PollBeyondRange, "a_watch_hears_each_change_once"),
+    (Bug::SplitLosesHistory, "a_watch_hears_each_change_once"),
+    (Bug::OpenWithoutFloor, "a_history_that_is_gone_is_not_passed_over"),
+    (Bug::SnapshotKeepsFloor, "a_history_that_is_gone_is_not_passed_over"),
+    (Bug::TrimKeepsFloor, "a_history_that_is_gone_is_not_passed_over"),
+    (Bug::MergeWithoutFloor, "a_watch_goes_on_over_a_merge"),
+    (Bug::MergeRaisesFloors, "a_watch_goes_on_over_a_merge"),
 ];
 
 #[test]
@@ -96,13 +129,14 @@ fn planted_bugs_change_their_stories() {
     if !CAN_PLANT {
         return skipped::skipped("this build cannot plant bugs");
     }
-    for (bug, name) in BUGS {
+    let is_missed = |(bug, name): &&(Bug, &str)| {
         let with_bug = std::panic::catch_unwind(|| {
             plant(Some(*bug));
             run(name)
         });
         plant(None);
-        let is_noticed = with_bug.map_or(true, |(expected, actual)| expected != actual);
-        assert!(is_noticed, "{name} is the same with {}", bug.name());
-    }
+        with_bug.is_ok_and(|(expected, actual)| expected == actual)
+    };
+    let missed: Vec<_> = BUGS.iter().filter(is_missed).collect();
+    assert!(missed.is_empty(), "these stories are the same with their bugs: {missed:?}");
 }

@@ -92,9 +92,9 @@ fn scenario(bug: Bug) -> Option<fn()> {
         | Bug::ConfirmAnyVersion
         | Bug::MergePinned
         | Bug::MergeBusy
-        | Bug::BuryOverlapped
-        | Bug::BuryAnyVersion
-        | Bug::ForgetBuried
+        | Bug::DropOverlapped
+        | Bug::DropAnyVersion
+        | Bug::ForgetDropped
         | Bug::DeleteHeld
         | Bug::ReadDeleted
         | Bug::WriteOverDeleted

@@ -61,7 +61,7 @@ pub enum Command {
     /// Gives all members the same settings after a migration from data format 6. Void if they have them.
     ShareSettings(Box<ClusterSettings>),
     /// These shards, with these first keys, have ended: a newer one has that key. Since `ClusterVersion::RANGES`.
-    Bury(Vec<(ShardId, Vec<u8>)>),
+    DropShards(Vec<(ShardId, Vec<u8>)>),
 }
 
 /// The result of a command.

@@ -4,7 +4,7 @@
 //! - `next_id` only grows, and all ids (shards, replicas, stores, members) are taken from it;
 //! - a data folder has one store id for ever. A member's name is unique, and so is its peer address when it joins;
 //! - a removed member stays removed, and its id is never used for another log;
-//! - a shard's descriptor is replaced only by one with a newer epoch, and a buried shard never comes back;
+//! - a shard's descriptor is replaced only by one with a newer epoch, and a dropped shard never comes back;
 //! - a removed store stays removed, and a lost one never comes back;
 //! - the version of the cluster only grows, and all data folders in use have it;
 //! - while there are users, one of them is an administrator;
@@ -62,7 +62,7 @@ pub struct MetaMachine {
     /// The same by their first keys, which never change.
     starts: BTreeSet<(Vec<u8>, ShardId)>,
     /// The shards that have ended, with their first keys. A replica of one may ask at any later time.
-    buried: BTreeMap<ShardId, Vec<u8>>,
+    dropped: BTreeMap<ShardId, Vec<u8>>,
     /// Recoveries that no leader of a shard has confirmed yet, by the shard whose replica has the data.
     recoveries: BTreeMap<ShardId, Recovery>,
     /// By name.
@@ -105,7 +105,7 @@ impl MetaMachine {
             stores: BTreeMap::new(),
             shards: BTreeMap::new(),
             starts: BTreeSet::new(),
-            buried: BTreeMap::new(),
+            dropped: BTreeMap::new(),
             recoveries: BTreeMap::new(),
             users: Vec::new(),
             new_shards: ByStore::default(),
@@ -230,12 +230,12 @@ impl Machine for MetaMachine {
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
         // These come often, and move no store.
-        let is_frequent = matches!(command, Command::PutShards(_) | Command::Bury(_) | Command::TakeIds { .. });
+        let is_frequent = matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::TakeIds { .. });
         let reply = match command {
             Command::Register { info, cuts } => self.register(info, &cuts, batch),
             Command::PutStores(infos) => self.put_stores(infos, batch),
             Command::PutShards(shards) => self.put_shards(shards, batch),
-            Command::Bury(shards) => self.bury(shards, batch),
+            Command::DropShards(shards) => self.drop_shards(shards, batch),
             Command::SetStoreState { store, state } => self.set_store_state(store, state, batch),
             Command::Recover(recovery) => self.recover(recovery, batch),
             Command::SetSetting { key, value } => match self.head.settings.set(&key, &value) {

@@ -15,7 +15,7 @@ pub(super) const MEMBER: u8 = b'm';
 pub(super) const REMOVED_MEMBER: u8 = b'x';
 pub(super) const STORE: u8 = b's';
 pub(super) const SHARD: u8 = b'r';
-pub(super) const BURIED: u8 = b'b';
+pub(super) const DROPPED: u8 = b'b';
 pub(super) const RECOVERY: u8 = b'v';
 pub(super) const USERS: u8 = b'u';
 
@@ -70,7 +70,7 @@ impl MetaMachine {
             Some(&SHARD) => {
                 self.insert_shard(read(value)?);
             }
-            Some(&BURIED) => self.buried.extend([read::<(ShardId, Vec<u8>)>(value)?]),
+            Some(&DROPPED) => self.dropped.extend([read::<(ShardId, Vec<u8>)>(value)?]),
             Some(&RECOVERY) => {
                 let recovery: Recovery = read(value)?;
                 self.recoveries.insert(recovery.shard, recovery);

@@ -2,7 +2,7 @@
 
 use super::{
     MetaMachine, Reply,
-    rows::{BURIED, RECOVERY, SHARD},
+    rows::{DROPPED, RECOVERY, SHARD},
 };
 use crate::{
     engine::{Batch, EngineError},
@@ -60,11 +60,15 @@ impl MetaMachine {
     }
 
     /// The first key of a shard that has ended.
-    pub(in crate::prophet) fn buried(&self, shard: ShardId) -> Option<&[u8]> {
-        self.buried.get(&shard).map(Vec::as_slice)
+    pub(in crate::prophet) fn dropped(&self, shard: ShardId) -> Option<&[u8]> {
+        self.dropped.get(&shard).map(Vec::as_slice)
     }
 
-    pub(super) fn bury(&mut self, shards: Vec<(ShardId, Vec<u8>)>, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn drop_shards(
+        &mut self,
+        shards: Vec<(ShardId, Vec<u8>)>,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
         for (id, start) in shards {
             self.forget_start(id);
             if let Some(shard) = self.shards.remove(&id) {
@@ -72,8 +76,8 @@ impl MetaMachine {
                 self.end_recovery(&shard, batch)?;
                 self.delete(SHARD, id.0, batch)?;
             }
-            self.put(BURIED, id.0, &(id, &start), batch)?;
-            self.buried.insert(id, start);
+            self.put(DROPPED, id.0, &(id, &start), batch)?;
+            self.dropped.insert(id, start);
         }
         Ok(Reply::Done)
     }
@@ -83,7 +87,7 @@ impl MetaMachine {
             let known = self.shards.get(&shard.id);
             let is_news =
                 known.is_none_or(|known| known.epoch != shard.epoch && !shard.epoch.is_older_than(known.epoch));
-            if is_news && !self.buried.contains_key(&shard.id) {
+            if is_news && !self.dropped.contains_key(&shard.id) {
                 self.end_recovery(&shard, batch)?;
                 self.put(SHARD, shard.id.0, &shard, batch)?;
                 self.insert_shard(shard);
@@ -96,7 +100,7 @@ impl MetaMachine {
         let is_decided = |shard: &Shard| {
             let known = self.shards.get(&shard.id);
             known.is_some_and(|known| known.epoch.losses() >= shard.epoch.losses())
-                || self.buried.contains_key(&shard.id)
+                || self.dropped.contains_key(&shard.id)
         };
         if recovery.into.iter().any(is_decided) {
             return Ok(Reply::Void);

@@ -74,7 +74,7 @@ impl Prophet {
                 continue;
             }
             // A replica of a merged shard is in the layout if the other one has gone on without its keys.
-            let is_merged = meta.buried(shard.id).is_some() || before == Some(Left::Lost) && self.is_evicted(shard);
+            let is_merged = meta.dropped(shard.id).is_some() || before == Some(Left::Lost) && self.is_evicted(shard);
             if self.keeps_majority(shard) && !is_refused(shard) && !is_merged {
                 left = Left::Silent;
                 if self.is_unconfirmed(shard.id) {
@@ -130,7 +130,7 @@ impl Prophet {
                 outvoted.contains(&replica.shard.id) && replica.shard.range.covers(&shard.range)
             };
             let had_rows = |(_, replica): &(_, &Leaderless)| {
-                meta.buried(replica.shard.id).is_some() && replica.shard.range.covers(&shard.range)
+                meta.dropped(replica.shard.id).is_some() && replica.shard.range.covers(&shard.range)
             };
             let is_chosen = |(_, replica): &(_, &Leaderless)| drafts.iter().any(|draft| draft.source == **replica);
             // The stores of an older build take rows only from a replica whose own shard goes on with it.
@@ -193,7 +193,7 @@ impl Prophet {
         let next =
             next.filter(|next| meta.version() >= ClusterVersion::RANGES && next.epoch.losses() > old.epoch.losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch).after_loss();
-        let is_new = old.peers.is_empty() || meta.buried(old.id).is_some();
+        let is_new = old.peers.is_empty() || meta.dropped(old.id).is_some();
         let id = if is_new { ShardId(self.ids.next()?) } else { old.id };
         let peer = Peer { replica: ReplicaId(self.ids.next()?), store, role: PeerRole::Voter };
         Some(Shard { id, epoch, peers: vec![peer], ..old })

@@ -2,7 +2,7 @@
 //! one has it. [`crate::shard`] describes the commands, and [`super::absorb`] the left shard's part.
 //!
 //! Invariants:
-//! - every leader of a frozen shard sends it, so a merge ends whoever leads;
+//! - every leader of a frozen shard sends it, so a merge outlasts elections;
 //! - the replicas of a frozen shard are asked to go only when all members of the left one have its rows.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -126,8 +126,8 @@ impl Store {
         self.merges.jobs.remove(&shard);
     }
 
-    /// Whether the job of `shard` can go on in this turn. An administrator's waits for the writes under way, which would
-    /// make the `Freeze` void.
+    /// Whether the job of `shard` can go on in this turn. An administrator's waits for the writes under way, which
+    /// would make the `Freeze` void.
     fn is_due(&self, shard: ShardId, job: &Job) -> bool {
         let has_writes =
             || self.replicas.group(shard).is_some_and(|group| group.leads() && group.applied_log().is_none());

@@ -73,7 +73,7 @@ impl KeySpace {
         self.reserved.remove(&shard);
     }
 
-    /// Ends the reservation of `shard`. Rows of its snapshot may lie beyond the keys that it has held, so it holds them.
+    /// Ends the reservation of `shard`. It holds these keys instead, since rows of its snapshot may lie there.
     pub fn hold_reserved(&mut self, shard: ShardId) {
         let Some(range) = self.reserved.remove(&shard) else { return };
         if self.held.of(shard).is_some_and(|held| !held.covers(&range)) {

@@ -9,7 +9,7 @@
 //! | active | `Installing` | `begin_install` | a start finds an interrupted installation |
 //! | `Installing` | `Serving` | `finish_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion of its group fails |
-//! | active | `Removing` | `mark_removed` | a newer membership lacks it, or a merge ends it; `Quarantined` gets a flag |
+//! | active | `Removing` | `mark_removed` | it is no member, or its shard is merged; `Quarantined` gets a flag |
 //! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this turn or the next |
 //! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |

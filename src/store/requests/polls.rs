@@ -148,7 +148,7 @@ impl Store {
         is_same
     }
 
-    /// The news for all parts. One that has lost its source gets none: the next poll learns the reason.
+    /// The news for all parts. A part that has lost its source gets none: the next poll learns the reason.
     fn news_for(&self, Waiting { mut parts, bytes_max, asks_followers, .. }: Waiting) -> Vec<Polled> {
         // Each part in turn is the first one, so that a busy shard does not keep the others from their share.
         let first = self.last_token as usize % parts.len().max(1);
