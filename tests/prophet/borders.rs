@@ -196,7 +196,8 @@ fn a_merge_that_only_the_last_replica_shows_is_not_undone() {
     let gone = cluster.absorb(2);
     let left = cluster.shards.clone();
     let orders = cluster.recover(&left.iter().collect::<Vec<_>>());
-    let targets: Vec<_> = orders.iter().flat_map(|order| &order.into).map(|target| &target.range).collect();
+    let mut targets: Vec<_> = orders.iter().flat_map(|order| &order.into).map(|target| &target.range).collect();
+    targets.sort_by_key(|range| &range.start);
     assert_eq!(targets, left.iter().map(|shard| &shard.range).collect::<Vec<_>>());
     assert!(!cluster.known().contains(&gone.id));
 }

@@ -132,7 +132,9 @@ fn four_stores(prophet: &mut Member) -> (Vec<StoreId>, Shard, ShardId) {
     let created = prophet.heartbeat(stores[0], 10, 1).unwrap().create;
     let peer = |n: usize| Peer { replica: ReplicaId(900 + n as u64), store: stores[n], role: PeerRole::Voter };
     let (peers, epoch) = ((0..3).map(peer).collect(), Epoch { conf_ver: 5, version: 2 });
-    (stores, Shard { id: created[0].id, range: KeyRange::all(), epoch, peers }, created[1].id)
+    let reply = prophet.ask(10, ProphetRequest::SplitIds { shard: created[0].id, replicas: 3 });
+    let ProphetReply::SplitIds { shard: split_off, .. } = reply else { panic!("{reply:?}") };
+    (stores, Shard { id: created[0].id, range: KeyRange::all(), epoch, peers }, split_off)
 }
 
 /// Prophet's descriptor lacks two splits. The middle shard has a leader, and no node knows the last one.
