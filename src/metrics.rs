@@ -45,6 +45,11 @@ struct EventLabel {
     event: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CodeLabel {
+    code: &'static str,
+}
+
 type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
 type States = Family<StateLabel, Gauge>;
 
@@ -60,6 +65,8 @@ pub struct Metrics {
     resignations: Counter,
     snapshots: Counter,
     quarantines: Counter,
+    splits: Counter,
+    merges: Counter,
     replicas: States,
     disk_capacity: Gauge,
     disk_available: Gauge,
@@ -72,6 +79,10 @@ pub struct Metrics {
     cluster_problems: Family<SeverityLabel, Gauge>,
     operators: Family<OperatorLabels, Counter>,
     transactions: Family<EventLabel, Counter>,
+    watchers: Gauge,
+    watch_events: Counter,
+    read_agains: Counter,
+    watches_ended: Family<CodeLabel, Counter>,
 }
 
 /// From a quarter of a millisecond to eight seconds.
@@ -96,6 +107,8 @@ impl Default for Metrics {
             resignations: Counter::default(),
             snapshots: Counter::default(),
             quarantines: Counter::default(),
+            splits: Counter::default(),
+            merges: Counter::default(),
             replicas: States::default(),
             disk_capacity: Gauge::default(),
             disk_available: Gauge::default(),
@@ -108,6 +121,10 @@ impl Default for Metrics {
             cluster_problems: Family::default(),
             operators: Family::default(),
             transactions: Family::default(),
+            watchers: Gauge::default(),
+            watch_events: Counter::default(),
+            read_agains: Counter::default(),
+            watches_ended: Family::default(),
         };
         metrics.register();
         metrics
@@ -135,6 +152,8 @@ impl Metrics {
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
         all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots.clone());
         all.register("replicas_quarantined", "Replicas that were put out of service", self.quarantines.clone());
+        all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
+        all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
         all.register("replicas", "Replicas on this node", self.replicas.clone());
         all.register_with_unit("disk_capacity", "Size of the disk", bytes(), self.disk_capacity.clone());
         all.register_with_unit(
@@ -166,6 +185,29 @@ impl Metrics {
         for event in ["conflict", "finished", "aborted"] {
             self.transactions.get_or_create(&EventLabel { event }).inc_by(0);
         }
+        all.register("watchers", "Watches that are open on this node", self.watchers.clone());
+        all.register("watch_events", "Changes and listed keys that were sent to watchers", self.watch_events.clone());
+        all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_agains.clone());
+        all.register("watches_ended", "Watches that this node has ended", self.watches_ended.clone());
+        for code in ["slow", "forbidden", "unavailable"] {
+            self.watches_ended.get_or_create(&CodeLabel { code }).inc_by(0);
+        }
+    }
+
+    /// The number of watchers has changed.
+    pub(crate) fn watchers(&self, more: i64) {
+        self.watchers.inc_by(more);
+    }
+
+    /// Counts the events of a watcher.
+    pub(crate) fn watch_events(&self, changes: u64, read_agains: u64) {
+        self.watch_events.inc_by(changes);
+        self.read_agains.inc_by(read_agains);
+    }
+
+    /// This node has ended a watch.
+    pub(crate) fn watch_ended(&self, code: &'static str) {
+        self.watches_ended.get_or_create(&CodeLabel { code }).inc();
     }
 
     /// Counts an event of a transaction.
@@ -211,6 +253,8 @@ impl Metrics {
             Fact::GaveUp { shard, .. } if *shard != ShardId::METADATA => (&self.resignations, 1),
             Fact::Installed { .. } => (&self.snapshots, 1),
             Fact::Quarantined { .. } => (&self.quarantines, 1),
+            Fact::Split { .. } => (&self.splits, 1),
+            Fact::Merged { .. } => (&self.merges, 1),
             Fact::OperatorEnded { kind, is_done } => {
                 let outcome = if *is_done { "done" } else { "cancelled" };
                 (&*self.operators.get_or_create(&OperatorLabels { kind, outcome }), 1)

@@ -107,20 +107,32 @@ pub(super) fn exposure_warning(config: &Config, http_address: &str) -> Result<Op
     )))
 }
 
-/// Takes as many file descriptors as the system gives. If those are few, the node accepts fewer connections, so that
-/// clients leave some to other nodes and to the disk.
+/// Takes as many file descriptors as the system gives. If those are few, the node accepts fewer connections and
+/// watchers, so that clients leave some to other nodes and to the disk.
 fn raise_descriptors(config: &mut Config) {
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let most = limit.maximum.unwrap_or(u64::MAX);
     let raised = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     let descriptors = if raised.is_ok() { most } else { limit.current.unwrap_or(u64::MAX) };
-    let connections = usize::try_from(descriptors.saturating_sub(DESCRIPTORS_KEPT) / 2).unwrap_or(usize::MAX).max(1);
+    let free = usize::try_from(descriptors.saturating_sub(DESCRIPTORS_KEPT)).unwrap_or(usize::MAX);
+    // Without a port for Redis its half is left to the watchers.
+    let has_redis = config.redis_addr.is_some();
+    let for_watchers = if has_redis { config.limits.watchers_max.min(free / 4) } else { 0 };
+    let connections = ((free - for_watchers) / 2).max(1);
     if connections < config.limits.connections_max {
         let asked = config.limits.connections_max;
         tracing::warn!(
             "only {descriptors} files may be open (ulimit -n): limits.connections-max is {connections}, not {asked}"
         );
         config.limits.connections_max = connections;
+    }
+    let watchers = free.saturating_sub(config.limits.connections_max * (1 + usize::from(has_redis)));
+    if watchers < config.limits.watchers_max {
+        let asked = config.limits.watchers_max;
+        tracing::warn!(
+            "only {descriptors} files may be open (ulimit -n): limits.watchers-max is {watchers}, not {asked}"
+        );
+        config.limits.watchers_max = watchers;
     }
 }
 

@@ -11,6 +11,7 @@ mod gather;
 mod memory;
 mod requests;
 mod txn;
+mod watch;
 
 pub use accept::accept;
 pub use access::{Access, Caller, Token, hash_digits};
@@ -18,3 +19,4 @@ pub use memory::{BodyMemory, COUNTED_BYTES_MIN, Full, Share};
 pub(crate) use memory::{Pool, Tally};
 pub use requests::{Front, InFlight, Overloaded};
 pub use txn::Holding;
+pub(crate) use watch::{Start, Watcher};

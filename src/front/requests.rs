@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use super::{
     Access, BodyMemory, Caller, Token,
     clients::{Client, Clients, LOGIN_PERIOD},
+    watch::Watches,
 };
 use crate::{
     client::Failure,
@@ -34,8 +35,8 @@ pub struct Front<E: Env> {
     parts: Arc<Parts<E>>,
     /// The sender of these requests.
     pub caller: Caller,
-    token: Option<Token>,
-    client: Arc<Client>,
+    pub(super) token: Option<Token>,
+    pub(super) client: Arc<Client>,
 }
 
 impl<E: Env> Deref for Front<E> {
@@ -61,6 +62,7 @@ pub struct Parts<E: Env> {
     /// Raised when the node stops.
     pub stop: Signal,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) watches: Watches<E>,
     in_flight: AtomicUsize,
     clients: Clients,
 }
@@ -113,6 +115,7 @@ impl<E: Env> Front<E> {
     ) -> Front<E> {
         let (memory, limits, in_flight) = (BodyMemory::new(limits), limits.clone(), AtomicUsize::new(0));
         let caller = access.caller(None);
+        let watches = Watches::new(router.clone(), &limits);
         Front {
             parts: Arc::new(Parts {
                 env,
@@ -122,6 +125,7 @@ impl<E: Env> Front<E> {
                 access,
                 stop,
                 metrics,
+                watches,
                 in_flight,
                 clients: Clients::default(),
             }),
@@ -186,6 +190,21 @@ impl<E: Env> Front<E> {
             }
             answer => Ok(answer),
         }
+    }
+
+    /// Deletes the keys of `range`, if the caller may write them all.
+    pub(crate) async fn delete_range(&self, range: KeyRange) -> Result<(), Failure> {
+        if !range.without(self.caller.writer()?.readable(range.clone())?).is_empty() {
+            let name = self.caller.name();
+            return Err(Failure::Denied(format!("not all keys of this range may be written, by the user {name:?}")));
+        }
+        self.measured("delete_range", self.router.delete_ranges(&[range])).await
+    }
+
+    /// Deletes all keys that the caller may write.
+    pub(crate) async fn delete_all(&self) -> Result<(), Failure> {
+        let ranges = self.caller.writer()?.readable(KeyRange::all())?;
+        self.measured("delete_range", self.router.delete_ranges(&ranges)).await
     }
 
     /// Reads a key: `None` where it is missing.

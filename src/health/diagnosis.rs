@@ -10,9 +10,12 @@ use super::{
 };
 use crate::{
     config::ClusterSettings,
-    types::{ShardId, StoreId},
-    wire::{Health, LongHold, Problem, Severity, StoreInfo},
+    types::{ShardId, StoreId, brief},
+    wire::{Health, HotKey, LongHold, Problem, Severity, StoreInfo},
 };
+
+/// Of a longer key only the ends are shown.
+const KEY_BYTES_SHOWN: usize = 72;
 
 /// The result of a [`RollCall`].
 pub struct Diagnosis {
@@ -21,17 +24,26 @@ pub struct Diagnosis {
     /// The health by Prophet's heartbeats, where it knows more than the answers.
     by_heartbeats: Option<Health>,
     long_holds: Vec<LongHold>,
+    /// The keys that get most requests of a busy shard, the hottest first.
+    pub hot_keys: Vec<HotKey>,
 }
 
 impl RollCall {
     /// The diagnosis.
     pub fn diagnose(self) -> Diagnosis {
-        Diagnosis { shards: self.shards(), call: self, by_heartbeats: None, long_holds: Vec::new() }
+        Diagnosis {
+            shards: self.shards(),
+            call: self,
+            by_heartbeats: None,
+            long_holds: Vec::new(),
+            hot_keys: Vec::new(),
+        }
     }
 }
 
 impl Diagnosis {
-    /// The stores that are worth a second question: a shard may have been in the midst of a hand-over or a split.
+    /// The stores that are worth a second question: a shard may have been in the midst of a hand-over, a split or a
+    /// merge.
     pub fn to_ask_again(&self) -> Vec<StoreInfo> {
         let has_checkup = |store: &StoreId| self.call.checkup(*store).is_some();
         let may_pass = |seen: &Seen| !seen.has_leader || seen.missing.iter().any(has_checkup);
@@ -42,7 +54,9 @@ impl Diagnosis {
     /// Takes later answers. A shard has trouble only if it had some at each look.
     pub fn look_again(&mut self, answers: impl IntoIterator<Item = (StoreInfo, Answer)>) {
         self.call.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
-        for (shard, later) in self.call.shards() {
+        let shards = self.call.shards();
+        self.shards.retain(|shard, seen| seen.has_leader && seen.missing.is_empty() || shards.contains_key(shard));
+        for (shard, later) in shards {
             if let Some(seen) = self.shards.get_mut(&shard).filter(|seen| !seen.has_leader || !seen.missing.is_empty())
             {
                 *seen = later;
@@ -66,6 +80,7 @@ impl Diagnosis {
         let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
         let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
         health.problems.splice(last..last, self.problem_of_holds());
+        health.problems.extend(self.hot_keys.iter().map(notice_of_hot_key));
         health
     }
 
@@ -161,5 +176,20 @@ impl Diagnosis {
         });
         let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
         Observed { leader: leader.clone(), stores: stores.collect(), members: members.collect(), shards, down_time }
+    }
+}
+
+fn notice_of_hot_key(HotKey { key, shard, per_second }: &HotKey) -> Problem {
+    // Escapes keep a key from steering a terminal.
+    let name = match str::from_utf8(key) {
+        Ok(text) if text.len() <= KEY_BYTES_SHOWN => format!("{text:?}"),
+        _ => format!("\"{}\"", brief(key)),
+    };
+    Problem {
+        severity: Severity::Notice,
+        what: format!("the key {name} is hot: it gets about {per_second} requests a second, most of those to {shard}"),
+        since_ms: None,
+        under_way: "nothing, since no split can spread the requests for one key".into(),
+        remedy: "if it is slow, let clients spread its value over several keys, or watch it instead of polling".into(),
     }
 }

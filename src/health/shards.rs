@@ -2,7 +2,10 @@
 //! own store says that it hears a leader. Either alone is not enough: a replica at a wrong address still reaches its
 //! leader, and a leader notices only after an election time-out that a replica is gone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use super::RollCall;
 use crate::{
@@ -78,6 +81,9 @@ impl RollCall {
                 newest.insert(shard.id, shard);
             }
         }
+        for merged in merged_away(newest.values().copied().collect()) {
+            newest.remove(&merged);
+        }
         newest
     }
 
@@ -107,12 +113,24 @@ impl RollCall {
     }
 }
 
+/// The shards whose first key is in one with a higher version. First keys never change, so these were merged.
+fn merged_away(mut shards: Vec<&Shard>) -> Vec<ShardId> {
+    shards.sort_by_key(|shard| (&shard.range.start, Reverse(shard.epoch.version)));
+    let mut around: Vec<&Shard> = Vec::new();
+    shards.retain(|shard| {
+        around.retain(|other| other.range.contains(&shard.range.start));
+        around.push(shard);
+        around.iter().any(|other| other.epoch.version > shard.epoch.version)
+    });
+    shards.into_iter().map(|shard| shard.id).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
         health::{Answer, Contact, Leader, tests::store},
-        types::{Epoch, KeyRange, PeerRole, ReplicaId},
+        types::{Epoch, KeyRange, PeerRole, ReplicaId, ShardRoute},
     };
 
     /// A shard with voters on the stores 1 to 3, and with these `learners`.
@@ -135,6 +153,22 @@ mod tests {
             routes: Vec::new(),
             unreachable: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_merged_shard_is_not_missed() {
+        let route = |(id, start, end, version): (u64, &str, &str, u64)| {
+            let range = KeyRange { start: start.into(), end: end.into() };
+            let epoch = Epoch { conf_ver: 1, version };
+            ShardRoute { shard: Shard { id: ShardId(id), range, epoch, ..seen(&[], &[]).shard }, leader: None, term: 1 }
+        };
+        let living = |shards: &[(u64, &str, &str, u64)]| -> Vec<u64> {
+            let call = RollCall { routes: shards.iter().copied().map(route).collect(), ..call() };
+            call.shards().keys().map(|shard| shard.0).collect()
+        };
+        assert_eq!(living(&[(1, "", "t", 4), (2, "f", "m", 2), (3, "m", "t", 2), (4, "t", "", 2)]), [1, 4]);
+        assert_eq!(living(&[(1, "", "m", 4), (2, "m", "", 2), (3, "m", "", 4)]), [1, 3], "split again at that key");
+        assert_eq!(living(&[(1, "", "", 1), (2, "m", "", 2)]), [1, 2], "the left half of a split has not reported");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::{
     authorized::{Authorized, authorize, unauthorized},
     console, cuts, export, json_keys, kv, operate, parse,
     places::Places,
-    recovery,
+    ranges, recovery,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
     settings, txn, users,
@@ -129,6 +129,9 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/export/metadata": GET export::metadata::<E>;
         "/import": POST kv::import::<E>;
         "/split": POST operate::split::<E>;
+        "/merge": POST ranges::merge::<E>;
+        "/delete-range": POST ranges::delete_range::<E>;
+        "/watch": GET ranges::watch::<E>, POST ranges::watch::<E>;
         "/explain": GET operate::explain::<E>;
         "/recovery": GET recovery::preview::<E>;
         "/shards": GET shards::<E>;

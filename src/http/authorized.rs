@@ -26,6 +26,7 @@ impl<E: Env> FromRequestParts<Front<E>> for Authorized<E> {
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, front: &Front<E>) -> Result<Self, Response> {
+        let front = request.extensions.get().unwrap_or(front);
         authorize(request, front).map(Authorized).map_err(|error| unauthorized(&error))
     }
 }
@@ -79,8 +80,9 @@ fn role(method: &Method, path: &str) -> Option<Role> {
         // Load balancers have no token.
         "/health" | "/ready" => None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Some(Role::Client),
+        "/watch" | "/delete-range" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
-        "/split" | "/export" | "/export/metadata" | "/users" => Some(Role::Admin),
+        "/split" | "/merge" | "/export" | "/export/metadata" | "/users" => Some(Role::Admin),
         _ if is_read(method) => Some(Role::Viewer),
         _ => Some(Role::Admin),
     }

@@ -21,6 +21,7 @@ pub mod kv;
 mod operate;
 mod parse;
 mod places;
+mod ranges;
 mod recovery;
 mod request;
 mod routing;

@@ -3,5 +3,6 @@
 pub(super) mod conditions;
 pub(super) mod head;
 pub(super) mod json;
+pub(super) mod keys;
 pub(super) mod program;
 pub(super) mod ranges;

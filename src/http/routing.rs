@@ -14,7 +14,8 @@ use super::{
 };
 
 /// The paths whose reads check their parameters.
-const WITH_PARAMETERS: [&str; 7] = ["/scan", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
+const WITH_PARAMETERS: [&str; 8] =
+    ["/scan", "/watch", "/export", "/explain", "/recovery", "/shards", "/status", "/ready"];
 
 /// Bytes of a body that says nothing, such as `{}` or `null`.
 const EMPTY_BODY_BYTES_MAX: u64 = 4;
@@ -60,7 +61,7 @@ pub(super) async fn call<F: Future<Output = Response>>(
     let has_query = request.uri().query().is_some_and(|query| !query.is_empty());
     let has_surplus = has_body || has_query && !WITH_PARAMETERS.contains(&path);
     // Without their optional parameters these would answer another question.
-    if has_body && matches!(path, "/scan" | "/export" | "/status" | "/recovery") {
+    if has_body && matches!(path, "/scan" | "/watch" | "/export" | "/status" | "/recovery") {
         return plain_error(&ApiError::bad("", format!("GET {path} takes no body; its parameters are in the URL")));
     }
     let instead = match Conditions::of_read(request.headers()) {

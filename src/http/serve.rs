@@ -2,28 +2,42 @@
 
 mod lent;
 mod metered;
+mod stream;
 
-use std::{convert::Infallible, io, pin::pin};
+use std::{
+    convert::Infallible,
+    future::{pending, poll_fn},
+    io,
+    pin::{Pin, pin},
+    sync::OnceLock,
+    task::Poll,
+    time::Duration,
+};
 
 use axum::{
     Router,
     body::{Body, HttpBody},
     extract::Request,
-    http::{HeaderValue, header},
+    http::{HeaderValue, Version, header},
     response::Response,
 };
-use futures_util::future::{Either, FutureExt, select};
+use futures_util::future::{FutureExt, select};
 use hyper::{
     body::Incoming,
     server::conn::http1,
     service::{Service, service_fn},
 };
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    sync::mpsc,
+};
 
+pub(super) use self::stream::Events;
 use self::{
     lent::Lent,
     metered::{BUFFER_MIN, Buffers, Metered, Progress},
+    stream::Streamed,
 };
 use super::{request::head::is_read, timer::EnvTimer};
 use crate::{
@@ -31,6 +45,9 @@ use crate::{
     env::{Env, Signal, within},
     front::{Full, accept},
 };
+
+/// The time for watchers to take their last events when the server stops.
+const LAST_EVENTS: Duration = Duration::from_millis(500);
 
 /// Answers the requests of a port.
 pub trait Handler: Clone + Send + Sync + 'static {
@@ -53,12 +70,18 @@ impl Handler for Router {
 /// Serves `app` until `stop` is raised, then answers the requests in flight.
 pub async fn serve<E: Env>(env: E, listener: E::Listener, app: impl Handler, limits: Limits, stop: Signal) {
     let buffers = Buffers::new(&limits);
+    let (streaming, mut streams) = mpsc::channel(1);
     let connection = |stream, from: &str| {
-        connection(env.clone(), stream, app.for_client(from), buffers.clone(), limits.clone(), stop.clone())
+        let app = app.for_client(from);
+        connection(env.clone(), stream, app, buffers.clone(), limits.clone(), stop.clone(), streaming.clone())
     };
     accept(env.clone(), listener, limits.clone(), stop.clone(), connection).await;
+    drop(streaming);
+    within(&env, LAST_EVENTS, streams.recv()).await;
 }
 
+/// Serves a connection. A watch goes on in a task of its own, which keeps `streaming` until it ends, and no longer
+/// counts as a connection.
 async fn connection<E: Env>(
     env: E,
     mut stream: E::Stream,
@@ -66,11 +89,13 @@ async fn connection<E: Env>(
     buffers: Buffers,
     limits: Limits,
     stop: Signal,
+    streaming: mpsc::Sender<Infallible>,
 ) {
     let progress = Progress::default();
+    let streamed = OnceLock::new();
     let mut metered = Metered::new(&mut stream, buffers, &progress);
     let ended = {
-        let service = service_fn(|request| answer(&env, &app, &progress, request).map(Ok::<_, Infallible>));
+        let service = service_fn(|request| answer(&env, &app, &progress, &streamed, request).map(Ok::<_, Infallible>));
         let connection = http1::Builder::new()
             .timer(EnvTimer(env.clone()))
             .header_read_timeout(limits.header_timeout)
@@ -82,11 +107,12 @@ async fn connection<E: Env>(
             .auto_date_header(false)
             .serve_connection(TokioIo::new(&mut metered), service);
         let mut connection = pin!(connection);
-        match select(connection.as_mut(), pin!(stop.raised())).await {
-            Either::Left((ended, _)) => ended,
-            Either::Right(_) => {
+        tokio::select! {
+            biased;
+            ended = until_set(&streamed, connection.as_mut()) => ended,
+            () = stop.raised() => {
                 connection.as_mut().graceful_shutdown();
-                connection.await
+                until_set(&streamed, connection).await
             }
         }
     };
@@ -95,16 +121,37 @@ async fn connection<E: Env>(
     }
     let is_full = metered.is_full;
     drop(metered);
+    if let Some(streamed) = streamed.into_inner() {
+        return env.spawn("watch", streamed.run(env.clone(), stream).map(move |()| drop(streaming)));
+    }
     if is_full || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
         let lingering = within(&env, limits.request_deadline, linger(&mut stream, is_full));
         select(Box::pin(lingering), pin!(stop.raised())).await;
     }
 }
 
-async fn answer<E: Env>(env: &E, app: &impl Handler, progress: &Progress, request: Request<Incoming>) -> Response {
+/// Runs `connection` until it ends, or until its handler has set `cell`.
+fn until_set<T>(
+    cell: &OnceLock<T>,
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+) -> impl Future<Output = hyper::Result<()>> {
+    poll_fn(move |context| match connection.as_mut().poll(context) {
+        Poll::Pending if cell.get().is_some() => Poll::Ready(Ok(())),
+        polled => polled,
+    })
+}
+
+async fn answer<E: Env>(
+    env: &E,
+    app: &impl Handler,
+    progress: &Progress,
+    streamed: &OnceLock<Streamed<E>>,
+    request: Request<Incoming>,
+) -> Response {
     progress.begin_request();
     let (head, body) = request.into_parts();
     let is_read = is_read(&head.method);
+    let knows_chunks = head.version != Version::HTTP_10;
     // A read of the body would ask such a client to send it.
     let awaits_leave = head.headers.contains_key(header::EXPECT);
     let lent = (!body.is_end_stream()).then(|| Lent::new(body));
@@ -121,6 +168,10 @@ async fn answer<E: Env>(env: &E, app: &impl Handler, progress: &Progress, reques
     if is_read {
         // An answer from a cache would not be linearizable.
         answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    }
+    if let Some(rest) = Streamed::of(&mut answer, knows_chunks) {
+        streamed.get_or_init(|| rest);
+        return pending().await;
     }
     answer
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 
-use super::parse::ApiError;
+use super::{answers::exact, parse::ApiError};
 use crate::{
     api::{
         cluster::{Epoch, Member, Prophet, Range, Replica, ReplicaRole, Shard, Shards, Store, StoreState, Stores},
-        status::{CanStop, Check, Problem, Ready, Severity, Status, Version},
+        status::{CanStop, Check, HotKey, Problem, Ready, Severity, Status, Version},
     },
     health::Diagnosis,
     router::{self, ClusterStatus},
@@ -83,10 +83,15 @@ impl Status {
             replicas: health.replicas,
             problems: health.problems.into_iter().map(problem).collect(),
             silent_store_ids: diagnosis.silent_stores().map(|store| store.0).collect(),
-            hot_keys: Vec::new(),
+            hot_keys: diagnosis.hot_keys.iter().map(hot_key).collect(),
             can_stop: can_stop.transpose()?,
         })
     }
+}
+
+fn hot_key(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKey {
+    let text = String::from_utf8_lossy(key).into_owned();
+    HotKey { key: text, key_base64: exact(key), shard: shard.0, per_second: *per_second }
 }
 
 fn problem(wire::Problem { severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {

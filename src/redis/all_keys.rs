@@ -13,7 +13,7 @@ use crate::{
     env::Env,
     front::{Front, Pool, Tally},
     router::Answer,
-    types::KeyRange,
+    types::{ClusterVersion, KeyRange},
     wire::{Op, Read, ReadDetail},
 };
 
@@ -107,8 +107,15 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
     Ok(Held { reply: Reply::List(found), memory })
 }
 
-/// `FLUSHDB`: removes the keys that it finds, of those that the caller may write.
+/// `FLUSHDB`: removes the keys that the caller may write.
 pub(super) async fn flush<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
+    if front.router.knows(ClusterVersion::RANGES) {
+        return front.delete_all().await.map(|()| Reply::OK);
+    }
+    flush_key_by_key(front).await
+}
+
+async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
     let mut front = front.clone();
     front.caller = front.caller.writer()?;
     let (mut next, mut is_begun) = (Some(Bytes::new()), false);

@@ -2,14 +2,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 
 use super::{Router, lock};
 use crate::{
     env::{Channel, Env, within},
     health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
     types::{ClusterVersion, StoreId},
-    wire::{Health, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo, Traffic},
+    wire::{
+        Health, HotKey, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo, Traffic,
+    },
 };
 
 /// The time for Prophet. It is enough for some silent members and the leader's answer.
@@ -31,9 +33,12 @@ impl<E: Env> Router<E> {
         let overseen = within(&self.env, PROPHET_PATIENCE, self.oversee()).await;
         let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
         let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
+        let has_prophet = overseen.is_ok();
         let call = self.call_all(overseen.map(|(oversight, _)| oversight));
-        let (call, long_holds) = join(call, self.long_holds(PEER_PATIENCE)).await;
+        let (call, long_holds, hot_keys) =
+            join3(call, self.long_holds(PEER_PATIENCE), self.hot_keys(has_prophet)).await;
         let mut diagnosis = call.diagnose();
+        diagnosis.hot_keys = hot_keys;
         diagnosis.add_long_holds(long_holds);
         for pause in LOOK_AGAIN {
             let stores = diagnosis.to_ask_again();
@@ -60,6 +65,16 @@ impl<E: Env> Router<E> {
             }
         });
         join_all(answers).await
+    }
+
+    async fn hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
+        if !has_prophet || !self.knows(ClusterVersion::RANGES) {
+            return Vec::new();
+        }
+        match within(&self.env, PEER_PATIENCE, self.prophet.ask(ProphetRequest::HotKeys)).await {
+            Some(Ok(ProphetReply::HotKeys(keys))) => keys,
+            _ => Vec::new(),
+        }
     }
 
     /// Prophet's part. In a cluster with older builds that is its own judgement by heartbeats, too.

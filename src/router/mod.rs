@@ -121,6 +121,8 @@ pub struct Router<E: Env> {
     cuts: Arc<Mutex<cut::KnownCuts>>,
     cut_pause_max: Duration,
     entry_bytes_max: u64,
+    /// The tick of this node's store, which ends a poll that much late.
+    tick: Duration,
     deadline: Duration,
     slow_request: Duration,
     /// Interval between heartbeats of this node's store. Down-times may demand a shorter one.
@@ -169,6 +171,7 @@ impl<E: Env> Router<E> {
             cuts: Arc::default(),
             cut_pause_max: config.limits.cut_pause_max,
             entry_bytes_max: config.raft.max_entry_bytes,
+            tick: config.raft.tick_interval,
             deadline,
             slow_request,
             store_heartbeat,

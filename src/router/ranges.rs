@@ -1,1 +1,78 @@
-//! Requests for ranges of keys.
+//! Deletes ranges, and merges shards for an administrator.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+
+use super::{Answer, Router, lock};
+use crate::{
+    client::Failure,
+    env::Env,
+    types::{ClusterVersion, KeyRange},
+    wire::{Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp},
+};
+
+/// Shards that one request asks at once.
+const SHARDS_AT_ONCE: usize = 32;
+
+/// The state of a deletion, for all its shards.
+#[derive(Default)]
+struct Progress {
+    may_have_deleted: AtomicBool,
+    has_failed: AtomicBool,
+}
+
+impl<E: Env> Router<E> {
+    /// Deletes the keys of `ranges`, with one command for each shard. Each command has the deadline of a request.
+    pub(crate) async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Failure> {
+        self.demand_version(ClusterVersion::RANGES)?;
+        let pieces: Vec<_> = ranges.iter().flat_map(|range| lock(&self.state).cache.cut(range)).collect();
+        let progress = Progress::default();
+        // After a failure no command begins, but those under way end: their outcomes decide between 503 and 504.
+        let results = stream::iter(pieces).map(|piece| self.delete_in_turn(piece, &progress));
+        let first_failure = async |first: Result<(), Failure>, result| first.and(result);
+        match results.buffer_unordered(SHARDS_AT_ONCE).fold(Ok(()), first_failure).await {
+            Err(failure) if progress.may_have_deleted.load(Relaxed) => {
+                Err(Failure::Unknown(format!("a part of the keys may be deleted; a repetition finishes it: {failure}")))
+            }
+            result => result,
+        }
+    }
+
+    /// Deletes keys that were in one shard when its route was learnt.
+    async fn delete_in_turn(&self, mut rest: KeyRange, progress: &Progress) -> Result<(), Failure> {
+        while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed.load(Relaxed) {
+            let result = self.delete_part(&rest, progress).await;
+            progress.has_failed.fetch_or(result.is_err(), Relaxed);
+            progress.may_have_deleted.fetch_or(matches!(result, Err(Failure::Unknown(_))), Relaxed);
+            let Some(next) = result? else { break };
+            rest.start = next;
+        }
+        Ok(())
+    }
+
+    /// Returns the key at which the deletion goes on.
+    async fn delete_part(&self, range: &KeyRange, progress: &Progress) -> Result<Option<Vec<u8>>, Failure> {
+        let answer = self.execute(RangeOp::Delete(range.clone()).into()).await?;
+        progress.may_have_deleted.store(true, Relaxed);
+        match answer {
+            Answer::Range(RangeAnswer::Done) => Ok(None),
+            Answer::Range(RangeAnswer::Next(key)) => Ok(Some(key.into())),
+            Answer::Range(RangeAnswer::Held(key)) => {
+                self.execute(Op::delete(key.clone())).await?;
+                Ok(Some([&key[..], &[0]].concat()))
+            }
+            _ => Err(Failure::Unknown("a deletion got a reply of an unexpected type".into())),
+        }
+    }
+
+    /// Merges the shard that begins at `key` into the one before it.
+    pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Failure> {
+        self.demand_version(ClusterVersion::RANGES)?;
+        match self.ask_prophet_for(ProphetRequest::MayMerge(key.to_vec())).await? {
+            ProphetReply::Accepted => self.execute(RangeOp::Merge(key).into()).await.map(drop),
+            _ => Err(Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
+        }
+    }
+}

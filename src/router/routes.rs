@@ -24,6 +24,25 @@ impl RouteCache {
         self.routes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back().map(|(_, route)| route)
     }
 
+    /// The keys of the shard that holds `key`; without one, the keys between the known shards.
+    pub(super) fn around(&self, key: &[u8]) -> KeyRange {
+        let before = self.find_before(key).map(|route| &route.shard.range);
+        if let Some(range) = before.filter(|range| range.contains(key)) {
+            return range.clone();
+        }
+        let after = self.routes.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
+        KeyRange {
+            start: before.map(|range| range.end.clone()).unwrap_or_default(),
+            end: after.map(|(start, _)| start.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// `range`, cut at all known borders.
+    pub(super) fn cut(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let borders = self.rivals(range).flat_map(|route| [&route.shard.range.start, &route.shard.range.end]);
+        range.cut(&borders.cloned().collect::<Vec<_>>())
+    }
+
     /// All routes, by range.
     pub fn all(&self) -> Vec<ShardRoute> {
         self.routes.values().cloned().collect()
@@ -113,6 +132,28 @@ mod tests {
         cache.forget(ShardId(2));
         assert!(cache.find(b"z").is_none());
         assert_eq!(cache.find_before(b"z").unwrap().shard.id, ShardId(1), "it had the key before it was split");
+    }
+
+    #[test]
+    fn a_merged_shard_never_comes_back() {
+        let mut cache = RouteCache::default();
+        let right = route(2, "m", "t", 2, 9, Some(2));
+        assert!(cache.learn(&route(1, "", "m", 2, 5, Some(1))) && cache.learn(&right));
+        assert!(cache.learn(&route(1, "", "t", 3, 5, Some(1))));
+        assert!(!cache.learn(&right));
+        assert_eq!(cache.all().len(), 1);
+    }
+
+    #[test]
+    fn a_range_is_cut_at_shards_and_at_the_gaps_between_them() {
+        let mut cache = RouteCache::default();
+        cache.learn(&route(1, "c", "f", 1, 5, None));
+        cache.learn(&route(2, "m", "t", 1, 5, None));
+        let range = |(start, end): (&str, &str)| KeyRange { start: start.into(), end: end.into() };
+        let pieces = [("", "c"), ("c", "f"), ("f", "m"), ("m", "t"), ("t", "")].map(range);
+        assert_eq!(cache.cut(&KeyRange::all()), pieces);
+        assert_eq!([b"a", b"d", b"f", b"m", b"z"].map(|key| cache.around(key)), pieces);
+        assert_eq!(cache.cut(&range(("d", "g"))), [("d", "f"), ("f", "g")].map(range));
     }
 
     #[test]

@@ -146,6 +146,11 @@ fn each_example_is_served_to_the_described_role() {
             }
             head = header(needed);
         }
+        if path == "/merge" {
+            assert_eq!(described.ask(&Request { target: "/split".into(), ..example(head.clone()) }).status, 200);
+            within("Prophet allows the merge", || described.ask(&example(head.clone())).status == 200);
+            continue;
+        }
         let answer = described.ask(&example(head));
         assert!(answer.status < 400, "{method} {path}: {answer:?}");
         if method == "DELETE" {

@@ -7,13 +7,14 @@ use crate::api::{
     Outcome,
     cluster::{Prophet, Shards, Stores},
     export::{ExportedMetadata, Page},
-    keys::{Cut, Key, Pair, Read, Scanned, Written},
+    keys::{Border, Cut, DeleteRange, Key, Pair, Read, Scanned, Written},
     operators::{Admin, Explained, Operators},
     recovery::{Lost, Recovery},
     settings::{self, Settings},
     status::{Alive, Ready, Status, Version},
     txn::{Transacted, Transaction},
     users::{self, Role, Users},
+    watch::Watch,
 };
 
 /// The group of routes that `docs/api.md` explains.
@@ -28,6 +29,7 @@ pub(super) fn describe() -> Value {
     binary_keys(&mut api);
     transactions(&mut api);
     cuts(&mut api);
+    ranges(&mut api);
     cluster(&mut api);
     commands(&mut api);
     settings_and_users(&mut api);
@@ -192,6 +194,47 @@ fn cuts(api: &mut Description) {
         .answers::<Outcome>(200, "The cut is over.");
 }
 
+fn ranges(api: &mut Description) {
+    fn watches(route: Route<'_>) -> Route<'_> {
+        route
+            .needs(Role::Client)
+            .optional("header", "Last-Event-ID", text(), "A token. It wins over the parameter `token`.")
+            .sends(200, "text/event-stream", "The events, which docs/watches.md describes. The stream has no end.")
+            .answers::<Written>(404, "Some nodes run a build without this route.")
+    }
+    let route = api.route("GET /watch", "watch", "Sends the changes of keys, as server-sent events.");
+    let mut route =
+        route.details("It takes a key, a prefix or a range. Without any it watches all keys, or those of its token.");
+    for (name, meaning) in [
+        ("key", "One key"),
+        ("prefix", "The beginning of the keys"),
+        ("start", "The first key"),
+        ("end", "The first key beyond the range"),
+    ] {
+        route = route.optional("query", name, text(), &format!("{meaning}."));
+        route = route.optional("query", &format!("{name}-base64"), text(), &format!("{meaning}, in base64."));
+    }
+    watches(route)
+        .optional("query", "list", json!({ "type": "boolean", "default": false }), "Sends the present keys first.")
+        .optional(
+            "query",
+            "token",
+            text(),
+            "The `id` of the last event that has arrived. The watch goes on behind it.",
+        );
+    let route = api.route("POST /watch", "watchFrom", "Sends these changes for a token that is too long for a URL.");
+    watches(route.takes(Watch { prefix: Some("jobs/".into()), list: Some(true), ..Watch::default() }));
+    api.route("POST /delete-range", "deleteRange", "Removes the keys of a prefix or a range, or all keys.")
+        .details(
+            "Each shard removes its keys by itself. After 504 a part may be removed, and a repetition finishes it.",
+        )
+        .needs(Role::Client)
+        .takes(DeleteRange { prefix: Some("jobs/".into()), ..DeleteRange::default() })
+        .answers::<Outcome>(200, "The keys are removed.")
+        .answers::<Written>(404, "Some nodes run a build without this route.")
+        .fails(&[504]);
+}
+
 fn cluster(api: &mut Description) {
     api.group(
         "The state of the cluster",
@@ -226,6 +269,13 @@ fn commands(api: &mut Description) {
         .needs(Role::Admin)
         .takes(Key { key: "m" })
         .answers::<Written>(200, "A shard begins at the key.")
+        .fails(&[504]);
+    api.route("POST /merge", "merge", "Merges the shard that begins at the key into the one before it.")
+        .details("A key at which no shard begins, and a shard that is too large to be merged, get 400.")
+        .needs(Role::Admin)
+        .takes(Border { key: Some("m".into()), key_base64: None })
+        .answers::<Written>(200, "No shard begins at the key.")
+        .answers::<Written>(404, "Some nodes run a build without this route.")
         .fails(&[504]);
     api.route("POST /operators", "operate", "Moves a leader or a replica, or changes the state of a store or member.")
         .takes(Admin::Undrain { store: 1 })

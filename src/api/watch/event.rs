@@ -92,9 +92,9 @@ pub struct Data<'a> {
     /// The value of `put`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Cow<'a, str>>,
-    /// The version of that value.
+    /// The version of that value, in decimal digits as `/txn` takes it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub version: Option<u64>,
+    pub version: Option<String>,
     /// The milliseconds that it had left then, if it has a lifetime.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
@@ -140,7 +140,7 @@ impl Event {
             Event::Put { key, value, version, ttl_ms, listed } => {
                 (data.key, data.key_base64) = shown(key);
                 (data.value, data.value_base64) = shown(value);
-                data.version = Some(*version);
+                data.version = Some(version.to_string());
                 data.ttl_ms = *ttl_ms;
                 data.listed = listed.then_some(true);
             }
@@ -174,7 +174,7 @@ impl Event {
             "put" => Event::Put {
                 key: exact(data.key, data.key_base64)?,
                 value: exact(data.value, data.value_base64)?,
-                version: data.version?,
+                version: data.version?.parse().ok()?,
                 ttl_ms: data.ttl_ms,
                 listed: data.listed == Some(true),
             },

@@ -1,0 +1,257 @@
+//! One watcher's position, and the events that lead it on.
+//!
+//! Invariant: each event carries the position that has it and all events before it, and no later one.
+
+use std::{mem, sync::Arc};
+
+use bytes::Bytes;
+
+use crate::{
+    api::watch::{Event, Token},
+    planted::{Bug, planted},
+    probe::probe,
+    router::watch::{Entry, Gap, Item, parts},
+    types::KeyRange,
+    wire::Span,
+};
+
+/// The revision of keys that the user could not read when the watch began. No change is later.
+pub(super) const UNWATCHED: u64 = u64::MAX;
+
+/// A longer event is shared with the other watchers, and not copied.
+const COPIED_BYTES_MAX: usize = 2 << 10;
+/// After more changed ranges than this, the next event has the whole token.
+const STEP_RANGES_MAX: usize = 256;
+
+pub(super) struct Cursor {
+    pub token: Token,
+    /// The positions that the watcher must reach before it takes the next entry of its queue.
+    targets: Vec<Span>,
+    /// The ranges in which the token has changed since the last event; `None` if the next one needs all of it.
+    changed: Option<Vec<KeyRange>>,
+    pub output: Output,
+}
+
+/// Events that are ready for the connection.
+#[derive(Default)]
+pub(super) struct Output {
+    pieces: Vec<Bytes>,
+    tail: Vec<u8>,
+    pub bytes: usize,
+    /// The events that concern keys.
+    pub events: u64,
+    pub read_agains: u64,
+}
+
+impl Output {
+    pub fn into_pieces(mut self) -> Vec<Bytes> {
+        self.pieces.push(self.tail.into());
+        self.pieces
+    }
+
+    fn put(&mut self, text: &[u8]) {
+        self.bytes += text.len();
+        self.tail.extend_from_slice(text);
+    }
+
+    fn put_item(&mut self, item: &Arc<Item>) {
+        self.events += 1;
+        if item.lines.len() <= COPIED_BYTES_MAX {
+            self.tail.reserve(item.lines.len() + 128);
+            return self.put(&item.lines);
+        }
+        self.bytes += item.lines.len();
+        self.pieces.extend([mem::take(&mut self.tail).into(), Bytes::from_owner(Lines(item.clone()))]);
+    }
+}
+
+/// Keeps an item, and so its share of the memory, until its text is written.
+struct Lines(Arc<Item>);
+
+impl AsRef<[u8]> for Lines {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.lines
+    }
+}
+
+impl Cursor {
+    /// A cursor whose queue has all changes after `targets`.
+    pub fn new(token: Token, mut targets: Vec<Span>) -> Cursor {
+        targets.reverse();
+        Cursor { token, targets, changed: None, output: Output::default() }
+    }
+
+    /// Whether the watcher has to ask the stores for changes that its queue lacks.
+    pub fn is_behind(&mut self) -> bool {
+        let spans = &self.token.spans;
+        let is_reached = |Span { range, revision }: &mut Span| {
+            spans.within(&range.start, &range.end).all(|(.., own)| own.is_none_or(|own| own >= *revision))
+        };
+        while self.targets.pop_if(is_reached).is_some() {}
+        if self.targets.is_empty() {
+            self.targets = Vec::new();
+        }
+        !self.targets.is_empty()
+    }
+
+    /// The positions from which those changes are missing.
+    pub fn missing(&self) -> impl Iterator<Item = Span> {
+        self.targets.iter().rev().flat_map(|target| {
+            self.token.spans.within(&target.range.start, &target.range.end).filter_map(|(start, end, own)| {
+                let revision = own.filter(|own| *own < target.revision)?;
+                Some(Span { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
+            })
+        })
+    }
+
+    /// The gaps that remain if the changes of `range` after the revision `from` are lost.
+    pub fn gaps(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = Gap> {
+        let targets = self.targets.iter().rev().filter(move |target| target.revision > from);
+        targets.filter_map(move |Span { range: keys, revision }| {
+            Some(Gap { range: keys.shared_with(range)?, from, to: *revision })
+        })
+    }
+
+    /// The first keys that are still to be listed.
+    pub fn unlisted(&self) -> Option<KeyRange> {
+        let Token { start, end, is_listing: true, spans, .. } = &self.token else { return None };
+        let (start, end, _) = spans.within(start, end).find(|(.., own)| own.is_none())?;
+        Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
+    }
+
+    pub fn take(&mut self, entry: &Entry) {
+        match entry {
+            Entry::Change(item) => self.take_change(item),
+            Entry::Row(row) => {
+                self.set(KeyRange { start: row.part.start.clone(), end: row.keys.end.clone() }, Some(row.revision));
+                self.output.put_item(row);
+                self.end_event();
+            }
+            Entry::Page(page) => {
+                self.set(page.range.clone(), Some(page.revision));
+                self.end_list();
+            }
+            Entry::Reached(spans) => spans.iter().for_each(|span| self.advance(&span.range, span.revision)),
+            Entry::Gap(gap) => self.take_gap(gap),
+        }
+    }
+
+    /// Sends `listed` if that is all that the list lacks.
+    pub fn end_list(&mut self) {
+        if self.token.is_listing && self.unlisted().is_none() {
+            self.token.is_listing = false;
+            self.changed = None;
+            self.send(&Event::Listed);
+        }
+    }
+
+    fn take_change(&mut self, item: &Arc<Item>) {
+        let is_new = |own: Option<u64>| {
+            own.is_some_and(|own| own < item.revision || own != UNWATCHED && planted(Bug::TakeAnyAnswer))
+        };
+        if !item.is_range {
+            if is_new(self.token.spans.get(&item.keys.start)) {
+                self.advance_behind(item, (!item.is_last).then_some(&item.keys.end));
+                self.output.put_item(item);
+                self.end_event();
+            }
+            return;
+        }
+        let deleted = joined(self.own_parts(&item.keys, is_new));
+        for (place, KeyRange { start, end }) in deleted.iter().enumerate() {
+            self.advance_behind(item, (!item.is_last || place + 1 < deleted.len()).then_some(end));
+            self.output.events += 1;
+            self.send(&Event::DeleteRange { start: start.clone().into(), end: end.clone().into() });
+        }
+    }
+
+    /// Moves behind `item`. While more events of its revision follow, only the keys up to `end` move.
+    fn advance_behind(&mut self, item: &Item, end: Option<&Vec<u8>>) {
+        match end {
+            None => self.advance(&item.part, item.revision),
+            Some(end) => self.advance(&KeyRange { start: item.part.start.clone(), end: end.clone() }, item.revision),
+        }
+    }
+
+    fn take_gap(&mut self, Gap { range, from, to }: &Gap) {
+        if to < from {
+            return self.read_again(range, *to, |own| own != UNWATCHED);
+        }
+        self.advance(range, *from);
+        self.read_again(range, *to, |own| own == *from && own < *to);
+        // A replica may remember the changes after a later position.
+        self.targets.push(Span { range: range.clone(), revision: *to });
+    }
+
+    /// Gives up the changes up to `revision`, for the keys of `range` whose position `is_lost`.
+    pub fn read_again(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
+        for lost in joined(self.own_parts(range, |own| own.is_some_and(&is_lost))) {
+            if planted(Bug::SkipForgotten) {
+                self.set(lost, Some(revision));
+                continue;
+            }
+            probe!("a watcher is told to read again");
+            self.token.is_listing = self.token.lists;
+            self.set(lost.clone(), (!self.token.lists).then_some(revision));
+            self.output.read_agains += 1;
+            self.send(&Event::ReadAgain { start: lost.start.into(), end: lost.end.into() });
+        }
+    }
+
+    /// Notes that the changes of `range` up to `revision` are delivered.
+    pub fn advance(&mut self, range: &KeyRange, revision: u64) {
+        let is_behind = |own| own < revision || own != UNWATCHED && planted(Bug::SpanGoesBack);
+        for behind in self.own_parts(range, |own| own.is_some_and(is_behind)) {
+            self.set(behind, Some(revision));
+        }
+    }
+
+    /// The parts of `range` that are in the watch and whose positions fit.
+    fn own_parts(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
+        let own = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
+        own.shared_with(range).map(|shared| parts(&self.token.spans, &shared, fits)).unwrap_or_default()
+    }
+
+    fn set(&mut self, range: KeyRange, revision: Option<u64>) {
+        self.token.spans.set(&range.start, &range.end, revision);
+        self.changed.take_if(|changed| changed.len() == STEP_RANGES_MAX);
+        if let Some(changed) = &mut self.changed {
+            changed.push(range);
+        }
+    }
+
+    /// Sends an event that has the whole token, for readers that know only `id`. A long token is not repeated, unless
+    /// `has_moved` or the event ends the stream.
+    pub fn send_with_token(&mut self, event: &Event, has_moved: bool) {
+        self.changed.take_if(|changed| has_moved || !changed.is_empty());
+        self.send(event);
+    }
+
+    fn send(&mut self, event: &Event) {
+        self.output.put(&event.lines());
+        self.end_event();
+    }
+
+    fn end_event(&mut self) {
+        let (name, text) = match self.changed.replace(Vec::new()).filter(|_| !self.token.is_short()) {
+            None => ("id: ", self.token.encode()),
+            Some(changed) if changed.is_empty() => return self.output.put(b"\n"),
+            Some(changed) => ("step: ", self.token.step(changed.iter().map(|range| (&*range.start, &*range.end)))),
+        };
+        for text in [name, &text, "\n\n"] {
+            self.output.put(text.as_bytes());
+        }
+    }
+}
+
+/// Ascending ranges, with neighbours made one.
+pub(super) fn joined(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    ranges.dedup_by(|next, before| {
+        let touches = before.end == next.start;
+        if touches {
+            before.end = mem::take(&mut next.end);
+        }
+        touches
+    });
+    ranges
+}

@@ -1,0 +1,138 @@
+//! A cursor and a reader's [`Position`], without a node.
+
+use std::sync::Arc;
+
+use proptest::{collection::vec, prelude::*};
+
+use super::*;
+use crate::{
+    api::watch::{Message, Parser, Position},
+    config::Config,
+    router::watch::{Entry, Gap, Item, Memory},
+    wire::{Changed, Found, Happened},
+};
+
+const KEYS: u8 = 40;
+
+fn range(start: u8, end: u8) -> KeyRange {
+    KeyRange { start: vec![start], end: vec![end] }
+}
+
+fn memory() -> Arc<Memory> {
+    Arc::new(Memory::new(&Config::default().limits))
+}
+
+/// A token in which the keys have these revisions.
+fn token(revisions: impl IntoIterator<Item = Option<u64>>, lists: bool) -> Token {
+    let mut spans = RangeMap::default();
+    (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
+    Token { cluster: 1, start: vec![0], end: vec![KEYS], lists, is_listing: lists, spans }
+}
+
+/// The messages of a watch that begins at `token`, after its first one.
+fn messages(token: Token, entries: &[Entry]) -> Vec<(Message, Token)> {
+    let mut cursor = Cursor::new(token, Vec::new());
+    cursor.send_with_token(&Event::Position, true);
+    entries.iter().for_each(|entry| cursor.take(entry));
+    let mut parser = Parser::default();
+    parser.push(&cursor.output.into_pieces().concat());
+    let mut position = Position::default();
+    let messages = std::iter::from_fn(|| parser.next_message().unwrap()).map(|message| {
+        position.apply(&message).unwrap();
+        (message, Token::decode(&position.token().unwrap()).unwrap())
+    });
+    messages.skip(1).collect()
+}
+
+fn events(token: Token, entries: &[Entry]) -> Vec<Event> {
+    messages(token, entries).into_iter().map(|(message, _)| message.event).collect()
+}
+
+fn entries(changes: &[Changed]) -> Vec<Entry> {
+    let part = Arc::new(range(0, KEYS));
+    let item = |(place, change)| Item::of_change(change, changes.get(place + 1), &part, &memory());
+    changes.iter().enumerate().map(|change| Entry::Change(Arc::new(item(change)))).collect()
+}
+
+/// The changes of one revision: those of a transaction, or a deleted range.
+fn any_command() -> impl Strategy<Value = Vec<(u8, Happened)>> {
+    let keys = proptest::collection::btree_set(0..KEYS, 1..4);
+    let transaction = keys.prop_map(|keys| keys.into_iter().map(|key| (key, Happened::Delete)).collect());
+    let deletion = (0..KEYS / 2, KEYS / 2..KEYS);
+    prop_oneof![transaction, deletion.prop_map(|(start, end)| vec![(start, Happened::DeleteRange(vec![end].into()))])]
+}
+
+/// The keys that events remove, with repetitions.
+fn removed(events: &[Event]) -> Vec<u8> {
+    let keys = events.iter().flat_map(|event| match event {
+        Event::Delete { key } => key[0]..key[0] + 1,
+        Event::DeleteRange { start, end } => start[0]..end[0],
+        other => panic!("{other:?}"),
+    });
+    keys.collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn the_token_of_any_event_resumes_without_a_gap_or_a_duplicate(
+        commands in vec(any_command(), 1..6), revisions in vec(0..5_u64, KEYS as usize), is_short in any::<bool>()
+    ) {
+        let revisions: Vec<_> = revisions.iter().map(|own| if is_short { revisions[0] } else { *own }).collect();
+        let changes = (1..).zip(commands).flat_map(|(revision, command)| {
+            command.into_iter().map(move |(key, happened)| Changed { revision, key: vec![key].into(), happened })
+        });
+        let changes: Vec<_> = changes.collect();
+        let expected = changes.iter().flat_map(|change| {
+            let is_new = |key: &u8| revisions[usize::from(*key)] < change.revision;
+            (0..KEYS).filter(move |key| change.within(&range(*key, key + 1)).is_some()).filter(is_new)
+        });
+        let expected: Vec<_> = expected.collect();
+        let entries = entries(&changes);
+        let (all, tokens): (Vec<_>, Vec<_>) = messages(token(revisions.iter().copied().map(Some), false), &entries)
+            .into_iter().map(|(message, token)| (message.event, token)).unzip();
+        prop_assert_eq!(removed(&all), expected.clone());
+        for (place, token) in tokens.into_iter().enumerate() {
+            prop_assert_eq!([removed(&all[..=place]), removed(&events(token, &entries))].concat(), expected.clone());
+        }
+    }
+}
+
+#[test]
+fn a_long_token_gives_way_to_steps_until_its_spans_meet() {
+    let change = |revision, key| Changed { revision, key: vec![key].into(), happened: Happened::Expire };
+    let sent = messages(token((0..).map(Some), false), &entries(&[change(50, 1), change(50, 2)]));
+    let forms: Vec<_> = sent.iter().map(|(message, _)| (message.id.is_some(), message.step.is_some())).collect();
+    assert_eq!(forms, [(false, true), (true, false)]);
+    assert_eq!(sent[1].1, token([Some(50); KEYS as usize], false));
+}
+
+#[test]
+fn a_list_resumes_behind_its_last_row_and_hides_earlier_changes() {
+    let page = Arc::new(range(0, KEYS));
+    let found = Found { version: 3, millis_left: None, value: "v".into() };
+    let row = |key| Entry::Row(Arc::new(Item::of_row(vec![key].into(), found.clone(), &page, 7, &memory())));
+    let change = |revision| Changed { revision, key: vec![5].into(), happened: Happened::Delete };
+    let list = [row(5), row(9), Entry::Page(Arc::new(Span { range: range(0, KEYS), revision: 7 }))];
+    let all = [entries(&[change(6)]), list.into(), entries(&[change(7), change(8)])].concat();
+    let sent = messages(token([], true), &all);
+    assert_eq!(
+        sent.iter().map(|(message, _)| message.event.name()).collect::<Vec<_>>(),
+        ["put", "put", "listed", "delete"]
+    );
+    let unlisted = |place: usize| Cursor::new(sent[place].1.clone(), Vec::new()).unlisted().map(|range| range.start);
+    assert_eq!([0, 1, 2].map(unlisted), [Some(vec![5, 0]), Some(vec![9, 0]), None]);
+}
+
+#[test]
+fn a_gap_concerns_the_keys_that_have_missed_it() {
+    let gap = |from, to| [Entry::Gap(Arc::new(Gap { range: KeyRange::all(), from, to }))];
+    let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
+    let revisions = || [3, 5, UNWATCHED].into_iter().chain([9; KEYS as usize]).map(Some);
+    assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);
+    assert_eq!(events(token(revisions(), false), &gap(5, 5)), []);
+    assert_eq!(events(token(revisions(), false), &gap(9, 2)), [read_again(0, 2), read_again(3, KEYS)], "a recovery");
+    let (_, listing) = messages(Token { lists: true, ..token(revisions(), false) }, &gap(5, 9)).remove(0);
+    assert_eq!(Cursor::new(listing, Vec::new()).unlisted(), Some(range(0, 2)));
+}

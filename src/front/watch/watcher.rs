@@ -1,0 +1,237 @@
+//! A watcher's way through its list, the changes that it has missed, and its queue.
+
+use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{cursor::Cursor, demand_readable, places::Place};
+use crate::{
+    api::watch::{Code, Event},
+    client::Failure,
+    env::{Env, within},
+    front::{Caller, Front},
+    planted::{Bug, planted},
+    probe::probe,
+    router::watch::{Entry, Item, Page, Subscription},
+    types::{Instant, KeyRange},
+    wire::{News, Polled, Span},
+};
+
+/// The time between two events `position`.
+const KEEP_ALIVE: Duration = Duration::from_secs(4);
+/// Bytes that are written at once, about.
+const OUTPUT_BYTES: usize = 16 << 10;
+/// Rows in a page of a list.
+const PAGE_ROWS: u32 = 1000;
+/// The pause after a poll that has brought nothing.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// A watch that has begun.
+pub(crate) struct Watcher<E: Env> {
+    front: Front<E>,
+    subscription: Subscription<E>,
+    cursor: Cursor,
+    place: Place,
+    /// Entries that the watcher has fetched itself. They go before those of its queue.
+    fetched: VecDeque<Entry>,
+    /// The memory of those.
+    page: Option<OwnedSemaphorePermit>,
+    /// Entries of the queue that go before the next page of the list, so that neither starves the other.
+    before_page: usize,
+    next_position: Instant,
+    /// Whether the token has changed since the last event `position`.
+    has_moved: bool,
+    has_ended: bool,
+}
+
+/// The reason why a watch ends.
+struct End(Code, String);
+
+impl From<Failure> for End {
+    fn from(failure: Failure) -> End {
+        let is_forbidden = matches!(failure, Failure::Denied(_) | Failure::Unauthenticated(_));
+        End(if is_forbidden { Code::Forbidden } else { Code::Unavailable }, failure.to_string())
+    }
+}
+
+impl<E: Env> Watcher<E> {
+    pub(super) fn new(front: Front<E>, subscription: Subscription<E>, cursor: Cursor, place: Place) -> Watcher<E> {
+        Watcher {
+            next_position: front.env.now() + KEEP_ALIVE,
+            front,
+            subscription,
+            cursor,
+            place,
+            fetched: VecDeque::new(),
+            page: None,
+            before_page: 0,
+            has_moved: false,
+            has_ended: false,
+        }
+    }
+
+    /// The text of the next events; `None` after the last one.
+    pub async fn next(&mut self) -> Option<Vec<Bytes>> {
+        if self.has_ended {
+            return None;
+        }
+        let stop = self.front.stop.clone();
+        let result = tokio::select! {
+            biased;
+            result = self.fill(), if !stop.is_raised() => result,
+            () = stop.raised() => Err(End(Code::Stopping, "the node shuts down".into())),
+        };
+        if let Err(End(code, error)) = result {
+            probe!(code == Code::Stopping, "a watch ends with its node");
+            self.has_ended = true;
+            self.front.metrics.watch_ended(code.into());
+            if code == Code::Stopping && self.subscription.queue.count() == 0 && !self.cursor.is_behind() {
+                self.take_last_position();
+            }
+            self.cursor.send_with_token(&Event::Error { code, error }, true);
+        }
+        let output = mem::take(&mut self.cursor.output);
+        self.has_moved |= output.events > 0;
+        self.front.metrics.watch_events(output.events, output.read_agains);
+        Some(output.into_pieces())
+    }
+
+    /// Whether a connection that takes nothing should be closed now.
+    pub fn is_in_the_way(&self) -> bool {
+        self.front.watches.is_short_of_memory()
+    }
+
+    /// The connection is closed because it takes nothing.
+    pub fn count_stall(&self) {
+        if !self.has_ended {
+            self.front.metrics.watch_ended(Code::Slow.into());
+        }
+    }
+
+    /// The closer the token is to the present, the surer it is that a store remembers the rest.
+    fn take_last_position(&mut self) {
+        self.subscription.ask_for_position();
+        if let Some(entry @ Entry::Reached(_)) = self.subscription.queue.pop().filter(|_| self.fetched.is_empty()) {
+            self.cursor.take(&entry);
+        }
+    }
+
+    /// Makes at least one event.
+    async fn fill(&mut self) -> Result<(), End> {
+        loop {
+            self.check_rights()?;
+            if self.fetched.is_empty() {
+                (self.fetched, self.page) = (VecDeque::new(), None);
+            }
+            let now = self.front.env.now();
+            let is_position_due = now >= self.next_position;
+            if is_position_due {
+                self.subscription.ask_for_position();
+            }
+            self.take_entries();
+            if is_position_due {
+                self.send_position(now)?;
+            }
+            if self.cursor.output.bytes > 0 {
+                return Ok(());
+            }
+            self.page = None;
+            if let Some((code, why)) = self.subscription.queue.ending() {
+                return Err(End(code, why.to_string()));
+            }
+            // Boxed, so that the task of an idle watcher stays small.
+            if self.cursor.is_behind() {
+                Box::pin(self.catch_up()).await?;
+            } else if let Some(range) = self.cursor.unlisted() {
+                Box::pin(self.list(range)).await?;
+            } else {
+                within(&self.front.env, self.next_position.since(now), self.subscription.queue.news()).await;
+            }
+        }
+    }
+
+    fn check_rights(&mut self) -> Result<(), Failure> {
+        let caller = self.front.access.caller(self.front.token.as_ref());
+        let is_same = match (&caller, &self.front.caller) {
+            (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
+            (new, old) => matches!((new, old), (Caller::Anonymous, Caller::Anonymous)),
+        };
+        if !is_same && !planted(Bug::KeepStreamWithoutRights) {
+            demand_readable(&caller, &self.subscription.ranges)?;
+            self.front.caller = caller;
+        }
+        Ok(())
+    }
+
+    fn take_entries(&mut self) {
+        while self.cursor.output.bytes < OUTPUT_BYTES {
+            let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { return };
+            self.cursor.take(&entry);
+        }
+    }
+
+    fn pop_queue(&mut self) -> Option<Entry> {
+        if self.cursor.is_behind() || self.cursor.token.is_listing && self.before_page == 0 {
+            return None;
+        }
+        self.before_page = self.before_page.saturating_sub(1);
+        self.subscription.queue.pop()
+    }
+
+    fn send_position(&mut self, now: Instant) -> Result<(), Failure> {
+        self.next_position = now + KEEP_ALIVE;
+        self.cursor.send_with_token(&Event::Position, mem::take(&mut self.has_moved));
+        let token = &self.cursor.token;
+        self.place.count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.borders())
+    }
+
+    /// Waits for the memory of a page. Returns false if a keep-alive is due first.
+    async fn reserve_page(&mut self) -> bool {
+        let (env, pages) = (&self.front.env, self.front.watches.pages.clone());
+        self.page = within(env, self.next_position.since(env.now()), pages.acquire_owned()).await.and_then(Result::ok);
+        self.page.is_some()
+    }
+
+    async fn list(&mut self, range: KeyRange) -> Result<(), Failure> {
+        if self.reserve_page().await {
+            let Page { rows, span } = self.front.router.list(&range, PAGE_ROWS).await?;
+            let (page, memory) = (Arc::new(span.range.clone()), &self.front.watches.feeds.memory);
+            let rows = rows.into_iter().map(|(key, found)| Item::of_row(key, found, &page, span.revision, memory));
+            self.fetched.extend(rows.map(|row| Entry::Row(Arc::new(row))));
+            self.fetched.push_back(Entry::Page(Arc::new(span)));
+        }
+        self.before_page = self.subscription.queue.count();
+        Ok(())
+    }
+
+    async fn catch_up(&mut self) -> Result<(), Failure> {
+        if !self.reserve_page().await {
+            return Ok(());
+        }
+        let deadline = self.front.env.now() + self.front.limits.request_deadline;
+        loop {
+            let news = self.front.router.catch_up(self.cursor.missing()).await?;
+            if !news.is_empty() {
+                news.into_iter().for_each(|(from, part)| self.fetch(from, part));
+                return Ok(());
+            }
+            if self.front.env.now() >= deadline {
+                return Err(Failure::NotNow("no store has sent the changes that the watcher has missed".into()));
+            }
+            self.front.env.sleep(PAUSE).await;
+        }
+    }
+
+    fn fetch(&mut self, from: u64, Polled { range, news, .. }: Polled) {
+        let News::Changes(changes, revision) = news else {
+            return self.fetched.extend(self.cursor.gaps(&range, from).map(|gap| Entry::Gap(Arc::new(gap))));
+        };
+        let (part, memory) = (Arc::new(range.clone()), &self.front.watches.feeds.memory);
+        for (place, change) in changes.iter().enumerate() {
+            let item = Item::of_change(change, changes.get(place + 1), &part, memory);
+            self.fetched.push_back(Entry::Change(Arc::new(item)));
+        }
+        self.fetched.push_back(Entry::Reached([Span { range, revision }].into()));
+    }
+}

@@ -1,0 +1,100 @@
+//! `/watch`, `/delete-range` and `/merge`, which need [`ClusterVersion::RANGES`].
+
+use axum::{
+    Extension,
+    body::Body,
+    http::{HeaderMap, Method, StatusCode, Uri, header},
+    response::{IntoResponse, Response},
+};
+use serde::de::DeserializeOwned;
+
+use super::{
+    answers::{answer_data, json, plain_error},
+    authorized::{Authorized, demand_writer},
+    bodies::read_body,
+    parse::ApiError,
+    request::{json::BYTE_ORDER_MARK, keys},
+    serve::Events,
+};
+use crate::{
+    api::{Outcome, watch::Watch},
+    env::Env,
+    front::Front,
+    types::ClusterVersion,
+};
+
+/// `GET /watch`, and `POST /watch` with the parameters as JSON.
+pub(super) async fn watch<E: Env>(
+    Authorized(front): Authorized<E>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let answer = async {
+        demand_version(&front, "watches")?;
+        let asked: Watch = if method == Method::POST { read(&front, body).await? } else { keys::watch_of(&uri)? };
+        let start = keys::start(asked, &headers, &front.limits)?;
+        let _in_flight = front.admit("watch").map_err(|full| ApiError::overloaded("", &full))?;
+        let watcher = front.measured("watch", front.watch(start)).await?;
+        let events = (method != Method::HEAD).then(|| Extension(Events::new(watcher)));
+        let head = [
+            (header::CONTENT_TYPE, "text/event-stream"),
+            (header::CACHE_CONTROL, "no-store"),
+            (header::CONNECTION, "close"),
+        ];
+        // Without the last header nginx holds events back.
+        Ok::<_, ApiError>((head, [("x-accel-buffering", "no")], events, ()).into_response())
+    };
+    answer.await.unwrap_or_else(|error| plain_error(&error))
+}
+
+/// `POST /delete-range`.
+pub(super) async fn delete_range<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+    let deleted = async {
+        demand_writer(&front.caller)?;
+        demand_version(&front, "deletions of ranges")?;
+        let range = keys::to_delete(read(&front, body).await?, &front.limits)?;
+        let _in_flight = front.admit("delete_range").map_err(|full| ApiError::overloaded("", &full))?;
+        Ok::<_, ApiError>(front.delete_range(range).await?)
+    };
+    deleted.await.map_or_else(|error| plain_error(&error), |()| json(StatusCode::OK, &Outcome::default()))
+}
+
+/// `POST /merge {"key": ...}`: the shard that begins at the key becomes a part of the one before it.
+pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+    let asked = async {
+        demand_version(&front, "merges")?;
+        keys::border(read(&front, body).await?, &front.limits)
+    };
+    match asked.await {
+        Err(error) => plain_error(&error),
+        Ok(key) => {
+            let name = String::from_utf8_lossy(&key).into_owned();
+            front.audit(&format!("merge at {name:?}"));
+            answer_data(&name, front.measured("merge", front.router.merge(key.into())).await, false)
+        }
+    }
+}
+
+/// An older node answers 404 too. After a 503 a client would wait for the end of the upgrade.
+fn demand_version<E: Env>(front: &Front<E>, feature: &str) -> Result<(), ApiError> {
+    if front.router.knows(ClusterVersion::RANGES) || front.router.cluster().is_none() {
+        return Ok(());
+    }
+    let why = format!("{feature} need {}, which comes when all nodes run a newer build", ClusterVersion::RANGES);
+    Err(ApiError::new(StatusCode::NOT_FOUND, "", why))
+}
+
+async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Body) -> Result<T, ApiError> {
+    let body = read_body(front, body).await?;
+    let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
+    // serde would also take the fields as a list, in their order.
+    if !text.trim_ascii_start().starts_with(b"{") {
+        return Err(ApiError::bad("", "the body is not a JSON object"));
+    }
+    serde_json::from_slice(text).map_err(|error| {
+        let cause: String = error.to_string().chars().take(400).collect();
+        ApiError::bad("", format!("the body is not valid: {cause}"))
+    })
+}

@@ -1,0 +1,145 @@
+//! The keys that a request names: one key, a prefix, or a range, each as text or in base64.
+
+use axum::http::{HeaderMap, Uri};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+
+use crate::{
+    api::{
+        keys::{Border, DeleteRange},
+        watch::{Token, Watch},
+    },
+    config::Limits,
+    front::Start,
+    http::parse::{ApiError, check_key_bytes, parameters},
+    types::KeyRange,
+};
+
+/// The header with which a browser resumes server-sent events.
+const LAST_EVENT_ID: &str = "last-event-id";
+
+/// The parameters of `GET /watch`.
+pub fn watch_of(uri: &Uri) -> Result<Watch, ApiError> {
+    let mut watch = Watch::default();
+    for (name, value) in parameters(uri)? {
+        let field = match name.as_str() {
+            "key" => &mut watch.key,
+            "key-base64" => &mut watch.key_base64,
+            "prefix" => &mut watch.prefix,
+            "prefix-base64" => &mut watch.prefix_base64,
+            "start" => &mut watch.start,
+            "start-base64" => &mut watch.start_base64,
+            "end" => &mut watch.end,
+            "end-base64" => &mut watch.end_base64,
+            "token" => &mut watch.token,
+            "list" => {
+                watch.list = Some(value.parse().map_err(|_| bad(format!("list={value}: true or false are valid")))?);
+                continue;
+            }
+            other => {
+                let known = "key, prefix, start and end, each also with -base64, list and token";
+                return Err(bad(format!("unknown parameter {other:?}; /watch takes {known}")));
+            }
+        };
+        *field = Some(value);
+    }
+    Ok(watch)
+}
+
+/// The beginning of a watch. A browser repeats its first URL, so the token in its header wins.
+pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start, ApiError> {
+    let key = bytes("key", watch.key, watch.key_base64, limits)?;
+    let prefix = bytes("prefix", watch.prefix, watch.prefix_base64, limits)?;
+    let start = bytes("start", watch.start, watch.start_base64, limits)?;
+    let end = bytes("end", watch.end, watch.end_base64, limits)?;
+    let range = match (key, prefix, start, end) {
+        (None, None, None, None) => None,
+        (Some(key), None, None, None) => {
+            check_key_bytes("", key.len(), limits)?;
+            Some(KeyRange { end: [&key[..], &[0]].concat(), start: key })
+        }
+        (None, Some(prefix), None, None) => Some(KeyRange::of_prefix(&prefix)),
+        (None, None, start, end) => Some(between(start.unwrap_or_default(), end.unwrap_or_default())?),
+        _ => return Err(bad("key, prefix, and start with end exclude each other")),
+    };
+    let Some(token) = last_event_id(headers)?.or(watch.token.as_deref()) else {
+        let range = range.unwrap_or_default();
+        return Ok(if watch.list == Some(true) { Start::List(range) } else { Start::Now(range) });
+    };
+    let token = Token::decode(token).map_err(|error| bad(error.to_string()))?;
+    if range.is_some_and(|range| range.start != token.start || range.end != token.end) {
+        return Err(bad("the token is of a watch of other keys; it needs no key, prefix or range beside it"));
+    }
+    if watch.list.is_some_and(|lists| lists != token.lists) {
+        return Err(bad(format!("the token is of a watch with list={}; it needs no list beside it", token.lists)));
+    }
+    // The key after the longest one has one byte more.
+    if token.start.len().max(token.end.len()) > limits.key_bytes_max + 1 {
+        return Err(bad(format!("the token has a key of more than {} bytes", limits.key_bytes_max)));
+    }
+    Ok(Start::Resume(token))
+}
+
+fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+    let id = headers.get(LAST_EVENT_ID);
+    if headers.get_all(LAST_EVENT_ID).iter().any(|other| Some(other) != id) {
+        return Err(bad(format!("{LAST_EVENT_ID} is given twice")));
+    }
+    let id = id.filter(|id| !id.is_empty()).map(|id| id.to_str()).transpose();
+    id.map_err(|_| bad(format!("{LAST_EVENT_ID}: the id of an event is valid")))
+}
+
+/// The range of `POST /delete-range`. A field that a script has left empty must not mean all keys.
+pub fn to_delete(asked: DeleteRange, limits: &Limits) -> Result<KeyRange, ApiError> {
+    let prefix = bytes("prefix", asked.prefix, asked.prefix_base64, limits)?;
+    let start = bytes("start", asked.start, asked.start_base64, limits)?;
+    let end = bytes("end", asked.end, asked.end_base64, limits)?;
+    let range = match (prefix, start, end, asked.all.unwrap_or(false)) {
+        (None, None, None, true) => return Ok(KeyRange::all()),
+        (Some(prefix), None, None, false) => KeyRange::of_prefix(&prefix),
+        (None, Some(start), Some(end), false) => between(start, end)?,
+        _ => return Err(bad(r#"the body needs either prefix, or start and end, or "all": true"#)),
+    };
+    if range == KeyRange::all() {
+        return Err(bad(r#"an empty prefix or range would delete all keys; that takes "all": true"#));
+    }
+    Ok(range)
+}
+
+/// The key of `POST /merge`.
+pub fn border(Border { key, key_base64 }: Border, limits: &Limits) -> Result<Vec<u8>, ApiError> {
+    let key = bytes("key", key, key_base64, limits)?.ok_or_else(|| bad("the field key is missing"))?;
+    check_key_bytes("", key.len(), limits)?;
+    Ok(key)
+}
+
+fn between(start: Vec<u8>, end: Vec<u8>) -> Result<KeyRange, ApiError> {
+    if !end.is_empty() && end <= start {
+        return Err(bad("end: must come after start; an empty end is the end of all keys"));
+    }
+    Ok(KeyRange { start, end })
+}
+
+/// The bytes of a field in either form. A client may send both, as it has got them in an event.
+fn bytes(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+    limits: &Limits,
+) -> Result<Option<Vec<u8>>, ApiError> {
+    let exact = base64.map(|base64| BASE64_STANDARD.decode(base64)).transpose();
+    let exact = exact.map_err(|error| bad(format!("{name}-base64: {error}")))?;
+    if exact.as_ref().zip(text.as_ref()).is_some_and(|(exact, text)| String::from_utf8_lossy(exact) != **text) {
+        return Err(bad(format!("{name} and {name}-base64 name different keys")));
+    }
+    let bytes = exact.or(text.map(String::into_bytes));
+    // The end of a range with the longest key has one byte more.
+    let max = limits.key_bytes_max + usize::from(name == "end");
+    match bytes.as_ref().map(Vec::len).filter(|length| *length > max) {
+        Some(length) => Err(bad(format!("{name}: {length} bytes; at most {max} are valid"))),
+        None => Ok(bytes),
+    }
+}
+
+fn bad(why: impl Into<String>) -> ApiError {
+    ApiError::bad("", why)
+}

@@ -1,1 +1,0 @@
-//! Follows the changes of keys.

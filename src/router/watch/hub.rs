@@ -1,0 +1,241 @@
+//! The state of a node's feed: the watchers, the position in each watched range, and who asks a store for it.
+//!
+//! Invariant: each key with a position is due, or belongs to one errand that is under way.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use super::{
+    index::Index,
+    queue::{Entry, Gap, Item, Memory, Queue, keys_of},
+};
+use crate::{
+    api::watch::{Code, RangeMap},
+    types::KeyRange,
+    wire::{Changed, Span},
+};
+
+/// With so many separate spans in a shard the feed takes all its keys, so that polls stay short.
+const SHARD_SPANS_MAX: usize = 8;
+
+/// The errand that asks for the changes of some keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Errand {
+    #[default]
+    None,
+    /// The poll with this number. A later poll of the same shard takes its keys over.
+    Poll(u64),
+    /// A search for the leader, or for a replica that remembers more.
+    Search,
+}
+
+pub(super) struct Hub {
+    watchers: Index<Arc<Queue>>,
+    /// The revision up to which the queues have got the changes of a key.
+    positions: RangeMap<Option<u64>>,
+    errands: RangeMap<Errand>,
+    /// Ranges that wait for a poll.
+    pub due: Vec<KeyRange>,
+    /// See [`Queue::push`].
+    round: u64,
+    memory: Arc<Memory>,
+}
+
+impl Hub {
+    pub fn new(memory: Arc<Memory>) -> Hub {
+        let (positions, errands) = Default::default();
+        Hub { watchers: Index::default(), positions, errands, due: Vec::new(), round: 0, memory }
+    }
+
+    /// Adds a watcher. Keys without a position get that of `now`, which stores have reported and which covers `ranges`.
+    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<Queue>, now: &[Span]) {
+        for Span { range, revision } in now {
+            for new in parts(&self.positions, range, |position| position.is_none()) {
+                self.positions.set(&new.start, &new.end, Some(*revision));
+                self.due.push(new);
+            }
+        }
+        ranges.iter().for_each(|range| self.watchers.insert(range, number, queue.clone()));
+    }
+
+    pub fn unsubscribe(&mut self, ranges: &[KeyRange], number: u64) {
+        ranges.iter().for_each(|range| self.watchers.remove(range, number));
+    }
+
+    /// The positions within `range`.
+    pub fn spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = Span> {
+        let spans = self.positions.within(&range.start, &range.end);
+        spans.filter_map(|(start, end, revision)| Some(Span { revision: revision?, range: range_of(start, end) }))
+    }
+
+    /// Lets a watcher know how far the feed has got without a change for it.
+    pub fn report_position(&self, ranges: &[KeyRange], queue: &Queue) {
+        queue.push(Entry::Reached(ranges.iter().flat_map(|range| self.spans(range)).collect()), self.round);
+    }
+
+    /// Whether the next watcher in this shard should bring a position for all of it.
+    pub fn is_crowded(&self, shard: &KeyRange) -> bool {
+        self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX - 1).is_some()
+    }
+
+    /// The spans of a shard for its next poll. One poll for all of them lets their positions meet. Keys that no watcher
+    /// wants any more lose their positions.
+    pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
+        let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX).map(|topic| topic.range.clone());
+        let wanted: Vec<_> = wanted.collect();
+        if wanted.len() < SHARD_SPANS_MAX {
+            for KeyRange { start, end } in shard.without(wanted) {
+                self.positions.set(&start, &end, None);
+                self.errands.set(&start, &end, Errand::None);
+            }
+        }
+        let free = parts(&self.errands, shard, |errand| errand != Errand::Search);
+        free.iter().flat_map(|range| self.spans(range)).collect()
+    }
+
+    pub fn assign(&mut self, range: &KeyRange, errand: Errand) {
+        self.errands.set(&range.start, &range.end, errand);
+    }
+
+    /// Takes the parts of `range` from `errand` that are still its own.
+    pub fn release(&mut self, range: &KeyRange, errand: Errand) -> Vec<KeyRange> {
+        let own = parts(&self.errands, range, |other| other == errand);
+        own.iter().for_each(|range| self.assign(range, Errand::None));
+        own
+    }
+
+    /// Takes a store's answer: all changes of `range` after `from` and up to `to`. An overtaken poll may have brought
+    /// some of them before.
+    pub fn take_changes(&mut self, range: &KeyRange, from: u64, changes: &[Changed], to: u64) {
+        if !changes.is_empty() {
+            self.begin_round();
+        }
+        let spans: Vec<_> = self.spans(range).filter(|span| (from..to).contains(&span.revision)).collect();
+        for Span { range, revision } in spans {
+            self.positions.set(&range.start, &range.end, Some(to));
+            let later = changes.iter().filter(|change| change.revision > revision);
+            let changes: Vec<_> = later.filter_map(|change| change.within(&range)).collect();
+            let part = Arc::new(range);
+            for (place, change) in changes.iter().enumerate() {
+                let new = || Arc::new(Item::of_change(change, changes.get(place + 1), &part, &self.memory));
+                let mut item = None;
+                for queue in self.watchers.watchers(&keys_of(change)) {
+                    queue.push(Entry::Change(item.get_or_insert_with(new).clone()), self.round);
+                }
+            }
+        }
+    }
+
+    /// Moves the keys of `now` that are still at the revision `from` to the present one, without their changes.
+    pub fn skip(&mut self, from: u64, now: &Span) {
+        self.begin_round();
+        for range in parts(&self.positions, &now.range, |position| position == Some(from)) {
+            self.positions.set(&range.start, &range.end, Some(now.revision));
+            let gap = Arc::new(Gap { range, from, to: now.revision });
+            self.watchers.watchers(&gap.range).for_each(|queue| queue.push(Entry::Gap(gap.clone()), self.round));
+        }
+    }
+
+    /// Ends the watchers of keys that this node cannot reach. Another node may.
+    pub fn give_up(&self, range: &KeyRange, why: &str) {
+        let why = why.into();
+        self.watchers.watchers(range).for_each(|queue| queue.end(Code::Unavailable, &why));
+    }
+
+    /// Cuts off the watchers that are furthest behind, while all together take too much memory.
+    fn begin_round(&mut self) {
+        self.round += 1;
+        if !self.memory.is_over() {
+            return;
+        }
+        let all = KeyRange::all();
+        let queues = self.watchers.watchers(&all).map(|queue| (queue.bytes(), queue));
+        let mut behind: Vec<_> = queues.filter(|(bytes, _)| *bytes > 0).collect();
+        behind.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        behind.into_iter().take_while(|_| self.memory.is_over()).for_each(|(_, queue)| queue.cut_off());
+    }
+}
+
+fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
+    KeyRange { start: start.to_vec(), end: end.to_vec() }
+}
+
+/// The parts of `range` whose values fit.
+pub(crate) fn parts<V: Copy + Default + PartialEq>(
+    map: &RangeMap<V>,
+    range: &KeyRange,
+    fits: impl Fn(V) -> bool,
+) -> Vec<KeyRange> {
+    let fitting = map.within(&range.start, &range.end).filter(|(_, _, value)| fits(*value));
+    fitting.map(|(start, end, _)| range_of(start, end)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{config::Config, wire::Happened};
+
+    struct Fed {
+        hub: Hub,
+        watchers: u64,
+    }
+
+    impl Fed {
+        fn new() -> Fed {
+            Fed { hub: Hub::new(Arc::new(Memory::new(&Config::default().limits))), watchers: 0 }
+        }
+
+        fn watch(&mut self, prefix: &str) -> Arc<Queue> {
+            let queue = Arc::new(Queue::new(self.hub.memory.clone()));
+            let range = KeyRange::of_prefix(prefix.as_bytes());
+            self.watchers += 1;
+            self.hub.subscribe(&[range.clone()], self.watchers, &queue, &[Span { range, revision: 0 }]);
+            queue
+        }
+    }
+
+    fn put(revision: u64, key: &str, bytes: usize) -> Changed {
+        let happened = Happened::Put { value: vec![b'v'; bytes].into(), version: revision, millis_left: None };
+        Changed { revision, key: key.to_owned().into(), happened }
+    }
+
+    fn revisions(queue: &Queue) -> Vec<u64> {
+        let revision = |entry| if let Entry::Change(item) = entry { item.revision } else { panic!("no change") };
+        std::iter::from_fn(|| queue.pop()).map(revision).collect()
+    }
+
+    #[test]
+    fn a_change_is_queued_once_whichever_polls_bring_it() {
+        let mut fed = Fed::new();
+        let queues = ["", "a", "b"].map(|prefix| fed.watch(prefix));
+        let changes = [put(1, "a", 1), put(2, "b", 1), put(3, "a", 1)];
+        for (from, to) in [(1, 3), (0, 1), (0, 3), (0, 2), (0, 3)] {
+            fed.hub.take_changes(&KeyRange::all(), from, &changes[from as usize..to as usize], to);
+        }
+        assert_eq!(queues.map(|queue| revisions(&queue)), [vec![1, 2, 3], vec![1, 3], vec![2]]);
+    }
+
+    #[test]
+    fn keys_without_a_watcher_are_polled_no_more() {
+        let mut fed = Fed::new();
+        let _queues = ["", "a"].map(|prefix| fed.watch(prefix));
+        fed.hub.unsubscribe(&[KeyRange::all()], 1);
+        assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), [Span { range: KeyRange::of_prefix(b"a"), revision: 0 }]);
+        fed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
+        assert_eq!(fed.hub.spans_to_poll(&KeyRange::all()), []);
+        assert_eq!(fed.hub.positions.borders(), 0);
+    }
+
+    #[test]
+    fn watchers_that_each_keep_their_limit_are_cut_off_when_all_together_exceed_theirs() {
+        let mut fed = Fed::new();
+        let bytes = fed.hub.memory.bytes_max / 8;
+        let keys: Vec<_> = (10..30).map(|number| number.to_string()).collect();
+        let (fast, stalled) = (fed.watch(""), keys.iter().map(|key| fed.watch(key)).collect::<Vec<_>>());
+        for (revision, key) in (1..).zip(&keys) {
+            fed.hub.take_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
+            assert_eq!(revisions(&fast), [revision]);
+        }
+        let left = stalled.iter().filter(|queue| queue.ending().is_none()).count();
+        assert!((7..=8).contains(&left) && fast.ending().is_none(), "{left}");
+    }
+}

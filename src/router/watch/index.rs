@@ -1,0 +1,112 @@
+//! Finds the watchers of a key without a look at the others.
+//!
+//! A range is filed under its *stem*, the longest prefix that all its keys share. So the ranges that contain a key are
+//! under the prefixes of that key.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Unbounded},
+};
+
+use crate::types::KeyRange;
+
+/// The watchers of one range, by their numbers.
+pub(super) struct Topic<W> {
+    pub range: KeyRange,
+    pub watchers: BTreeMap<u64, W>,
+}
+
+pub(super) struct Index<W> {
+    by_stem: BTreeMap<Vec<u8>, Vec<Topic<W>>>,
+    /// The number of stems of each length.
+    lengths: BTreeMap<usize, usize>,
+}
+
+impl<W> Default for Index<W> {
+    fn default() -> Self {
+        Index { by_stem: BTreeMap::new(), lengths: BTreeMap::new() }
+    }
+}
+
+impl<W> Index<W> {
+    pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
+        let stem = stem(range);
+        let topics = self.by_stem.entry(stem.to_vec()).or_insert_with(|| {
+            *self.lengths.entry(stem.len()).or_default() += 1;
+            Vec::with_capacity(1)
+        });
+        match topics.iter_mut().find(|topic| topic.range == *range) {
+            Some(topic) => drop(topic.watchers.insert(number, watcher)),
+            None => topics.push(Topic { range: range.clone(), watchers: [(number, watcher)].into() }),
+        }
+    }
+
+    pub fn remove(&mut self, range: &KeyRange, number: u64) {
+        let stem = stem(range);
+        let topics = self.by_stem.get_mut(stem).expect("the watcher was inserted");
+        let place = topics.iter().position(|topic| topic.range == *range).expect("the watcher was inserted");
+        topics[place].watchers.remove(&number);
+        if topics[place].watchers.is_empty() {
+            topics.swap_remove(place);
+        }
+        if topics.is_empty() {
+            self.by_stem.remove(stem);
+            self.lengths.entry(stem.len()).and_modify(|count| *count -= 1);
+            self.lengths.retain(|_, count| *count > 0);
+        }
+    }
+
+    /// The topics that share a key with `range`.
+    pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Topic<W>> {
+        let KeyRange { start, end } = range;
+        let prefixes = self.lengths.range(..=start.len()).filter_map(|(length, _)| self.by_stem.get(&start[..*length]));
+        let end = if end.is_empty() { Unbounded } else { Excluded(&end[..]) };
+        let inside = self.by_stem.range::<[u8], _>((Excluded(&start[..]), end)).map(|(_, topics)| topics);
+        prefixes.chain(inside).flatten().filter(|topic| topic.range.overlaps(range))
+    }
+
+    /// The watchers of those topics.
+    pub fn watchers<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a W> {
+        self.overlapping(range).flat_map(|topic| topic.watchers.values())
+    }
+}
+
+fn stem(range: &KeyRange) -> &[u8] {
+    let shared = range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count();
+    // The end of a prefix's range differs from the prefix in its last byte.
+    let longer = range.start.get(..=shared).filter(|prefix| KeyRange::of_prefix(prefix).covers(range));
+    longer.unwrap_or(&range.start[..shared])
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    use super::*;
+
+    fn any_range() -> impl Strategy<Value = KeyRange> {
+        let key = || vec(select(&[0, 1, 2, 255][..]), 0..4);
+        let range = (key(), key()).prop_map(|(start, end)| KeyRange { start, end });
+        range.prop_filter("empty", |range| range.end.is_empty() || range.start < range.end)
+    }
+
+    proptest! {
+        #[test]
+        fn exactly_the_overlapping_watchers_are_found(ranges in vec((any_range(), any::<bool>()), 0..20), asked in any_range()) {
+            let mut index = Index::default();
+            let numbered = || (0..).zip(&ranges);
+            numbered().for_each(|(number, (range, _))| index.insert(range, number, number));
+            numbered().filter(|(_, (_, stays))| !stays).for_each(|(number, (range, _))| index.remove(range, number));
+            let mut found: Vec<_> = index.watchers(&asked).copied().collect();
+            found.sort_unstable();
+            let expected = numbered().filter(|(_, (range, stays))| *stays && range.overlaps(&asked));
+            prop_assert_eq!(found, expected.map(|(number, _)| number).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn a_key_and_a_prefix_are_their_own_stems() {
+        assert_eq!(stem(&KeyRange::of_prefix(b"jobs/")), b"jobs/");
+        assert_eq!(stem(&KeyRange { start: b"job".into(), end: b"job\0".into() }), b"job");
+    }
+}
