@@ -35,6 +35,7 @@ const SCRIPT: &str = concat!(
     include_str!("ui/text.js"),
     include_str!("ui/shards.js"),
     include_str!("ui/charts.js"),
+    include_str!("ui/watch.js"),
     include_str!("ui/app.js")
 );
 

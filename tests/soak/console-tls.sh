@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A browser with the certificate of a client uses the console over TLS. Without one it shows that the node wants a
-# certificate. Needs the release binary, curl, jq, openssl and the package libnss3-tools. Status 77 where there is no
-# `chromedriver`.
+# certificate. After a login it watches the prefix that its user may read, and no other. Needs the release binary, curl,
+# jq, openssl and the package libnss3-tools. Status 77 where there is no `chromedriver`.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/webdriver.sh
@@ -29,3 +29,19 @@ click "button[name=set]"
 within 10 "a key is written" shows "#answer" "k1 is written"
 within 10 "the charts have the node's requests" shows "#legend" "/s"
 within 10 "the shard has a size" shows "#shards" " 17 B"
+
+ctl() { "$binary" ctl --node "$host:8080" --ca certs/ca.crt --cert certs/alice.crt --key certs/alice.key "$@"; }
+MATRIXKV_TOKEN=$(ctl -o json user add root --role admin | jq -r .token)
+export MATRIXKV_TOKEN
+token=$(ctl -o json user add alice --role viewer --read alice/ | jq -r '.token | @uri')
+# The browser keeps the login of the first address, as it keeps one that was typed.
+for login in "alice:$token@" ""; do driver POST "$session/url" "{\"url\": \"https://$login$host:8080/ui/\"}" >/dev/null; done
+type "#prefix" alice/
+click "button[name=watch]"
+within 10 "a user watches its prefix" shows "#watch-state" "live"
+ctl set alice/k seen
+within 10 "the user sees a change" shows "#changes" "alice/k is set to seen"
+within 10 "the user sees the key" shows "#watched" "alice/k seen"
+ctl user add alice --role viewer --read bob/ >/dev/null
+is_refused() { [ -n "$(text "#watch-state.bad")" ] && ! shows "#watch-state" "trying again"; }
+within 20 "the view ends with the user's rights" is_refused

@@ -54,3 +54,9 @@ function manyShardsFaults(width) {
     ...after(() => { find(""); click("th button[value=size]")(); }, "the largest shard", "14999"),
   ];
 }
+
+// The view of a prefix is full, and has no whole value of 1,000 bytes.
+function watchFaults() {
+  const long = texts("#watched td, #changes span").filter(text => text.length > 250);
+  return expect("rows, changes and long texts", [all("#watched tr").length, all("#changes li").length, long.length], [50, 20, 0]);
+}

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Uses the console of a running cluster in a real browser: it says that all is well, shows a written key and a split, and names a
 # node that was killed, without an error in the browser. Its charts count the requests of other nodes, and its list of shards reads
-# as `ctl` does, in a wide and a narrow window. Needs a built `matrixkv`. Status 77 where there is no `chromedriver`.
+# as `ctl` does, in a wide and a narrow window. Its view of a prefix follows the keys, and stays small.
+# Needs a built `matrixkv`. Status 77 where there is no `chromedriver`.
 #   PICTURE=FILE   keeps a picture of the last page
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -41,6 +42,23 @@ nodes_read_as_ctl() {
     [ -n "$card" ] && shows "#nodes" "$card"
 }
 within 20 "names and free space read as in ctl" nodes_read_as_ctl
+
+ctl "$all" set live/old 1
+type "#prefix" live/
+click "button[name=watch]"
+within 10 "the view of a prefix has its keys" shows "#watched" "live/old 1"
+ctl "$all" set lively outside
+ctl "$all" set live/short $'<b>a\033' --ttl 1s
+within 10 "a value stays text" shows "#changes" 'live/short is set to <b>a\u{1b}'
+within 10 "an expiry shows" shows "#changes" "live/short has expired"
+within 10 "the expired key is gone" shows "#watched" "Keys: 1"
+if shows "#changes" outside; then fail "a key outside of the prefix shows"; fi
+awk 'BEGIN { for (n = 0; n < 500; n++) printf "live/%03d\t%01000d\n", n, n }' | ctl "$all" load -
+within 10 "the view has the first of many keys" shows "#watched" "The first 50 keys"
+ctl "$all" delete --prefix live/4
+within 10 "the deletion of a range shows" shows "#changes" "the keys in [live/4, live/5) are deleted"
+expect_none "the view stays small" "watchFaults()"
+
 for width in 360 1100; do
     window $width
     expect_none "the charts have axes, and the page fits" "[...chartFaults(), ...widthFaults($width)]"
@@ -66,3 +84,6 @@ kill -CONT "${pids[0]}"
 within 20 "the page goes on with its node" shows "#link" "live from"
 kill_hard 0
 within 10 "the page says that its own node is away" shows "#away" "is unknown"
+within 10 "the view of a prefix says so too" shows "#watch-state" "trying again"
+start 0
+within 30 "the view goes on, and names its gap" shows "#changes" "changes may be missing"
