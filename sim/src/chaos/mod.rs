@@ -1,7 +1,7 @@
 //! Chaos: a plan against real processes on loopback, each the server itself on the real disk and the real clock. The
 //! clients, the checkers and the page are those of the simulator; what is recorded is what clients saw, so of the
 //! invariants only those are checked that a history or the admin API can show: L, D, S, O, C, V, and that no node
-//! stops or panics. [`foreign`] runs other stores in the same way.
+//! stops or panics. [`mirror`] judges watches. [`foreign`] runs other stores in the same way.
 //!
 //! Invariants:
 //! - every process is stopped by its own pid, also where the run fails or is interrupted;
@@ -12,6 +12,7 @@ mod cluster;
 mod foreign;
 mod keeper;
 mod leaders;
+mod mirror;
 mod nemesis;
 mod places;
 mod process;
@@ -25,7 +26,7 @@ use std::{
     time::Duration,
 };
 
-use self::cluster::ProcessCluster;
+use self::{cluster::ProcessCluster, mirror::Mirror};
 pub use self::{
     places::server,
     software::{Server, Software},
@@ -85,11 +86,18 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, S
     }
     cluster.begin_plan();
     cluster.begin();
+    let mirror = (!knobs.old_builds).then(|| Mirror::start(cluster, plan.heal_at));
     let convergence = demand_full_replication(cluster, converge::bound(knobs, plan.longest_down()) + SLACK);
     let converged = under_faults::<nemesis::Tasks, _>(cluster, plan, convergence).await?;
     let reads_from = if converged { read_all(cluster, 0, "all nodes are up").await } else { None };
     if reads_from.is_some() {
+        if let Some(mirror) = &mirror {
+            mirror.reshape().await;
+        }
         lose_a_leader(cluster).await;
+        if let Some(mirror) = mirror {
+            mirror.judge().await;
+        }
     }
     cluster.stop_all().await;
     cluster.look_for_panics();

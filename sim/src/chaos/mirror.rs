@@ -1,0 +1,303 @@
+//! A program that mirrors a prefix through [`Client::watch`], while another one writes its keys, and splits and merges
+//! their shards. The mirror must hear each acknowledged write once and in order, and end with the cluster's keys.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use matrixkv::{
+    client::{Client, Event, Failure, Keys, Start, Step, Txn, http::Answer},
+    types::Rng,
+};
+use serde_json::json;
+use tokio::task::JoinHandle;
+
+use super::{cluster::ProcessCluster, lock};
+use crate::{check::Invariant, cluster::Cluster, knobs::seeded_rng};
+
+const PREFIX: &str = "mirror/";
+const KEYS: u64 = 60;
+/// The pauses after a write, after a split or a merge, and before a step is tried again.
+const WRITE_PAUSE: Duration = Duration::from_millis(40);
+const RESHAPE_PAUSE: Duration = Duration::from_millis(700);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The longest lifetime of a key.
+const LIFETIME_MAX: Duration = Duration::from_secs(1);
+/// The time for each of the last steps, which meet no more faults.
+const PATIENCE: Duration = Duration::from_secs(40);
+
+/// The two programs. Cheap to clone.
+#[derive(Clone)]
+struct Programs {
+    cluster: ProcessCluster,
+    client: Arc<Client>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The mirror, with the values of its keys.
+    rows: BTreeMap<Bytes, Bytes>,
+    /// The last version of each key, also of one that is gone.
+    versions: BTreeMap<Bytes, u64>,
+    /// The ranges whose list is not complete.
+    listing: Vec<Keys>,
+    /// The writes so far. Each has its number as its value.
+    writes: u64,
+    /// The writes that were sent after their key was listed, and of which the mirror has not heard.
+    unheard: BTreeMap<Bytes, Bytes>,
+    acknowledged: BTreeSet<Bytes>,
+    /// The reason why the watch has not begun.
+    refusal: Option<Failure>,
+    has_begun: bool,
+}
+
+impl State {
+    /// The value for a write of `key`.
+    fn next_value(&mut self, key: &str) -> Bytes {
+        self.writes += 1;
+        let value = Bytes::from(self.writes.to_string());
+        if self.has_begun && !self.listing.iter().any(|keys| keys.contains(key)) {
+            self.unheard.insert(value.clone(), key.to_owned().into());
+        }
+        value
+    }
+
+    /// Applies an event. An error says why it cannot have come.
+    fn apply(&mut self, event: Event) -> Result<(), String> {
+        match event {
+            Event::Put { key, value, version, .. } => {
+                self.unheard.remove(&value);
+                self.rows.insert(key.clone(), value);
+                if let Some(last) = self.versions.insert(key.clone(), version).filter(|last| *last >= version) {
+                    return Err(format!("hears version {version} of {key:?} after version {last}"));
+                }
+            }
+            Event::Delete(key) | Event::Expire(key) => {
+                self.rows.remove(&key).ok_or_else(|| format!("hears that {key:?} is gone, which it does not have"))?;
+            }
+            Event::DeleteRange(keys) => self.rows.retain(|key, _| !keys.contains(key)),
+            Event::ReadAgain(keys) => {
+                self.rows.retain(|key, _| !keys.contains(key));
+                self.versions.retain(|key, _| !keys.contains(key));
+                self.unheard.retain(|_, key| !keys.contains(key));
+                self.listing.push(keys);
+            }
+            Event::Listed => self.listing.clear(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The first difference from a cluster that has these rows.
+    fn differs_from(&self, rows: &BTreeMap<Bytes, Bytes>) -> Option<String> {
+        let wrong = self.rows.keys().chain(rows.keys()).find(|key| self.rows.get(*key) != rows.get(*key));
+        let wrong =
+            wrong.map(|key| format!("has {:?} at {key:?}, and the cluster {:?}", self.rows.get(key), rows.get(key)));
+        let missed = self.unheard.iter().find(|(value, _)| self.acknowledged.contains(*value));
+        let missed =
+            missed.map(|(value, key)| format!("has not heard of the acknowledged write of {value:?} to {key:?}"));
+        wrong.or(missed).or_else(|| self.listing.first().map(|keys| format!("still waits for the list of {keys:?}")))
+    }
+}
+
+/// The programs under way.
+pub(super) struct Mirror {
+    programs: Programs,
+    watcher: JoinHandle<()>,
+}
+
+impl Mirror {
+    /// Starts the programs. Keys and shards change until `until`, and the mirror follows them to the end.
+    pub fn start(cluster: &ProcessCluster, until: Duration) -> Mirror {
+        let client = Client::new((0..cluster.knobs().nodes).map(|node| cluster.http_address(node)));
+        let programs = Programs { cluster: cluster.clone(), client: Arc::new(client), state: Arc::default() };
+        cluster.run(programs.clone().keep_writing(until));
+        cluster.run(programs.clone().keep_reshaping(until));
+        Mirror { watcher: cluster.run(programs.clone().follow()), programs }
+    }
+
+    /// Splits and merges once more, so that no run passes without both. The cluster is healed.
+    pub async fn reshape(&self) {
+        let Programs { cluster, state, .. } = &self.programs;
+        let mut rng = seeded_rng(cluster.seed(), "last border of the mirror");
+        // No key is like this one, so no split by size has chosen it.
+        let border = format!("{}+", key(rng.below(KEYS)));
+        for path in ["/split", "/merge"] {
+            if !lock(state).has_begun {
+                return;
+            }
+            self.programs.demand(async || self.programs.reshape(path, &border).await).await;
+            self.programs.write_some(&mut rng).await;
+        }
+    }
+
+    /// Writes once more, and demands that the mirror comes to equal the cluster.
+    pub async fn judge(self) {
+        let Programs { cluster, state, .. } = &self.programs;
+        let refusal = lock(state).refusal.clone();
+        // `--server` may name a release without watches.
+        if matches!(&refusal, Some(Failure::Invalid(why)) if why.ends_with("(status 404)")) {
+            cluster.record().count("skipped mirror", 1);
+        } else {
+            self.programs.write_some(&mut seeded_rng(cluster.seed(), "last writes of the mirror")).await;
+            cluster.sleep(LIFETIME_MAX).await;
+            self.programs.demand(async || self.programs.compare().await).await;
+        }
+        self.watcher.abort();
+    }
+}
+
+fn key(number: u64) -> String {
+    format!("{PREFIX}{number:02}")
+}
+
+impl Programs {
+    async fn follow(self) {
+        let mut watch = loop {
+            match self.client.watch(Keys::prefix(PREFIX), Start::List).await {
+                Ok(watch) => break watch,
+                Err(failure) => lock(&self.state).refusal = Some(failure),
+            }
+            self.cluster.sleep(RETRY_PAUSE).await;
+        };
+        {
+            let mut state = lock(&self.state);
+            (state.refusal, state.has_begun, state.listing) = (None, true, vec![Keys::all()]);
+        }
+        let why = loop {
+            let event = match watch.event().await {
+                Ok(event) => event,
+                Err(failure) => break format!("loses its watch: {failure}"),
+            };
+            let name = if matches!(event, Event::ReadAgain(_)) { "mirror reads again" } else { "mirror events" };
+            self.cluster.record().count(name, u64::from(!matches!(event, Event::Position | Event::Interrupted(_))));
+            if let Err(why) = lock(&self.state).apply(event) {
+                break why;
+            }
+        };
+        self.fail(&why);
+    }
+
+    async fn keep_writing(self, until: Duration) {
+        let mut rng = seeded_rng(self.cluster.seed(), "writes of the mirror");
+        while self.cluster.now() < until {
+            self.write(&mut rng).await;
+            self.cluster.sleep(WRITE_PAUSE).await;
+        }
+    }
+
+    async fn write_some(&self, rng: &mut Rng) {
+        for _ in 0..KEYS / 3 {
+            self.write(rng).await;
+        }
+    }
+
+    /// One write of any kind. The mirror need not hear of one that fails.
+    async fn write(&self, rng: &mut Rng) {
+        let first = rng.below(KEYS);
+        let (one, other) = (key(first), key((first + rng.between(1, KEYS - 1)) % KEYS));
+        let mut values = Vec::new();
+        let mut value = |key: &str| {
+            let value = lock(&self.state).next_value(key);
+            values.push(value.clone());
+            value
+        };
+        let written = match rng.below(20) {
+            0 => self.client.delete_range(Keys::range(&one, key(first + 8))).await,
+            1..4 => self.client.delete(&one).await,
+            4..7 => self.client.set_for(&one, value(&one), rng.duration(WRITE_PAUSE, LIFETIME_MAX)).await,
+            7..10 => {
+                let txn = Txn::new().then(Step::set(&one, value(&one))).then(Step::set(&other, value(&other)));
+                self.client.txn(&txn).await.map(drop)
+            }
+            _ => self.client.set(&one, value(&one)).await,
+        };
+        if written.is_ok() {
+            lock(&self.state).acknowledged.extend(values);
+        }
+    }
+
+    /// Makes borders, and removes them in the order in which they were made.
+    async fn keep_reshaping(self, until: Duration) {
+        let mut rng = seeded_rng(self.cluster.seed(), "borders of the mirror");
+        let mut borders = Vec::new();
+        while self.cluster.now() < until {
+            // Both may fail under faults.
+            if borders.len() < rng.between(1, 3) as usize {
+                let border = key(rng.below(KEYS));
+                borders.extend(self.reshape("/split", &border).await.ok().map(|()| border));
+            } else {
+                let _ = self.reshape("/merge", &borders.remove(0)).await;
+            }
+            self.cluster.sleep(RESHAPE_PAUSE).await;
+        }
+    }
+
+    async fn reshape(&self, path: &str, border: &str) -> Result<(), String> {
+        let body = json!({ "key": border }).to_string();
+        match self.client.request("POST", path, None, body.as_bytes()).await {
+            Ok(Answer { status: 200, .. }) => {
+                self.cluster.record().count(&format!("mirror {}s", &path[1..]), 1);
+                Ok(())
+            }
+            other => Err(format!("gets {other:?} for {path} at {border}")),
+        }
+    }
+
+    async fn compare(&self) -> Result<(), String> {
+        let (mut rows, mut next) = (BTreeMap::new(), Some(Bytes::from(PREFIX)));
+        while let Some(start) = next.filter(|start| start.starts_with(PREFIX.as_bytes())) {
+            let page = self.client.scan(start, 10).await.map_err(|failure| format!("cannot be compared: {failure}"))?;
+            rows.extend(page.rows.into_iter().filter(|(key, _)| key.starts_with(PREFIX.as_bytes())));
+            next = page.next;
+        }
+        let state = lock(&self.state);
+        if let Some(failure) = &state.refusal {
+            return Err(format!("cannot begin its watch: {failure}"));
+        }
+        state.differs_from(&rows).map_or(Ok(()), Err)?;
+        self.cluster.record().count("mirror keys at the end", rows.len() as u64);
+        Ok(())
+    }
+
+    /// Repeats `step` until it succeeds. It is a violation if it does not in time.
+    async fn demand(&self, step: impl AsyncFn() -> Result<(), String>) {
+        let deadline = self.cluster.now() + PATIENCE;
+        while let Err(why) = step().await {
+            if self.cluster.now() >= deadline {
+                return self.fail(&why);
+            }
+            self.cluster.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn fail(&self, why: &str) {
+        self.cluster.record().violation(Invariant::Answer, self.cluster.now(), format!("the mirror of {PREFIX} {why}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(value: &Bytes, version: u64) -> Event {
+        Event::Put { key: "k".into(), value: value.clone(), version, lifetime: None, is_listed: false }
+    }
+
+    #[test]
+    fn a_gap_a_duplicate_and_a_difference_are_found() {
+        let mut state = State { has_begun: true, ..State::default() };
+        let [first, second] = [state.next_value("k"), state.next_value("k")];
+        let cluster = BTreeMap::from([("k".into(), second.clone())]);
+        assert!(state.differs_from(&cluster).unwrap().contains("has None"));
+        state.apply(put(&second, 2)).unwrap();
+        assert_eq!(state.differs_from(&cluster), None, "the first write may not have happened");
+        state.acknowledged.insert(first);
+        assert!(state.differs_from(&cluster).unwrap().contains("has not heard"));
+        assert!(state.apply(put(&second, 2)).is_err() && state.apply(Event::Delete("other".into())).is_err());
+    }
+}
