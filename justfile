@@ -67,6 +67,11 @@ shards:
     cargo build --release
     bash tests/soak/shards.sh
 
+# 3,000 shards whose keys are deleted merge again, while clients write
+merges:
+    cargo build --release
+    bash tests/soak/merges.sh
+
 # What docs/benchmarks.md says of many shards, measured here and written there
 figures:
     cargo build --release
@@ -76,6 +81,11 @@ figures:
 bench:
     cargo build --release
     bash tests/bench/bench.sh
+
+# The time from a write to its event beside etcd, and the memory of idle watchers; WRITE=1 writes it into docs/benchmarks.md
+watches:
+    cargo build --release
+    bash tests/bench/watches.sh
 
 # What docs/benchmarks.md says of failover and of Prophet alone, measured here and written there
 tables:
@@ -102,6 +112,11 @@ redis-bench:
 backup:
     cargo build --release
     bash tests/bench/record.sh backup "just backup"
+
+# How long writes wait during cuts of a thousand shards; WRITE=1 puts it into docs/benchmarks.md
+cuts:
+    cargo build --release
+    bash tests/bench/cuts.sh
 
 # Alerts and dashboard of docker/monitoring, in Prometheus beside a cluster
 monitoring:

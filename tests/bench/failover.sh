@@ -14,6 +14,8 @@ load() {
     ctl "$all" load --in-flight 64 "$work/pairs" >"$work/load.out" 2>&1 || fail "the load"
 }
 settle() { ctl "$all" settled --even 1000 --calm 2 >"$work/settled.out" 2>&1 || fail "the cluster does not settle"; }
+# The loads must not split the shard that is measured.
+node_schedule="split-load = 0"
 start_all
 
 for _ in 1 2 3 4 5; do load bench; done

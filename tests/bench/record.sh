@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs tests/bench/NAME.sh several times, and writes the medians of its figures into docs/benchmarks.md at the mark NAME.
+# Runs NAME.sh of tests/bench or tests/soak several times, and writes the medians of its figures into docs/benchmarks.md at the mark NAME.
 # That script appends its figures to the file $FIGURES. If a round fails, nothing is written.
 #   tests/bench/record.sh NAME COMMAND [PEER...]   the page names COMMAND, and the version of each PEER
 #   ROUNDS=N                                       how often it runs (default 3)
@@ -7,13 +7,15 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 name=$1 command=$2 rounds=${ROUNDS:-3}
 shift 2
+script=tests/bench/$name.sh
+[ -e "$script" ] || script=tests/soak/$name.sh
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 
 conditions=$(bash tests/bench/conditions.sh "$command" "$rounds" "$@")
 for round in $(seq "$rounds"); do
-    FIGURES=$work/$round bash "tests/bench/$name.sh"
-    [ -s "$work/$round" ] || { echo "tests/bench/$name.sh has measured nothing" >&2 && exit 1; }
+    FIGURES=$work/$round bash "$script"
+    [ -s "$work/$round" ] || { echo "$script has measured nothing" >&2 && exit 1; }
 done
 medians=$(awk -f tests/bench/medians.awk "$work"/*)
 [[ $medians == '|'* ]] || medians=$'```text\n'$medians$'\n```'

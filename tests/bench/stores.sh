@@ -1,5 +1,6 @@
-# Sourced by bench.sh: how the cluster that it has chosen is started, loaded and asked.
+# Sourced by bench.sh and watches.sh: how the cluster that they have chosen is started, loaded and asked.
 
+MEMORY_MAX_MB=512
 base=$((20000 + RANDOM % 20 * 500))
 at() { echo "127.0.0.1:$((port_of[$cluster] + 10 * $1 + $2))"; }
 
@@ -27,11 +28,13 @@ addr-raft = "$(at $n 1)"
 addr-client = "$(at $n 2)"
 dir-data = "$work/$cluster/node$n"
 [limits]
-$([[ $case != *million ]] || echo 'memory-max = "512MB"')
+$([[ $case != *million && $case != watches ]] || echo "memory-max = \"${MEMORY_MAX_MB}MB\"")
 [prophet]
 name = "node$n"
 prophet-node = true
 rpc-addr = "$(at $n 3)"
+[prophet.schedule]
+$([[ $case == shards || $case == *million ]] || echo 'split-load = 0')
 [prophet.embed-etcd]
 $([ $n -eq 0 ] || echo "join = \"http://$(at 0 5)\"")
 client-urls = "http://$(at $n 4)"

@@ -7,8 +7,9 @@ source=${UNICODE_DATA:-/usr/share/unicode/UnicodeData.txt}
 
 work=$(mktemp -d)
 pids=()
-# The nodes that `start_all` starts, arguments of every node, and what every node's configuration has besides.
-nodes=(0 1 2 3) node_arguments=() node_limits=""
+# The nodes that `start_all` starts, arguments of every node, and what every node's configuration has besides: at its top, and in
+# `[prophet.schedule]`.
+nodes=(0 1 2 3) node_arguments=() node_limits="" node_schedule=""
 cleanup() {
     for pid in ${pids[@]+"${pids[@]}"} ${load:-}; do kill -9 "$pid" 2>/dev/null || true; done
     wait 2>/dev/null || true
@@ -53,6 +54,7 @@ config() {
     echo "max-peer-down-time = \"15s\""
     echo "[prophet.schedule]"
     echo "max-container-down-time = \"10s\""
+    echo "$node_schedule"
     echo "[prophet]"
     echo "name = \"node$1\""
     if [ "$1" -eq 3 ]; then
