@@ -1,1 +1,130 @@
-//! Tests on real processes.
+//! Shards that merge, by `ctl merge` and by Prophet, and shards that split under load.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+};
+
+use crate::{
+    stores::{HEARTBEATS, cluster, id, leader, shard_at, shards},
+    support::{Folder, Node, ctl, done, single, within},
+};
+
+fn starts(node: &Node) -> BTreeSet<String> {
+    shards(node).iter().map(|shard| shard["range"]["start"].as_str().unwrap().to_owned()).collect()
+}
+
+fn has_borders(node: &Node, borders: &[&str]) -> bool {
+    starts(node).iter().skip(1).eq(borders)
+}
+
+#[test]
+fn ctl_merges_a_small_shard_and_refuses_others() {
+    let folder = Folder::new();
+    let node = single(&folder, HEARTBEATS);
+    ["g", "t"].iter().for_each(|key| drop(done(&node, &["split", key])));
+    assert!(node.writes("a", "left") && node.writes("t", &"v".repeat(300 << 10)));
+    done(&node, &["set", "h", "right", "--ttl", "1h"]);
+    let (version, merged) = (done(&node, &["get", "h", "--print-version"]), id(&shard_at(&node, "g")).to_string());
+
+    for (key, why) in [("h", "no border"), ("", "key"), ("t", "smaller")] {
+        let (code, _, stderr) = ctl(&node, &["merge", key, "--wait", "20"]);
+        assert!(code == 1 && stderr.contains(why), "{key}: {code} {stderr}");
+    }
+    assert!(has_borders(&node, &["g", "t"]) && node.writes("u", "after the refusal"));
+
+    assert_eq!(done(&node, &["merge", "g"]), "the shards are merged at \"g\"\n");
+    assert!(has_borders(&node, &["t"]) && node.reads("a", "left") && node.reads("h", "right"));
+    assert_eq!(done(&node, &["get", "h", "--print-version"]), version);
+    assert!(node.request("GET", "/kv/h", b"").head.contains("\r\nttl: 3"));
+    assert_eq!(ctl(&node, &["merge", "g"]).0, 1);
+    assert_eq!(ctl(&node, &["transfer-leader", &merged, &node.plan.host]).0, 4);
+    within("the same border can be made again", || ctl(&node, &["split", "g"]).0 == 0);
+    node.stop();
+}
+
+#[test]
+fn prophet_merges_emptied_shards_and_leaves_the_borders_of_an_administrator() {
+    let folder = Folder::new();
+    let node = single(&folder, HEARTBEATS);
+    done(&node, &["split", "k3+"]);
+    done(&node, &["config", "set", "shard-capacity", "1KB"]);
+    (1..=6).for_each(|number| assert!(node.writes(&format!("k{number}"), &"v".repeat(600))));
+    within("each key has a shard", || has_borders(&node, &["k2", "k3", "k3+", "k5", "k6"]));
+    // This makes a border that is there an administrator's.
+    done(&node, &["split", "k6"]);
+
+    done(&node, &["delete", "--prefix", "k"]);
+    assert!(node.writes("k2", "small"));
+    done(&node, &["config", "set", "merge-after", "500ms"]);
+    within("the other borders are gone", || has_borders(&node, &["k3+", "k6"]));
+    done(&node, &["settled", "--replicas", "1", "--calm", "2"]);
+    assert!(has_borders(&node, &["k3+", "k6"]), "{:?}", starts(&node));
+    assert_eq!(done(&node, &["scan"]), "k2\tsmall\n");
+    assert!(done(&node, &["operators"]).contains("merge"));
+    node.stop();
+}
+
+/// The backup ends at a border that is gone when it goes on.
+#[test]
+fn a_backup_per_shard_goes_on_after_a_merge() {
+    let folder = Folder::new();
+    let node = single(&folder, HEARTBEATS);
+    done(&node, &["split", "m"]);
+    assert!(node.writes("a", "1") && node.writes("z", "2"));
+    let backup = folder.0.join("backup");
+    let command = ["backup", backup.to_str().unwrap(), "--per-shard"];
+    done(&node, &command);
+    fs::remove_file(backup.join("000002.rows")).unwrap();
+    done(&node, &["merge", "m"]);
+    assert!(done(&node, &command).starts_with("2 keys of 2 shards"));
+    done(&node, &["delete", "a", "--end", "zz"]);
+    done(&node, &["restore", command[1]]);
+    assert_eq!(done(&node, &["scan"]), "a\t1\nz\t2\n");
+}
+
+/// Runs `check` while a client reads these keys in turn, as fast as it can.
+fn under_load(node: &Node, keys: &[String], check: impl FnOnce()) {
+    /// Ends the load also when the check panics.
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        scope.spawn(|| {
+            for key in keys.iter().cycle().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                assert_eq!(node.get(key).status, 200);
+            }
+        });
+        check();
+    });
+}
+
+#[test]
+fn a_busy_shard_is_split_and_a_hot_key_is_named() {
+    let folder = Folder::new();
+    let nodes = cluster(&folder, 3, 3);
+    let node = &nodes[0];
+    let keys: Vec<_> = (10..50).map(|number| format!("k{number}")).collect();
+    keys.iter().for_each(|key| assert!(node.writes(key, "v")));
+    done(node, &["config", "set", "split-load", "20"]);
+    under_load(node, &keys, || {
+        within("several stores lead the keys", || {
+            shards(node).iter().filter_map(leader).collect::<BTreeSet<_>>().len() > 1
+        });
+    });
+    assert!(starts(node).iter().skip(1).all(|start| keys.contains(start)), "{:?}", starts(node));
+
+    under_load(node, &["k33".into()], || {
+        within("a healthy cluster names its hot key", || {
+            let (code, status, _) = ctl(node, &["status"]);
+            code == 0 && status.contains("NOTICE") && status.contains("k33")
+        });
+    });
+}
