@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the programs of docs/api.md and docs/transactions.md against a node. Needs the release binary, curl, and the packages python3,
-# nodejs, default-jdk-headless and golang-go.
+# Runs the programs of docs/api.md, docs/transactions.md and docs/watches.md against a node. Needs the release binary, curl, and the
+# packages python3, nodejs, default-jdk-headless and golang-go.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/support/nodes.sh
@@ -36,6 +36,8 @@ grep '^curl ' docs/transactions.md | sed "s/^curl/curl -sf/; s/localhost:8080/$(
 program python docs/transactions.md | python3 - || fail "the lock with a fencing token"
 [ "$(curl -s "$(http 2)/kv/report")" = "by the second" ] || fail "what the holders of the lock wrote"
 echo "the lock with a fencing token works"
+program python docs/watches.md | timeout 60 python3 - || fail "the leader election"
+echo "the leader election works"
 
 run python greeting.py python3
 run javascript greeting.mjs node
