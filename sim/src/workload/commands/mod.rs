@@ -116,7 +116,7 @@ impl<G: Cluster> Owner<G> {
     }
 }
 
-/// Wrong only if `judge` finds the answers wrong for both slots. One that it cannot judge may be the right one.
+/// The answers are wrong only if `judge` finds them wrong for both slots. A slot that it cannot judge may be right.
 fn either_way(judge: impl Fn(usize) -> Result<(), Stuck>) -> Result<(), Stuck> {
     match judge(0) {
         Err(Stuck::Wrong(_)) => judge(1),
