@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::{
+    api::cluster::Shards,
     client::{Client, Event, Failure, Keys, Start, Step, Txn, http::Answer},
     types::Rng,
 };
@@ -20,6 +21,8 @@ use crate::{check::Invariant, cluster::Cluster, knobs::seeded_rng};
 
 const PREFIX: &str = "mirror/";
 const KEYS: u64 = 60;
+/// A write that meets a fault stops its writer for seconds.
+const WRITERS: usize = 4;
 /// The pauses after a write, after a split or a merge, and before a step is tried again.
 const WRITE_PAUSE: Duration = Duration::from_millis(40);
 const RESHAPE_PAUSE: Duration = Duration::from_millis(700);
@@ -115,7 +118,9 @@ impl Mirror {
     pub fn start(cluster: &ProcessCluster, until: Duration) -> Mirror {
         let client = Client::new((0..cluster.knobs().nodes).map(|node| cluster.http_address(node)));
         let programs = Programs { cluster: cluster.clone(), client: Arc::new(client), state: Arc::default() };
-        cluster.run(programs.clone().keep_writing(until));
+        for writer in 0..WRITERS {
+            cluster.run(programs.clone().keep_writing(writer, until));
+        }
         cluster.run(programs.clone().keep_reshaping(until));
         Mirror { watcher: cluster.run(programs.clone().follow()), programs }
     }
@@ -124,13 +129,13 @@ impl Mirror {
     pub async fn reshape(&self) {
         let Programs { cluster, state, .. } = &self.programs;
         let mut rng = seeded_rng(cluster.seed(), "last border of the mirror");
-        // No key is like this one, so no split by size has chosen it.
-        let border = format!("{}+", key(rng.below(KEYS)));
-        for path in ["/split", "/merge"] {
+        // No key lies between these borders, and Prophet never refuses to merge an empty shard for its size.
+        let key = key(rng.below(KEYS));
+        for (path, end) in [("/split", '+'), ("/split", ','), ("/merge", '+')] {
             if !lock(state).has_begun {
                 return;
             }
-            self.programs.demand(async || self.programs.reshape(path, &border).await).await;
+            self.programs.demand(async || self.programs.reshape(path, &format!("{key}{end}")).await).await;
             self.programs.write_some(&mut rng).await;
         }
     }
@@ -182,8 +187,8 @@ impl Programs {
         self.fail(&why);
     }
 
-    async fn keep_writing(self, until: Duration) {
-        let mut rng = seeded_rng(self.cluster.seed(), "writes of the mirror");
+    async fn keep_writing(self, writer: usize, until: Duration) {
+        let mut rng = seeded_rng(self.cluster.seed(), &format!("writer {writer} of the mirror"));
         while self.cluster.now() < until {
             self.write(&mut rng).await;
             self.cluster.sleep(WRITE_PAUSE).await;
@@ -237,15 +242,21 @@ impl Programs {
         }
     }
 
+    /// Succeeds too if the border is as wanted: an earlier try may have been done without an answer.
     async fn reshape(&self, path: &str, border: &str) -> Result<(), String> {
         let body = json!({ "key": border }).to_string();
         match self.client.request("POST", path, None, body.as_bytes()).await {
-            Ok(Answer { status: 200, .. }) => {
-                self.cluster.record().count(&format!("mirror {}s", &path[1..]), 1);
-                Ok(())
-            }
-            other => Err(format!("gets {other:?} for {path} at {border}")),
+            Ok(Answer { status: 200, .. }) => self.cluster.record().count(&format!("mirror {}s", &path[1..]), 1),
+            _ if self.has_border(border).await == Some(path == "/split") => {}
+            other => return Err(format!("gets {other:?} for {path} at {border}")),
         }
+        Ok(())
+    }
+
+    async fn has_border(&self, border: &str) -> Option<bool> {
+        let answer = self.client.request("GET", "/shards", None, &[]).await.ok()?;
+        let shards = serde_json::from_slice::<Shards>(&answer.body).ok()?.shards?;
+        Some(shards.iter().any(|shard| shard.range.start == border || shard.range.end == border))
     }
 
     async fn compare(&self) -> Result<(), String> {
