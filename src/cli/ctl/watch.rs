@@ -135,8 +135,9 @@ async fn on_closed_pipe() {
     pending().await
 }
 
+/// `read-again` counts, or a script would wait for a change that it has missed.
 fn is_change(event: &Event) -> bool {
-    matches!(event, Event::Put { is_listed: false, .. } | Event::Delete(_) | Event::Expire(_) | Event::DeleteRange(_))
+    !matches!(event, Event::Put { is_listed: true, .. } | Event::Listed | Event::Position | Event::Interrupted(_))
 }
 
 /// The name of the event in the HTTP API, and its keys and values with the names of their fields.
