@@ -83,6 +83,23 @@ pub enum Event {
 
 /// The changes of some keys, each once and in order for its key. As a [`Stream`] it ends only behind a [`Failure`], by
 /// which the cluster refuses it for good. Dropping it closes its connection.
+///
+/// ```no_run
+/// use matrixkv::client::{Client, Event, Failure, Keys, Start};
+///
+/// async fn mirror(client: &Client) -> Result<(), Failure> {
+///     let mut watch = client.watch(Keys::prefix("jobs/"), Start::List).await?;
+///     let mut jobs = std::collections::BTreeMap::new();
+///     loop {
+///         match watch.event().await? {
+///             Event::Put { key, value, .. } => drop(jobs.insert(key, value)),
+///             Event::Delete(key) | Event::Expire(key) => drop(jobs.remove(&key)),
+///             Event::DeleteRange(keys) | Event::ReadAgain(keys) => jobs.retain(|key, _| !keys.contains(key)),
+///             _ => {}
+///         }
+///     }
+/// }
+/// ```
 pub struct Watch {
     events: BoxStream<'static, Result<Event, Failure>>,
     position: Arc<Mutex<Position>>,
