@@ -127,7 +127,7 @@ fn a_watch_has_each_kind_of_change_and_resumes_behind_any_event() {
     assert_eq!(node.request("POST", "/txn", both).status, 200);
     assert!(node.writes("b", "new"));
     assert_eq!(node.request("PUT", "/kv/a/%FF?ttl=50ms", b"\xfe\n").status, 200);
-    within("it expires", || node.request("GET", "/kv/a/%FF", b"").status == 404);
+    within("it expires", || send(&node, "HEAD /kv/a/%FF", "", "").head().status == 404);
     assert_eq!(node.request("POST", "/delete-range", br#"{"start":"a/2","end":""}"#).status, 200);
     assert!(node.writes("a/2", "last"));
     let all = ["delete a/1", "a/2=x", r"a/\xff=\xfe\n", r"expire a/\xff", "delete-range a/2..a0", "a/2=last"];

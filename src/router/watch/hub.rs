@@ -188,7 +188,8 @@ mod tests {
             let queue = Arc::new(Queue::new(self.hub.memory.clone()));
             let range = KeyRange::of_prefix(prefix.as_bytes());
             self.watchers += 1;
-            self.hub.subscribe(&[range.clone()], self.watchers, &queue, &[Span { range, revision: 0 }]);
+            let now = [Span { range: range.clone(), revision: 0 }];
+            self.hub.subscribe(&[range], self.watchers, &queue, &now);
             queue
         }
     }

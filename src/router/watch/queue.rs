@@ -40,7 +40,7 @@ pub(crate) struct Memory {
 
 impl Memory {
     pub fn new(limits: &Limits) -> Memory {
-        let history = usize::try_from(limits.history_bytes_max()).unwrap_or(usize::MAX);
+        let history = limits.history_bytes_max();
         Memory {
             used: AtomicUsize::new(0),
             bytes_max: history.max(ALL_BYTES_MIN),
