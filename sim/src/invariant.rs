@@ -49,6 +49,8 @@ pub enum Invariant {
     Backup,
     /// T: transactions are strictly serializable, and a key that one holds stays as it is.
     Transactions,
+    /// W: a watcher gets each change of its keys once and in order, or is told to read them again.
+    Watch,
 }
 
 impl Invariant {
@@ -80,6 +82,7 @@ impl Invariant {
             Invariant::Answer => "wrong answer",
             Invariant::Backup => "wrong backup or restore",
             Invariant::Transactions => "not strictly serializable",
+            Invariant::Watch => "wrong events of a watch",
         }
     }
 
@@ -108,6 +111,7 @@ impl Invariant {
             Invariant::Answer => "answer",
             Invariant::Backup => "backup",
             Invariant::Transactions => "T",
+            Invariant::Watch => "W",
         }
     }
 }

@@ -24,8 +24,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use last_fault::LastFault;
 pub use workload::{
-    CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, TRANSACTION_KEYS, USUAL_ANSWER, Workload, elements_of_set,
-    leases,
+    CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, TIDE_KEYS, TRANSACTION_KEYS, USUAL_ANSWER, Workload,
+    elements_of_set, leases,
 };
 
 use crate::span;
@@ -151,6 +151,15 @@ pub struct Knobs {
     pub shards: usize,
     /// `--shard-capacity`.
     pub shard_capacity: u64,
+    /// `[prophet.schedule] merge-after`; 0 is never.
+    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    pub merge_after: Duration,
+    /// `[prophet.schedule] split-load`; 0 is never.
+    #[serde(default)]
+    pub split_load: u64,
+    /// `[limits] watch-history-bytes`, if it is not the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_bytes: Option<u64>,
     /// Keys that the clients use.
     pub keys: usize,
     /// The shape of the keys.
@@ -241,6 +250,12 @@ pub struct Knobs {
     /// Whether those clients export shards too.
     #[serde(default)]
     pub exports: bool,
+    /// Whether they delete ranges of keys too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deletes_ranges: bool,
+    /// Clients that watch the keys of the others.
+    #[serde(default)]
+    pub watches: usize,
     /// Whether an administrator backs the cluster up during the faults, and restores it into a new one in the end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backs_up: bool,
@@ -421,6 +436,9 @@ impl Knobs {
             clients,
             shards: world.between(1, 8).min(keys as u64) as usize,
             shard_capacity: pick(&mut split, &[16, 64, 256, 1024, 8192, 64 << 20]),
+            merge_after: Duration::ZERO,
+            split_load: 0,
+            history_bytes: None,
             keys,
             key_shape: pick(
                 &mut seeded_rng(seed, "key-shape"),
@@ -481,6 +499,8 @@ impl Knobs {
             transaction_round: usual_transaction_round(),
             mix: Mix::Both,
             exports: false,
+            deletes_ranges: false,
+            watches: 0,
             backs_up: false,
             migrates: false,
             bursts: false,
@@ -635,9 +655,20 @@ impl Knobs {
         self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
     }
 
-    /// Whether what clients write may outgrow a shard.
+    /// Whether what clients write may outgrow a shard, or their requests split one.
     pub fn splits(&self) -> bool {
-        self.shard_capacity < 1 << 20
+        self.shard_capacity < 1 << 20 || self.split_load > 0
+    }
+
+    /// Whether Prophet merges shards.
+    pub fn merges(&self) -> bool {
+        !self.merge_after.is_zero()
+    }
+
+    /// The keys of `[prophet.schedule]` for merges and splits by load. An older build does not know them.
+    fn border_keys(&self) -> String {
+        let (millis, load) = (self.merge_after.as_millis(), self.split_load);
+        if self.old_builds { String::new() } else { format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n") }
     }
 
     /// Whether no run sees the end of what a replica or a store may be silent for.
@@ -693,11 +724,13 @@ impl Knobs {
              [replication]\nmax-peer-down-time = {peer_down}\nshard-state-check-duration = {check}\n\
              shard-heartbeat-duration = {shard_heartbeat}\nstore-heartbeat-duration = {store_heartbeat}\n\
              [prophet]\nname = \"node{node}\"\nfounding-wait = {founding}\n{membership}{etcd}\
-             [prophet.schedule]\nmax-container-down-time = {store_down}\n\
+             [prophet.schedule]\nmax-container-down-time = {store_down}\n{borders}\
              [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
              journal-bytes-max = {journal}\ncut-pause-max = {pause}\n\
-             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}",
+             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}",
+            borders = self.border_keys(),
+            history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
             queues = if self.short_queues { SHORT_QUEUES } else { "" },
             labels =
                 if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },

@@ -33,6 +33,8 @@ pub enum Act {
     Delete,
     /// Export its shard, with pauses of so many milliseconds between the first pages.
     ExportSlowly(u64),
+    /// Delete the range from this key on, up to this many keys.
+    DeleteRange(usize),
 }
 
 impl Act {
@@ -118,6 +120,7 @@ impl fmt::Display for Step {
             Act::Scan(keys) => write!(f, "node{node}: scan {keys} from {key}"),
             Act::Export => write!(f, "node{node}: export from {key}"),
             Act::ExportSlowly(millis) => write!(f, "node{node}: export from {key} with pauses of {millis} ms"),
+            Act::DeleteRange(keys) => write!(f, "node{node}: delete {keys} from {key}"),
             Act::Delete => write!(f, "node{node}: delete {key}"),
         }
     }
@@ -147,6 +150,7 @@ impl FromStr for Step {
             ["set", key, "once", "to", bytes, "bytes"] => (Act::SetOnce(number(bytes)?), key),
             ["append", bytes, "bytes", "to", key] => (Act::Append(number(bytes)?), key),
             ["swap", key, "for", bytes, "bytes"] => (Act::Swap(number(bytes)?), key),
+            ["delete", keys, "from", key] => (Act::DeleteRange(number(keys)?), key),
             ["scan", keys, "from", key] => (Act::Scan(number(keys)?), key),
             ["export", "from", key] => (Act::Export, key),
             ["export", "from", key, "with", "pauses", "of", millis, "ms"] => {

@@ -76,6 +76,9 @@ fn kind(fact: &Fact) -> Option<(ShardId, u8)> {
         Fact::Stale { shard, what } => (shard, 14 + *what as u8),
         Fact::Described { shard, .. } => (&shard.id, 32 + shard.peers.len().min(15) as u8),
         Fact::OperatorEnded { is_done, .. } => (&ShardId::METADATA, 48 + u8::from(*is_done)),
+        Fact::Frozen { shard, .. } => (&shard.id, 50),
+        Fact::Absorbing { shard, .. } => (shard, 51),
+        Fact::Merged { left, .. } => (&left.id, 52),
         _ => return None,
     };
     Some((*shard, kind))

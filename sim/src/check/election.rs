@@ -6,7 +6,8 @@
 //!   This check sees it at once.
 //!
 //! V: a leader that was elected in a calm, fully replicated cluster is answered by a majority, so it never gives up.
-//! And in such a cluster a group gets another leader only if the last one hands over.
+//! And in such a cluster a group gets another leader only if the last one hands over. A shard that is merged into its
+//! neighbour is excepted from both, since its replicas go one by one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,6 +30,8 @@ pub struct Elections {
     /// Leaders of a calm cluster to which no transfer was reported so far. The old leader reports it after a commit,
     /// which may end after the election.
     unasked: BTreeMap<ShardId, (ReplicaId, u64)>,
+    /// The groups whose merge is committed.
+    absorbed: BTreeSet<ShardId>,
 }
 
 /// A term, and the vote in it.
@@ -42,7 +45,15 @@ struct Vote {
 impl Elections {
     /// `node` reports `fact`. `is_calm`: the cluster is fully replicated, and no fault will come.
     pub(super) fn fact(&mut self, node: usize, fact: &Fact, is_calm: bool) -> Found {
+        let is_calm = match fact {
+            Fact::BecameLeader { shard, .. } | Fact::GaveUp { shard, .. } => is_calm && !self.absorbed.contains(shard),
+            _ => is_calm,
+        };
         match *fact {
+            Fact::Absorbing { ref right, .. } | Fact::Merged { ref right, .. } if self.absorbed.insert(right.id) => {
+                // A leader that is destroyed does not report the transfer that it has just made.
+                self.unasked.remove(&right.id);
+            }
             Fact::BecameLeader { shard, term, .. } if is_calm => {
                 self.won_in_calm.insert((shard, term));
             }
@@ -98,10 +109,10 @@ impl Elections {
         self.won.retain(|(of, _), _| *of != shard);
     }
 
-    /// The winner of each group's highest term.
+    /// The winner of the highest term of each group that is not merged.
     pub(super) fn leaders(&self) -> impl Iterator<Item = (ShardId, Leadership)> {
         let mut last = BTreeMap::new();
-        for ((shard, term), (_, node)) in &self.won {
+        for ((shard, term), (_, node)) in self.won.iter().filter(|((shard, _), _)| !self.absorbed.contains(shard)) {
             last.insert(*shard, Leadership { node: *node, term: *term });
         }
         last.into_iter()

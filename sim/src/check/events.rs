@@ -53,6 +53,7 @@ impl Events {
         match fact {
             Fact::Described { replica, shard, .. } => self.learn(node, at, *replica, [shard]),
             Fact::Split { replica, left, right } => self.learn(node, at, *replica, [left, right]),
+            Fact::Merged { replica, left, .. } => self.learn(node, at, *replica, [left]),
             _ => {}
         }
         if is_kept(fact) {

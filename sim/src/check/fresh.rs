@@ -1,5 +1,7 @@
 //! L, at its cause: a read is answered from a view that has all entries which any leader had committed when the read
 //! arrived. A stale view is found even if the key has not changed meanwhile, or no client has heard of the change.
+//!
+//! A frozen shard answers no read that arrives later, since its neighbour may have changed the keys by then.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +14,8 @@ use super::{Found, Invariant};
 struct Commit {
     index: u64,
     node: usize,
+    /// Whether one of the entries has frozen the shard.
+    is_frozen: bool,
 }
 
 /// The reads that wait, with the commit index that each must see.
@@ -29,7 +33,10 @@ impl Reads {
     pub(super) fn fact(&mut self, node: usize, fact: &Fact) -> Found {
         match *fact {
             Fact::Committed { shard, index, .. } if self.commit(shard).index < index => {
-                self.commits.insert(shard, Commit { index, node });
+                self.commits.insert(shard, Commit { index, node, ..self.commit(shard) });
+            }
+            Fact::Frozen { ref shard, .. } if shard.epoch.losses() >= *self.losses.get(&shard.id).unwrap_or(&0) => {
+                self.commits.entry(shard.id).or_default().is_frozen = true;
             }
             // A shard of which no replica is left begins a new log.
             Fact::Described { ref shard, .. } if shard.epoch.losses() > *self.losses.get(&shard.id).unwrap_or(&0) => {
@@ -38,8 +45,11 @@ impl Reads {
             }
             Fact::ReadTaken { shard, token } => drop(self.waiting.insert((node, token), self.commit(shard))),
             Fact::ReadAnswered { shard, replica, token, applied } => {
-                let Commit { index, node: leader } =
-                    self.waiting.remove(&(node, token)).filter(|commit| applied < commit.index)?;
+                let Commit { index, node: leader, is_frozen } = self.waiting.remove(&(node, token))?;
+                if applied >= index {
+                    let message = || format!("{shard}: {replica} on node{node} answers a read although it is frozen");
+                    return is_frozen.then(|| (Invariant::Linearizable, message()));
+                }
                 let message = format!(
                     "{shard}: {replica} on node{node} answers a read from index {applied}, although node{leader} had \
                      committed index {index} before the read arrived"

@@ -8,29 +8,42 @@ use matrixkv::types::{Fact, Part};
 /// Names and numbers of pending work.
 type Counts = Vec<(&'static str, u64)>;
 
-/// The last report of pending work, by node and part.
+/// The counts that stay while a merge waits for a member that is lost.
+const OF_MERGES: &[&str] = &["merges", "frozen replicas", "grown replicas"];
+
+/// The pending work of all nodes.
 #[derive(Default)]
-pub struct Unfinished(BTreeMap<(usize, Part), Option<Counts>>);
+pub struct Unfinished {
+    /// The last report, by node and part.
+    last: BTreeMap<(usize, Part), Option<Counts>>,
+    excused: &'static [&'static str],
+}
 
 impl Unfinished {
     /// Hears a fact of `node`. A part that had nothing once has no leak.
     pub fn fact(&mut self, node: usize, fact: &Fact) {
         let Fact::Unfinished { part, counts } = fact else { return };
-        let last = self.0.entry((node, *part)).or_default();
+        let last = self.last.entry((node, *part)).or_default();
         if last.as_ref().is_none_or(|counts| !counts.is_empty()) {
-            *last = Some(counts.clone());
+            *last = Some(counts.iter().copied().filter(|(what, _)| !self.excused.contains(what)).collect());
         }
     }
 
     /// From now on each part of `nodes` has to report once that it has no unfinished work.
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts = nodes.iter().flat_map(|node| [Part::Store, Part::Calls].map(|part| (*node, part)));
-        self.0 = parts.map(|key| (key, None)).collect();
+        self.last = parts.map(|key| (key, None)).collect();
+    }
+
+    /// The counts of merges are no leak.
+    pub fn excuse_merges(&mut self) {
+        self.excused = OF_MERGES;
     }
 
     /// The first part that has not, in words.
     pub fn leak(&self) -> Option<String> {
-        let ((node, part), last) = self.0.iter().find(|(_, last)| last.as_ref().is_none_or(|last| !last.is_empty()))?;
+        let ((node, part), last) =
+            self.last.iter().find(|(_, last)| last.as_ref().is_none_or(|last| !last.is_empty()))?;
         let Some(counts) = last else {
             return Some(format!("node{node} has not reported the unfinished work of its {part:?}"));
         };

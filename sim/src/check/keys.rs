@@ -1,16 +1,19 @@
-//! K and A, on each change of a key that a replica applies. The changes of a key form one chain, over splits, snapshots
-//! and restarts.
+//! K and A, on each change of a key that a replica applies. The changes of a key form one chain, over splits, merges,
+//! snapshots and restarts.
 //!
 //! - A: each replica finds the row that the change before has left. Otherwise it is the odd replica.
 //! - K: a version is higher than all earlier ones of its key, also after a delete and after a lost majority.
 //! - K: the time of a key's shard never goes back, and a value is removed only after its expiry.
+//! - K: a merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard changes
+//!   no key.
+//! - K: a value that a range deletion has covered is never found again, and no other one is swept.
 //! - K: a write with an id is applied once in ten minutes of that time.
 //! - T: while a transaction holds a key, nothing else changes its content.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use matrixkv::types::{Cause, Fact, KeyRange, ReplicaId, RowChange, RowState, ShardId};
+use matrixkv::types::{Cause, Epoch, Fact, KeyRange, ReplicaId, RowChange, RowState, ShardId};
 
 use super::{Found, Invariant};
 use crate::show;
@@ -18,14 +21,59 @@ use crate::show;
 /// For so many milliseconds docs/api.md promises that a key remembers a write.
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
-/// The place of a change in the chain of its key. Each split and each lost majority raises the epoch's version.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+/// The key of a transaction's anchor has these bytes before its id.
+const ANCHOR: &[u8] = b"!txn.";
+
+/// The place of a change in the chain of its key. Each split, merge and lost majority raises the epoch's version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
     epoch_version: u64,
     index: u64,
     command: u32,
-    /// A command of a transaction removes an expired value before its own change of that key.
+    /// A command removes an expired or deleted value before its own change of that key.
     is_own: bool,
+}
+
+impl Place {
+    pub fn of_command(epoch: Epoch, index: u64, command: u32) -> Place {
+        Place { epoch_version: epoch.version, index, command, is_own: true }
+    }
+
+    pub fn of_change(index: u64, command: u32, change: &RowChange) -> Place {
+        let is_own = !matches!(change.cause, Cause::Expiry | Cause::Sweep);
+        Place { is_own, ..Place::of_command(change.epoch, index, command) }
+    }
+}
+
+/// The last change of a key, doubtful ones included.
+struct Last {
+    place: Place,
+    shard: ShardId,
+    is_held: bool,
+    has_row: bool,
+}
+
+/// The commands that concern whole ranges.
+#[derive(Default)]
+struct RangeCommands {
+    /// The range deletions, each with the losses of its shard.
+    deletions: BTreeMap<(Place, ShardId), (KeyRange, u64)>,
+    /// The keys of the frozen shards, by their last versions.
+    frozen: BTreeMap<(u64, ShardId), KeyRange>,
+}
+
+impl RangeCommands {
+    /// The losses of each shard that has deleted a range with `key` after one change and up to another.
+    fn deletions(&self, key: &[u8], after: Place, until: Place) -> impl Iterator<Item = u64> {
+        let between = self.deletions.range((after, ShardId(u64::MAX))..).take_while(move |((at, _), _)| *at <= until);
+        between.filter(move |(_, (range, _))| range.contains(key)).map(|(_, (_, losses))| *losses)
+    }
+
+    /// Whether `key` has come to another shard's clock between two changes.
+    fn has_moved(&self, key: &[u8], after: Place, before: Place) -> bool {
+        let since = self.frozen.range((after.epoch_version, ShardId(0))..);
+        since.take_while(|((version, _), _)| *version < before.epoch_version).any(|(_, range)| range.contains(key))
+    }
 }
 
 /// A change as its first reporter has applied it.
@@ -44,6 +92,8 @@ struct Link {
 struct Chain {
     links: BTreeMap<Place, Link>,
     highest_version: u64,
+    /// The change that has written its value, unless a majority was lost since.
+    written: Option<Place>,
     /// The shard's time at which each id was applied last.
     ids: BTreeMap<[u8; 16], u64>,
 }
@@ -52,8 +102,10 @@ struct Chain {
 #[derive(Default)]
 pub(super) struct Keys {
     chains: BTreeMap<Bytes, Chain>,
-    /// The last change of each key that was ever held, doubtful ones included, and whether it has left the key held.
-    holds: BTreeMap<Bytes, (Place, ShardId, bool)>,
+    last: BTreeMap<Bytes, Last>,
+    commands: RangeCommands,
+    /// The versions and shards that a replica has reported as frozen, after all its changes.
+    closed: BTreeSet<(u64, ShardId)>,
     /// Keys whose replica took entries for committed that may not be, with its number of losses until then.
     recovered: Vec<(KeyRange, u64)>,
 }
@@ -67,23 +119,43 @@ impl Keys {
                 None
             }
             Fact::Wrote { shard, replica, index, command, ref change } => {
-                let place = Place {
-                    epoch_version: change.epoch.version,
-                    index,
-                    command,
-                    is_own: change.cause != Cause::Expiry,
-                };
-                self.note_hold(shard, place, change);
+                let place = Place::of_change(index, command, change);
+                self.note_last(shard, place, change);
                 if self.is_doubtful(change) {
                     return None;
                 }
                 let chain = self.chains.entry(change.key.clone()).or_default();
-                let (invariant, what) = chain.add(shard, replica, place, change)?;
+                let is_late = self.closed.contains(&(place.epoch_version, shard)) && !chain.links.contains_key(&place);
+                let (invariant, what) = match is_late {
+                    true => (Invariant::Keys, "changes it although its shard is frozen".into()),
+                    false => chain.add(shard, replica, place, change, &self.commands)?,
+                };
                 let key = show::bytes(&change.key);
                 Some((invariant, format!("{shard}, key {key}, index {index}: {replica} on node{node} {what}")))
             }
+            Fact::RangeDeleted { shard, index, command, epoch, ref range, .. } => {
+                let place = Place::of_command(epoch, index, command);
+                if self.commands.deletions.insert((place, shard), (range.clone(), epoch.losses())).is_some() {
+                    return None;
+                }
+                let is_held = |last: &Last| last.is_held && last.shard == shard && last.place < place;
+                let is_hit = |key: &Bytes| range.contains(key) && !is_anchor(key);
+                let (key, _) = self.last.iter().find(|(key, last)| is_held(last) && is_hit(key))?;
+                let message = format!("{shard}, index {index}: node{node} deletes the held key {}", show::bytes(key));
+                Some((Invariant::Transactions, message))
+            }
+            Fact::Frozen { shard: ref right, .. } | Fact::Absorbing { ref right, .. } => {
+                self.commands.frozen.insert((right.epoch.version, right.id), right.range.clone());
+                self.closed.insert((right.epoch.version, right.id));
+                None
+            }
             _ => None,
         }
+    }
+
+    /// Whether no key of `range` has a row.
+    pub(super) fn is_empty(&self, range: &KeyRange) -> bool {
+        !self.last.iter().any(|(key, last)| last.has_row && range.contains(key))
     }
 
     fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
@@ -92,13 +164,13 @@ impl Keys {
 
     /// A key whose last change has left it held, in words.
     pub(super) fn held(&self) -> Option<String> {
-        let (key, (place, shard, _)) = self.holds.iter().find(|(_, (.., is_held))| *is_held)?;
+        let (key, Last { place, shard, .. }) = self.last.iter().find(|(_, last)| last.is_held)?;
         Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
     }
 
-    fn note_hold(&mut self, shard: ShardId, place: Place, RowChange { key, is_held, .. }: &RowChange) {
-        if self.holds.get(key).map_or(*is_held, |(last, ..)| *last <= place) {
-            self.holds.insert(key.clone(), (place, shard, *is_held));
+    fn note_last(&mut self, shard: ShardId, place: Place, RowChange { key, is_held, after, .. }: &RowChange) {
+        if self.last.get(key).is_none_or(|last| last.place <= place) {
+            self.last.insert(key.clone(), Last { place, shard, is_held: *is_held, has_row: after.hash != 0 });
         }
     }
 
@@ -115,7 +187,14 @@ impl Keys {
 
 impl Chain {
     /// The change of an odd replica is not added, so that the others are not measured by it.
-    fn add(&mut self, shard: ShardId, replica: ReplicaId, place: Place, change: &RowChange) -> Found {
+    fn add(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        place: Place,
+        change: &RowChange,
+        commands: &RangeCommands,
+    ) -> Found {
         let (losses, time, after) = (change.epoch.losses(), change.time, change.after);
         // The last changes before a lost majority may be lost with it.
         let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
@@ -126,6 +205,7 @@ impl Chain {
             return Some((Invariant::Applied, what));
         }
         let time_before = before.map(|(_, link)| link.time);
+        let has_moved = before.is_some_and(|(earlier, _)| commands.has_moved(&change.key, *earlier, place));
         let (was_held, is_held) = (before.is_some_and(|(_, link)| link.is_held), change.is_held);
         let is_new = self.links.last_key_value().is_none_or(|(last, _)| *last < place);
         let link = self.links.entry(place).or_insert(Link { shard, losses, time, after, is_held, reports: Vec::new() });
@@ -133,14 +213,41 @@ impl Chain {
         if !is_new {
             return None;
         }
-        if time_before.is_none() {
-            self.ids.clear();
+        match time_before {
+            None => (self.ids, self.written) = (BTreeMap::new(), None),
+            Some(earlier) if has_moved => self.ids.values_mut().for_each(|at| *at = time.saturating_sub(earlier - *at)),
+            Some(_) => {}
         }
         if let Some(what) = judge_hold(change).filter(|_| was_held) {
             return Some((Invariant::Transactions, what));
         }
-        let broken = [judge_time(change, time_before), self.judge_id(change), self.judge_version(change)];
+        let broken = [
+            judge_time(change, time_before.filter(|_| !has_moved)),
+            judge_merge(change, time_before, was_held),
+            self.judge_deleted(place, change, commands),
+            self.judge_id(change),
+            self.judge_version(change),
+        ];
         broken.into_iter().flatten().next().map(|what| (Invariant::Keys, what))
+    }
+
+    fn judge_deleted(&mut self, place: Place, change: &RowChange, commands: &RangeCommands) -> Option<String> {
+        let RowChange { key, epoch, cause, before, after, .. } = change;
+        let written = self.written;
+        if before.version != after.version {
+            self.written = after.version.map(|_| place);
+        }
+        let mut deletions = commands.deletions(key, written?, Place { is_own: true, ..place });
+        match cause {
+            Cause::Merge => None,
+            Cause::Sweep => {
+                deletions.next().is_none().then(|| format!("sweeps {}, which no client deleted", describe(*before)))
+            }
+            // The deletion may be lost with a majority.
+            _ => deletions
+                .any(|losses| losses == epoch.losses())
+                .then(|| format!("finds {} after its range was deleted", describe(*before))),
+        }
     }
 
     fn judge_version(&mut self, RowChange { cause, before, after, .. }: &RowChange) -> Option<String> {
@@ -165,11 +272,30 @@ impl Chain {
     }
 }
 
+/// Whether a row has the decision of a transaction. It is held, and has no value to delete.
+fn is_anchor(key: &[u8]) -> bool {
+    key.windows(ANCHOR.len()).any(|part| part == ANCHOR)
+}
+
 /// The content of a key that was held changes only as its transaction releases it.
 fn judge_hold(RowChange { cause, before, after, is_held, .. }: &RowChange) -> Option<String> {
     let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
     let is_settled = matches!(cause, Cause::Transaction { .. }) && !is_held;
-    (is_changed && !is_settled).then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
+    (is_changed && !is_settled && *cause != Cause::Merge)
+        .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
+}
+
+/// A merge keeps a value and its hold, and leaves it no more of its lifetime than it had at its last change. The clients
+/// find a lifetime that has become shorter.
+fn judge_merge(change: &RowChange, time_before: Option<u64>, was_held: bool) -> Option<String> {
+    let RowChange { cause, time, before, after, is_held, .. } = change;
+    let earlier = time_before.filter(|_| *cause == Cause::Merge)?;
+    let had = before.expiry.map(|expiry| expiry.saturating_sub(earlier));
+    let has = after.expiry.map(|expiry| expiry.saturating_sub(*time));
+    let is_kept =
+        before.version == after.version && was_held == *is_held && had.is_some() == has.is_some() && has <= had;
+    let (before, after) = (describe(*before), describe(*after));
+    (!is_kept).then(|| format!("makes {after} at {time} ms by a merge, of {before} at {earlier} ms or later"))
 }
 
 fn judge_time(RowChange { cause, time, before, after, .. }: &RowChange, time_before: Option<u64>) -> Option<String> {
@@ -192,7 +318,7 @@ fn describe(RowState { hash, version, expiry }: RowState) -> String {
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::Epoch;
+    use matrixkv::types::Shard;
 
     use super::*;
 
@@ -235,6 +361,39 @@ mod tests {
         assert_eq!(removed_at(501), None);
         assert!(removed_at(500).unwrap().contains("as expired"));
         assert!(removed_at(99).unwrap().contains("goes back"));
+    }
+
+    #[test]
+    fn a_merge_moves_a_lifetime_to_another_clock() {
+        let right = Shard { id: ShardId(3), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
+        let then = |change| {
+            let mut keys = Keys::default();
+            apply(&mut keys, 1, 6, self::change(WRITE, 400, NONE, value(1)));
+            keys.fact(0, &Fact::Frozen { replica: ReplicaId(1), shard: right.clone() });
+            apply(&mut keys, 1, 7, change).map(|(_, why)| why)
+        };
+        let merge = |expiry| {
+            let after = RowState { expiry: Some(expiry), ..value(1) };
+            RowChange { epoch: Epoch { conf_ver: 1, version: 9 }, ..change(Cause::Merge, 30, value(1), after) }
+        };
+        assert_eq!(then(merge(130)), None);
+        assert!(then(merge(500)).unwrap().contains("by a merge"));
+        assert!(then(change(WRITE, 400, value(1), value(2))).unwrap().contains("is frozen"));
+    }
+
+    #[test]
+    fn only_values_from_before_a_range_deletion_are_swept() {
+        let then = |deleted_at, cause| {
+            let (mut keys, shard, replica) = (Keys::default(), ShardId(3), ReplicaId(1));
+            let (epoch, range) = (Epoch::FIRST, KeyRange::all());
+            keys.fact(0, &Fact::RangeDeleted { shard, replica, index: deleted_at, command: 0, epoch, range });
+            apply(&mut keys, 1, 7, change(WRITE, 0, NONE, value(1)));
+            apply(&mut keys, 1, 9, change(cause, 0, value(1), NONE)).map(|(_, why)| why)
+        };
+        assert_eq!((then(8, Cause::Sweep), then(6, WRITE)), (None, None));
+        assert_eq!(then(9, Cause::Sweep), None, "the deletion itself sweeps the first rows");
+        assert!(then(6, Cause::Sweep).unwrap().contains("no client deleted"));
+        assert!(then(8, WRITE).unwrap().contains("after its range was deleted"));
     }
 
     #[test]

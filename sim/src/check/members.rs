@@ -48,6 +48,7 @@ impl Members {
                 }
                 self.described(left).or_else(|| self.described(right))
             }
+            Fact::Merged { left, .. } => self.described(left),
             _ => None,
         }
     }

@@ -7,7 +7,9 @@
 //! - the same facts give the same violations, in the same order.
 
 pub mod backup;
+mod borders;
 mod by_key;
+mod changes;
 pub mod comeback;
 pub mod converge;
 mod coverage;
@@ -40,6 +42,7 @@ mod story;
 pub mod sums;
 mod synced;
 mod users;
+pub mod watch;
 mod words;
 
 use std::{
@@ -50,18 +53,20 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{Epoch, Fact, ReplicaId, Shard, ShardId, Stale, StoreId};
+use matrixkv::types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, Stale, StoreId};
 use tokio::sync::oneshot;
 
 pub use self::{
+    borders::BorderCommand,
     by_key::Finding,
     coverage::{Feature, Reached},
     moment::Moment,
     story::{Line, Story},
 };
 use self::{
-    coverage::Coverage, election::Elections, events::Events, fresh::Reads, idle::Unfinished, keys::Keys, log::Logs,
-    members::Members, pauses::Pauses, quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
+    borders::Borders, changes::Changes, coverage::Coverage, election::Elections, events::Events, fresh::Reads,
+    idle::Unfinished, keys::Keys, log::Logs, members::Members, pauses::Pauses, quarantine::Quarantine, ranges::Ranges,
+    synced::Synced, users::Users,
 };
 pub use crate::invariant::Invariant;
 use crate::{history::Operation, show};
@@ -123,6 +128,10 @@ pub struct Tally {
     pub quieted: u64,
     /// Splits applied, on all replicas together.
     pub splits: u64,
+    /// Steps of merges, on all replicas together.
+    pub merge_steps: u64,
+    /// Ranges deleted, on all replicas together.
+    pub ranges_deleted: u64,
     /// Replicas destroyed.
     pub destroyed: u64,
     /// Times that Prophet held a store for Down.
@@ -151,11 +160,13 @@ struct Inner {
     elections: Elections,
     logs: Logs,
     keys: Keys,
+    changes: Changes,
     reads: Reads,
     synced: Synced,
     pauses: Pauses,
     users: Users,
     ranges: Ranges,
+    borders: Borders,
     members: Members,
     quarantine: Quarantine,
     unfinished: Unfinished,
@@ -163,7 +174,7 @@ struct Inner {
     calm_since: Option<Duration>,
     /// When a transaction held a key for the first time.
     first_hold: Option<Duration>,
-    /// When a replica won an election or proposed a split.
+    /// When a replica won an election or proposed a split, and when a merge began or was applied.
     leader_changes: Vec<Duration>,
     /// Faults that wait for a moment.
     waiting: Vec<(Moment, oneshot::Sender<usize>)>,
@@ -190,7 +201,7 @@ impl Observer {
         }
         inner.last_seen = at;
         inner.count(fact);
-        if matches!(fact, Fact::BecameLeader { .. } | Fact::SplitProposed { .. }) {
+        if inner.stops_a_clock(fact) {
             inner.leader_changes.push(at);
         }
         if matches!(fact, Fact::Wrote { change, .. } if change.is_held) {
@@ -198,6 +209,7 @@ impl Observer {
         }
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
+        inner.changes.fact(node, at, fact);
         let inner = &mut *inner;
         inner.report_moment(node, fact);
         inner.unfinished.fact(node, fact);
@@ -211,6 +223,7 @@ impl Observer {
             inner.synced.fact(node, fact),
             inner.users.fact(node, fact),
             inner.pauses.fact(node, fact, |lasted| inner.events.is_unharmed(node, at.saturating_sub(lasted))),
+            inner.borders.fact(node, fact),
         ];
         for (invariant, message) in found.into_iter().chain(at_causes.into_iter().flatten()) {
             inner.violation(Violation::new(invariant, at, message));
@@ -240,6 +253,62 @@ impl Observer {
     /// The descriptor that `shard` had in `epoch`, if a replica has reported it.
     pub fn descriptor(&self, shard: ShardId, epoch: Epoch) -> Option<Shard> {
         self.lock().ranges.reported(shard, epoch).cloned()
+    }
+
+    /// Whether a merge of `shard` into its neighbour is committed.
+    pub fn is_absorbed(&self, shard: ShardId) -> bool {
+        self.lock().ranges.is_absorbed(shard)
+    }
+
+    /// The shards that are frozen, or are merged and still have a replica.
+    pub fn merging(&self) -> Vec<Shard> {
+        self.lock().ranges.merging()
+    }
+
+    /// Whether a merge waits for a member that no node has.
+    pub fn has_stuck_merge(&self) -> bool {
+        self.lock().ranges.has_stuck_merge()
+    }
+
+    /// How many shards were merged into their neighbours.
+    pub fn merged(&self) -> usize {
+        self.lock().ranges.merged()
+    }
+
+    /// Whether `shard` has gone on without its majority since it had this descriptor.
+    pub fn is_recovered_since(&self, shard: &Shard) -> bool {
+        self.lock().ranges.is_recovered_since(shard)
+    }
+
+    /// An administrator is about to ask for a split at `key`.
+    pub fn may_split(&self, key: &str, now: Duration) -> BorderCommand {
+        self.lock().borders.begin(key.as_bytes(), true, now)
+    }
+
+    /// An administrator is about to ask for a merge of the shard that begins at `key`.
+    pub fn may_merge(&self, key: &str, now: Duration) -> BorderCommand {
+        self.lock().borders.begin(key.as_bytes(), false, now)
+    }
+
+    /// That command is acknowledged.
+    pub fn border_changed(&self, command: BorderCommand, now: Duration) {
+        self.lock().borders.done(command, now);
+    }
+
+    /// Whether a shard must begin at `key`, by the commands of administrators.
+    pub fn is_pinned(&self, key: &str) -> bool {
+        !self.lock().borders.may_be(key.as_bytes(), false)
+    }
+
+    /// A shard without any row that has a left neighbour, and whose border no administrator has asked for.
+    pub fn needless_shard(&self) -> Option<Shard> {
+        let inner = self.lock();
+        let is_free = |start: &[u8]| !start.is_empty() && !inner.borders.may_be(start, true);
+        inner
+            .ranges
+            .shards_now()
+            .find(|shard| is_free(&shard.range.start) && inner.keys.is_empty(&shard.range))
+            .cloned()
     }
 
     /// The node that has opened `replica` since its last start.
@@ -335,9 +404,24 @@ impl Observer {
         self.lock().keys.held()
     }
 
+    /// The fault in the events of a watch, if there is one. It must have all changes that were applied before `due`.
+    pub fn judge_watch(&self, watched: &watch::Watched, due: Duration) -> Result<(), watch::Wrong> {
+        watched.judge(&self.lock().changes, due)
+    }
+
+    /// Whether a replica of one of these keys may have lost its history of changes since `since`, without trimming.
+    pub fn has_lost_history(&self, range: &KeyRange, since: Duration) -> bool {
+        self.lock().changes.has_lost_history(range, since)
+    }
+
     /// From now on each of `nodes` has to report once that nothing is under way.
     pub fn demand_nothing_under_way(&self, nodes: &[usize]) {
         self.lock().unfinished.ask(nodes);
+    }
+
+    /// Merges may stay under way.
+    pub fn excuse_merges(&self) {
+        self.lock().unfinished.excuse_merges();
     }
 
     /// Pending work of a node that should be idle.
@@ -380,6 +464,7 @@ impl Observer {
         inner.logs.started(node);
         inner.ranges.started(node);
         inner.pauses.started(node);
+        inner.changes.lose_history(at, KeyRange::all());
     }
 
     /// The node at which this moment comes next; `None` where the run ends before.
@@ -513,11 +598,23 @@ impl Inner {
             Fact::Staged { .. } => self.tally.chunks += 1,
             Fact::Opened { .. } => self.tally.opened += 1,
             Fact::Split { .. } => self.tally.splits += 1,
+            Fact::Frozen { .. } | Fact::Absorbing { .. } | Fact::Merged { .. } => self.tally.merge_steps += 1,
+            Fact::RangeDeleted { .. } => self.tally.ranges_deleted += 1,
             Fact::Destroyed { .. } => self.tally.destroyed += 1,
             Fact::HeldDown { .. } => self.tally.stores_down += 1,
             Fact::Quarantined { .. } => self.tally.quarantined += 1,
             Fact::Stale { what, .. } => *self.tally.stale.entry(*what).or_default() += 1,
             _ => {}
+        }
+    }
+
+    /// Whether the lifetimes of some keys may stand still for a moment.
+    fn stops_a_clock(&self, fact: &Fact) -> bool {
+        match fact {
+            Fact::BecameLeader { .. } | Fact::SplitProposed { .. } => true,
+            Fact::Frozen { shard, .. } => self.ranges.newest(shard.id).is_some() && !self.ranges.is_frozen(shard.id),
+            Fact::Merged { right, .. } => self.ranges.newest(right.id).is_some(),
+            _ => false,
         }
     }
 

@@ -33,6 +33,12 @@ pub enum Moment {
     Held,
     /// A replica has applied a transaction's write. The first one comes with the decision, or soon after it.
     Settled,
+    /// A replica has applied the command that freezes its shard for a merge.
+    Frozen,
+    /// A store begins to destroy the old owners of the keys that a shard absorbs.
+    Absorbing,
+    /// The first replica has applied a merge.
+    Merged,
 }
 
 impl Moment {
@@ -44,12 +50,15 @@ impl Moment {
             Fact::Staged { chunk: 0, .. } => Some(Moment::Receiving),
             Fact::Staged { .. } => Some(Moment::ReceivingMore),
             Fact::Installing { .. } => Some(Moment::Installing),
-            Fact::Wrote { change, .. } if change.is_held => Some(Moment::Held),
+            Fact::Wrote { change, .. } if change.is_held && change.cause != Cause::Merge => Some(Moment::Held),
             Fact::Wrote { change, .. } if matches!(change.cause, Cause::Transaction { .. }) => Some(Moment::Settled),
             Fact::Voting { .. } => Some(Moment::Voting),
             Fact::Transferring { .. } => Some(Moment::Transferring),
             Fact::Voted { vote, .. } if !vote.is_none() => Some(Moment::Voted),
             Fact::Split { right, .. } if newest(right.id).is_none() => Some(Moment::Applied),
+            Fact::Frozen { .. } => Some(Moment::Frozen),
+            Fact::Absorbing { .. } => Some(Moment::Absorbing),
+            Fact::Merged { right, .. } if newest(right.id).is_some() => Some(Moment::Merged),
             Fact::Described { shard, .. } => {
                 let before = newest(shard.id).filter(|before| before.epoch.is_older_than(shard.epoch))?;
                 match shard.voters().count().cmp(&before.voters().count()) {
@@ -73,6 +82,9 @@ impl fmt::Display for Moment {
             Moment::Installing => "a snapshot begins to replace data",
             Moment::Held => "a key is held",
             Moment::Settled => "a transaction writes a key",
+            Moment::Frozen => "a shard is frozen",
+            Moment::Absorbing => "a store clears the keys of a merge",
+            Moment::Merged => "a merge is applied",
             Moment::Voting => "a vote is being written",
             Moment::Transferring => "a leader begins to hand over",
             Moment::Voted => "a vote is on disk",

@@ -4,10 +4,13 @@
 //! - all descriptors of one shard and epoch are equal. A replica's epoch only grows;
 //! - a shard has at most one replica on a store, in its descriptors and on the node. A replica id is used for one shard
 //!   on one store, once;
-//! - a replica is destroyed only if a newer membership lacks it. It never comes back, and neither does an earlier one;
+//! - a replica is destroyed only if a newer membership lacks it, or a merge of its shard is committed. It never comes
+//!   back, and neither does an earlier one;
+//! - a shard takes the keys of another one only by a merge, and with a higher version. That one has ended for good;
 //! - raft's voters are the descriptor's.
 //!
-//! A removed replica may exist for a while during the run. V demands that there is none at the end.
+//! A removed replica, or one of a shard that has ended, may exist for a while during the run. V demands that there is
+//! none at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +33,16 @@ pub struct Ranges {
     successors: BTreeSet<ReplicaKey>,
     /// Replicas that a later membership of their shard was without.
     removed: BTreeSet<ReplicaId>,
+    /// Shards that take no more writes, and have not ended.
+    frozen: BTreeSet<ShardId>,
+    /// Shards whose merge is committed. Their replicas may go before any replica has applied it.
+    absorbed: BTreeSet<ShardId>,
+    /// The last descriptors of the shards whose keys another one has.
+    ended: BTreeMap<ShardId, Shard>,
+    /// The most losses of a shard that each one has absorbed. It counts them as its own.
+    inherited: BTreeMap<ShardId, u64>,
+    /// The losses of each shard after its own last recovery.
+    recoveries: BTreeMap<ShardId, u64>,
     /// Whether a range is another one since they were judged last.
     moved: bool,
     covered: bool,
@@ -50,6 +63,20 @@ impl Ranges {
                 let key = (node, left.id, *replica);
                 let found = self.grows(key, left.epoch).or_else(|| self.learn(left)).or_else(|| self.learn(right));
                 found.or_else(|| self.judge_ranges())
+            }
+            Fact::Frozen { replica, shard } => {
+                let found = self.described((node, shard.id, *replica), shard);
+                let is_current = self.newest(shard.id).is_some_and(|now| now.epoch.version == shard.epoch.version);
+                self.frozen.extend(is_current.then_some(shard.id));
+                found
+            }
+            Fact::Wrote { shard, change, .. } => {
+                let ended = self.ended.get(shard).filter(|ended| ended.epoch.version < change.epoch.version);
+                ended.map(|ended| format!("a shard that was merged changes keys again: {}", show::shard(ended)))
+            }
+            Fact::Absorbing { shard, right } => self.absorb(*shard, right),
+            Fact::Merged { replica, left, right } => {
+                self.absorb(left.id, right).or_else(|| self.described((node, left.id, *replica), left))
             }
             Fact::Destroyed { shard, replica } => self.destroy((node, *shard, *replica)),
             Fact::Quarantined { shard, replica, .. } if !replica.is_none() => {
@@ -95,6 +122,39 @@ impl Ranges {
         self.newest.values()
     }
 
+    /// Whether a merge of `shard` into its neighbour is committed.
+    pub(super) fn is_absorbed(&self, shard: ShardId) -> bool {
+        self.absorbed.contains(&shard)
+    }
+
+    /// Whether a replica of `shard` is frozen, and the shard has not ended.
+    pub(super) fn is_frozen(&self, shard: ShardId) -> bool {
+        self.frozen.contains(&shard)
+    }
+
+    /// How many shards have ended.
+    pub(super) fn merged(&self) -> usize {
+        self.ended.len()
+    }
+
+    /// The shards that are frozen, or have ended and still have a replica.
+    pub(super) fn merging(&self) -> Vec<Shard> {
+        let left_over = self.living.keys().filter_map(|(_, shard)| self.ended.get(shard));
+        self.frozen.iter().filter_map(|shard| self.newest.get(shard)).chain(left_over).cloned().collect()
+    }
+
+    /// Whether a shard that has absorbed another one has a member on no node. It cannot confirm that merge, so it is not
+    /// split, and the replicas of the other one stay.
+    pub(super) fn has_stuck_merge(&self) -> bool {
+        let mut grown = self.inherited.keys().filter_map(|shard| self.newest.get(shard));
+        grown.any(|shard| shard.peers.iter().any(|peer| self.node_of(shard.id, peer.replica).is_none()))
+    }
+
+    /// Whether `shard` has gone on without its majority since it had this descriptor.
+    pub(super) fn is_recovered_since(&self, shard: &Shard) -> bool {
+        self.recoveries.get(&shard.id).is_some_and(|losses| *losses > shard.epoch.losses())
+    }
+
     /// `node` starts, and will report each of its replicas. A replica that was destroyed just before the last end,
     /// without a report, is not among them.
     pub(super) fn started(&mut self, node: usize) {
@@ -108,9 +168,13 @@ impl Ranges {
         self.epochs.retain(|(home, _, _), _| *home != node);
     }
 
-    /// A replica on a node that the newest membership of its shard lacks.
+    /// A replica on a node that the newest membership of its shard lacks, or whose shard has ended.
     pub fn lingering(&self) -> Option<String> {
         self.living.iter().find_map(|((node, shard), replica)| {
+            if let Some(ended) = self.ended.get(shard) {
+                let message = || format!("{replica} is still on node{node} after the merge of {}", show::shard(ended));
+                return (!self.has_stuck_merge()).then(message);
+            }
             let newest = self.newest.get(shard)?;
             let lingers = newest.peer(*replica).is_none();
             lingers.then(|| format!("{replica} was removed, and is still on node{node}: {}", show::shard(newest)))
@@ -134,7 +198,7 @@ impl Ranges {
 
     /// How many shards went on after they had lost their majority for good.
     pub(super) fn recovered(&self) -> usize {
-        self.newest.values().filter(|shard| shard.epoch.losses() > 0).count()
+        self.recoveries.len()
     }
 
     /// How many shards there are.
@@ -161,13 +225,20 @@ impl Ranges {
         let (node, shard, replica) = key;
         self.destroyed.insert(key);
         self.living.remove(&(node, shard));
-        let newest = self.newest.get(&shard)?;
+        let newest = self.newest.get(&shard).filter(|_| !self.absorbed.contains(&shard))?;
         // A store that could not read the id of its replica reports the last one that it may have had. That one may be
         // on another node.
         let is_elsewhere =
             self.living.iter().any(|((home, id), other)| *home != node && (*id, *other) == (shard, replica));
         let is_member = newest.peer(replica).is_some() && !is_elsewhere;
         is_member.then(|| format!("{replica} on node{node} is destroyed, and is a member: {}", show::shard(newest)))
+    }
+
+    fn absorb(&mut self, left: ShardId, right: &Shard) -> Option<String> {
+        self.absorbed.insert(right.id);
+        let inherited = self.inherited.entry(left).or_default();
+        *inherited = right.epoch.losses().max(*inherited);
+        self.learn(right)
     }
 
     fn described(&mut self, key: ReplicaKey, shard: &Shard) -> Option<String> {
@@ -193,12 +264,39 @@ impl Ranges {
         if self.newest.get(&shard.id).is_some_and(|known| !known.epoch.is_older_than(shard.epoch)) {
             return None;
         }
+        // Its members may still change, and a recovery may copy it, so that it can offer its rows again.
+        if self.ended.contains_key(&shard.id) {
+            return None;
+        }
+        self.end_absorbed(shard);
         self.forget_vanished(shard);
         let before = self.newest.insert(shard.id, shard.clone());
+        self.note_recovery(before.as_ref(), shard);
         self.moved |= before.as_ref().is_none_or(|before| before.range != shard.range);
         let gone = before.iter().flat_map(|before| &before.peers).map(|peer| peer.replica);
         self.removed.extend(gone.filter(|replica| shard.peer(*replica).is_none()));
         self.settle(shard)
+    }
+
+    /// A node may die before it reports a merge, so any descriptor that shows one counts.
+    fn end_absorbed(&mut self, owner: &Shard) {
+        let is_ended = |id: &ShardId, other: &mut Shard| {
+            let is_taken = other.epoch.version < owner.epoch.version && owner.range.contains(&other.range.start);
+            *id != owner.id && is_taken && self.absorbed.contains(id)
+        };
+        for (id, ended) in self.newest.extract_if(.., is_ended) {
+            self.frozen.remove(&id);
+            self.ended.insert(id, ended);
+        }
+    }
+
+    fn note_recovery(&mut self, before: Option<&Shard>, shard: &Shard) {
+        let inherited = self.inherited.get(&shard.id).copied().unwrap_or_default();
+        if before.is_some_and(|before| before.epoch.losses().max(inherited) < shard.epoch.losses()) {
+            self.recoveries.insert(shard.id, shard.epoch.losses());
+            // The replica that it goes on with may have missed the freeze.
+            self.frozen.remove(&shard.id);
+        }
     }
 
     /// A recovery takes the keys back from a shard that was split off on the lost nodes alone. If a replica of that
@@ -266,7 +364,7 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{KeyRange, Peer};
+    use matrixkv::types::{Cause, KeyRange, Peer, RowChange, RowState};
 
     use super::*;
 
@@ -310,6 +408,40 @@ mod tests {
         assert_eq!(ranges.fact(1, &described(shard(1, "", "m", 3, 2, &[12]))), None);
         assert_eq!(ranges.fact(0, &Fact::Destroyed { shard: ShardId(1), replica }), None);
         assert_eq!(ranges.shards(), 2);
+    }
+
+    #[test]
+    fn a_merge_ends_the_right_shard_and_no_other() {
+        let (left, right) = (shard(1, "", "m", 1, 2, &[11]), shard(2, "m", "", 1, 5, &[21, 22]));
+        let halves = || {
+            let mut ranges = Ranges::default();
+            ranges.fact(0, &opened(left.id, ReplicaId(11)));
+            ranges.fact(1, &opened(right.id, ReplicaId(22)));
+            for half in [&left, &right] {
+                assert_eq!(ranges.fact(0, &described(half.clone())), None);
+            }
+            ranges
+        };
+        let merged = |version| Fact::Merged {
+            replica: ReplicaId(11),
+            left: shard(1, "", "", 1, version, &[11]),
+            right: right.clone(),
+        };
+        let destroyed = |shard, replica| Fact::Destroyed { shard: ShardId(shard), replica: ReplicaId(replica) };
+        assert!(halves().fact(0, &described(shard(1, "", "", 1, 6, &[11]))).is_some(), "it grows without a merge");
+        assert!(halves().fact(0, &merged(3)).is_some(), "the version of the right keys goes back");
+        let mut ranges = halves();
+        for fact in [Fact::Absorbing { shard: left.id, right: right.clone() }, destroyed(2, 21), merged(6)] {
+            assert_eq!(ranges.fact(0, &fact), None);
+        }
+        assert_eq!(ranges.fact(1, &described(shard(2, "m", "", 2, 5, &[22]))), None, "a late change of members");
+        assert!(ranges.shards() == 1 && ranges.lingering().is_some());
+        let (epoch, row) = (right.epoch.after_loss(), RowState::default());
+        let change =
+            RowChange { key: "x".into(), epoch, time: 0, cause: Cause::Hold, before: row, after: row, is_held: true };
+        let wrote = Fact::Wrote { shard: right.id, replica: ReplicaId(22), index: 9, command: 0, change };
+        assert!(ranges.fact(1, &wrote).is_some(), "it is back");
+        assert!(ranges.fact(0, &destroyed(1, 11)).is_some(), "a member of the living shard");
     }
 
     fn opened(shard: ShardId, replica: ReplicaId) -> Fact {

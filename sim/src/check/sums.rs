@@ -9,7 +9,7 @@ use matrixkv::{
     raft::GroupRow,
     shard::{KvMachine, Row, Sums},
     store::{Rescued, inspect, rescue},
-    types::{KeyRange, ReplicaId, Shard},
+    types::{ReplicaId, Shard},
     wire::decode,
 };
 
@@ -75,22 +75,23 @@ fn look(node: usize, disk: &SimDisk, kept: &mut Kept, replicas: &mut Vec<Rows>) 
 fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Invariant, String)>, EngineError> {
     let own = read(node, view)?;
     let miscounted: Vec<_> = own.iter().filter_map(Rows::miscount).map(|why| (Invariant::Applied, why)).collect();
-    let ranges: Vec<_> = own.iter().map(|rows| rows.machine.shard().range.clone()).collect();
+    let machines: Vec<_> = own.iter().map(|rows| rows.machine.clone()).collect();
     replicas.extend(own);
     if !miscounted.is_empty() {
         return Ok(miscounted);
     }
     let mut faults = inspect(view)?.faults;
     if faults.is_empty() {
-        faults.extend(judge_rescue(view, &ranges)?);
+        faults.extend(judge_rescue(view, &machines)?);
     }
     Ok(faults.into_iter().map(|why| (Invariant::Ranges, why)).collect())
 }
 
-/// `matrixkv inspect` rescues each value in these ranges of replicas, and calls every other row doubtful.
-fn judge_rescue(view: &View, ranges: &[KeyRange]) -> Result<Option<String>, EngineError> {
+/// `matrixkv inspect` rescues each value of these replicas, and calls every other row doubtful. The rows do not show
+/// which of their values a range deletion has covered.
+fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, EngineError> {
     let mut left = BTreeMap::new();
-    for range in ranges {
+    for range in machines.iter().map(|machine| &machine.shard().range) {
         for row in view.scan(Table::Data, &range.start, &range.end)? {
             let (key, row) = row?;
             left.extend(Row::decode(&row)?.content.map(|content| (key, content.value)));
@@ -104,6 +105,7 @@ fn judge_rescue(view: &View, ranges: &[KeyRange]) -> Result<Option<String>, Engi
             wrong = Some(key);
         }
     })?;
+    left.retain(|key, _| !machines.iter().any(|own| own.has_deleted_ranges() && own.shard().range.contains(key)));
     let wrong = wrong.map(|key| format!("a rescue gives a value of {} that no replica has", show::bytes(&key)));
     Ok(wrong.or_else(|| left.keys().next().map(|key| format!("a rescue lacks the value of {}", show::bytes(key)))))
 }

@@ -34,6 +34,15 @@ impl Known {
                 let (stays, goes) = (show::range(&left.range), show::range(&right.range));
                 return is_news.then(|| format!("{} splits and keeps {stays}; {} has {goes}", left.id, right.id));
             }
+            Fact::Frozen { replica, shard } => format!("{replica} of {} is frozen", shard.id),
+            Fact::Absorbing { shard, right } => format!("{shard} waits for the keys of {}", right.id),
+            Fact::Merged { left, right, .. } => {
+                self.learn(left)?;
+                format!("{} absorbs {} and has {}", left.id, right.id, show::range(&left.range))
+            }
+            Fact::RangeDeleted { shard, replica, index, range, .. } => {
+                format!("{replica} of {shard} deletes {} at index {index}", show::range(range))
+            }
             Fact::Opened { shard, replica, index, .. } => {
                 format!("opens {replica} of {shard}, applied up to index {index}")
             }

@@ -33,7 +33,7 @@ impl Voters {
 
 fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
     let observer = &world.record().observer;
-    let groups = observer.descriptors().into_iter().map(|shard| {
+    let groups = observer.descriptors().into_iter().filter(|shard| !observer.is_absorbed(shard.id)).map(|shard| {
         let mut voters = Voters { serving: Vec::new(), missing: BTreeSet::new() };
         for peer in shard.voters() {
             let home = observer.node_of(shard.id, peer.replica);

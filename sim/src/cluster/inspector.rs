@@ -67,7 +67,7 @@ pub async fn audit(world: &World) {
 
 /// A shard with more bytes than `shard-capacity` splits, unless it has a single key.
 async fn demand_capacity(world: &World, node: usize) -> Result<(), String> {
-    if !world.knobs().is_inspected && !world.has_changed_settings() {
+    if !world.knobs().is_inspected && !world.has_changed_settings() || world.has_stuck_merge() {
         return Ok(());
     }
     let shown = settings::shown(&probe::get(world, node, "/config").await?)?;
@@ -125,7 +125,7 @@ async fn refuse_to_lose_data(world: &World, node: usize) {
     }
     for call in bodies.into_iter().map(|body| Call::post("/operators", body)) {
         let called = call.to(world, node).await;
-        let has_moved = world.record().observer.descriptors()[0] != *shard;
+        let has_moved = !world.record().observer.descriptors().contains(shard);
         if called.status() != Some(400) && !has_moved {
             world.misleads(format!("{call} is answered with {called}, beside {}", show::shard(shard)));
         }
@@ -160,13 +160,13 @@ async fn command(world: &World, node: usize, rng: &mut Rng) {
     let call = Call::post("/operators", json!({ "command": name, "shard": shard.id.0, "store": store.0 }));
     let called = call.to(world, node).await;
     let until = world.now() + EFFECT_WITHIN;
-    // Prophet may move or split the shard for reasons of its own, and that cancels the operator.
+    // Prophet may move, split or merge the shard for reasons of its own, and that cancels the operator.
     let steps = if name == "add-replica" { 1 } else { 0 };
     let is_overtaken =
         |now: &Shard| now.epoch.version != shard.epoch.version || now.epoch.conf_ver > shard.epoch.conf_ver + steps;
     loop {
         let shards = observer.descriptors();
-        let now = shards.iter().find(|now| now.id == shard.id).expect("a shard stays");
+        let Some(now) = shards.iter().find(|now| now.id == shard.id) else { return };
         if called.status() == Some(200) && has_effect(now) {
             return world.record().count("commands whose effect was seen", 1);
         }

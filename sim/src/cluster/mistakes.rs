@@ -25,6 +25,8 @@ pub async fn make(world: &World, node: usize, number: u64) {
 
 fn all(world: &World) -> Vec<(Call, u16)> {
     let invalid = malformed().into_iter().chain(commands(world)).chain(users());
+    // A cluster with older builds does not know these routes.
+    let invalid = invalid.chain(ranges().into_iter().filter(|_| !world.knobs().old_builds));
     let harmless = || Call::post("/prophet", json!({ "lost": [] }));
     let others = [
         (harmless(), 200),
@@ -102,6 +104,25 @@ fn malformed() -> Vec<Call> {
         .chain(bodies.map(|(path, body)| Call::new("POST", path, body)))
         .chain([long])
         .collect()
+}
+
+/// Watches, range deletions and merges.
+fn ranges() -> Vec<Call> {
+    let paths =
+        ["/watch?token=AQID", "/watch?key=a&prefix=a", "/watch?start=b&end=a", "/watch?list=yes", "/watch?from=a"];
+    let bodies = [
+        ("/watch", r#"{"token":"*"}"#),
+        ("/delete-range", "{}"),
+        ("/delete-range", r#"{"prefix":""}"#),
+        ("/delete-range", r#"{"start":"a"}"#),
+        ("/delete-range", r#"{"start":"z","end":"a"}"#),
+        ("/delete-range", r#"{"all":false}"#),
+        ("/delete-range", r#"{"all":true,"prefix":"k"}"#),
+        ("/merge", "{}"),
+        ("/merge", r#"{"key":""}"#),
+        ("/merge", r#"{"key":"no shard begins here"}"#),
+    ];
+    paths.map(Call::get).into_iter().chain(bodies.map(|(path, body)| Call::new("POST", path, body))).collect()
 }
 
 /// Each command of `/operators`, about something that does not exist.

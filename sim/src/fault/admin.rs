@@ -57,7 +57,7 @@ pub(super) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
 }
 
 /// A node that runs and can be asked.
-fn running_node(world: &impl Cluster, number: u64) -> Option<usize> {
+pub(super) fn running_node(world: &impl Cluster, number: u64) -> Option<usize> {
     let up = world.nodes_up();
     up.get(number.checked_rem(up.len() as u64)? as usize).copied()
 }
@@ -72,6 +72,16 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
         }
     }
     false
+}
+
+/// Asks for a split at `key`. Whether it was done.
+pub(super) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
+    let command = world.record().observer.may_split(key, world.now());
+    let is_done = post(world, number, "/split", serde_json::json!({ "key": key }).to_string()).await;
+    if is_done {
+        world.record().observer.border_changed(command, world.now());
+    }
+    is_done
 }
 
 /// A shard is split at a key.
@@ -99,19 +109,20 @@ impl FaultType for SplitAt {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let key = site.cluster.knobs().key(self.key);
-        if !post(&site.cluster, self.key as u64, "/split", serde_json::json!({ "key": key }).to_string()).await {
+        if !split(&site.cluster, self.key as u64, &key).await {
             return Injected::Skipped;
         }
         site.report(Duration::ZERO, &format!("an administrator splits a shard at {}", show::text(&key)));
         Injected::Yes
     }
 
-    /// A split that was acknowledged has been applied.
+    /// A split that was acknowledged has been applied, unless an administrator has merged it since.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, key) = (&site.cluster, site.cluster.knobs().key(self.key));
         let injected = self.inject(site).await;
         let begins_there = |shard: &matrixkv::types::Shard| shard.range.start == key.as_bytes();
-        if injected == Injected::Yes && !world.record().observer.descriptors().iter().any(begins_there) {
+        let observer = &world.record().observer;
+        if injected == Injected::Yes && observer.is_pinned(&key) && !observer.descriptors().iter().any(begins_there) {
             world.misleads(format!("a split at {} is acknowledged, and no shard begins there", show::text(&key)));
         }
         injected

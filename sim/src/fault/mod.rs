@@ -13,6 +13,7 @@ mod disaster;
 mod disk;
 mod folder;
 mod links;
+mod merge;
 mod moment;
 mod names;
 mod network;
@@ -42,6 +43,7 @@ pub use self::{
     disk::{Access, DiskError, DiskFull, DiskStall, FullStart, Overload, SlowDisk},
     folder::{CONTACT_MARGIN, EMPTY_PATIENCE, EmptyFolder, OldFolder},
     links::{BadLink, BadLinks, Worse},
+    merge::{MergeAndSplit, MergeAt},
     moment::{AtMoment, Harm, Rush},
     names::{BadNames, NamesDo, WrongAddress},
     network::{CutLink, CutOneWay, CutPair, Flapping, Isolate, Network, Reset, Split, Swizzle},
@@ -55,7 +57,7 @@ pub use self::{
     stranger::{Stranger, Who},
     upkeep::Upkeep,
 };
-pub(crate) use self::{links::check_links, moment::draw_soon, network::heal_links};
+pub(crate) use self::{disaster::witness_keys, links::check_links, moment::draw_soon, network::heal_links};
 use crate::{
     cluster::Cluster,
     knobs::{Knobs, pick},
@@ -320,6 +322,7 @@ faults! {
     AtMoment, Rush, Upkeep,
     Stranger, BadFrames, RudeClients,
     CutLink, BadNames, WrongAddress,
+    MergeAt, MergeAndSplit,
 }
 
 impl fmt::Display for Fault {

@@ -81,6 +81,10 @@ impl AtMoment {
             Moment::Proposed | Moment::Receiving => Moment::Held,
             _ => Moment::Settled,
         };
+        let moment = match knobs.merges() && rng.chance(0.5) {
+            true => pick(rng, &[Moment::Frozen, Moment::Absorbing, Moment::Merged]),
+            false => moment,
+        };
         let harms = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::DiskStall, Harm::DiskStall];
         let harm = pick(rng, &harms);
         let delay = draw_soon(rng, 7);

@@ -24,7 +24,7 @@ const REPLICAS: &str = "max-replicas";
 
 /// Each setting with its section, valid values as `GET /config` shows them, and values that are not valid. Any valid
 /// values fit together, and none of them stops repairs.
-const SETTINGS: [(&str, &[&str], &[&str]); 12] = [
+const SETTINGS: [(&str, &[&str], &[&str]); 14] = [
     ("prophet.replication.max-replicas", &["1", "2", "3", "3", "4", "4", "5", "5"], &["0", "10", "three", ""]),
     (
         "prophet.replication.location-labels",
@@ -41,7 +41,12 @@ const SETTINGS: [(&str, &[&str], &[&str]); 12] = [
     ("prophet.schedule.low-space-ratio", &["0.75", "0.9", "0.95"], &["0.5", "0", "1.5"]),
     ("prophet.schedule.high-space-ratio", &["0.5", "0.6", "0.65"], &["0.95", "0", "1.5"]),
     ("shard-capacity", &["512B", "2KB", "8KB", "1GB"], &["15", "1,5GB", "1XB"]),
+    ("prophet.schedule.merge-after", &["0s", "1s", "2s", "1h"], &["-1s", "soon"]),
+    ("prophet.schedule.split-load", &["0", "10", "3000"], &["-1", "much"]),
 ];
+
+/// The last settings of the list, which a cluster with older builds refuses.
+const NEWER: usize = 2;
 
 /// Keys that name no setting of the cluster.
 const NO_SETTINGS: [&str; 4] = ["max-replica", "tick-interval", "raft.max-replicas", ""];
@@ -95,8 +100,9 @@ impl FaultType for Configure {
     const NAMES: &'static [&'static str] = &["configure"];
 
     /// The number of replicas is drawn most often, since it moves data.
-    fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
-        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, &SETTINGS) };
+    fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let known = &SETTINGS[..SETTINGS.len() - if knobs.old_builds { NEWER } else { 0 }];
+        let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, known) };
         let name = path.rsplit('.').next().expect("a path has a last part");
         let key = pick(rng, &[path, name]);
         let (key, value, is_invalid) = match rng.below(20) {

@@ -12,7 +12,14 @@ impl fmt::Display for Knobs {
         let starts = list(self.starts.iter().copied().map(time));
         writeln!(f, "  cluster  {nodes} nodes{zones}, the first {prophet_nodes} with Prophet, started at {starts}")?;
         let capacity = self.shard_capacity;
-        writeln!(f, "  shards   {shards} from the start, {replicas} replicas each, split above {capacity} bytes")?;
+        write!(f, "  shards   {shards} from the start, {replicas} replicas each, split above {capacity} bytes")?;
+        if self.split_load > 0 {
+            write!(f, " or {} requests a second", self.split_load)?;
+        }
+        if self.merges() {
+            write!(f, ", merged after {}", time(self.merge_after))?;
+        }
+        writeln!(f)?;
         self.show_load(f)?;
         self.show_raft(f)?;
         writeln!(
@@ -61,6 +68,11 @@ impl Knobs {
             if is_there {
                 write!(f, "; {client}")?;
             }
+        }
+        f.write_str(if self.deletes_ranges { "; range deletions" } else { "" })?;
+        if self.watches > 0 {
+            let history = self.history_bytes.map_or(String::new(), |bytes| format!(" on {bytes} bytes of history"));
+            write!(f, "; {} watches{history}", self.watches)?;
         }
         f.write_str(if self.backs_up { "; a backup" } else { "" })?;
         f.write_str(if self.migrates { "; a migration" } else { "" })?;

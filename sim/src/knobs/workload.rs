@@ -19,6 +19,9 @@ pub const CHURN_KEYS: usize = 2;
 /// Keys that a client of the workload `commands` uses at a time.
 pub const COMMAND_KEYS: usize = 2;
 
+/// Keys of the workload `tide`.
+pub const TIDE_KEYS: usize = 6;
+
 /// Keys of the workload `transactions`.
 pub const TRANSACTION_KEYS: usize = 9;
 
@@ -58,6 +61,8 @@ pub enum Workload {
     Commands,
     /// Appends to lists and transfers between accounts, in transactions over shards.
     Transactions,
+    /// Keys that fill several shards and are deleted as a range, again and again.
+    Tide,
 }
 
 /// The requests of the registers' clients.
@@ -115,7 +120,27 @@ impl Knobs {
             self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
         }
         self.migrates = seeded_rng(self.seed, "migrates").chance(0.1);
+        self.draw_ranges();
         self
+    }
+
+    /// Merges, splits by load, range deletions and watches.
+    fn draw_ranges(&mut self) {
+        let mut rng = seeded_rng(self.seed, "merges");
+        // Where each key has a shard of its own, each delete makes a merge and each write a split. That takes time.
+        let chance = if (TINY..1 << 20).contains(&self.shard_capacity) { 0.9 } else { 0.45 };
+        if !self.old_builds && rng.chance(chance) {
+            self.merge_after = Duration::from_secs(pick(&mut rng, &[1, 1, 2, 3]));
+            self.split_load = if self.splits() { pick(&mut rng, &[0, 0, 0, 4, 10]) } else { 4 };
+            self.workloads.insert(Workload::Tide);
+        }
+        let mut rng = seeded_rng(self.seed, "range deletions");
+        self.deletes_ranges = rng.chance(0.6);
+        self.workloads.extend(rng.chance(0.2).then_some(Workload::Tide));
+        let mut rng = seeded_rng(self.seed, "watches");
+        self.watches = pick(&mut rng, &[0, 1, 2, 2, 3]);
+        self.history_bytes =
+            pick(&mut rng, &[None, None, None, Some(1 << 10), Some(8 << 10)]).filter(|_| !self.old_builds);
     }
 }
 
@@ -133,6 +158,7 @@ impl Workload {
             Workload::Leases => "leases",
             Workload::Commands => "commands",
             Workload::Transactions => "transactions",
+            Workload::Tide => "tide",
         }
     }
 
@@ -146,6 +172,7 @@ impl Workload {
             Workload::Leases => 1,
             Workload::Commands => 2,
             Workload::Transactions => 4,
+            Workload::Tide => 2,
         }
     }
 
@@ -161,6 +188,7 @@ impl Workload {
             Workload::Commands => 2 * self.clients() * COMMAND_KEYS,
             // One key is renamed to another.
             Workload::Transactions => TRANSACTION_KEYS + 2,
+            Workload::Tide => TIDE_KEYS,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use madsim::{task::spawn, time::sleep};
 
 use super::{
+    borders::demand_settled_borders,
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults, watch_locks},
     diagnosis::shorten_down_time,
     last_faults::lose_leaders,
@@ -58,6 +59,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     if knobs.bursts {
         spawn(workload::bursts(world.clone(), plan.end_at));
     }
+    let mut watchers = workload::Watchers::start(world, plan.end_at);
     let backup =
         knobs.backs_up.then(|| world.watcher().spawn(workload::back_up_under_faults(world.clone(), plan.heal_at)));
     let converged = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
@@ -71,11 +73,14 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
             world.watcher().spawn(tenancy.audit()).await.expect("clients do not die");
         }
         // Before anything is read: a read wakes its shard, and a replica that missed its wake-up with it.
+        demand_settled_borders(world).await;
         demand_everything_everywhere(world).await;
+        watchers.catch_up(world.now()).await;
         demand_nothing_under_way(world).await;
         watch_locks(world).await;
         age(world, plan).await;
     }
+    drop(watchers);
     let reads_from = if converged { read_all(world, 0, "all nodes are up").await } else { None };
     // In the other seeds the last faults meet shards that are awake.
     if reads_from.is_some() && seeded_rng(world.knobs().seed, "quiet at the end").chance(0.5) {
@@ -179,6 +184,9 @@ async fn demand_everything_everywhere(world: &World) {
 /// V: no node has a request, a reservation or half a snapshot left that it will never finish, and no key is held.
 async fn demand_nothing_under_way(world: &World) {
     let observer = &world.record().observer;
+    if world.has_stuck_merge() {
+        observer.excuse_merges();
+    }
     observer.demand_nothing_under_way(&world.nodes_in(State::Up));
     let bound = world.knobs().store_heartbeat * 4 + world.knobs().request_deadline + Duration::from_secs(5);
     let began = world.now();

@@ -77,7 +77,7 @@ pub(super) async fn lose_leaders(world: &World, plan: &Plan) {
 async fn wait_for_settled_leaders(world: &World) {
     let changes = || {
         let tally = world.record().observer.tally();
-        tally.elections + tally.transfers + tally.splits
+        tally.elections + tally.transfers + tally.splits + tally.merge_steps
     };
     for _ in 0..SETTLING_TRIES {
         let before = changes();
@@ -192,6 +192,7 @@ impl Trial {
             // A leader that is seen at the next glance was not there now.
             let waited = self.world.now() - began;
             sleep(GLANCE).await;
+            led.retain(|shard, _| !self.world.record().observer.is_absorbed(*shard));
             for (shard, Leadership { node, term }) in self.world.record().observer.leaders() {
                 let Some(before) = led.get(&shard) else { continue };
                 let has_successor = node != self.node;

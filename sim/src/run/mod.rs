@@ -6,6 +6,7 @@
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
 mod annex;
+mod borders;
 mod course;
 mod diagnosis;
 mod drive;

@@ -150,7 +150,7 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 22] = [
+    let changes: [&dyn Fn(&mut Knobs); 28] = [
         &|knobs| knobs.changes_users = false,
         &|knobs| knobs.is_inspected = false,
         &|knobs| knobs.workloads.clear(),
@@ -161,6 +161,12 @@ fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
         &without(Workload::Leases),
         &without(Workload::Commands),
         &without(Workload::Transactions),
+        &without(Workload::Tide),
+        &|knobs| knobs.watches = 0,
+        &|knobs| knobs.history_bytes = None,
+        &|knobs| knobs.deletes_ranges = false,
+        &|knobs| knobs.split_load = 0,
+        &|knobs| knobs.merge_after = Duration::ZERO,
         &|knobs| knobs.bursts = false,
         &|knobs| knobs.ages = false,
         &|knobs| knobs.backs_up = false,

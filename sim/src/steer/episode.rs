@@ -1,5 +1,6 @@
-//! Runs that consist of episodes. In each episode an administrator splits a shard and drains a store, and a fault
-//! waits for one step of these changes. Faults at random times seldom meet such a step, which takes milliseconds.
+//! Runs that consist of episodes. In each episode an administrator splits a shard and drains a store, or merges
+//! two shards and splits them again beside a paused node. A fault waits for one step of these changes. Faults at random
+//! times seldom meet such a step, which takes milliseconds.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,8 +20,12 @@ const FIRST: Duration = Duration::from_secs(5);
 /// The time of an episode: its fault, and an election after it.
 pub const PERIOD: Duration = Duration::from_millis(1500);
 
-/// The steps of a split, and those of a move.
-const MOMENTS: [&[Moment]; 2] = [
+/// The steps of a merge.
+const MERGE: &[Moment] = &[Moment::Frozen, Moment::Absorbing, Moment::Merged];
+
+/// The steps of a merge, of a split, and of a move.
+const MOMENTS: [&[Moment]; 3] = [
+    MERGE,
     &[Moment::Proposed, Moment::Applied],
     &[Moment::Receiving, Moment::Installing, Moment::Promoted, Moment::Transferring, Moment::Voted, Moment::Removed],
 ];
@@ -84,7 +89,8 @@ impl Episode {
         let waiting = AtMoment { moment, delay: draw_soon(rng, 7), victim, harm, lasts };
         let drain = Drain { node: rng.below(knobs.nodes as u64) as usize, lasts: PERIOD / 2 };
         let kinds = Fault::kinds().into_iter();
-        let kinds = kinds.filter(|kind| matches!(kind.name, "split-at" | "rush") || Some(kind.name) == beside);
+        let change = if MERGE.contains(&moment) { "merge-and-split" } else { "split-at" };
+        let kinds = kinds.filter(|kind| [change, "rush"].contains(&kind.name) || Some(kind.name) == beside);
         [waiting.into(), drain.into()].into_iter().chain(kinds.map(|kind| kind.draw(knobs, rng))).collect()
     }
 }

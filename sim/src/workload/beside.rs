@@ -1,5 +1,5 @@
-//! The clients of the workloads beside the registers: each drives an [`Asker`], but for those of [`commands`] and
-//! [`transactions`].
+//! The clients of the workloads beside the registers: each drives an [`Asker`], but for those of [`commands`],
+//! [`transactions`] and [`tide`].
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use matrixkv::types::Rng;
 use super::{
     Asker,
     client::{BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
-    commands, lifetime, transactions,
+    commands, lifetime, tide, transactions,
 };
 use crate::{
     cluster::Cluster,
@@ -39,6 +39,7 @@ pub fn clients_beside<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<(usize, impl 
             match asker {
                 Some(asker) => Beside { workload, asker, rng, client }.work(until).await,
                 None if workload == Workload::Commands => commands::work(client, place, rng, until).await,
+                None if workload == Workload::Tide => tide::work(client, place, rng, until).await,
                 None => transactions::work(client, place, rng, heal_at, until).await,
             }
         };

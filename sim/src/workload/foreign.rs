@@ -164,6 +164,7 @@ pub(super) fn plain(store: &ForeignStore, act: Act) -> Act {
         Act::SetFor(bytes, _) | Act::SetOnce(bytes) | Act::Append(bytes) => Act::Set(bytes),
         Act::Swap(bytes) if !store.file.has(Function::Cas) => Act::Set(bytes),
         Act::Delete if !store.file.has(Function::Delete) => Act::Set(1),
+        Act::DeleteRange(_) => plain(store, Act::Delete),
         Act::Set(0) => Act::Set(1),
         act => act,
     }

@@ -109,7 +109,10 @@ impl<G: Cluster> Locker<G> {
                     serde_json::json!({ "command": "transfer-leader", "shard": shard.id.0, "store": store.0 }),
                 )
             }
-            None => ("/split", serde_json::json!({ "key": KEY })),
+            None => {
+                self.client.cluster.record().observer.may_split(KEY, self.client.cluster.now());
+                ("/split", serde_json::json!({ "key": KEY }))
+            }
         };
         self.client.send(node, "POST", path, None, body.to_string().as_bytes()).await;
     }

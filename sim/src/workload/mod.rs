@@ -29,13 +29,16 @@ mod monotonic;
 mod once;
 mod operate;
 mod prober;
+mod range;
 mod redis;
 mod registers;
 mod resp;
 mod scan;
 mod set;
 mod swap;
+mod tide;
 mod transactions;
+mod watch;
 
 use std::time::Duration;
 
@@ -50,6 +53,7 @@ pub use foreign::answers;
 pub use lock::watch_locks;
 pub use prober::{Prober, Served};
 pub use registers::{clients, read_all, serve_all};
+pub use watch::Watchers;
 
 use crate::{
     check::{Finding, Invariant, comeback, ledger, order, set as elements},
@@ -78,6 +82,7 @@ impl Workload {
             Workload::Leases => lease::PREFIX,
             Workload::Commands => commands::PREFIX,
             Workload::Transactions => ledger::PREFIX,
+            Workload::Tide => tide::PREFIX,
         }
     }
 
@@ -87,7 +92,7 @@ impl Workload {
             Workload::Set => Invariant::Set,
             Workload::Monotonic => Invariant::Order,
             Workload::Churn => Invariant::Comeback,
-            Workload::Counter | Workload::Leases | Workload::Commands => Invariant::Linearizable,
+            Workload::Counter | Workload::Leases | Workload::Commands | Workload::Tide => Invariant::Linearizable,
             Workload::Transactions => Invariant::Transactions,
         }
     }
@@ -99,7 +104,7 @@ impl Workload {
             Workload::Monotonic => order::check(history, self.prefix()),
             Workload::Churn => comeback::check(history, self.prefix()),
             // The check of linearizability, which every key has, knows adds and the ends of lifetimes.
-            Workload::Counter | Workload::Leases => Ok(Vec::new()),
+            Workload::Counter | Workload::Leases | Workload::Tide => Ok(Vec::new()),
             // Its clients judge each answer at once.
             Workload::Commands => Ok(Vec::new()),
             // Its requests are in the ledger.
@@ -114,6 +119,7 @@ impl Workload {
             Workload::Leases => lease::pause_max(knobs),
             Workload::Commands => commands::PAUSE_MAX,
             Workload::Transactions => knobs.transaction_round,
+            Workload::Tide => tide::ROUND,
             Workload::Monotonic | Workload::Churn | Workload::Counter => fair_pause(knobs),
         }
     }
@@ -125,7 +131,7 @@ impl Workload {
             Workload::Churn => churn::askers(),
             Workload::Counter => counter::askers(),
             Workload::Leases => lease::askers(knobs),
-            Workload::Commands | Workload::Transactions => return Vec::new(),
+            Workload::Commands | Workload::Transactions | Workload::Tide => return Vec::new(),
         };
         assert_eq!(askers.len(), self.clients(), "{self}: as many machines as were counted");
         askers

@@ -11,7 +11,7 @@ use matrixkv::types::Rng;
 
 use super::{
     client::{Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, Observed},
-    export, foreign, lifetime, once, scan, swap, transactions,
+    export, foreign, lifetime, once, range, scan, swap, transactions,
 };
 use crate::{
     cluster::Cluster,
@@ -123,6 +123,9 @@ const SELDOM: u64 = 16;
 /// Bytes of the longest text that is appended.
 const APPENDED_BYTES_MAX: usize = 200;
 
+/// Keys of a range that is deleted. If the outcome is unknown, each of them may vanish at any later time.
+const RANGE_KEYS_MAX: u64 = 6;
+
 /// Half of it reads, a fifth of the writes deletes.
 fn draw(knobs: &Knobs, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
     let (rest, think) = match last_was_done {
@@ -140,6 +143,7 @@ fn draw(knobs: &Knobs, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
             Act::ExportSlowly(pick(rng, &[0, 0, 0, 20, 20, 200, 200, 3000]))
         }
         0..5 => Act::Get,
+        5 if knobs.deletes_ranges && rng.chance(0.25) => Act::DeleteRange(rng.between(1, RANGE_KEYS_MAX) as usize),
         5 => Act::Delete,
         6 => Act::Swap(rng.between(1, knobs.value_bytes_max as u64) as usize),
         _ => match (rng.below(SELDOM), rng.between(1, knobs.value_bytes_max as u64) as usize) {
@@ -196,6 +200,7 @@ impl<G: Cluster> Client<G> {
                     let ask = self.ask(Function::Set, &step, Some(value));
                     once::set(&mut self, step.node, Ask { id, ..ask }).await
                 }
+                Act::DeleteRange(count) => range::delete_registers(&mut self, step.node, step.key, count).await,
                 Act::Delete => self.operate(step.node, &self.ask(Function::Delete, &step, None)).await,
                 Act::Append(bytes) if self.cluster.knobs().has_redis() => {
                     // The last byte keeps the texts apart.

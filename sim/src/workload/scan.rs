@@ -168,7 +168,7 @@ async fn page(
 }
 
 /// The first key behind all that begin with `prefix`.
-fn end_of(prefix: &str) -> String {
+pub(super) fn end_of(prefix: &str) -> String {
     let (last, before) = prefix.as_bytes().split_last().expect("a prefix is not empty");
     let mut end = before.to_vec();
     end.push(last + 1);

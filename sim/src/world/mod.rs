@@ -135,6 +135,9 @@ impl World {
         let watcher = client_machine(knobs.clients + READERS);
         record.observer.want_voters(knobs.replicas.min(knobs.nodes));
         record.observer.bound_pauses(knobs.longest_pause());
+        for key in knobs.split_keys() {
+            record.observer.border_changed(record.observer.may_split(&key, Duration::ZERO), Duration::ZERO);
+        }
         let (began, nodes) = (time::Instant::now(), Mutex::new(nodes));
         let (rush, flooded_until) = (Notify::new(), Mutex::default());
         let truth = Mutex::new(Truth::new(&knobs));
@@ -253,6 +256,11 @@ impl World {
     /// Whether some node's folder was lost for good.
     pub fn lost_a_folder(&self) -> bool {
         self.nodes().iter().any(|node| node.lost_folder)
+    }
+
+    /// Whether a merge waits for a member whose folder is lost, and that no other one has replaced.
+    pub fn has_stuck_merge(&self) -> bool {
+        self.lost_a_folder() && self.0.record.observer.has_stuck_merge()
     }
 
     /// Whether one more folder may be lost, once everything has all its voters: what was on the last one is rebuilt

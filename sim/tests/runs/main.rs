@@ -15,6 +15,7 @@ mod files;
 mod links;
 mod liveness;
 mod machines;
+mod merges;
 mod moves;
 mod prophet;
 mod quarantine;
@@ -26,6 +27,7 @@ mod splits;
 mod support;
 mod transactions;
 mod upgrades;
+mod watches;
 mod workloads;
 
 /// With the system's allocator a run spends a sixth of its time there.

@@ -29,7 +29,7 @@ pub struct Timing {
     pub clocks: FastClocks,
     /// Since when the cluster is calm, if it is.
     pub calm_since: Option<Duration>,
-    /// The moments at which any shard got a new leader or began to split, ascending.
+    /// The moments at which any shard got a new leader, began to split or took a step of a merge, ascending.
     pub leader_changes: Vec<Duration>,
 }
 

@@ -50,14 +50,14 @@ pub struct Users {
     accounts: Arc<Mutex<Accounts>>,
 }
 
-fn put(name: &str, Account { token, role, read, write }: &Account) -> Call {
+pub(super) fn put(name: &str, Account { token, role, read, write }: &Account) -> Call {
     let hash = hash_digits(token.as_bytes());
     let body =
         json!({ "command": "put", "name": name, "token-sha256": hash, "role": role, "read": read, "write": write });
     Call::post("/users", body)
 }
 
-fn remove(name: &str) -> Call {
+pub(super) fn remove(name: &str) -> Call {
     Call::post("/users", json!({ "command": "remove", "name": name }))
 }
 
@@ -152,7 +152,7 @@ impl Users {
         listed
     }
 
-    async fn demand(&self, node: usize, call: Call, status: u16) {
+    pub(super) async fn demand(&self, node: usize, call: Call, status: u16) {
         let called = call.to(&self.world, node).await;
         if called.status() != Some(status) {
             self.violation(format!("node{node} answers {call} with {called} instead of {status}"));
@@ -185,6 +185,9 @@ impl Users {
     /// The last commands, in a calm cluster: a token has one user, the last administrator stays, and the console of a
     /// removed user ends.
     pub async fn audit(&self, node: usize) {
+        if self.world.knobs().watches > 0 {
+            self.audit_ranges(node).await;
+        }
         self.guess(node).await;
         for user in self.list(node).await.iter().filter(|user| user["name"] != NAME) {
             self.demand(node, remove(user["name"].as_str().unwrap_or_default()), 200).await;

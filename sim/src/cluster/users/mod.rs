@@ -5,6 +5,7 @@
 mod accounts;
 mod changes;
 mod http;
+mod ranges;
 mod redis;
 mod tenant;
 

@@ -7,11 +7,12 @@
 
 mod absence;
 mod administrator;
+mod merging;
 mod preview;
 
 use std::time::Duration;
 
-use matrixkv::types::{Rng, Shard, ShardId};
+use matrixkv::types::{KeyRange, Rng, Shard, ShardId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -71,6 +72,8 @@ pub enum Loss {
     All,
     /// Most members of Prophet, after the others have missed a split, moves, a new store and changes of the policy.
     Forgotten,
+    /// A majority, and that of another shard in the midst of a merge.
+    Merging,
 }
 
 /// The nodes with most replicas of a shard lose their disks.
@@ -108,10 +111,11 @@ impl FaultType for LoseMajority {
     const WAITS: bool = true;
     const TAKES_A_VOTER: bool = true;
 
-    fn draw(_: &str, Drawn { down, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+    fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         use Loss::{All, Behind, Forgotten, Majority, Wider};
         let loss = pick(rng, &[Majority, Wider, Behind, Behind, All, Forgotten, Forgotten, Forgotten]);
-        LoseMajority { pick: rng.below(60) as usize, loss, down }
+        let pick = rng.below(60) as usize;
+        LoseMajority { pick, loss: if knobs.merges() && rng.chance(0.5) { Loss::Merging } else { loss }, down }
     }
 
     fn lasts(&self) -> Duration {
@@ -125,6 +129,7 @@ impl FaultType for LoseMajority {
             Loss::Behind => "most replicas of a shard, of which another one is behind",
             Loss::All => "all replicas of a shard",
             Loss::Forgotten => "most members of Prophet, of which the others are behind",
+            Loss::Merging => "most replicas of a shard that is being merged",
         };
         words.into()
     }
@@ -202,6 +207,7 @@ impl Disaster {
         let begins =
             || self.world.record().observer.descriptors().iter().any(|shard| shard.range.start == key.as_bytes());
         if !begins() {
+            self.world.record().observer.may_split(key, self.world.now());
             Call::post("/split", json!({ "key": key })).to_any(&self.world, self.world.now().as_millis() as u64).await;
         }
         begins()
@@ -283,6 +289,9 @@ impl Disaster {
         let (world, is_all) = (self.world.clone(), fault.loss == Loss::All);
         if fault.loss == Loss::Forgotten {
             return None;
+        }
+        if fault.loss == Loss::Merging {
+            return Some((self.wait_for_merge(fault.pick).await?, None));
         }
         let until = world.now() + PATIENCE;
         // The clients' shards get no writes that the replica which is behind would miss.
@@ -479,6 +488,16 @@ fn read_first_key() -> Call {
 /// The version in the answer to a read. A cluster with older builds shows none.
 fn version(called: &Called) -> Option<u64> {
     called.0.as_ref().ok()?.version()
+}
+
+/// The keys whose writes may be lost.
+pub(crate) fn witness_keys() -> KeyRange {
+    KeyRange { start: BOUNDS[0].into(), end: BOUNDS[2].into() }
+}
+
+/// Whether an administrator must leave the border at `key` alone.
+pub(super) fn is_border_of_witness(key: &str) -> bool {
+    (BOUNDS[0]..=BOUNDS[2]).contains(&key)
 }
 
 fn is_witness(shard: &Shard) -> bool {

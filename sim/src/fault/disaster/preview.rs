@@ -1,7 +1,8 @@
-//! The preview of a recovery equals its result. They may differ only where the replicas have reported one of two events
+//! The preview of a recovery equals its result. They may differ only where the replicas have reported one of these events
 //! after the preview, and that event explains the difference:
 //! - a replica got the rows of a shard whose fate the preview had not called final;
-//! - a change of a shard's members that was under way was applied.
+//! - a change of a shard's members that was under way was applied;
+//! - a merge that was under way was applied, so that the shard needs no recovery.
 
 use std::time::Duration;
 
@@ -57,9 +58,9 @@ impl Preview {
 
     /// The recovery is over.
     pub fn judge(&self, world: &World) {
-        let after = world.record().observer.descriptors();
+        let observer = &world.record().observer;
         for shard in &self.shards {
-            let is_recovered = after.iter().any(|now| now.id == shard.id && now.epoch.losses() > shard.epoch.losses());
+            let is_recovered = observer.is_recovered_since(shard);
             let source = source_of(world, shard);
             let result = match (is_recovered, source) {
                 (false, _) => Fate::Kept,
@@ -74,6 +75,7 @@ impl Preview {
                     "a replica caught up".into()
                 }
                 Some(fate) if self.was_overtaken(world, shard, fate, result) => "the members changed".into(),
+                _ if !is_recovered && observer.is_absorbed(shard.id) => "it was merged".into(),
                 _ => {
                     let shard = show::shard(shard);
                     world.misleads(format!("the preview of the recovery says {view}, and {result} came true: {shard}"));

@@ -1,0 +1,79 @@
+//! R: a border that an administrator has made stays, until an administrator merges its shards.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::types::Fact;
+
+use super::{
+    Found, Invariant,
+    register::{Fate, Register},
+};
+use crate::show;
+
+/// For each key that an administrator has named: whether a shard must begin there.
+#[derive(Default)]
+pub(super) struct Borders {
+    pinned: BTreeMap<Vec<u8>, Register<bool>>,
+    /// The highest version of a frozen shard at each key. Its other replicas report it later.
+    judged: BTreeMap<Vec<u8>, u64>,
+}
+
+/// An administrator's command on a border, whose outcome is open.
+pub struct BorderCommand {
+    key: Vec<u8>,
+    number: usize,
+}
+
+impl Borders {
+    /// An administrator asks for a split at `key`, or for a merge.
+    pub fn begin(&mut self, key: &[u8], is_split: bool, now: Duration) -> BorderCommand {
+        let register = self.pinned.entry(key.to_vec()).or_insert_with(|| Register::new(false));
+        BorderCommand { key: key.to_vec(), number: register.begin(is_split, now) }
+    }
+
+    pub fn done(&mut self, BorderCommand { key, number }: BorderCommand, now: Duration) {
+        self.pinned.get_mut(&key).expect("the command has begun").end(number, Fate::Done(now));
+    }
+
+    /// Whether the last command on `key` may have been a split, or a merge.
+    pub fn may_be(&self, key: &[u8], is_pinned: bool) -> bool {
+        let possible = |register: &Register<bool>| register.since(Duration::MAX).any(|pinned| *pinned == is_pinned);
+        self.pinned.get(key).map_or(!is_pinned, possible)
+    }
+
+    /// `node` reports `fact`.
+    pub fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+        let Fact::Frozen { replica, shard } = fact else { return None };
+        let judged = self.judged.entry(shard.range.start.clone()).or_default();
+        let is_new = *judged < shard.epoch.version;
+        *judged = shard.epoch.version.max(*judged);
+        // A shard that has lost all its replicas does not know who made it.
+        (is_new && shard.epoch.losses() == 0 && !self.may_be(&shard.range.start, false)).then(|| {
+            let shard = show::shard(shard);
+            (Invariant::Ranges, format!("{replica} on node{node} is frozen at an administrator's border: {shard}"))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn only_an_administrator_removes_an_administrators_border() {
+        let frozen = |version| {
+            let (range, epoch) = (KeyRange { start: b"m".into(), end: Vec::new() }, Epoch { conf_ver: 1, version });
+            Fact::Frozen { replica: ReplicaId(1), shard: Shard { id: ShardId(version), range, epoch, peers: vec![] } }
+        };
+        let (mut borders, at) = (Borders::default(), Duration::from_secs);
+        let split = borders.begin(b"m", true, at(1));
+        assert_eq!(borders.fact(0, &frozen(2)), None, "the split may not have happened");
+        borders.done(split, at(2));
+        assert_eq!(borders.fact(1, &frozen(2)), None, "a late report");
+        assert!(borders.fact(0, &frozen(4)).is_some());
+        borders.begin(b"m", false, at(3));
+        assert_eq!(borders.fact(0, &frozen(6)), None);
+    }
+}

@@ -1,0 +1,138 @@
+//! The changes of all keys as a watcher must hear of them, according to the facts of the replicas that applied them.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use bytes::Bytes;
+use matrixkv::types::{Cause, Fact, KeyRange, RowChange, ShardId};
+
+use super::keys::Place;
+
+/// A change of one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It gets a value with this version.
+    Put(u64),
+    /// A client removes its value.
+    Delete,
+    /// Its lifetime ends.
+    Expire,
+    /// A range that contains it is deleted, whether it has a value or not.
+    DeleteRange,
+}
+
+/// A change, and when a replica applied it first.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Applied {
+    pub change: Change,
+    pub at: Duration,
+    /// Whether it may have been lost with a majority.
+    pub is_doubtful: bool,
+}
+
+/// The reports of one change.
+struct Reports {
+    at: Duration,
+    losses: u64,
+    /// A bit for each node that has applied it.
+    nodes: u64,
+}
+
+/// All changes.
+#[derive(Default)]
+pub(super) struct Changes {
+    of_keys: BTreeMap<Bytes, BTreeMap<Place, (Change, Reports)>>,
+    of_ranges: BTreeMap<(Place, ShardId), (KeyRange, Reports)>,
+    /// The keys that went on with the replica of one node, and the losses of its shard until then.
+    recoveries: Vec<(KeyRange, u64, usize)>,
+    /// When a replica of these keys began without the history before.
+    lost_histories: Vec<(Duration, KeyRange)>,
+}
+
+impl Change {
+    fn of(RowChange { cause, before, after, .. }: &RowChange) -> Option<Change> {
+        match (cause, after.version) {
+            _ if before.version == after.version => None,
+            (Cause::Sweep, _) => None,
+            (Cause::Expiry, _) => Some(Change::Expire),
+            (_, Some(version)) => Some(Change::Put(version)),
+            (_, None) => Some(Change::Delete),
+        }
+    }
+
+    /// The version of the key's value afterwards.
+    pub fn version(self) -> Option<u64> {
+        if let Change::Put(version) = self { Some(version) } else { None }
+    }
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Change::Put(version) => write!(f, "put of version {version}"),
+            Change::Delete => f.write_str("delete"),
+            Change::Expire => f.write_str("expiry"),
+            Change::DeleteRange => f.write_str("range deletion"),
+        }
+    }
+}
+
+fn bit(node: usize) -> u64 {
+    1 << (node % 64)
+}
+
+impl Changes {
+    /// `node` reports `fact`.
+    pub fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+        match fact {
+            Fact::Wrote { index, command, change: row, .. } => {
+                let Some(change) = Change::of(row) else { return };
+                let reports = Reports { at, losses: row.epoch.losses(), nodes: 0 };
+                let of_key = self.of_keys.entry(row.key.clone()).or_default();
+                of_key.entry(Place::of_change(*index, *command, row)).or_insert((change, reports)).1.nodes |= bit(node);
+            }
+            Fact::RangeDeleted { shard, index, command, epoch, range, .. } => {
+                let reports = Reports { at, losses: epoch.losses(), nodes: 0 };
+                let key = (Place::of_command(*epoch, *index, *command), *shard);
+                self.of_ranges.entry(key).or_insert((range.clone(), reports)).1.nodes |= bit(node);
+            }
+            Fact::Recovers { range, epoch } => {
+                self.recoveries.push((range.clone(), epoch.losses(), node));
+                self.lose_history(at, range.clone());
+            }
+            // The fact does not name the keys of the snapshot.
+            Fact::Installed { .. } => self.lose_history(at, KeyRange::all()),
+            Fact::Merged { right, .. } => self.lose_history(at, right.range.clone()),
+            _ => {}
+        }
+    }
+
+    pub fn lose_history(&mut self, at: Duration, range: KeyRange) {
+        self.lost_histories.push((at, range));
+    }
+
+    pub fn has_lost_history(&self, range: &KeyRange, since: Duration) -> bool {
+        self.lost_histories.iter().rev().take_while(|(at, _)| *at >= since).any(|(_, lost)| lost.overlaps(range))
+    }
+
+    /// The keys of `range` that have ever changed.
+    pub fn keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
+        self.of_keys.keys().filter(|key| range.contains(key))
+    }
+
+    /// The changes of `key`, in their order.
+    pub fn of_key(&self, key: &[u8]) -> Vec<Applied> {
+        let own = self.of_keys.get(key).into_iter().flatten().map(|(place, (change, by))| (*place, *change, by));
+        let ranges = self.of_ranges.iter().filter(|(_, (range, _))| range.contains(key));
+        let mut all: Vec<_> =
+            own.chain(ranges.map(|((place, _), (_, by))| (*place, Change::DeleteRange, by))).collect();
+        all.sort_by_key(|(place, ..)| *place);
+        let mut applied: Vec<_> =
+            all.iter().map(|(_, change, by)| Applied { change: *change, at: by.at, is_doubtful: false }).collect();
+        for (_, losses, node) in self.recoveries.iter().filter(|(range, ..)| range.contains(key)) {
+            let before_loss = applied.iter_mut().zip(&all).rev().skip_while(|(_, (.., by))| by.losses > *losses);
+            let missed = before_loss.take_while(|(_, (.., by))| by.nodes & bit(*node) == 0);
+            missed.for_each(|(applied, _)| applied.is_doubtful = true);
+        }
+        applied
+    }
+}

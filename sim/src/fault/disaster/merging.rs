@@ -1,0 +1,70 @@
+//! A disaster in the midst of a merge: the frozen shard, or the one that takes its keys, loses its majority. A merge
+//! takes milliseconds, so a disaster at any other moment seldom meets one.
+
+use std::time::Duration;
+
+use madsim::task::spawn;
+use matrixkv::types::Shard;
+
+use super::{Disaster, Loss, PATIENCE, is_border_of_witness};
+use crate::{cluster::Cluster, fault::merge::merge};
+
+/// The interval at which a merge is looked for.
+const GLANCE: Duration = Duration::from_micros(500);
+
+/// The pause between two merges that an administrator asks for.
+const BETWEEN_MERGES: Duration = Duration::from_millis(700);
+
+impl Disaster {
+    /// The nodes that may be lost at this very moment without the loss of any write, if there is such a merge soon.
+    pub(super) async fn wait_for_merge(&mut self, pick: usize) -> Option<Vec<usize>> {
+        let world = self.world.clone();
+        let (until, mut next_merge) = (world.now() + PATIENCE * 2, world.now());
+        // The first moment of a merge would always be the freeze.
+        let step = (world.knobs().links.latency.1 + world.knobs().disk_latency.1) * (pick % 4) as u32 / 2;
+        let mut merging_since = None;
+        while world.now() < until {
+            let merging = world.record().observer.merging();
+            merging_since = merging_since.or(Some(world.now())).filter(|_| !merging.is_empty());
+            if merging_since.is_some_and(|since| world.now() >= since + step)
+                && let Some(lost) = merging.iter().find_map(|right| self.choose_for_merge(right, pick))
+            {
+                self.kept_until = world.now();
+                world.record().count("majorities lost: merging", 1);
+                return Some(lost);
+            }
+            if world.now() >= next_merge {
+                next_merge = world.now() + BETWEEN_MERGES;
+                self.ask_for_merge();
+            }
+            world.sleep(GLANCE).await;
+        }
+        None
+    }
+
+    fn ask_for_merge(&self) {
+        let (world, number) = (self.world.clone(), self.world.now().as_millis() as u64);
+        let starts =
+            world.record().observer.descriptors().into_iter().map(|shard| String::from_utf8(shard.range.start));
+        let mut borders: Vec<_> =
+            starts.flatten().filter(|key| !key.is_empty() && !is_border_of_witness(key)).collect();
+        if let Some(place) = number.checked_rem(borders.len() as u64) {
+            let key = borders.swap_remove(place as usize);
+            spawn(async move { merge(&world, number, &key).await });
+        }
+    }
+
+    /// Most voters of the witness, if they are also most of `right` or of its left neighbour.
+    fn choose_for_merge(&self, right: &Shard, pick: usize) -> Option<Vec<usize>> {
+        let (shards, border) = (self.world.record().observer.descriptors(), &right.range.start);
+        let left = shards.iter().filter(|shard| shard.range.start < *border).max_by_key(|shard| &shard.range.start)?;
+        let loses_majority = |shard: &Shard, lost: &[usize]| {
+            let voters = self.voters(shard);
+            2 * voters.iter().filter(|node| lost.contains(node)).count() >= voters.len()
+        };
+        let choices = (pick..).take(self.stores.len()).filter_map(|pick| self.choose(pick, Loss::Majority));
+        choices.map(|(lost, _)| lost).find(|lost| {
+            (loses_majority(left, lost) || loses_majority(right, lost)) && self.is_survivable(lost, |_| true)
+        })
+    }
+}

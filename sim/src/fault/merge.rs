@@ -1,0 +1,155 @@
+//! An administrator merges two shards at a bad moment, and may split them again at once.
+
+use std::time::Duration;
+
+use futures_util::future::join;
+use matrixkv::types::Rng;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    Breakable, Drawn, FaultType, Injected, Pause, Site,
+    admin::{post, running_node, split},
+    disaster::is_border_of_witness,
+    draw_node, draw_span,
+};
+use crate::{
+    cluster::{Cluster, probe, views::elements},
+    knobs::Knobs,
+    show, span,
+    target::Target,
+    world::World,
+};
+
+/// The pause before a split is asked for again.
+const AGAIN: Duration = Duration::from_millis(100);
+
+/// The first key of the shard that `number` picks among those that a node has, but for the first shard.
+async fn choose_border(cluster: &impl Cluster, number: u64) -> Option<String> {
+    let body = probe::get(cluster, running_node(cluster, number)?, "/shards?local=true").await.ok()?;
+    let view: Value = serde_json::from_str(&body).ok()?;
+    let starts = elements(&view["shards"]).iter().filter_map(|shard| shard["range"]["start"].as_str());
+    let borders: Vec<_> = starts.filter(|key| !key.is_empty() && !is_border_of_witness(key)).collect();
+    Some(borders[number.checked_rem(borders.len() as u64)? as usize].to_owned())
+}
+
+/// Asks for a merge of the shard that begins at `key`. Whether it was done.
+pub(super) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
+    let command = cluster.record().observer.may_merge(key, cluster.now());
+    let is_done = post(cluster, number, "/merge", json!({ "key": key }).to_string()).await;
+    if is_done {
+        cluster.record().observer.border_changed(command, cluster.now());
+    }
+    is_done
+}
+
+/// The same, and a merge that was acknowledged has been committed.
+async fn merge_and_judge(site: &Site<World>, number: u64, key: &str) -> bool {
+    let (world, observer) = (&site.cluster, &site.cluster.record().observer);
+    let right = observer.descriptors().into_iter().find(|shard| shard.range.start == key.as_bytes());
+    if !merge(world, number, key).await {
+        return false;
+    }
+    report(site, key);
+    if let Some(right) = right.filter(|right| !observer.is_absorbed(right.id)) {
+        world.misleads(format!("a merge is acknowledged, and its shard goes on: {}", show::shard(&right)));
+    }
+    true
+}
+
+fn report(site: &Site<impl Cluster>, key: &str) {
+    site.report(Duration::ZERO, &format!("an administrator merges two shards at {}", show::text(key)));
+}
+
+/// A shard is merged into its left neighbour.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MergeAt {
+    /// The number picks the shard.
+    pub group: u64,
+}
+
+impl FaultType for MergeAt {
+    const NAMES: &'static [&'static str] = &["merge-at"];
+
+    fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        MergeAt { group: rng.below(64) }
+    }
+
+    fn words(&self) -> String {
+        "a shard, into its left neighbour".into()
+    }
+
+    async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
+        let Some(key) = choose_border(&site.cluster, self.group).await else { return Injected::Skipped };
+        if !merge(&site.cluster, self.group, &key).await {
+            return Injected::Skipped;
+        }
+        report(site, &key);
+        Injected::Yes
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let Some(key) = choose_border(&site.cluster, self.group).await else { return Injected::Skipped };
+        if merge_and_judge(site, self.group, &key).await { Injected::Yes } else { Injected::Skipped }
+    }
+}
+
+/// Two shards are merged, and split at the same key, while a node stands still. Its replicas then meet a shard with the
+/// keys of the one that has ended.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MergeAndSplit {
+    /// The number picks the right shard.
+    pub group: u64,
+    /// The node that stands still.
+    pub node: usize,
+    /// The time from the request for the merge to the pause.
+    #[serde(with = "span")]
+    pub delay: Duration,
+    /// How long the node stands still.
+    #[serde(with = "span")]
+    pub lasts: Duration,
+}
+
+impl FaultType for MergeAndSplit {
+    const NAMES: &'static [&'static str] = &["merge-and-split"];
+
+    /// A merge takes about ten messages and commits, one after the other.
+    fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
+        let delay = rng.duration(Duration::ZERO, (knobs.links.latency.1 + knobs.disk_latency.1) * 6);
+        MergeAndSplit { group: rng.below(64), node: draw_node(knobs, rng), delay, lasts: draw_span(rng, 500, 4000) }
+    }
+
+    fn lasts(&self) -> Duration {
+        self.delay + self.lasts
+    }
+
+    fn nodes(&self) -> Vec<usize> {
+        vec![self.node]
+    }
+
+    fn words(&self) -> String {
+        format!("a shard, while node{} stands still", self.node)
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        let Some(key) = choose_border(world, self.group).await else { return Injected::Skipped };
+        let until = world.now() + self.lasts() * 2;
+        let pause = async {
+            world.sleep(self.delay).await;
+            Pause { node: Target::Node(self.node), lasts: self.lasts }.simulate(site).await
+        };
+        let commands = async {
+            let is_merged = merge_and_judge(site, self.group, &key).await;
+            while is_merged && world.now() < until {
+                if split(world, self.group, &key).await {
+                    return world.record().count("shards split where they were merged", 1);
+                }
+                world.sleep(AGAIN).await;
+            }
+        };
+        join(pause, commands).await.0
+    }
+}

@@ -1,0 +1,63 @@
+//! One connection of a watch. Nothing is taken from the socket while no message is asked for.
+
+use bytes::Bytes;
+use http::Request;
+use http_body_util::{BodyExt, Full};
+use hyper::{body::Incoming, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use matrixkv::{
+    api::watch::{Message, Parser},
+    env::Env,
+};
+
+use crate::{cluster::call::Call, env::SimEnv};
+
+/// The body of an answer with status 200.
+pub(super) struct Stream {
+    body: Incoming,
+    parser: Parser,
+}
+
+/// The reason why there is no stream.
+pub(super) struct Refusal {
+    /// The status of the answer, if there is one.
+    pub status: Option<u16>,
+    pub why: String,
+}
+
+fn unanswered(error: impl ToString) -> Refusal {
+    Refusal { status: None, why: error.to_string() }
+}
+
+impl Stream {
+    /// Sends `call` to `address`, which may begin with a user's token.
+    pub async fn open(env: &SimEnv, address: &str, call: Call) -> Result<Stream, Refusal> {
+        let (token, host) = address.rsplit_once('@').map_or((None, address), |(token, host)| (Some(token), host));
+        let socket = env.connect(host).await.map_err(unanswered)?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(unanswered)?;
+        // The body shows how it has ended.
+        env.spawn("watcher", async move { drop(connection.await) });
+        let headers = token.map(|token| ("authorization", format!("Bearer {token}"))).into_iter().chain(call.header);
+        let request = Request::builder().method(call.method).uri(call.path).header("host", host);
+        let request = headers.fold(request, |request, (name, value)| request.header(name, value));
+        let request = request.body(Full::new(Bytes::from(call.body))).expect("the simulator writes valid requests");
+        let (head, body) = sender.send_request(request).await.map_err(unanswered)?.into_parts();
+        if head.status != 200 {
+            let body = body.collect().await.map_err(unanswered)?.to_bytes();
+            let why = format!("{} {}", head.status, String::from_utf8_lossy(&body).trim_end());
+            return Err(Refusal { status: Some(head.status.as_u16()), why });
+        }
+        Ok(Stream { body, parser: Parser::default() })
+    }
+
+    /// The next message; `None` when the connection has ended. Fails with an event that cannot be read.
+    pub async fn next(&mut self) -> Result<Option<Message>, String> {
+        loop {
+            if let Some(message) = self.parser.next_message()? {
+                return Ok(Some(message));
+            }
+            let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
+            self.parser.push(frame.data_ref().map_or(&[], |bytes| bytes));
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Named scenarios of merges, and of splits by load.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::types::{Fact, ShardId};
+use matrixkv_sim::{
+    check::Moment,
+    fault::{AtMoment, Harm, LoseMajority, Loss, MergeAndSplit},
+    knobs::{KeyShape, Knobs, Links, Workload},
+    plan::Plan,
+    script::{Act, Script, Step},
+};
+
+use crate::support::*;
+
+/// Four nodes with quick links and disks, and few requests on short keys. Shards are merged after a second.
+pub fn merging(seed: u64) -> Knobs {
+    let usual = patient(splitting(seed));
+    Knobs {
+        nodes: 4,
+        starts: vec![millis(0); 4],
+        zones: 0,
+        clients: 3,
+        think_max: millis(400),
+        keys: 6,
+        key_shape: KeyShape::Short,
+        value_bytes_max: 24,
+        shard_capacity: 1024,
+        merge_after: secs(1),
+        links: Links { latency: (millis(1), millis(4)), loss: 0.0, ..usual.links },
+        disk_latency: (Duration::from_micros(50), millis(1)),
+        request_deadline: secs(2),
+        founding_wait: secs(1),
+        shard_heartbeat: millis(300),
+        store_heartbeat: millis(300),
+        ..usual
+    }
+}
+
+/// Keys fill shards and are deleted, three times, while nodes are harmed at each step of the merges. Aims at ranges and
+/// members, versions and lifetimes.
+#[test]
+pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
+    let knobs = Knobs { workloads: [Workload::Tide].into(), deletes_ranges: true, watches: 1, ..merging(500) };
+    let harm = |n: u32| AtMoment {
+        moment: [Moment::Frozen, Moment::Absorbing, Moment::Merged][n as usize % 3],
+        delay: Duration::ZERO,
+        victim: None,
+        harm: [Harm::Kill, Harm::Pause, Harm::PowerLoss, Harm::Isolate][n as usize % 4],
+        lasts: millis(700),
+    };
+    let report = must_hold(knobs, repeated(secs(4), millis(3100), 8, harm));
+    at_least(&report, "shards merged", 3);
+    at_least(&report, "fault at-moment", 3);
+    at_least(&report, "runs whose borders came to rest", 1);
+}
+
+/// A paused node misses a merge and a split at the same key, and then goes on with the shards of before. Aims at ranges
+/// and members, and at linearizability.
+#[test]
+pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
+    let knobs = Knobs { shards: 3, merge_after: Duration::ZERO, workloads: [Workload::Leases].into(), ..merging(501) };
+    let again =
+        |n: u32| MergeAndSplit { group: n.into(), node: n as usize % 4, delay: millis(2) * n, lasts: millis(1200) };
+    let plan = Plan { heal_at: secs(21), end_at: secs(24), ..repeated(secs(5), secs(2), 8, again) };
+    at_least(&must_hold(knobs, plan), "shards split where they were merged", 4);
+}
+
+/// One of two shards loses its majority in the midst of their merge, and an administrator recovers it. Aims at ranges
+/// and members, and at durability.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+pub fn a_majority_is_lost_in_the_midst_of_a_merge() {
+    let met = (0..4).map(|pick| {
+        let knobs = Knobs { shards: 5, workloads: [Workload::Tide].into(), watches: 1, ..merging(510 + pick as u64) };
+        let disaster = LoseMajority { pick, loss: Loss::Merging, down: millis(500) };
+        must_hold(knobs, Plan::empty(secs(30)).with(secs(6), disaster)).counters.get("majorities lost: merging")
+    });
+    assert!(met.sum::<u64>() >= 2, "the disasters meet no merge");
+}
+
+/// All requests go to one small shard, for some seconds. It is split, other nodes lead the parts, and these are merged
+/// only when the load is over.
+#[test]
+pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {
+    let knobs = Knobs { shard_capacity: 64 << 20, split_load: 40, clients: 4, keys: 8, ..merging(520) };
+    let step = |client: usize, n: usize| Step {
+        rest: if n == 0 { secs(4) } else { Duration::ZERO },
+        think: millis(20),
+        node: client,
+        act: if n < 8 { Act::Set(8) } else { Act::Get },
+        key: (client + n) % 8,
+    };
+    let script = |client| Script { client, asks: (0..400).map(|n| step(client, n)).collect() };
+    let plan = Plan { scripts: Some((0..4).map(script).collect()), heal_at: secs(4), ..Plan::empty(secs(26)) };
+    let report = must_hold_recorded(knobs, plan);
+    let over = report.asked.iter().map(|asked| asked.ended).max().unwrap();
+    let facts = &report.recorded.as_ref().expect("the run was recorded").recording.facts;
+    let mut leaders = BTreeMap::new();
+    for (at, node, fact) in facts.iter().take_while(|(at, ..)| Duration::from_nanos(*at) < over - secs(1)) {
+        match fact {
+            Fact::BecameLeader { shard, .. } if *shard != ShardId::METADATA => _ = leaders.insert(*shard, *node),
+            Fact::Frozen { shard, .. } => panic!("{shard:?} is merged under its load, after {at} ns\n{report}"),
+            _ => {}
+        }
+    }
+    let first = leaders.values().next();
+    assert!(leaders.values().any(|node| Some(node) != first), "one node leads all of {leaders:?}\n{report}");
+    assert_eq!(report.counters.get("shards at the end"), 1, "{report}");
+}

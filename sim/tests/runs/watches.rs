@@ -1,0 +1,57 @@
+//! Named scenarios of watches. Each aims at the invariant W.
+
+use std::time::Duration;
+
+use matrixkv_sim::{
+    fault::{Fault, Isolate, Kill, MergeAt, Move, MoveKind, SplitAt},
+    knobs::{Knobs, Workload},
+    plan::Plan,
+    target::Target,
+};
+
+use crate::{merges::merging, support::*};
+
+/// Eight watchers of keys that change all the time, also by transactions, lifetimes and range deletions.
+fn watched(seed: u64) -> Knobs {
+    let workloads = [Workload::Tide, Workload::Leases].into();
+    Knobs { watches: 8, deletes_ranges: true, keys: 12, think_max: millis(100), workloads, ..merging(seed) }
+}
+
+/// Shards split and change their leaders, and no replica loses its history. So no watcher may be told to read again.
+#[test]
+pub fn watches_go_on_over_splits_and_elections() {
+    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], merge_after: Duration::ZERO, ..watched(600) };
+    let plan = repeated(secs(4), millis(600), 18, |n| match n % 2 {
+        0 => Fault::from(SplitAt { key: n as usize * 5 / 2 % 12 }),
+        _ => Move { what: MoveKind::Leader, group: n.into(), node: n as usize % 3 }.into(),
+    });
+    let report = must_hold(knobs, Plan { heal_at: secs(15), end_at: secs(18), ..plan });
+    for (counter, times) in [("watches resumed", 20), ("events of watches: expire", 3), ("watches that caught up", 8)] {
+        at_least(&report, counter, times);
+    }
+    at_least(&report, "events of watches: delete-range", 10);
+}
+
+/// Replicas lose their histories by restarts, snapshots, merges and trimming, while watchers are away.
+#[test]
+pub fn watchers_are_told_of_lost_history() {
+    let knobs = Knobs { shards: 4, history_bytes: Some(4 << 10), compact_threshold: 4, ..watched(601) };
+    let plan = repeated(secs(4), millis(800), 16, |n| match n % 4 {
+        0 => Fault::from(Kill { node: Target::Leader(n.into()), down: millis(300) }),
+        1 => MergeAt { group: n.into() }.into(),
+        2 => Isolate { node: Target::Leader(n.into()), lasts: millis(1500) }.into(),
+        _ => SplitAt { key: n as usize % 12 }.into(),
+    });
+    let report = must_hold(knobs, Plan { heal_at: secs(17), end_at: secs(20), ..plan });
+    at_least(&report, "events of watches: read-again", 3);
+    at_least(&report, "watches that caught up", 8);
+}
+
+/// Values are so long that the socket of a watcher which stops reading fills up. It is cut off, and resumes.
+#[test]
+pub fn slow_watchers_are_cut_off_and_miss_nothing() {
+    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(602) };
+    let knobs = Knobs { watches: 6, keys: 2, value_bytes_max: 100_000, think_max: millis(150), ..knobs };
+    let report = must_hold(Knobs { history_bytes: Some(1 << 20), ..knobs }, Plan::empty(secs(16)));
+    at_least(&report, "events of watches: slow", 1);
+}
