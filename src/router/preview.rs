@@ -105,13 +105,34 @@ impl Held<'_> {
             if has_majority(&shard, |peer| self.votes(&shard, peer, &kept)) {
                 kept.insert(shard.id);
                 fates.push(Outlook { range: shard.range, id: Some(shard.id), fate: Fate::Kept, is_final: true });
-            } else {
-                fates.push(self.without_majority(&shard.range, Some(&shard), &kept));
+                continue;
             }
+            let (own, merged) = self.without_missed_merges(&shard);
+            fates.push(self.without_majority(&own, Some(&shard), &kept));
+            // The log of a replica may have the merge.
+            let outlook =
+                |range| Outlook { id: Some(shard.id), is_final: false, ..self.without_majority(&range, None, &kept) };
+            fates.extend(merged.into_iter().map(outlook));
         }
         fates.extend(gaps.iter().map(|range| self.without_majority(range, None, &kept)));
         fates.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         fates
+    }
+
+    /// The keys of `shard` that one of its replicas has, and the parts that all of them lack, since they have missed a
+    /// merge. Each of those ends where a replica of another shard does.
+    fn without_missed_merges(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
+        let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
+        let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
+        let is_unknown = own.is_empty() || shard.peers.iter().any(|peer| self.silent.contains(&peer.store));
+        let Some(rest) = shard.range.without(own).pop().filter(|_| !is_unknown) else {
+            return (shard.range.clone(), Vec::new());
+        };
+        let others = self.replicas.values().flat_map(BTreeMap::values);
+        let borders: BTreeSet<_> =
+            others.flat_map(|other| [other.range.start.clone(), other.range.end.clone()]).collect();
+        let parts = rest.cut(&borders.into_iter().collect::<Vec<_>>());
+        (KeyRange { start: shard.range.start.clone(), end: rest.start }, parts)
     }
 
     /// Whether the voter is left. A voter that has missed its split catches up if the shard before it is `kept`.
@@ -177,6 +198,15 @@ mod tests {
         assert_eq!(outlook([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
         let moved = shard(2, ["m", ""], 2, [7, 8, 9]);
         assert_eq!(outlook([&left, &moved], [&[&left], &[&left]], &[]), (Fate::Empty, true));
+    }
+
+    #[test]
+    fn keys_whose_merge_the_last_replica_has_missed_need_a_replica_of_their_own() {
+        let (left, right) = (shard(1, ["", "m"], 2, [1, 7, 8]), shard(2, ["m", ""], 2, [2, 7, 8]));
+        let merged = shard(1, ["", ""], 3, [1, 7, 8]);
+        assert_eq!(outlook([&merged, &right], [&[&left], &[]], &[]), (Fate::Empty, false));
+        assert_eq!(outlook([&merged, &right], [&[&left], &[&right]], &[]), (Fate::OneReplica, false));
+        assert_eq!(outlook([&merged, &right], [&[&merged], &[]], &[]), (Fate::OneReplica, true));
     }
 
     #[test]
