@@ -1,5 +1,5 @@
 //! The rows that redb does not have yet, in layers. A batch changes the newest layer in place if no view holds it.
-//! Otherwise it begins a new one.
+//! Otherwise it begins a new one, until that view is gone.
 
 use std::{iter::Peekable, ops::Bound, sync::Arc};
 

@@ -50,6 +50,18 @@ impl Memory {
             Some(newest) => layers::add(newest, changes),
             None => self.layers.push(Arc::new(changes)),
         }
+        self.join_layers();
+    }
+
+    /// Joins the newest layers that no view holds any more, since each read looks into every layer.
+    fn join_layers(&mut self) {
+        let frozen = self.frozen.map_or(0, |frozen| frozen.layers);
+        while let [.., older, newer] = &mut self.layers[frozen..]
+            && let Some((older, newer)) = Arc::get_mut(older).zip(Arc::get_mut(newer))
+        {
+            layers::add(older, std::mem::take(newer));
+            self.layers.pop();
+        }
     }
 
     /// Rows that the flush after the present one writes, about.
@@ -86,5 +98,33 @@ impl Memory {
             self.layers.drain(..frozen.layers);
         }
         self.tables = tables;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::engine::{Table, key::Key, record::Changes};
+
+    #[test]
+    fn views_that_are_gone_leave_no_layers() {
+        let database = redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new()).unwrap();
+        let tables = database.begin_write().unwrap();
+        Table::ALL.iter().for_each(|table| drop(tables.open_table(table.definition()).unwrap()));
+        tables.commit().unwrap();
+        let mut memory = Memory::new(Tables::open(&database, Arc::default(), None).unwrap());
+        let put = |value: u8| [(Table::Data, Changes::from([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
+        let mut views = Vec::new();
+        for value in 0..5 {
+            memory.add(put(value));
+            views.push(memory.view());
+        }
+        let value = |view: &View| view.get(Table::Data, b"k").unwrap().unwrap()[0];
+        assert_eq!(views.iter().map(value).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
+        drop(views);
+        memory.add(put(5));
+        assert_eq!((memory.layers.len(), value(&memory.view())), (1, 5));
     }
 }
