@@ -111,7 +111,7 @@ impl Prophet {
         }
     }
 
-    /// After a turn: forgets the heartbeats of the shards that it has dropped. An earlier leader may have proposed that.
+    /// After a turn: forgets the heartbeats of dropped shards. An earlier leader may have proposed to drop them.
     pub(super) fn forget_dropped(&mut self) {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.view.shards.len() > meta.shards().len();

@@ -132,7 +132,7 @@ impl Store {
         let has_writes =
             || self.replicas.group(shard).is_some_and(|group| group.leads() && group.applied_log().is_none());
         match job.stage {
-            Stage::Measuring => !self.cuts.is_paused() && !(job.ticket.is_some() && has_writes()),
+            Stage::Measuring => !self.cuts.is_paused() && (job.ticket.is_none() || !has_writes()),
             Stage::Sending => true,
             Stage::Freezing(_) | Stage::Sent | Stage::Pausing => false,
         }
