@@ -5,14 +5,14 @@
 //! - a split leaves each half a fair part of the requests, so one hot key causes none;
 //! - a leadership moves only if both stores end with less than the giver had, so no move is undone.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::{Prophet, checker::OperatorDraft, operator::Kind, scheduler};
 use crate::{
     probe::probe,
-    types::{ClusterVersion, Instant, ShardId, StoreId},
+    types::{ClusterVersion, ShardId, StoreId},
     wire::{Activity, BorderOrder, HotKey},
 };
 
@@ -26,52 +26,6 @@ const SHARE_MAX: f64 = 1.5;
 const HALF_MIN: f64 = 0.25;
 /// The taker of a leadership ends with at most this part of the giver's requests. Samples are not exact.
 const MOVE_GAIN: f64 = 0.8;
-/// Hot keys in one answer.
-const HOT_KEYS_MAX: usize = 16;
-
-/// The requests of a cluster.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Traffic {
-    /// The last report of each store that has samples, and its time.
-    reports: BTreeMap<StoreId, (Activity, Instant)>,
-    next_round: Instant,
-    /// The requests a second of the busy shards.
-    busy: BTreeMap<ShardId, f64>,
-    /// When shards were busy last.
-    busy_at: BTreeMap<ShardId, Instant>,
-    /// The shards over `split-load`: the version of their range, and their rounds so far.
-    hot: BTreeMap<ShardId, (u64, u32)>,
-    hot_keys: Vec<HotKey>,
-    /// The splits that wait for the next report of their leader's store.
-    splits: Vec<BorderOrder>,
-}
-
-impl Traffic {
-    pub fn is_busy(&self, shard: ShardId) -> bool {
-        self.busy.contains_key(&shard)
-    }
-
-    /// The time since the shard was busy.
-    pub fn calm_for(&self, shard: ShardId, now: Instant) -> Duration {
-        self.busy_at.get(&shard).map_or(Duration::MAX, |at| now.since(*at))
-    }
-
-    pub fn hot_keys(&self) -> Vec<HotKey> {
-        self.hot_keys.iter().take(HOT_KEYS_MAX).cloned().collect()
-    }
-
-    /// The requests a second of each sampled key, by shard.
-    fn rates(&self) -> BTreeMap<ShardId, BTreeMap<Bytes, f64>> {
-        let mut rates = BTreeMap::<ShardId, BTreeMap<Bytes, f64>>::new();
-        for (Activity { window, requests, samples, .. }, _) in self.reports.values() {
-            let each = *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64;
-            samples
-                .iter()
-                .for_each(|(shard, key)| *rates.entry(*shard).or_default().entry(key.clone()).or_default() += each);
-        }
-        rates
-    }
-}
 
 /// The key that parts these requests most evenly, if it leaves each side enough.
 fn middle(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {

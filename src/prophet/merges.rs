@@ -6,13 +6,13 @@
 //! - a merge cannot be called off, so it is ordered only while both shards have all their replicas;
 //! - a merged shard is at most half full and not busy, so that no split undoes the merge.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::{Command, Prophet, Waiting, cluster::Cluster};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
-    types::{ClusterVersion, Instant, KeyRange, PeerRole, Shard, ShardId, StoreId},
+    types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
     wire::{BorderOrder, Leaderless, ProphetReply, ShardHeartbeat},
 };
 
@@ -23,24 +23,6 @@ const HEARTBEATS_OF_PATIENCE: u32 = 3;
 
 /// A shard that has ended, and its first key.
 type Ended = (ShardId, Vec<u8>);
-
-/// The merges that this leader knows of.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Merges {
-    /// Both shards of each order, with the right one and the time.
-    ordered: BTreeMap<ShardId, (ShardId, Instant)>,
-    /// The shards that this leader has proposed to drop.
-    dropping: BTreeMap<ShardId, Instant>,
-    /// Dropped shards that still have a leader: their keys, and the time of its last heartbeat.
-    offered: BTreeMap<ShardId, (KeyRange, Instant)>,
-}
-
-impl Merges {
-    /// Whether a dropped shard has offered some of these keys to its neighbour since that time.
-    pub fn is_offered(&self, range: &KeyRange, since: Instant) -> bool {
-        self.offered.values().any(|(own, heard)| *heard >= since && own.overlaps(range))
-    }
-}
 
 fn ends(newer: &Shard, older: &Shard) -> bool {
     let is_newer = newer.epoch.version > older.epoch.version || planted(Bug::DropAnyVersion);

@@ -12,6 +12,7 @@
 //! - decisions follow the settings of the cluster and never the leader's own file;
 //! - the view starts empty with each leader, and nothing is moved before most stores have reported.
 
+mod activity;
 mod addresses;
 mod admin;
 mod by_store;

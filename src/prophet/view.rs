@@ -5,7 +5,11 @@ use std::{
     time::Duration,
 };
 
-use super::{by_store::ByStore, load::Traffic, merges::Merges, operator::Operators};
+use super::{
+    activity::{Merges, Traffic},
+    by_store::ByStore,
+    operator::Operators,
+};
 use crate::{
     planted::{Bug, planted},
     types::{Instant, Peer, PeerRole, ReplicaId, ShardId, ShardRoute, StoreId},
