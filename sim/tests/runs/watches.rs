@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use matrixkv_sim::{
-    fault::{Fault, Isolate, Kill, MergeAt, Move, MoveKind, SplitAt},
-    knobs::{Knobs, Workload},
+    fault::{BadLink, Fault, Isolate, Kill, MergeAt, Move, MoveKind, SplitAt},
+    knobs::{Knobs, Links, Mix, Workload},
     plan::Plan,
     target::Target,
 };
@@ -45,6 +45,27 @@ pub fn watchers_are_told_of_lost_history() {
     let report = must_hold(knobs, Plan { heal_at: secs(17), end_at: secs(20), ..plan });
     at_least(&report, "events of watches: read-again", 3);
     at_least(&report, "watches that caught up", 8);
+}
+
+/// One link of each node is often late, and the others commit quickly. So a watcher that lists or resumes is ahead of
+/// the changes that its node has.
+#[test]
+pub fn watchers_are_ahead_of_their_nodes() {
+    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(603) };
+    let links = Links { late: 0.3, late_by: millis(400), ..knobs.links };
+    let knobs = Knobs { watches: 32, keys: 3, clients: 6, think_max: millis(40), mix: Mix::Writes, ..knobs };
+    let late = |plan: Plan, from| plan.with(secs(2), BadLink { from, to: (from + 1) % 3, links, lasts: secs(5) });
+    let report = must_hold(knobs, (0..3).fold(Plan { heal_at: secs(7), ..Plan::empty(secs(7)) }, late));
+    at_least(&report, "watches resumed", 20);
+    at_least(&report, "watches that caught up", 32);
+}
+
+/// A user watches a prefix, and loses the right to read it. Aims at the rights.
+#[test]
+pub fn a_watch_ends_with_the_rights_of_its_user() {
+    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(604) };
+    let knobs = Knobs { watches: 1, has_users: true, changes_users: true, clients: 1, ..knobs };
+    at_least(&must_hold(knobs, Plan::empty(secs(6))), "watches that lost their rights", 1);
 }
 
 /// Values are so long that the socket of a watcher which stops reading fills up. It is cut off, and resumes.

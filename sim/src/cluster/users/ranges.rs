@@ -56,6 +56,7 @@ impl Users {
             set("follow/own/after").await;
         };
         let (called, ()) = join(call.at(world, address, PATIENCE * 2), changes).await;
+        world.record().count("watches that lost their rights", 1);
         if !is_right(&called.text()) {
             self.violation(format!("a watch must show {OWN} alone, and end with its right: node{node} sends {called}"));
         }

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use madsim::task::JoinHandle;
 use matrixkv::{
-    api::watch::{Code, Event, Position},
+    api::watch::{Code, Event, Message, Position},
     client::Client as Program,
     env::within,
     types::{KeyRange, Rng},
@@ -204,7 +204,7 @@ impl Watcher {
             // The node closes the connection of a watcher that does not even take its last event.
             let Some(message) = next? else { return Ok((!has_stalled).then(|| "a broken connection".into())) };
             (heard_at, messages_left) = (world.now(), messages_left - 1);
-            watch.position.apply(&message).map_err(|why| why.to_string())?;
+            watch.advance(&message)?;
             self.hear(watch, message.event.clone())?;
             match message.event {
                 Event::Error { code: Code::Slow, .. } => return Ok(None),
@@ -288,6 +288,22 @@ impl Watch {
         let (asked, began, unknown) = (Duration::MAX, Duration::MAX, crate::fault::witness_keys());
         let watched = Watched { range, lists, asked, began, heard: Vec::new(), unknown };
         Watch { subject, position: Position::default(), watched, mirror: BTreeMap::new(), node: 0 }
+    }
+
+    /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed there.
+    fn advance(&mut self, message: &Message) -> Result<(), String> {
+        let before = self.position.clone();
+        self.position.apply(message).map_err(|why| why.to_string())?;
+        let tokens = before.content().zip(self.position.content());
+        let Some((old, new)) = tokens.filter(|_| !matches!(message.event, Event::ReadAgain { .. })) else {
+            return Ok(());
+        };
+        for (start, end, had) in old.spans.within(&old.start, &old.end) {
+            if let Some((key, _, has)) = new.spans.within(start, end).find(|(.., has)| *has < had) {
+                return Err(format!("its token goes back from revision {had:?} to {has:?} at {}", show::bytes(key)));
+            }
+        }
+        Ok(())
     }
 
     /// Changes the mirror. Gives the event as the check takes it, if it concerns keys.
