@@ -4,8 +4,8 @@
 //! - A: each replica finds the row that the change before has left. Otherwise it is the odd replica.
 //! - K: a version is higher than all earlier ones of its key, also after a delete and after a lost majority.
 //! - K: the time of a key's shard never goes back, and a value is removed only after its expiry.
-//! - K: a merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard changes
-//!   no key.
+//! - K: a merge moves a key to another clock. It keeps the version, and makes no lifetime longer. A frozen shard
+//!   changes no key.
 //! - K: a value that a range deletion has covered is never found again, and no other one is swept.
 //! - K: a write with an id is applied once in ten minutes of that time.
 //! - T: while a transaction holds a key, nothing else changes its content.
@@ -285,8 +285,8 @@ fn judge_hold(RowChange { cause, before, after, is_held, .. }: &RowChange) -> Op
         .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
-/// A merge keeps a value and its hold, and leaves it no more of its lifetime than it had at its last change. The clients
-/// find a lifetime that has become shorter.
+/// A merge keeps a value and its hold, and leaves it no more of its lifetime than it had at its last change. The
+/// clients find a lifetime that has become shorter.
 fn judge_merge(change: &RowChange, time_before: Option<u64>, was_held: bool) -> Option<String> {
     let RowChange { cause, time, before, after, is_held, .. } = change;
     let earlier = time_before.filter(|_| *cause == Cause::Merge)?;

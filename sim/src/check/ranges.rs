@@ -143,8 +143,8 @@ impl Ranges {
         self.frozen.iter().filter_map(|shard| self.newest.get(shard)).chain(left_over).cloned().collect()
     }
 
-    /// Whether a shard that has absorbed another one has a member on no node. It cannot confirm that merge, so it is not
-    /// split, and the replicas of the other one stay.
+    /// Whether a shard that has absorbed another one has a member on no node. It cannot confirm that merge, so it is
+    /// not split, and the replicas of the other one stay.
     pub(super) fn has_stuck_merge(&self) -> bool {
         let mut grown = self.inherited.keys().filter_map(|shard| self.newest.get(shard));
         grown.any(|shard| shard.peers.iter().any(|peer| self.node_of(shard.id, peer.replica).is_none()))

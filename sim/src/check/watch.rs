@@ -1,8 +1,8 @@
 //! W: the events of each key are exactly its applied changes, once and in order.
 //!
-//! A watch has a *beginning* for each key: its own, and another one after each `read-again`. From there on it has no gap,
-//! however often it is resumed. A beginning lies after all changes that were applied before it was asked for, and before
-//! all that were applied after it was announced. With a list, the listed value is that of the beginning.
+//! A watch has a *beginning* for each key: its own, and another one after each `read-again`. From there on it has no
+//! gap, however often it is resumed. A beginning lies after all changes that were applied before it was asked for, and
+//! before all that were applied after it was announced. With a list, the listed value is that of the beginning.
 
 use std::{collections::BTreeSet, time::Duration};
 

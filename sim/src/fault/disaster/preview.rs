@@ -1,5 +1,5 @@
-//! The preview of a recovery equals its result. They may differ only where the replicas have reported one of these events
-//! after the preview, and that event explains the difference:
+//! The preview of a recovery equals its result. They may differ only where the replicas have reported one of these
+//! events after the preview, and that event explains the difference:
 //! - a replica got the rows of a shard whose fate the preview had not called final;
 //! - a change of a shard's members that was under way was applied;
 //! - a merge that was under way was applied, so that the shard needs no recovery.

@@ -1,5 +1,6 @@
-//! Watchers of the other clients' keys. Each follows one watch after the other, and resumes it by its token on any node:
-//! when its stream ends, and at random. Now and then one stops reading. [`crate::check::watch`] judges the events.
+//! Watchers of the other clients' keys. Each follows one watch after the other, and resumes it by its token on any
+//! node: when its stream ends, and at random. Now and then one stops reading. [`crate::check::watch`] judges the
+//! events.
 //!
 //! The last watch of each goes on until it has caught up. Then the values that it has heard must be those of a scan.
 
@@ -290,7 +291,8 @@ impl Watch {
         Watch { subject, position: Position::default(), watched, mirror: BTreeMap::new(), node: 0 }
     }
 
-    /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed there.
+    /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed
+    /// there.
     fn advance(&mut self, message: &Message) -> Result<(), String> {
         let before = self.position.clone();
         self.position.apply(message).map_err(|why| why.to_string())?;
