@@ -118,7 +118,7 @@ impl Prophet {
     /// The heartbeats of the shard before `right` and of `right`, or the reason why these cannot be merged now.
     fn pair(&self, right: &Shard) -> Result<(&ShardHeartbeat, &ShardHeartbeat), String> {
         let (meta, cluster) = self.meta().zip(self.look()).ok_or("Prophet has not started")?;
-        if self.search.is_some() {
+        if !self.sought().is_empty() {
             return Err("a recovery from lost stores is under way".into());
         }
         let left = meta.before(&right.range.start).filter(|left| left.range.end == right.range.start);

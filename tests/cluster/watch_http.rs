@@ -300,6 +300,9 @@ fn a_user_watches_its_prefixes_for_as_long_as_it_has_them() {
     assert_eq!(stream.next(), ["c/2=v"]);
     assert_eq!(send(&node, "POST /delete-range", &bearer(&root), r#"{"start":"b","end":""}"#).answer().status, 200);
     assert_eq!(stream.next(), ["delete-range c/..c0"]);
+    let bob = bearer(&add(Some(&root), &node, &["bob", "--read", "a/", "--read", "b/", "--read", "c/"]));
+    let mut wider = Stream::of(send(&node, &format!("GET /watch?token={}", stream.token()), &bob, ""));
+    assert_eq!(wider.next(), ["read-again b/..b0", "listed"]);
     done(&node, &["--token", &root, "user", "remove", "alice"]);
     within("the node has heard of it", || refusal(&node, "GET /get?key=a/1", &alice, "").status == 401);
     put("a/2");

@@ -50,6 +50,7 @@ pub struct Watched {
 impl Watched {
     fn keys(&self) -> Result<Keys, &'static str> {
         match (&self.key, &self.prefix, &self.end) {
+            (Some(start), None, Some(end)) if !end.is_empty() && end <= start => Err("--end must come after the key"),
             (Some(start), None, Some(end)) => Ok(Keys::range(start, end)),
             (Some(key), None, None) if key.is_empty() => Err("a key is not empty; --prefix '' watches all keys"),
             (Some(key), None, None) => Ok(Keys::one(key)),

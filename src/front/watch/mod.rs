@@ -40,7 +40,11 @@ impl<E: Env> Front<E> {
     pub(crate) async fn watch(&self, start: Start) -> Result<Watcher<E>, Failure> {
         self.router.demand_version(ClusterVersion::RANGES)?;
         let is_resumed = matches!(start, Start::Resume(_));
-        let token = self.first_token(start)?;
+        let mut token = self.first_token(start)?;
+        // No shard has such a revision, so the watcher has to read these keys again.
+        gained(&self.caller, &token)
+            .iter()
+            .for_each(|keys| token.spans.set(&keys.start, &keys.end, Some(UNWATCHED - 1)));
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let ranges = joined(parts(&token.spans, &whole, |own| own != Some(UNWATCHED)));
         demand_readable(&self.caller, &ranges)?;
@@ -84,6 +88,13 @@ impl<E: Env> Front<E> {
         }
         Ok(Token { cluster: cluster.0, start: range.start, end: range.end, lists, is_listing: lists, spans })
     }
+}
+
+/// The keys of a watch that `caller` may read, and its user could not when it began.
+fn gained(caller: &Caller, token: &Token) -> Vec<KeyRange> {
+    let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
+    let unwatched = parts(&token.spans, &whole, |own| own == Some(UNWATCHED));
+    unwatched.into_iter().flat_map(|range| caller.readable(range).unwrap_or_default()).collect()
 }
 
 fn demand_readable(caller: &Caller, ranges: &[KeyRange]) -> Result<(), Failure> {

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{cursor::Cursor, demand_readable, places::Place};
+use super::{cursor::Cursor, demand_readable, gained, places::Place};
 use crate::{
     api::watch::{Code, Event},
     client::Failure,
@@ -159,6 +159,9 @@ impl<E: Env> Watcher<E> {
         };
         if !is_same && !planted(Bug::KeepStreamWithoutRights) {
             demand_readable(&caller, &self.subscription.ranges)?;
+            if !gained(&caller, &self.cursor.token).is_empty() {
+                return Err(Failure::NotNow("the user may read more keys of this watch now".into()));
+            }
             self.front.caller = caller;
         }
         Ok(())

@@ -85,11 +85,12 @@ impl Holds {
         !self.moving.is_empty() || !self.due.is_empty()
     }
 
-    /// The first key of `range` that is known to be held.
+    /// The first key of `range` that is known to be held. No transaction reads the value of its anchor.
     pub fn first_held(&self, shard: ShardId, range: &KeyRange) -> Option<&Bytes> {
+        let is_read = |key: &Bytes, line: &Line| line.held.as_ref().is_some_and(|held| held.holder.anchor != *key);
         let lines =
             self.shards.get(&shard)?.by_key.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
-        lines.take_while(|(key, _)| range.contains(key)).find(|(_, line)| line.held.is_some()).map(|(key, _)| key)
+        lines.take_while(|(key, _)| range.contains(key)).find(|(key, line)| is_read(key, line)).map(|(key, _)| key)
     }
 
     fn line(&mut self, shard: ShardId, key: &[u8]) -> Option<&mut Line> {

@@ -91,9 +91,10 @@ impl Store {
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
             return Deletable::Unknown;
         }
-        let proposed = self.waiting.ops_of(shard).filter_map(|op| match op {
-            Op::Txn(op) if matches!(**op, TxnOp::Hold(_)) => op.keys().find(|key| range.contains(key)),
-            _ => None,
+        let proposed = self.waiting.ops_of(shard).filter_map(|op| {
+            let Op::Txn(op) = op else { return None };
+            let TxnOp::Hold(take) = &**op else { return None };
+            op.keys().find(|key| range.contains(key) && **key != take.holder.anchor)
         });
         let held = proposed.chain(self.holds.first_held(shard, range)).map(|key| &key[..]);
         let held = held.filter(|_| !planted(Bug::DeleteHeld));
