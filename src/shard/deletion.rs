@@ -7,9 +7,8 @@
 //!   held at the deletion. The leader sees to that: it knows the log that its command follows.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
-use super::{KvMachine, Reply, Row, kv::Stored, removals::Removals};
+use super::{KvMachine, Reply, Row, kv::Stored, removals::Removals, tail::Deleted};
 use crate::{
     engine::{Batch, EngineError, Table},
     planted::{Bug, planted},
@@ -24,19 +23,6 @@ const RANGES_MAX: usize = 16;
 const SLICE: (usize, usize) = (2048, 1 << 20);
 /// The same for the deletion itself. A small range needs no further command.
 const FIRST_SLICE: (usize, usize) = (4, 16 << 10);
-
-/// Keys whose values are deleted up to a version.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Deleted {
-    range: KeyRange,
-    revision: u64,
-}
-
-impl Deleted {
-    pub fn within(&self, range: &KeyRange) -> Option<Deleted> {
-        Some(Deleted { range: self.range.shared_with(range)?, revision: self.revision })
-    }
-}
 
 impl KvMachine {
     /// No value of `key` up to this version exists any more.

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeTuple};
 
-use super::{KvMachine, deletion::Deleted};
+use super::KvMachine;
 use crate::types::{KeyRange, ShardId};
 
 /// That part.
@@ -19,6 +19,19 @@ pub(super) struct Tail {
     pub next: ShardId,
     /// Deleted ranges whose rows are not swept yet.
     pub deleted: Vec<Deleted>,
+}
+
+/// Keys whose values are deleted up to a version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deleted {
+    pub range: KeyRange,
+    pub revision: u64,
+}
+
+impl Deleted {
+    pub fn within(&self, range: &KeyRange) -> Option<Deleted> {
+        Some(Deleted { range: self.range.shared_with(range)?, revision: self.revision })
+    }
 }
 
 impl Tail {
