@@ -42,6 +42,7 @@ const ANY: &[Invariant] = {
         Administration,
         Answer,
         Transactions,
+        Watch,
     ]
 };
 

@@ -13,6 +13,7 @@ mod deletion;
 mod kv;
 mod legacy;
 mod machine;
+mod marks;
 mod members;
 mod merge;
 mod read;

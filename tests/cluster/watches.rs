@@ -236,7 +236,7 @@ fn ctl_watches_until_a_signal_or_a_closed_pipe_and_goes_on_with_its_token() {
     watching.ends();
 
     for (arguments, code) in
-        [("", 2), ("--prefix", 2), ("a --prefix b", 2), ("a --resume x", 2), ("b --end a", 1), ("--resume x", 1)]
+        [("", 2), ("--prefix", 2), ("a --prefix b", 2), ("a --resume x", 2), ("b --end a", 2), ("--resume x", 1)]
     {
         let arguments: Vec<_> = ["watch"].into_iter().chain(arguments.split_whitespace()).collect();
         let (found, stdout, stderr) = ctl(&node, &arguments);

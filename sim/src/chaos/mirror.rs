@@ -287,7 +287,7 @@ impl Programs {
     }
 
     fn fail(&self, why: &str) {
-        self.cluster.record().violation(Invariant::Answer, self.cluster.now(), format!("the mirror of {PREFIX} {why}"));
+        self.cluster.record().violation(Invariant::Watch, self.cluster.now(), format!("the mirror of {PREFIX} {why}"));
     }
 }
 

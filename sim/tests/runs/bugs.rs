@@ -8,7 +8,7 @@ use matrixkv::planted::Bug;
 use crate::{
     backups, connections, crashes, disasters, links, liveness, machines, moves, prophet, snapshots, splits,
     support::{breaks, share},
-    transactions, upgrades, workloads,
+    transactions, upgrades, watches, workloads,
 };
 
 /// The scenario that a bug breaks; `None` where only seeds find it.
@@ -59,6 +59,9 @@ fn scenario(bug: Bug) -> Option<fn()> {
         }
         Bug::ResentDecisionAborts => transactions::connections_break_under_decisions,
         Bug::ReleaseUndecided => transactions::leaders_stall_at_their_commits,
+        Bug::SpanGoesBack => watches::watchers_are_ahead_of_their_nodes,
+        Bug::TakeAnyAnswer | Bug::SkipForgotten => watches::watchers_are_told_of_lost_history,
+        Bug::KeepStreamWithoutRights => watches::a_watch_ends_with_the_rights_of_its_user,
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
@@ -90,11 +93,6 @@ fn scenario(bug: Bug) -> Option<fn()> {
         | Bug::SplitWhileGrown
         | Bug::ConfirmByMajority
         | Bug::ConfirmAnyVersion
-        | Bug::MergePinned
-        | Bug::MergeBusy
-        | Bug::DropOverlapped
-        | Bug::DropAnyVersion
-        | Bug::ForgetDropped
         | Bug::DeleteHeld
         | Bug::ReadDeleted
         | Bug::WriteOverDeleted
@@ -108,11 +106,11 @@ fn scenario(bug: Bug) -> Option<fn()> {
         | Bug::MergeRaisesFloors
         | Bug::PollBeyondRange
         | Bug::ListAhead
-        | Bug::SilentExpiry
-        | Bug::SpanGoesBack
-        | Bug::TakeAnyAnswer
-        | Bug::SkipForgotten
-        | Bug::KeepStreamWithoutRights => return None,
+        | Bug::SilentExpiry => return None,
+        // `tests/prophet/borders.rs` forces these.
+        Bug::MergePinned | Bug::MergeBusy | Bug::DropOverlapped | Bug::DropAnyVersion | Bug::ForgetDropped => {
+            return None;
+        }
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.
