@@ -60,7 +60,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::ResentDecisionAborts => transactions::connections_break_under_decisions,
         Bug::ReleaseUndecided => transactions::leaders_stall_at_their_commits,
         Bug::SpanGoesBack => watches::watchers_are_ahead_of_their_nodes,
-        Bug::TakeAnyAnswer | Bug::SkipForgotten => watches::watchers_are_told_of_lost_history,
+        Bug::TakeAnyAnswer | Bug::SkipForgotten => watches::watchers_learn_of_lost_history,
         Bug::KeepStreamWithoutRights => watches::a_watch_ends_with_the_rights_of_its_user,
         // A story forces each of these, see `tests/stories/main.rs`.
         Bug::DropEpochCheck | Bug::ObeyStale | Bug::ReadAcrossSplit | Bug::ManyFirstLeaders => return None,

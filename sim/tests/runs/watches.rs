@@ -34,7 +34,7 @@ pub fn watches_go_on_over_splits_and_elections() {
 
 /// Replicas lose their histories by restarts, snapshots, merges and trimming, while watchers are away.
 #[test]
-pub fn watchers_are_told_of_lost_history() {
+pub fn watchers_learn_of_lost_history() {
     let knobs = Knobs { shards: 4, history_bytes: Some(4 << 10), compact_threshold: 4, ..watched(601) };
     let plan = repeated(secs(4), millis(800), 16, |n| match n % 4 {
         0 => Fault::from(Kill { node: Target::Leader(n.into()), down: millis(300) }),
