@@ -160,7 +160,21 @@ fn a_closure_whose_commit_loses_its_answer_runs_once() {
         Ok::<_, Failure>(())
     });
     assert_eq!(runtime.block_on(committed), Ok(()));
-    assert!(loses_answers.keys().len() == 1 && node.reads("log", "x"));
+    assert_eq!(loses_answers.keys().len(), 1);
+    assert!(node.reads("log", "x"));
+}
+
+#[test]
+fn a_connection_that_its_answer_closes_is_not_used_again() {
+    let runtime = runtime();
+    let _inside = runtime.enter();
+    let proxy = Mock::answering(&[200]);
+    let client = Client::new([&proxy.address]);
+    runtime.block_on(async {
+        for _ in 0..500 {
+            assert_eq!(client.set("key", "value").await, Ok(()));
+        }
+    });
 }
 
 #[test]
