@@ -11,12 +11,12 @@ const CATCH_UP_TIMEOUTS: u64 = 10;
 
 impl<M: Machine> Group<M> {
     /// Removes entries that were applied by an earlier commit. A leader keeps those that a follower still needs, within
-    /// reason.
-    pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) {
+    /// reason. Says whether the group's row has to be written.
+    pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) -> bool {
         let held = self.held_for_snapshots();
         let log = self.raft.store();
         if !self.row.is_initialised() || held.is_some_and(|held| held <= log.truncated()) {
-            return;
+            return false;
         }
         let applied = applied_in_view.min(self.row.applied);
         let mut to = self.kept_behind(applied, 1);
@@ -35,12 +35,11 @@ impl<M: Machine> Group<M> {
         // needs.
         let needless = self.replicated().min(applied).min(self.row.applied.saturating_sub(self.config.keep_replicated));
         let is_free = self.row.applied > applied_in_view && needless > log.truncated();
-        let Some(to) = is_due.then_some(to).max(is_free.then_some(needless)) else { return };
+        let Some(to) = is_due.then_some(to).max(is_free.then_some(needless)) else { return false };
         self.raft.mut_store().truncate(to, batch);
         self.row.truncated = to;
         self.row.truncated_term = raft::Storage::term(self.raft.store(), to).expect("the truncation point has a term");
-        self.row.write(self.shard, batch);
-        self.raft.store().write_hard(batch);
+        true
     }
 
     /// The last index that every replica has on disk. A follower knows it from its leader's last append.

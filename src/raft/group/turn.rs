@@ -158,16 +158,20 @@ impl<M: Machine> Group<M> {
                 out.facts.push(Fact::Voted { shard: self.shard, replica: self.row.replica, term, vote });
             }
         }
-        if has_unapplied_conf_change {
-            // The commit index must be durable before a message reveals it.
-            self.raft.store().write_hard(batch);
-        }
         let mut entries = std::mem::take(&mut self.committed);
         entries.extend(ready.take_committed_entries());
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
-        self.apply(entries, batch, &mut out)?;
+        let has_applied = self.apply(entries, batch, &mut out)?;
         self.raft.mut_store().forget_applied(applied_in_view);
-        self.compact(applied_in_view, batch);
+        let has_compacted = self.compact(applied_in_view, batch);
+        if has_applied || has_compacted {
+            self.row.write(self.shard, batch);
+        }
+        // On disk the commit index must not be behind the applied index. That of a change of members must be durable
+        // before a message reveals it.
+        if ready.hs().is_none() && (has_applied || has_compacted || has_unapplied_conf_change) {
+            self.raft.store().write_hard(batch);
+        }
         if planted(Bug::AppliedAhead) {
             self.write_ahead(batch);
         }
@@ -246,21 +250,22 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
+    /// Says whether the group's row has to be written.
     fn apply(
         &mut self,
         entries: Vec<Entry>,
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
-    ) -> Result<(), EngineError> {
+    ) -> Result<bool, EngineError> {
         self.has_backlog = false;
         let mut is_granted = std::mem::take(&mut self.is_granted);
         if entries.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         let mut entries = entries.into_iter();
         if self.row_bytes_left == 0 || self.claim.is_some() {
             self.put_off(entries.collect());
-            return Ok(());
+            return Ok(false);
         }
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
@@ -275,10 +280,7 @@ impl<M: Machine> Group<M> {
             }
         }
         self.row.machine = self.machine.as_ref().expect("only a machine applies").row().into();
-        self.row.write(self.shard, batch);
-        // On disk the commit index must not be behind the applied index.
-        self.raft.store().write_hard(batch);
-        Ok(())
+        Ok(true)
     }
 
     /// Leaves committed entries to the next turn.
