@@ -1,6 +1,6 @@
 //! Brings the changes of watched keys from the stores to this node, once for all its watchers.
 //!
-//! [`Feeds`] polls the leaders for the keys that any watcher wants, and puts each change into the [`Queue`] of those
+//! [`Feeds`] polls the leaders for the keys that any watcher wants, and puts each change into the queue of those
 //! that want it. A watcher whose position is older than the feed's asks the stores for the difference itself.
 //!
 //! Invariants:
