@@ -9,7 +9,7 @@ use hyper::{
     Request, Response,
     body::Incoming,
     client::conn::http1::{self, SendRequest},
-    header::ETAG,
+    header::{CONNECTION, ETAG},
 };
 use hyper_util::rt::TokioIo;
 
@@ -67,6 +67,8 @@ pub struct Connection {
     /// The header with the user's token.
     authorization: Option<String>,
     sender: SendRequest<Full<Bytes>>,
+    /// An answer has said that the connection ends, as those of a proxy may. hyper shows that only a little later.
+    is_ending: bool,
 }
 
 impl Connection {
@@ -82,12 +84,12 @@ impl Connection {
             // Callers learn from their own requests how it ended.
             let _ = connection.await;
         });
-        Ok(Connection { host: address.to_owned(), authorization, sender })
+        Ok(Connection { host: address.to_owned(), authorization, sender, is_ending: false })
     }
 
-    /// Whether the other side has closed it.
+    /// Whether the other side has closed it, or has announced that.
     pub fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        self.is_ending || self.sender.is_closed()
     }
 
     /// Sends a request, and waits for the complete answer.
@@ -134,7 +136,10 @@ impl Connection {
         let request = request
             .body(Full::new(Bytes::copy_from_slice(body)))
             .map_err(|error| RequestError::NotSent(error.to_string()))?;
-        self.sender.send_request(request).await.map_err(|error| without_answer(&error))
+        let answer = self.sender.send_request(request).await.map_err(|error| without_answer(&error))?;
+        self.is_ending =
+            answer.headers().get(CONNECTION).is_some_and(|how| how.as_bytes().eq_ignore_ascii_case(b"close"));
+        Ok(answer)
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use hyper::{Response, body::Incoming, header::CONNECTION};
+use hyper::{Response, body::Incoming};
 
 use super::http::{Answer, Connection, PATIENCE, RequestError, host_of};
 use crate::{
@@ -152,9 +152,7 @@ impl Node {
             };
             is_connected = true;
             let answer = connection.exchange(request.method, request.path, request.headers, request.body).await?;
-            // A proxy may close after an answer. hyper notes that a little later, so the next request would fail.
-            let closes = answer.headers().get(CONNECTION).is_some_and(|value| value == "close");
-            Ok(((!closes).then_some(connection), Answer::from(answer)))
+            Ok((connection, Answer::from(answer)))
         };
         let result = within(env, timeout, asking).await;
         let host = self.host();
@@ -195,11 +193,11 @@ impl Node {
         state.idle.pop().map(|(_, connection)| connection)
     }
 
-    fn note_answer(&self, now: Instant, status: u16, connection: Option<Connection>) {
+    fn note_answer(&self, now: Instant, status: u16, connection: Connection) {
         let mut state = self.state();
         state.silent_from = None;
         state.refused = matches!(status, 503 | 504).then_some(now);
-        state.idle.extend(connection.map(|connection| (now, connection)));
+        state.idle.push((now, connection));
         state.idle.truncate(IDLE_MAX);
     }
 
