@@ -20,6 +20,11 @@ impl KeyRange {
         Self::default()
     }
 
+    /// This key alone.
+    pub fn of_key(key: &[u8]) -> Self {
+        KeyRange { start: key.to_vec(), end: [key, &[0]].concat() }
+    }
+
     /// The keys that begin with `prefix`.
     pub fn of_prefix(prefix: &[u8]) -> Self {
         // The next prefix of the same length or shorter: 0xff has no successor.

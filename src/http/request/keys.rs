@@ -55,7 +55,7 @@ pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start
         (None, None, None, None) => None,
         (Some(key), None, None, None) => {
             check_key_bytes("", key.len(), limits)?;
-            Some(KeyRange { end: [&key[..], &[0]].concat(), start: key })
+            Some(KeyRange::of_key(&key))
         }
         (None, Some(prefix), None, None) => Some(KeyRange::of_prefix(&prefix)),
         (None, None, start, end) => Some(between(start.unwrap_or_default(), end.unwrap_or_default())?),

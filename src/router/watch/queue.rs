@@ -88,7 +88,7 @@ impl Item {
 
     /// The item of a row in a page of a list.
     pub fn of_row(key: Bytes, found: Found, page: &Arc<KeyRange>, revision: u64, memory: &Arc<Memory>) -> Item {
-        let keys = only(&key);
+        let keys = KeyRange::of_key(&key);
         let Found { value, version, millis_left } = found;
         let event = Event::Put { key, value, version, ttl_ms: millis_left, listed: true };
         Item::new(&event, keys, page, revision, false, memory)
@@ -124,12 +124,8 @@ impl Drop for Item {
 pub(super) fn keys_of(change: &Changed) -> KeyRange {
     match &change.happened {
         Happened::DeleteRange(end) => KeyRange { start: change.key.to_vec(), end: end.to_vec() },
-        _ => only(&change.key),
+        _ => KeyRange::of_key(&change.key),
     }
-}
-
-fn only(key: &[u8]) -> KeyRange {
-    KeyRange { start: key.to_vec(), end: [key, &[0]].concat() }
 }
 
 /// The feed has skipped changes that no replica remembers.

@@ -132,7 +132,7 @@ impl Store {
     /// them, which came from the same splits. Shards that the batch under way creates are included, since only the
     /// stores of their parent know of them yet.
     fn routes_between(&self, named: Option<&Shard>, key: &[u8]) -> Vec<ShardRoute> {
-        let mut range = KeyRange { start: key.to_vec(), end: [key, &[0]].concat() };
+        let mut range = KeyRange::of_key(key);
         if let Some(named) = named.filter(|named| *named.range.start < *key) {
             range.start.clone_from(&named.range.start);
         }
