@@ -21,17 +21,6 @@ for name in WRITE ROUNDS LASTS CASES STORES TESTS; do
     [[ $value != *' '* ]] || value="\"$value\""
     [ -z "$value" ] || command="$name=$value $command"
 done
-work=$(mktemp -d) cluster=
-declare -A pids_of=() port_of=()
-stop_all() {
-    for pid in ${pids_of[*]}; do kill -9 "$pid" 2>/dev/null || true; done
-    wait 2>/dev/null || true
-}
-trap 'stop_all; rm -rf "$work"' EXIT
-trap 'exit 1' INT TERM
-fail() { echo "FAILED: $*" >&2; tail -n 5 "$work/$cluster"/*.log >&2 2>/dev/null || true; exit 1; }
-say() { :; }
-. tests/support/within.sh
 . tests/bench/stores.sh
 
 keys_of() {

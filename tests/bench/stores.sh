@@ -1,4 +1,17 @@
-# Sourced by bench.sh and watches.sh: how the cluster that they have chosen is started, loaded and asked.
+# Sourced by bench.sh and watches.sh: how the cluster that they have chosen is started, loaded, asked and stopped.
+
+work=$(mktemp -d) cluster=
+declare -A pids_of=() port_of=()
+stop_all() {
+    read -ra all <<<"${pids_of[*]}"
+    for pid in "${all[@]}"; do kill -9 "$pid" 2>/dev/null || true; done
+    wait 2>/dev/null || true
+}
+trap 'stop_all; rm -rf "$work"' EXIT
+trap 'exit 1' INT TERM
+fail() { echo "FAILED: $*" >&2; tail -n 5 "$work/$cluster"/*.log >&2 2>/dev/null || true; exit 1; }
+say() { :; }
+. tests/support/within.sh
 
 MEMORY_MAX_MB=512
 base=$((20000 + RANDOM % 20 * 500))

@@ -11,18 +11,7 @@ cd "$(dirname "$0")/../.."
 if [ -n "${WRITE:-}" ]; then WRITE='' exec bash tests/bench/record.sh watches "WRITE=1 just watches" etcd; fi
 binary=${MATRIXKV:-target/release/matrixkv}
 lasts=${LASTS:-8} many=${WATCHERS:-1000} idle=${IDLE:-10000}
-work=$(mktemp -d) case=watches cluster=
-declare -A pids_of=() port_of=()
-stop_all() {
-    read -ra all <<<"${pids_of[*]}"
-    for pid in "${all[@]}"; do kill -9 "$pid" 2>/dev/null || true; done
-    wait 2>/dev/null || true
-}
-trap 'stop_all; rm -rf "$work"' EXIT
-trap 'exit 1' INT TERM
-fail() { echo "FAILED: $*" >&2; tail -n 5 "$work/$cluster"/*.log >&2 2>/dev/null || true; exit 1; }
-say() { :; }
-. tests/support/within.sh
+case=watches
 . tests/bench/stores.sh
 row() { printf '| %-9s | %-20s | %6s | %7s | %7s |\n' "$@" | tee -a "${FIGURES:-/dev/null}"; }
 # Makes the variables name the cluster of this store. Both ways to ask etcd share one.
