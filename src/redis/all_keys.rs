@@ -5,6 +5,7 @@ use futures_util::future::join_all;
 
 use super::{
     batch::{Batch, Halt, Held, KEYS_AT_ONCE},
+    empty_key,
     glob::Pattern,
     resp::Reply,
 };
@@ -96,7 +97,7 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
     let mut memory = Tally::default();
     while let Some(start) = next {
         let (keys, more) = page(&batch.front, start, ROWS).await?;
-        let matching = keys.into_iter().filter(|key| pattern.matches(key));
+        let matching = keys.into_iter().map(empty_key::named).filter(|key| pattern.matches(key));
         found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
         if bytes > KEYS_BYTES_MAX.min(batch.front.memory.capacity(Pool::Answers)) {
             return Err(Failure::Invalid("too many keys match; SCAN finds them in parts".into()).into());

@@ -91,8 +91,8 @@ impl KeyCommand {
     /// Whether its keys and values are within the limits.
     pub fn check(&self, limits: &Limits) -> Result<(), String> {
         if let KeyCommand::Rename { from, to, .. } | KeyCommand::Copy { from, to, .. } = self {
-            check_key(from, false, limits)?;
-            check_key(to, true, limits)?;
+            Program::check_key(from, limits.key_bytes_max)?;
+            Program::check_key(to, limits.key_bytes_max)?;
         }
         check_parts(self.parts(), limits)
     }
@@ -101,17 +101,12 @@ impl KeyCommand {
 /// Whether these keys and values are within the limits.
 pub(super) fn check_parts(parts: &[(Bytes, OnKey)], limits: &Limits) -> Result<(), String> {
     for (key, command) in parts {
-        check_key(key, command.may_create(), limits)?;
+        Program::check_key(key, limits.key_bytes_max)?;
         if let OnKey::Set { value, .. } = command {
             Program::check_value(value.len(), limits.value_bytes_max)?;
         }
     }
     Ok(())
-}
-
-/// The store has no empty key, so that one is always missing.
-pub(super) fn check_key(key: &[u8], may_create: bool, limits: &Limits) -> Result<(), String> {
-    if key.is_empty() && !may_create { Ok(()) } else { Program::check_key(key, limits.key_bytes_max) }
 }
 
 /// Whether the store can have this key.
@@ -133,8 +128,7 @@ pub(super) struct Draft {
 impl Draft {
     /// `seen` has all keys of the commands that the store can have.
     pub fn new(seen: &BTreeMap<Bytes, Seen>, clock: Clock, limits: &Limits) -> Draft {
-        let slots = seen.iter().map(|(key, seen)| (key.clone(), Slot::new(seen)));
-        let slots = slots.chain([(Bytes::new(), Slot::MISSING)]).collect();
+        let slots = seen.iter().map(|(key, seen)| (key.clone(), Slot::new(seen))).collect();
         Draft { slots, clock, limits: limits.clone(), grown: 0, written: 0 }
     }
 

@@ -103,7 +103,7 @@ impl<E: Env> Batch<E> {
 
     /// `memory` is for the reply.
     async fn on_key(&self, key: &Bytes, command: &OnKey, memory: &mut Tally) -> Result<Reply, Halt> {
-        let Some(op) = command.op(key, || self.clock()).filter(|_| !key.is_empty()) else {
+        let Some(op) = command.op(key, || self.clock()) else {
             let command = KeyCommand::Each((vec![(key.clone(), command.clone())], Combine::One));
             let held = Box::pin(self.transact_one(Job::OnKeys(command))).await?;
             *memory = held.memory;

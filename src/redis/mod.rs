@@ -16,6 +16,7 @@ mod connection;
 mod cursors;
 mod decimal;
 mod draft;
+mod empty_key;
 mod execute;
 mod glob;
 mod info;

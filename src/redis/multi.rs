@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     batch::{Batch, Halt},
-    draft::check_key,
+    empty_key::stored,
     parse::Command,
     resp::ARG_MEMORY,
     transaction::{Sight, fetch},
@@ -15,7 +15,7 @@ use crate::{
     client::Failure,
     env::Env,
     front::Full,
-    wire::{Found, KEYS_MAX, Seen},
+    wire::{Found, KEYS_MAX, Program, Seen},
 };
 
 /// Commands of a transaction.
@@ -76,9 +76,10 @@ pub(super) struct Watch {
 impl Watch {
     /// Watches further keys. A key that is watched already keeps its first state.
     pub async fn add<E: Env>(&mut self, keys: &[Bytes], batch: &Batch<E>) -> Result<(), Failure> {
-        keys.iter().try_for_each(|key| batch.front.caller.demand_key(key, true))?;
-        let new = keys.iter().filter(|key| !key.is_empty() && !self.seen.contains_key(*key));
-        let seen = self.see(new.map(|key| (key.clone(), false)).collect(), batch).await;
+        let keys = || keys.iter().map(stored);
+        keys().try_for_each(|key| batch.front.caller.demand_key(&key, true))?;
+        let new = keys().filter(|key| !self.seen.contains_key(key)).map(|key| (key, false)).collect();
+        let seen = self.see(new, batch).await;
         self.is_broken |= seen.is_err();
         for (key, seen) in seen.map_err(Halt::into_failure)? {
             let found = seen.found.map(|found| Found { value: Bytes::new(), ..found });
@@ -89,7 +90,8 @@ impl Watch {
     }
 
     async fn see<E: Env>(&self, keys: BTreeMap<Bytes, bool>, batch: &Batch<E>) -> Result<Sight, Halt> {
-        keys.keys().try_for_each(|key| check_key(key, false, &batch.front.limits)).map_err(Failure::Invalid)?;
+        let bytes_max = batch.front.limits.key_bytes_max;
+        keys.keys().try_for_each(|key| Program::check_key(key, bytes_max)).map_err(Failure::Invalid)?;
         let count = self.seen.len() + keys.len();
         if count > KEYS_MAX {
             return Err(Failure::Invalid(format!("WATCH of {count} keys; {KEYS_MAX} are valid")).into());

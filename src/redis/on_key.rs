@@ -106,12 +106,6 @@ impl OnKey {
         matches!(self, Get | GetRange(..) | Length | Exists | Type | TimeLeft(_) | End(_) | GetAndFail(_))
     }
 
-    /// Whether it may write a key that is missing.
-    pub fn may_create(&self) -> bool {
-        use OnKey::*;
-        matches!(self, Set { .. } | SetRange(..) | Add(_) | AddFloat(_) | Append(_))
-    }
-
     /// The use that it makes of its key.
     pub fn key_use(&self) -> KeyUse {
         use OnKey::*;

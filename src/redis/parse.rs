@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     draft::{Combine, KeyCommand},
+    empty_key::stored,
     name::Name,
     on_key::{ExpireIf, OnKey, SetReply, Unit},
     slot::Expiry,
@@ -107,9 +108,9 @@ impl Args<'_> {
     /// `None` if it is no command on keys.
     fn on_keys(&self) -> Result<Option<KeyCommand>, String> {
         let each = |on_key: OnKey, combine| {
-            KeyCommand::Each((self.args.iter().map(|key| (key.clone(), on_key.clone())).collect(), combine))
+            KeyCommand::Each((self.args.iter().map(|key| (stored(key), on_key.clone())).collect(), combine))
         };
-        let one = |on_key| KeyCommand::Each((vec![(self.args[0].clone(), on_key)], Combine::One));
+        let one = |on_key| KeyCommand::Each((vec![(stored(&self.args[0]), on_key)], Combine::One));
         Ok(Some(match (self.name, self.args) {
             (Name::Mget, _) => each(OnKey::Get, Combine::List),
             (Name::Del | Name::Unlink, _) => each(OnKey::Remove, Combine::Sum),
@@ -120,7 +121,7 @@ impl Args<'_> {
                 pairs => KeyCommand::AllNew(pairs.to_vec()),
             },
             (Name::Rename | Name::RenameNx, [from, to]) => {
-                KeyCommand::Rename { from: from.clone(), to: to.clone(), may_replace: self.name == Name::Rename }
+                KeyCommand::Rename { from: stored(from), to: stored(to), may_replace: self.name == Name::Rename }
             }
             (Name::Copy, _) => self.copy()?,
             _ => return Ok(self.on_one_key()?.map(one)),
@@ -130,7 +131,7 @@ impl Args<'_> {
     /// Keys with their values. The last value of a key counts.
     fn pairs(&self) -> Result<Vec<(Bytes, OnKey)>, String> {
         let (pairs, rest) = self.args.as_chunks::<2>();
-        let set = |[key, value]: &[Bytes; 2]| (key.clone(), set(value, When::Always, Expiry::Forever, SetReply::Ok));
+        let set = |[key, value]: &[Bytes; 2]| (stored(key), set(value, When::Always, Expiry::Forever, SetReply::Ok));
         let pairs: BTreeMap<_, _> = pairs.iter().map(set).collect();
         if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(wrong_number(self.name)) }
     }
@@ -146,10 +147,11 @@ impl Args<'_> {
                 _ => return Err(SYNTAX.into()),
             }
         }
+        let (from, to) = (stored(from), stored(to));
         if from == to {
             return Err("ERR source and destination objects are the same".into());
         }
-        Ok(KeyCommand::Copy { from: from.clone(), to: to.clone(), may_replace })
+        Ok(KeyCommand::Copy { from, to, may_replace })
     }
 
     /// A lifetime in these words: `EX`, `PX`, `EXAT` or `PXAT`.

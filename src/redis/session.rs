@@ -8,6 +8,7 @@ use super::{
     all_keys,
     batch::{Batch, FREE_BYTES, Halt, Held},
     cursors::Cursors,
+    empty_key,
     glob::Pattern,
     info::{self, Stats},
     multi::{Queue, Watch},
@@ -413,7 +414,8 @@ impl<E: Env> Session<E> {
             return Err(invalid("syntax error").into());
         }
         let pattern = pattern.map(|pattern| Pattern::new(pattern)).transpose()?;
-        let (mut keys, next) = all_keys::page(&batch.front, start, count).await?;
+        let (keys, next) = all_keys::page(&batch.front, start, count).await?;
+        let mut keys: Vec<_> = keys.into_iter().map(empty_key::named).collect();
         keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
         let mut memory = Tally::default();
         batch.count(&mut memory, keys.iter().map(Bytes::len).sum())?;

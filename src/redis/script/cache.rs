@@ -17,6 +17,7 @@ use crate::{
     env::{Disk, Env},
     redis::{
         batch::{Batch, Halt},
+        empty_key,
         name::Name,
         parse::{integer, word_of},
         resp::Reply,
@@ -118,7 +119,13 @@ impl Scripts {
         };
         let may_write = matches!(name, Name::Eval | Name::EvalSha);
         Ok(found.map(|(sha, source)| Call {
-            script: Script { sha, source, keys: keys.to_vec(), args: rest.to_vec(), may_write },
+            script: Script {
+                sha,
+                source,
+                keys: keys.iter().map(empty_key::stored).collect(),
+                args: rest.to_vec(),
+                may_write,
+            },
             turns: self.turns.clone(),
         }))
     }

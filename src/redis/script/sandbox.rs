@@ -17,6 +17,7 @@ use crate::{
     client::Failure,
     redis::{
         draft::{Draft, KeyCommand},
+        empty_key,
         name::Name,
         parse::{Command, parse, shown},
         resp::Reply,
@@ -102,7 +103,8 @@ fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Re
 /// catch is a result.
 fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> {
     let host = lua.create_table()?;
-    for (name, texts) in [("keys", &script.keys), ("args", &script.args)] {
+    let keys = script.keys.iter().cloned().map(empty_key::named).collect();
+    for (name, texts) in [("keys", &keys), ("args", &script.args)] {
         host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
     }
     host.raw_set("null", Value::NULL)?;
@@ -259,7 +261,7 @@ impl Commands<'_> {
             return Ok(Reply::Error("ERR Write commands are not allowed from read-only scripts.".into()));
         }
         if let Some((key, _)) = command.uses().find(|(key, _)| !self.declared.contains(key)) {
-            let key = shown(key, SHOWN_BYTES_MAX);
+            let key = shown(&empty_key::named(key.clone()), SHOWN_BYTES_MAX);
             return Err(self.budget.give_up(format!("the script uses the key '{key}', which is not among its KEYS")));
         }
         let reply = self.draft.run(command).map_err(|failure| self.budget.give_up(failure.to_string()))?;
