@@ -59,11 +59,24 @@ READ='import os, sys
 for file in map(lambda name: open(name, "rb", 0), sys.argv[1:]):
     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
     while file.read(8 << 20): pass'
+# Waits until the nodes of all clusters together use under a fifth of a core, for ten seconds at most. After a test a
+# cluster still flushes, and its shards send heartbeats until they are quiet. That would slow down the next one.
+await_calm() {
+    local pid files=() before now
+    for pid in ${pids_of[*]}; do files+=("/proc/$pid/stat"); done
+    for _ in $(seq 20); do
+        before=${now:-}
+        now=$(awk '{ cpu += $14 + $15 } END { print cpu }' "${files[@]}")
+        [ -z "$before" ] || [ $((now - before)) -ge 10 ] || break
+        sleep 0.5
+    done
+}
 # measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
 measure() {
     local op=${1#skewed-} connections=256 before found writers=
     # The tests of other clusters may have pushed these files out of the page cache.
     [ "$case" != million ] || find "$work/$cluster" -type f \( -name 'store.*' -o -name db \) -exec python3 -c "$READ" {} +
+    await_calm
     case $op in
         get-beside-*)
             ask set "${op##*-}" $((lasts + 1)) >/dev/null &
