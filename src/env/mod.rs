@@ -14,10 +14,10 @@ mod network;
 pub mod real;
 mod signal;
 pub mod stream_network;
+mod within;
 
-use std::{future::Future, io, pin::pin, time::Duration};
+use std::{future::Future, io, time::Duration};
 
-use futures_util::future::{Either, select};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::mpsc,
@@ -31,6 +31,7 @@ pub use network::{
 };
 
 pub use signal::{Raise, Signal};
+pub use within::within;
 
 use crate::types::{Fact, Instant, Rng};
 
@@ -44,6 +45,9 @@ pub trait Env: Clone + Send + Sync + 'static {
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     /// Accepts byte streams.
     type Listener: Listener<Stream = Self::Stream>;
+
+    /// Whether [`Self::observe`] has a use for the facts of each request.
+    const OBSERVES: bool = true;
 
     /// The monotonic clock of this node.
     fn now(&self) -> Instant;
@@ -121,12 +125,4 @@ pub trait Listener: Send + 'static {
 
     /// The next stream, and its sender's host for logs.
     fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Stream, String)>> + Send;
-}
-
-/// The result of `task`, or `None` after `duration`. Then the task is dropped.
-pub async fn within<E: Env, T>(env: &E, duration: Duration, task: impl Future<Output = T>) -> Option<T> {
-    match select(pin!(task), pin!(env.sleep(duration))).await {
-        Either::Left((value, _)) => Some(value),
-        Either::Right(_) => None,
-    }
 }

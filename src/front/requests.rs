@@ -97,6 +97,18 @@ struct Timed<'a, E: Env> {
     outcome: &'static str,
 }
 
+impl<E: Env> Timed<'_, E> {
+    fn end<T>(mut self, result: &Result<T, Failure>) {
+        self.outcome = match result {
+            Ok(_) => "done",
+            Err(Failure::Invalid(_)) => "invalid",
+            Err(Failure::Unauthenticated(_) | Failure::Denied(_)) => "denied",
+            Err(Failure::NotNow(_)) => "refused",
+            Err(Failure::Unknown(_)) => "unknown",
+        };
+    }
+}
+
 impl<E: Env> Drop for Timed<'_, E> {
     fn drop(&mut self) {
         self.front.metrics.request(self.kind, self.outcome, self.front.env.now().since(self.began));
@@ -230,21 +242,14 @@ impl<E: Env> Front<E> {
     }
 
     /// Measures a request of this kind.
-    pub async fn measured<T>(
+    pub fn measured<T>(
         &self,
         kind: &'static str,
         request: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        let mut timed = Timed { front: self, kind, began: self.env.now(), outcome: "abandoned" };
-        let result = request.await;
-        timed.outcome = match &result {
-            Ok(_) => "done",
-            Err(Failure::Invalid(_)) => "invalid",
-            Err(Failure::Unauthenticated(_) | Failure::Denied(_)) => "denied",
-            Err(Failure::NotNow(_)) => "refused",
-            Err(Failure::Unknown(_)) => "unknown",
-        };
-        result
+    ) -> impl Future<Output = Result<T, Failure>> {
+        let timed = Timed { front: self, kind, began: self.env.now(), outcome: "abandoned" };
+        // An `async fn` would have space for the request twice.
+        request.inspect(|result| timed.end(result))
     }
 
     /// The metrics of the node as text.

@@ -139,6 +139,8 @@ impl Env for RealEnv {
     type Stream = RealStream;
     type Listener = RealListener;
 
+    const OBSERVES: bool = false;
+
     fn now(&self) -> Instant {
         Instant::default() + self.inner.start.elapsed()
     }

@@ -1,0 +1,50 @@
+//! A time-out for a future.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use super::Env;
+
+/// The result of `task`, or `None` after `duration`. Then the task is dropped.
+pub fn within<E: Env, T>(
+    env: &E,
+    duration: Duration,
+    task: impl Future<Output = T>,
+) -> impl Future<Output = Option<T>> {
+    Within { task: Some(task), begin_sleep: move || env.sleep(duration), sleep: None }
+}
+
+pin_project_lite::pin_project! {
+    /// An `async fn` would have space for its task twice, and would set a timer for a task that is ready.
+    struct Within<F, B, S> {
+        #[pin]
+        task: Option<F>,
+        begin_sleep: B,
+        #[pin]
+        sleep: Option<S>,
+    }
+}
+
+impl<F: Future, B: Fn() -> S, S: Future> Future for Within<F, B, S> {
+    type Output = Option<F::Output>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let mut this = self.project();
+        let result = match this.task.as_mut().as_pin_mut().expect("it has not ended").poll(context) {
+            Poll::Ready(value) => Some(value),
+            Poll::Pending => {
+                if this.sleep.is_none() {
+                    this.sleep.set(Some((this.begin_sleep)()));
+                }
+                ready!(this.sleep.as_mut().as_pin_mut().expect("it has begun").poll(context));
+                None
+            }
+        };
+        this.sleep.set(None);
+        this.task.set(None);
+        Poll::Ready(result)
+    }
+}
