@@ -215,6 +215,12 @@ bugs! {
     PlaceBeforeValue = "place-before-value",
     /// The collector of garbage writes a value again that the same flush replaces.
     CollectReplaced = "collect-replaced",
+    /// A row in the journal quotes an entry of the segment before.
+    QuoteOtherSegment = "quote-other-segment",
+    /// The removal of a row is dropped with its last change, though redb has an older one.
+    ForgetRemoval = "forget-removal",
+    /// A row still counts as unknown to redb after a start, though an interrupted flush may have written it.
+    NewAfterStart = "new-after-start",
     /// The runs of earlier flushes are removed while their rows are deferred.
     ForgetRuns = "forget-runs",
     /// An extent is freed while only deferred rows have places in it.

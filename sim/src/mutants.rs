@@ -137,6 +137,9 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         // Values are missing or old, or a node ends since it finds its disk damaged.
         Bug::PlaceBeforeValue
         | Bug::CollectReplaced
+        | Bug::QuoteOtherSegment
+        | Bug::ForgetRemoval
+        | Bug::NewAfterStart
         | Bug::ForgetRuns
         | Bug::FreeDeferred
         | Bug::ReleaseUnderView

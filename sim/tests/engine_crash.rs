@@ -74,6 +74,8 @@ struct Victim {
     compacted: u64,
     /// Whether it raises the file to format 12 at some time.
     may_raise: bool,
+    /// The last entry of the log. A crash may have lost it.
+    entry: Bytes,
 }
 
 impl Victim {
@@ -91,6 +93,7 @@ impl Victim {
             failed_opens: 0,
             compacted: 0,
             may_raise: !seed.is_multiple_of(3),
+            entry: Bytes::new(),
         }
     }
 
@@ -233,12 +236,27 @@ impl Victim {
                     // The beginning of a place of a long value.
                     value.splice(..0, [0xff, 0]);
                 }
-                let value = Bytes::from(value);
-                after.insert(key.clone(), value.clone());
-                batch.put(Table::Data, key, value);
+                let value = if self.random.chance(0.2) { self.quote(value, &mut batch) } else { value.into() };
+                match after.insert(key.clone(), value.clone()) {
+                    Some(_) => batch.put(Table::Data, key, value),
+                    None => batch.put_new(Table::Data, &key, value),
+                }
             }
         }
         (batch, after)
+    }
+
+    /// A row that ends in a part of an entry. Now and then that is a new one, of the length of `value`.
+    fn quote(&mut self, mut value: Vec<u8>, batch: &mut Batch) -> Bytes {
+        const ENTRY: [u8; 16] = [1; 16];
+        if self.random.chance(0.3) {
+            value.iter_mut().step_by(5).for_each(|byte| *byte = self.random.below(256) as u8);
+            self.entry = value.into();
+            batch.put(Table::Log, ENTRY.into(), self.entry.clone());
+        }
+        let behind = self.entry.len().min(self.random.below(100) as usize);
+        batch.applies(ENTRY, self.random.below(behind as u64 + 1) as usize);
+        [b"head", &self.entry[..self.entry.len() - behind]].concat().into()
     }
 
     /// Checks that the rows are one of the allowed states. From here on, only that state is allowed.
@@ -327,6 +345,9 @@ fn a_bug_in_the_flush_is_found() {
         Bug::ReplayEmptyAsRemoved,
         Bug::PlaceBeforeValue,
         Bug::CollectReplaced,
+        Bug::QuoteOtherSegment,
+        Bug::ForgetRemoval,
+        Bug::NewAfterStart,
         Bug::ForgetRuns,
         Bug::FreeDeferred,
         Bug::ReleaseUnderView,

@@ -9,6 +9,7 @@ use super::{
     flushed::Tables,
     key::Key,
     layers::{self, Layer, Merged, end_of},
+    quotes::{Quotes, ROW_BYTES_MIN, Source},
     record::{AllChanges, Changes},
 };
 
@@ -27,6 +28,10 @@ struct State {
 impl View {
     pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>) -> View {
         View(Arc::new(State { tables, layers }))
+    }
+
+    fn is_format_raised(&self) -> bool {
+        self.0.tables.values.is_some()
     }
 
     /// The value at `key`.
@@ -89,6 +94,10 @@ pub struct Batch {
     before_part: Option<(u64, Urgency)>,
     /// The rows of that part, each with the change that it has replaced.
     undo: Vec<(Table, Key, Option<Option<Bytes>>)>,
+    /// The end of the command that is being applied.
+    command: Option<Source>,
+    /// Long rows, each with the end of the command that wrote it.
+    hints: Quotes,
 }
 
 impl Batch {
@@ -101,6 +110,8 @@ impl Batch {
             urgency: Urgency::None,
             before_part: None,
             undo: Vec::new(),
+            command: None,
+            hints: Quotes::new(),
         }
     }
 
@@ -164,21 +175,38 @@ impl Batch {
 
     /// Writes a row.
     pub fn put(&mut self, table: Table, key: Vec<u8>, value: Bytes) {
-        self.change(table, &key, Some(value));
+        self.write(table, &key, Some(value));
+    }
+
+    /// As [`Self::put`], for a row that does not exist. If it is removed before the next flush, redb never hears of it.
+    pub fn put_new(&mut self, table: Table, key: &[u8], value: Bytes) {
+        self.change(table, Key::marked(key, self.view.is_format_raised()), Some(value));
+    }
+
+    /// The next rows come from a command in the entry with this [`log_key`](super::log_key), which has `behind` bytes
+    /// after the command. The journal does not repeat a value that it finds there.
+    pub fn applies(&mut self, entry: [u8; 16], behind: usize) {
+        self.command = Some(Source { entry, behind: behind as u32 }).filter(|_| self.view.is_format_raised());
+    }
+
+    /// Writes a row, or removes it.
+    pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
+        let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
+        self.hints.extend(self.command.filter(|_| is_long).map(|command| (Key::new(key), command)));
+        self.change(table, Key::new(key), value);
     }
 
     /// Removes a row, if it exists.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        self.change(table, &key, None);
+        self.write(table, &key, None);
     }
 
-    fn change(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
+    fn change(&mut self, table: Table, key: Key, value: Option<Bytes>) {
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         self.urgency = Urgency::Now;
-        let before = self.changes.entry(table).or_default().insert(Key::new(key), value);
-        if self.before_part.is_some() {
-            self.undo.push((table, Key::new(key), before));
-        }
+        let undone = self.before_part.map(|_| key.clone());
+        let before = self.changes.entry(table).or_default().insert(key, value);
+        self.undo.extend(undone.map(|key| (table, key, before)));
     }
 
     /// The changes from here on can be taken back, and they alone count for [`Self::must_sync`] until their end.
@@ -246,7 +274,8 @@ impl Batch {
         &self.changes
     }
 
-    pub(super) fn into_changes(self) -> AllChanges {
-        self.changes
+    /// The changes, and the hints for [quotes](super::quotes).
+    pub(super) fn into_changes(self) -> (AllChanges, Quotes) {
+        (self.changes, self.hints)
     }
 }

@@ -42,8 +42,9 @@ impl Engine {
         let mut journal = self.journal();
         let Some(journal) = journal.as_mut().filter(|journal| self.fits(journal, &batch)) else { return Err(batch) };
         // The view of the batch is dropped here, so that the newest layer can change in place.
-        let changes = batch.into_changes();
-        journal.append(&changes);
+        let (changes, hints) = batch.into_changes();
+        let quotes = self.memory().quotes(hints, &changes);
+        journal.append(&changes, &quotes);
         self.memory().add(changes);
         Ok(journal.mark().number)
     }
@@ -77,8 +78,10 @@ impl Engine {
 
     /// Whether the segment in use takes this batch.
     fn fits(&self, journal: &Journal, batch: &Batch) -> bool {
-        let rows = self.memory().rows() + layers::rows(batch.changes());
-        journal.has_space(record::length(batch.changes())) && rows <= self.0.sizes.segment_rows
+        let (bytes, memory) = (record::length(batch.changes()), self.memory());
+        journal.has_space(bytes)
+            && memory.bytes() + bytes <= journal.limit()
+            && memory.rows() + layers::rows(batch.changes()) <= self.0.sizes.segment_rows
     }
 
     /// Lets the next flush write all rows that wait in memory, though their segment is not full. It blocks like
@@ -107,7 +110,7 @@ impl Engine {
     fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
         let must_sync = batch.must_sync() && !planted(Bug::SkipSync);
         let fits = self.fits(journal, &batch);
-        let changes = batch.into_changes();
+        let (changes, hints) = batch.into_changes();
         if !fits {
             let is_other_free = !self.must_flush();
             let may_switch = is_other_free || planted(Bug::ReuseSegment);
@@ -124,7 +127,8 @@ impl Engine {
                 self.memory().freeze(journal.mark());
             }
         }
-        journal.append(&changes);
+        let quotes = self.memory().quotes(hints, &changes);
+        journal.append(&changes, &quotes);
         journal.write(must_sync).map_err(EngineError::disk)?;
         probe!(self.must_flush(), "a batch is committed beside a flush");
         self.memory().add(changes);

@@ -115,7 +115,9 @@ impl Engine {
     /// How full the segment in use is, from 0 to 1.
     fn share_used(&self) -> f64 {
         let by_bytes = self.journal().as_ref().map_or(1.0, |journal| journal.share_used());
-        by_bytes.max(self.memory().rows() as f64 / self.0.sizes.segment_rows as f64)
+        let (memory, sizes) = (self.memory(), &self.0.sizes);
+        let in_memory = memory.bytes() as f64 / sizes.segment_bytes as f64;
+        by_bytes.max(in_memory).max(memory.rows() as f64 / sizes.segment_rows as f64)
     }
 
     /// A flush of these layers, the oldest of which comes first.
@@ -257,7 +259,8 @@ impl Flush {
 
     /// Writes a part of the long values at `offset`, and gives its end.
     fn write_values(&mut self, offset: u64, values: &Values) -> std::io::Result<u64> {
-        let mut records = Vec::new();
+        // The last value of a part reaches beyond it.
+        let mut records = Vec::with_capacity(self.part_bytes() + self.part_bytes() / PARTS);
         while self.next < self.rows.len() && records.len() < self.part_bytes() {
             let is_long = self.is_long(&self.rows[self.next]);
             let (table, key, value) = &mut self.rows[self.next];

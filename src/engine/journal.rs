@@ -30,8 +30,11 @@ use bytes::{Buf, BufMut};
 use super::{
     EngineError,
     files::folder_of,
+    key::Key,
     layers::{self, Layer},
+    quotes::Source,
     record::{self, AllChanges, Record, sum},
+    start::is_first_batch,
 };
 use crate::{
     env::{Disk, File},
@@ -160,7 +163,11 @@ impl Journal {
             let (mut rows, mut synced) = (Layer::new(), 0);
             (journal.segment, journal.at) = (segment, 0);
             for record in records {
-                layers::add(&mut rows, record.decode().ok_or_else(|| error("this build cannot decode a record"))?);
+                let batch = record.decode(&rows).ok_or_else(|| error("this build cannot decode a record"))?;
+                if is_first_batch(&batch) {
+                    rows = layers::aged(rows);
+                }
+                layers::join(&mut rows, batch);
                 journal.last = Mark { number: record.number, sum: record.sum };
                 journal.at += record.bytes();
                 if record.number <= durable {
@@ -168,7 +175,7 @@ impl Journal {
                 }
             }
             let unsynced = (journal.position(synced), segments[segment][synced..journal.at].to_vec());
-            found.push(Found { rows, mark: journal.last, unsynced });
+            found.push(Found { rows: layers::aged(rows), mark: journal.last, unsynced });
         }
         if journal.last.number < durable {
             return Err(lacks());
@@ -186,7 +193,7 @@ impl Journal {
             probe!("a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
         }
-        self.append(first);
+        self.append(first, &[]);
         self.write(true)
     }
 
@@ -216,9 +223,9 @@ impl Journal {
     }
 
     /// Adds the changes under the next number, in memory.
-    pub fn append(&mut self, changes: &AllChanges) {
+    pub fn append(&mut self, changes: &AllChanges, quotes: &[(Key, Source)]) {
         let (number, before) = (self.last.number + 1, self.unwritten.len());
-        let sum = record::encode(self.last.sum, number, changes, &mut self.unwritten);
+        let sum = record::encode(self.last.sum, number, changes, quotes, &mut self.unwritten);
         self.at += self.unwritten.len() - before;
         assert!(self.has_space(0), "a record beyond the end of its segment");
         self.last = Mark { number, sum };

@@ -1,33 +1,33 @@
-//! The key of a row in memory. A search compares dozens of keys, so most of them lie in the nodes of the tree and not
-//! behind a pointer, and their first bytes are compared as one number.
+//! The key of a changed row in memory.
 
 use std::{borrow::Borrow, cmp::Ordering, ops::Deref};
 
-use smallvec::SmallVec;
-
-/// Bytes that are compared as a number.
-const PREFIX_BYTES: usize = 16;
+use crate::types::SortKey;
 
 /// Ordered as its bytes are.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Key {
-    /// The first bytes, filled up with zeros.
-    prefix: [u8; PREFIX_BYTES],
-    bytes: SmallVec<[u8; PREFIX_BYTES]>,
+    bytes: SortKey,
+    /// Whether there was no such row before the first of these changes, see [`super::Batch::put_new`]. A map keeps
+    /// the key of its first insertion, and so this flag.
+    pub is_new: bool,
 }
 
 impl Key {
     pub fn new(bytes: &[u8]) -> Key {
-        let mut prefix = [0; PREFIX_BYTES];
-        let length = bytes.len().min(PREFIX_BYTES);
-        prefix[..length].copy_from_slice(&bytes[..length]);
-        Key { prefix, bytes: SmallVec::from_slice(bytes) }
+        Key { bytes: SortKey::new(bytes), is_new: false }
+    }
+
+    /// The key of a row that is not there yet, if `is_new`.
+    pub fn marked(bytes: &[u8], is_new: bool) -> Key {
+        Key { bytes: SortKey::new(bytes), is_new }
     }
 }
 
 impl Ord for Key {
+    #[inline]
     fn cmp(&self, other: &Key) -> Ordering {
-        u128::from_be_bytes(self.prefix).cmp(&u128::from_be_bytes(other.prefix)).then_with(|| self[..].cmp(other))
+        self.bytes.cmp(&other.bytes)
     }
 }
 
@@ -37,9 +37,18 @@ impl PartialOrd for Key {
     }
 }
 
+impl PartialEq for Key {
+    fn eq(&self, other: &Key) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Eq for Key {}
+
 impl Deref for Key {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.bytes
     }
@@ -48,20 +57,5 @@ impl Deref for Key {
 impl Borrow<[u8]> for Key {
     fn borrow(&self) -> &[u8] {
         self
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::{collection::vec, prelude::*};
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn keys_are_ordered_as_their_bytes(start in vec(0..2u8, 0..20), a in vec(0..2u8, 0..4), b in vec(0..2u8, 0..4)) {
-            let [a, b] = [a, b].map(|end| [&start[..], &end].concat());
-            prop_assert_eq!(Key::new(&a).cmp(&Key::new(&b)), a.cmp(&b));
-        }
     }
 }

@@ -1,15 +1,16 @@
 //! The rows that redb does not have yet, in layers. A batch changes the newest layer in place if no view holds it.
 //! Otherwise it begins a new one, until that view is gone.
 
-use std::{iter::Peekable, ops::Bound, sync::Arc};
+use std::{collections::btree_map::Entry, iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
     EngineError, Table,
     key::Key,
-    record::{AllChanges, Changes},
+    record::{AllChanges, Changes, row_bytes},
 };
+use crate::planted::{Bug, planted};
 
 /// The changes of consecutive batches: the last one of each row.
 pub(super) type Layer = AllChanges;
@@ -23,6 +24,44 @@ pub(super) fn add(layer: &mut Layer, changes: AllChanges) {
             None => drop(layer.insert(table, changes)),
         }
     }
+}
+
+/// As [`add`], for a layer that no flush has begun to write. A new row that is removed again leaves no change, so most
+/// entries of the log cost a flush nothing. Gives the bytes of the changes that are gone.
+pub(super) fn join(layer: &mut Layer, changes: AllChanges) -> usize {
+    let mut gone = 0;
+    for (table, changes) in changes {
+        let rows = layer.entry(table).or_default();
+        for (key, value) in changes {
+            match rows.entry(key) {
+                Entry::Vacant(place) if value.is_none() && place.key().is_new => gone += row_bytes(place.key(), &None),
+                Entry::Vacant(place) => drop(place.insert(value)),
+                Entry::Occupied(mut old) => {
+                    gone += row_bytes(old.key(), old.get());
+                    if value.is_none() && (old.key().is_new || planted(Bug::ForgetRemoval)) {
+                        gone += row_bytes(&old.remove_entry().0, &None);
+                    } else {
+                        old.insert(value);
+                    }
+                }
+            }
+        }
+    }
+    gone
+}
+
+/// The layer as a start has it. A flush may have written some of it before, so no row is new any more.
+pub(super) fn aged(layer: Layer) -> Layer {
+    let age = |(mut key, value): (Key, _)| {
+        key.is_new &= planted(Bug::NewAfterStart);
+        (key, value)
+    };
+    layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(age).collect())).collect()
+}
+
+/// Bytes of the changes in a layer.
+pub(super) fn bytes(layer: &Layer) -> usize {
+    layer.values().flatten().map(|(key, value)| row_bytes(key, value)).sum()
 }
 
 /// The number of rows that a layer changes, as a measure of the pages that its flush writes.

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use super::{
-    View,
+    Table, View,
     flushed::Tables,
     journal::Mark,
     layers::{self, Layer},
+    quotes::{self, Quotes},
     record::AllChanges,
 };
+use crate::planted::{Bug, planted};
 
 /// Tables and layers. Views take both at one moment.
 pub(super) struct Memory {
@@ -17,6 +19,8 @@ pub(super) struct Memory {
     layers: Vec<Arc<Layer>>,
     /// The layers that a flush writes, if there are any.
     frozen: Option<Frozen>,
+    /// Of the changes in the other layers.
+    bytes: usize,
 }
 
 /// Layers that never change again.
@@ -31,7 +35,7 @@ struct Frozen {
 impl Memory {
     /// The state of a file that has all batches.
     pub fn new(tables: Arc<Tables>) -> Memory {
-        Memory { tables, layers: Vec::new(), frozen: None }
+        Memory { tables, layers: Vec::new(), frozen: None, bytes: 0 }
     }
 
     pub fn view(&self) -> View {
@@ -46,8 +50,9 @@ impl Memory {
     /// A batch is committed.
     pub fn add(&mut self, changes: AllChanges) {
         let is_frozen = self.frozen.is_some_and(|frozen| frozen.layers == self.layers.len());
+        self.bytes += layers::bytes(&changes);
         match self.layers.last_mut().filter(|_| !is_frozen).and_then(Arc::get_mut) {
-            Some(newest) => layers::add(newest, changes),
+            Some(newest) => self.bytes -= layers::join(newest, changes),
             None => self.layers.push(Arc::new(changes)),
         }
         self.join_layers();
@@ -59,21 +64,37 @@ impl Memory {
         while let [.., older, newer] = &mut self.layers[frozen..]
             && let Some((older, newer)) = Arc::get_mut(older).zip(Arc::get_mut(newer))
         {
-            layers::add(older, std::mem::take(newer));
+            self.bytes -= layers::join(older, std::mem::take(newer));
             self.layers.pop();
         }
     }
 
+    /// The layers with the batches of the segment in use.
+    fn unfrozen(&self) -> &[Arc<Layer>] {
+        &self.layers[self.frozen.map_or(0, |frozen| frozen.layers)..]
+    }
+
     /// Rows that the flush after the present one writes, about.
     pub fn rows(&self) -> usize {
-        let frozen = self.frozen.map_or(0, |frozen| frozen.layers);
-        self.layers[frozen..].iter().map(|layer| layers::rows(layer)).sum()
+        self.unfrozen().iter().map(|layer| layers::rows(layer)).sum()
+    }
+
+    /// Their bytes. With quotes they may be more than the segment has.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The quotes for the next batch of the segment in use.
+    pub fn quotes(&self, hints: Quotes, changes: &AllChanges) -> Quotes {
+        let layers = if planted(Bug::QuoteOtherSegment) { &self.layers } else { self.unfrozen() };
+        quotes::find(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 
     /// The next flush writes all layers. `mark` is that of the last batch, and all batches are synced.
     pub fn freeze(&mut self, mark: Mark) {
         assert!(self.frozen.is_none(), "the last flush is not done");
         self.frozen = Some(Frozen { layers: self.layers.len(), mark });
+        self.bytes = 0;
     }
 
     /// Whether there is something to flush.
@@ -106,7 +127,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::engine::{Table, key::Key, record::Changes};
+    use crate::engine::{key::Key, record::Changes};
 
     #[test]
     fn views_that_are_gone_leave_no_layers() {

@@ -30,6 +30,7 @@ mod journal;
 mod key;
 mod layers;
 mod memory;
+mod quotes;
 mod record;
 mod rewrite;
 mod rows;
@@ -52,6 +53,7 @@ use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 pub use batch::{Batch, View};
 pub use compact::Compaction;
 pub use shrink::Shrinking;
+pub(crate) use tables::entry_key;
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};
 pub(crate) use values::{Outline, row_hash};
 

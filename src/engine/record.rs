@@ -6,7 +6,11 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Table, key::Key};
+use super::{
+    Table,
+    key::Key,
+    quotes::{OWN_BYTES, Source},
+};
 use crate::planted::{Bug, planted};
 
 /// Bytes of a record before its changes.
@@ -20,6 +24,12 @@ const ROW_BYTES: usize = 4 + 4;
 
 /// Takes the place of a value's length where a row is removed.
 const REMOVED: u32 = u32::MAX;
+
+/// Set in the length of a key that is new, in format 12.
+const NEW: u32 = 1 << 31;
+/// Set in the length of a key whose row ends in a [quote](super::quotes), in format 12. The first bytes of the row, the
+/// key of the entry and the place in it follow the key.
+const QUOTES: u32 = 1 << 30;
 
 /// Changed rows of a table; `None` removes a row.
 pub(super) type Changes = BTreeMap<Key, Option<Bytes>>;
@@ -39,32 +49,53 @@ pub(super) fn sum(seed: u64, bytes: &[u8]) -> u64 {
     xxh3_64_with_seed(bytes, seed).max(1)
 }
 
-/// Bytes of a record with these changes.
+/// Bytes of a change without a quote.
+pub(super) fn row_bytes(key: &Key, value: &Option<Bytes>) -> usize {
+    ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
+}
+
+/// Bytes of a record with these changes, and without quotes.
 pub(super) fn length(changes: &AllChanges) -> usize {
-    let row = |(key, value): (&Key, &Option<Bytes>)| ROW_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+    let row = |(key, value)| row_bytes(key, value);
     let tables = changes.values().map(|rows| TABLE_BYTES + rows.iter().map(row).sum::<usize>());
     PREFIX_BYTES + tables.sum::<usize>()
 }
 
 /// Appends a record to `record`, and gives its checksum.
-pub(super) fn encode(seed: u64, number: u64, changes: &AllChanges, record: &mut Vec<u8>) -> u64 {
-    let (start, length) = (record.len(), length(changes));
-    record.reserve(length);
+pub(super) fn encode(
+    seed: u64,
+    number: u64,
+    changes: &AllChanges,
+    quotes: &[(Key, Source)],
+    record: &mut Vec<u8>,
+) -> u64 {
+    let (start, mut quotes) = (record.len(), quotes.iter().peekable());
+    record.reserve(length(changes));
     record.put_u64_le(0);
     record.put_u64_le(number);
-    record.put_u32_le((length - PREFIX_BYTES) as u32);
+    record.put_u32_le(0);
     for (table, rows) in changes {
         record.put_u8(*table as u8);
         record.put_u32_le(rows.len() as u32);
         for (key, value) in rows {
-            record.put_u32_le(key.len() as u32);
+            let quote = quotes.next_if(|(quoting, _)| *table == Table::Data && quoting == key);
+            let flags = if key.is_new { NEW } else { 0 } | if quote.is_some() { QUOTES } else { 0 };
+            record.put_u32_le(key.len() as u32 | flags);
             record.put_u32_le(value.as_ref().map_or(REMOVED, |value| value.len() as u32));
             record.put_slice(key);
-            record.put_slice(value.as_deref().unwrap_or_default());
+            let value = value.as_deref().unwrap_or_default();
+            let Some((_, Source { entry, behind })) = quote else {
+                record.put_slice(value);
+                continue;
+            };
+            record.put_slice(&value[..OWN_BYTES]);
+            record.put_slice(entry);
+            record.put_u32_le(*behind);
         }
     }
     let record = &mut record[start..];
-    assert_eq!(record.len(), length, "a record has its computed length");
+    let length = (record.len() - PREFIX_BYTES) as u32;
+    record[16..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
     let sum = sum(seed, &record[8..]);
     record[..8].copy_from_slice(&sum.to_le_bytes());
     sum
@@ -91,21 +122,30 @@ impl Record<'_> {
         PREFIX_BYTES + self.changes.len()
     }
 
-    /// The changes; `None` if they cannot be decoded.
-    pub fn decode(&self) -> Option<AllChanges> {
+    /// The changes; `None` if they cannot be decoded. `earlier` has those of the segment before this record.
+    pub fn decode(&self, earlier: &AllChanges) -> Option<AllChanges> {
         let mut bytes = self.changes;
         let mut changes = AllChanges::new();
         while !bytes.is_empty() {
             let table = *Table::ALL.get(bytes.try_get_u8().ok()? as usize)?;
-            let rows = changes.entry(table).or_default();
+            let mut rows = Changes::new();
             for _ in 0..bytes.try_get_u32_le().ok()? {
-                let (key, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
-                let key = Key::new(take(&mut bytes, key)?);
+                let (flags, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
+                let key = Key::marked(take(&mut bytes, flags & !(NEW | QUOTES))?, flags & NEW != 0);
+                if flags & QUOTES != 0 {
+                    let (own, entry) = (take(&mut bytes, OWN_BYTES as u32)?, take(&mut bytes, 16)?.try_into().ok()?);
+                    let source = Source { entry, behind: bytes.try_get_u32_le().ok()? };
+                    let entry = source.entry(&changes, |key| earlier.get(&Table::Log)?.get(key))?;
+                    let quoted = source.quoted(entry, (value as usize).checked_sub(OWN_BYTES)?)?;
+                    rows.insert(key, Some([own, quoted].concat().into()));
+                    continue;
+                }
                 let is_removed = value == REMOVED;
                 let is_removed = is_removed || planted(Bug::ReplayEmptyAsRemoved) && value == 0;
                 let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take(&mut bytes, value)?)) };
                 rows.insert(key, value);
             }
+            changes.insert(table, rows);
         }
         Some(changes)
     }
@@ -127,10 +167,10 @@ mod tests {
             let rows = Changes::from([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = AllChanges::from([(table, rows)]);
             let mut bytes = Vec::new();
-            let sum = encode(7, 9, &changes, &mut bytes);
+            let sum = encode(7, 9, &changes, &[], &mut bytes);
             let records = found(&bytes, 7);
             assert_eq!((records.len(), records[0].number, records[0].sum), (1, 9, sum));
-            assert_eq!(records[0].decode().unwrap(), changes);
+            assert_eq!(records[0].decode(&AllChanges::new()).unwrap(), changes);
             assert!(found(&bytes, 8).is_empty(), "a record of another segment");
         }
     }

@@ -25,6 +25,9 @@ use crate::{
 /// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
 const SHARE_MAX: f64 = 0.75;
 
+/// The beginning of the key in the first batch of a start.
+const START: &[u8] = b"start ";
+
 /// The number of starts that went on in the journal.
 pub(super) const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
 
@@ -86,6 +89,11 @@ fn count_start(database: &Database) -> Result<u64, redb::Error> {
 
 /// A batch that differs for each start and changes nothing: it removes a row that never exists.
 fn first_batch(start: u64) -> AllChanges {
-    let key = Key::new(&[&b"start "[..], &start.to_be_bytes()].concat());
+    let key = Key::new(&[START, &start.to_be_bytes()].concat());
     AllChanges::from([(Table::Meta, Changes::from([(key, None)]))])
+}
+
+/// Whether a start has written this batch.
+pub(super) fn is_first_batch(changes: &AllChanges) -> bool {
+    changes.get(&Table::Meta).is_some_and(|rows| rows.keys().any(|key| key.starts_with(START)))
 }

@@ -66,7 +66,12 @@ pub fn shard_of(key: &[u8]) -> Result<ShardId, EngineError> {
 
 /// The key of an entry in `Log`: entries of a group lie together, in order.
 pub fn log_key(shard: ShardId, index: u64) -> Vec<u8> {
-    [shard.0.to_be_bytes(), index.to_be_bytes()].concat()
+    entry_key(shard, index).to_vec()
+}
+
+/// As [`log_key`], without an allocation.
+pub(crate) fn entry_key(shard: ShardId, index: u64) -> [u8; 16] {
+    (u128::from(shard.0) << 64 | u128::from(index)).to_be_bytes()
 }
 
 /// The key of a staged row. The rows of a snapshot lie together, in order.

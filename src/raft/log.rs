@@ -19,7 +19,7 @@ use raft::{
 
 use super::GroupRow;
 use crate::{
-    engine::{Batch, EngineError, Table, View, format6, group_key, log_key},
+    engine::{Batch, EngineError, Table, View, entry_key, format6, group_key, log_key},
     planted::{Bug, planted},
     probe::probe,
     types::{ReplicaId, ShardId},
@@ -187,7 +187,7 @@ impl Log {
         self.recent.retain(|entry| entry.index < first);
         for entry in entries {
             let bytes = entry.write_to_bytes().expect("an entry encodes");
-            batch.put(Table::Log, log_key(self.shard, entry.index), bytes.into());
+            batch.put_new(Table::Log, &entry_key(self.shard, entry.index), bytes.into());
             let kept = Kept::new(&entry);
             self.bytes += kept.bytes;
             self.kept.push_back(kept);
@@ -276,7 +276,7 @@ impl Log {
         assert!(index <= self.last(), "{}: truncated past the end", self.shard);
         self.truncated_term = self.term(index).expect("the entry is in the log");
         for old in self.truncated + 1..=index {
-            batch.delete(Table::Log, log_key(self.shard, old));
+            batch.write(Table::Log, &entry_key(self.shard, old), None);
             self.bytes -= self.kept.pop_front().map_or(0, |entry| entry.bytes);
         }
         self.truncated = index;

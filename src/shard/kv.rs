@@ -277,10 +277,7 @@ impl KvMachine {
         let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
-        match bytes {
-            Some(bytes) => batch.put(Table::Data, key.to_vec(), bytes),
-            None => batch.delete(Table::Data, key.to_vec()),
-        }
+        batch.write(Table::Data, &key, bytes);
         let (epoch, time) = (self.shard.epoch, self.time);
         self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state, is_held });
         new.sums

@@ -7,6 +7,8 @@ mod layout;
 mod range;
 mod rng;
 mod shard;
+#[cfg(feature = "server")]
+mod sort_key;
 mod time;
 mod user;
 mod version;
@@ -18,6 +20,8 @@ pub use layout::{Layout, newest};
 pub use range::{KeyRange, brief};
 pub use rng::Rng;
 pub use shard::{Peer, PeerRole, Shard, ShardRoute};
+#[cfg(feature = "server")]
+pub(crate) use sort_key::SortKey;
 pub use time::{Instant, Steady};
 pub use user::{Grant, Role, User};
 pub use version::ClusterVersion;

@@ -107,7 +107,8 @@ fn read_journal<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Layer, Ma
     read.map_err(|why| error(&format!("it has the latest commits, and cannot be read: {why}")))?;
     let (mut changes, mut last) = (Layer::new(), held);
     for record in record::found(&bytes[HEAD_BYTES..], held.sum).iter().filter(|record| record.number > held.number) {
-        layers::add(&mut changes, record.decode().ok_or_else(|| error("this build cannot decode a record"))?);
+        let batch = record.decode(&changes).ok_or_else(|| error("this build cannot decode a record"))?;
+        layers::add(&mut changes, batch);
         last = Mark { number: record.number, sum: record.sum };
     }
     if durable(&bytes).is_none_or(|durable| last.number < durable) {

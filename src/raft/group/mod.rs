@@ -40,7 +40,7 @@ use super::{
     pending::{Proposals, Reads, Token},
 };
 use crate::{
-    engine::{Batch, EngineError, Table, View, format6, group_key},
+    engine::{Batch, EngineError, Table, View, entry_key, format6, group_key},
     planted::{Bug, planted},
     types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
     wire::{RaftMessage, decode, encode},
@@ -155,7 +155,8 @@ pub struct Group<M: Machine> {
     claim: Option<Box<Shard>>,
     /// Whether the next turn may apply that entry.
     is_granted: bool,
-    outstanding: Option<raft::Ready>,
+    /// Boxed, since it is a third of a group, and needed only within a turn.
+    outstanding: Option<Box<raft::Ready>>,
     /// Output that arose between turns.
     next_ready: GroupReady<M::Reply, M::Event>,
     /// Stores of replicas that sent a message, so that a replica without a descriptor can answer.
@@ -188,6 +189,8 @@ pub struct Group<M: Machine> {
     has_newcomer: bool,
     /// Whether it applies its log for a recovery. Then it takes no messages, and does not campaign.
     has_left: bool,
+    /// Whether the simulator checks its facts.
+    has_observer: bool,
     /// On a follower: the last appends, the older one first.
     arrivals: [Arrival; 2],
     /// Epoch, leader and term at the last call of [`Self::take_has_news`].
@@ -337,6 +340,7 @@ impl<M: Machine> Group<M> {
             quorum: QuorumCheck::default(),
             quiescence: Quiescence::default(),
             has_left: false,
+            has_observer: true,
         })
     }
 
@@ -348,6 +352,16 @@ impl<M: Machine> Group<M> {
     /// The state machine; `None` before the first snapshot.
     pub fn machine(&self) -> Option<&M> {
         self.machine.as_ref()
+    }
+
+    /// The last applied index, and the state machine.
+    pub(crate) fn applied_machine(&self) -> Option<(u64, &M)> {
+        Some((self.row.applied, self.machine.as_ref()?))
+    }
+
+    /// Without an observer, its facts lack what only the simulator's checks need.
+    pub(crate) fn set_has_observer(&mut self, has_observer: bool) {
+        self.has_observer = has_observer;
     }
 
     /// The state machine, to take out what is not replicated.

@@ -144,7 +144,7 @@ impl<M: Machine> Group<M> {
             self.install(ready.snapshot().clone(), batch, &mut out)?;
             out.timed = Some((self.row.applied, self.row.applied_term));
         }
-        if !ready.entries().is_empty() || !ready.snapshot().is_empty() {
+        if self.has_observer && (!ready.entries().is_empty() || !ready.snapshot().is_empty()) {
             let (term, index) = self.log_end();
             out.facts.push(Fact::Logged { shard: self.shard, replica: self.row.replica, index, term, is_new: true });
         }
@@ -191,7 +191,7 @@ impl<M: Machine> Group<M> {
         {
             batch.defer_sync();
         }
-        self.outstanding = Some(ready);
+        self.outstanding = Some(Box::new(ready));
         Ok(out)
     }
 
@@ -200,7 +200,7 @@ impl<M: Machine> Group<M> {
     fn new_commit(&mut self) -> Option<Fact> {
         let raft = &self.raft.raft;
         let (index, term) = (raft.raft_log.committed, raft.term);
-        if index <= self.reported_commit || !self.leads() || !raft.commit_to_current_term() {
+        if !self.has_observer || index <= self.reported_commit || !self.leads() || !raft.commit_to_current_term() {
             return None;
         }
         self.reported_commit = index;
@@ -318,6 +318,12 @@ impl<M: Machine> Group<M> {
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
         let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
         for (command, bytes) in (0..).zip(commands) {
+            if !is_change {
+                batch.applies(
+                    entry_key(shard, index),
+                    entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
+                );
+            }
             let reply = match format6::wrote(bytes) {
                 false => machine.apply(decode(bytes)?, batch)?,
                 true => machine.apply_format6(bytes, batch)?,
@@ -325,7 +331,7 @@ impl<M: Machine> Group<M> {
             if let Some(range) = machine.take_deleted_range() {
                 out.facts.push(Fact::RangeDeleted { shard, replica, index, command, epoch: machine.epoch(), range });
             }
-            out.facts.extend(machine.take_changes().map(|change| Fact::Wrote {
+            out.facts.extend(machine.take_changes().filter(|_| self.has_observer).map(|change| Fact::Wrote {
                 shard,
                 replica,
                 index,
@@ -363,7 +369,7 @@ impl<M: Machine> Group<M> {
             index: entry.index,
             term: entry.term,
             rolling: self.row.rolling,
-            data: machine.data_hash(),
+            data: if self.has_observer { machine.data_hash() } else { 0 },
         });
         if is_change {
             self.has_newcomer = true;
@@ -416,7 +422,7 @@ impl<M: Machine> Group<M> {
     pub fn advance(&mut self) -> Vec<Outgoing> {
         let Some(ready) = self.outstanding.take() else { return Vec::new() };
         let farewell = self.step_down_if_removed();
-        let mut light = self.raft.advance_append(ready);
+        let mut light = self.raft.advance_append(*ready);
         if let Some(commit) = light.commit_index() {
             self.raft.mut_store().set_commit(commit);
         }

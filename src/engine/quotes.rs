@@ -1,0 +1,81 @@
+//! A long value comes in an entry of the log, and then stands in a row of its own. In format 12 the journal has it once:
+//! the row *quotes* the entry.
+//!
+//! Invariants:
+//! - a quote names an entry of the same segment, which a start reads before it;
+//! - the quoted bytes were compared with the row, so a wrong hint costs space and nothing else.
+
+use bytes::Bytes;
+
+use super::{Table, key::Key, record::AllChanges};
+use crate::probe::probe;
+
+/// The first bytes of a row, which are never quoted: they have its head.
+pub(super) const OWN_BYTES: usize = 32;
+/// A row with fewer bytes is not worth a quote.
+pub(super) const ROW_BYTES_MIN: usize = 4 * OWN_BYTES;
+/// Bytes of a command that may follow its value.
+const TRAILER_BYTES_MAX: usize = 64;
+/// The end of a value is recognised by so many bytes.
+const END_BYTES: usize = 8;
+
+/// The key of a row in [`Table::Log`].
+pub(super) type LogKey = [u8; 16];
+
+/// A place in an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Source {
+    pub entry: LogKey,
+    /// Bytes of the entry behind the place.
+    pub behind: u32,
+}
+
+/// Rows of [`Table::Data`], each with the place at which it ends.
+pub(super) type Quotes = Vec<(Key, Source)>;
+
+impl Source {
+    /// The `bytes` before this place, in its entry.
+    pub fn quoted<'a>(&self, entry: &'a [u8], bytes: usize) -> Option<&'a [u8]> {
+        let end = entry.len().checked_sub(self.behind as usize)?;
+        Some(&entry[end.checked_sub(bytes)?..end])
+    }
+
+    /// The entry as of a batch with these changes. `earlier` finds it in the batches of the segment before that one.
+    pub fn entry<'a>(
+        &self,
+        changes: &'a AllChanges,
+        earlier: impl FnOnce(&Key) -> Option<&'a Option<Bytes>>,
+    ) -> Option<&'a Bytes> {
+        let key = Key::new(&self.entry);
+        changes.get(&Table::Log).and_then(|entries| entries.get(&key)).or_else(|| earlier(&key))?.as_ref()
+    }
+}
+
+/// Turns hints, which name the end of the command that wrote a row, into quotes. They are ascending by key.
+pub(super) fn find<'a>(
+    mut hints: Quotes,
+    changes: &'a AllChanges,
+    earlier: impl Fn(&Key) -> Option<&'a Option<Bytes>>,
+) -> Quotes {
+    let Some(rows) = changes.get(&Table::Data) else { return Quotes::new() };
+    let mut last: Option<(LogKey, Option<&Bytes>)> = None;
+    hints.retain_mut(|(key, source)| {
+        last = last.filter(|(known, _)| *known == source.entry);
+        let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
+        let value = rows.get(key).and_then(|row| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
+        let exact = entry.zip(value).and_then(|(entry, row)| place_of(&row[OWN_BYTES..], entry, *source));
+        exact.map(|exact| *source = exact).is_some()
+    });
+    hints.sort_by(|(a, _), (b, _)| a.cmp(b));
+    hints.dedup_by(|(a, _), (b, _)| a == b);
+    probe!(!hints.is_empty(), "a row in the journal quotes its entry");
+    hints
+}
+
+/// The place at which `tail` ends, shortly before the end of its command.
+fn place_of(tail: &[u8], entry: &[u8], command: Source) -> Option<Source> {
+    let mut places =
+        (0..=TRAILER_BYTES_MAX as u32).map(|more| Source { behind: command.behind.saturating_add(more), ..command });
+    let place = places.find(|place| place.quoted(entry, END_BYTES).is_some_and(|end| tail.ends_with(end)))?;
+    (place.quoted(entry, tail.len())? == tail).then_some(place)
+}
