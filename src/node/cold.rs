@@ -17,8 +17,9 @@ use crate::{
     wire::{RaftMessage, SnapshotId},
 };
 
-/// After a cold read, inputs are looked at for this time.
-const WARY: Duration = Duration::from_secs(5);
+/// After a cold read, so many requests are looked at. Each look costs as much as a read, and the system may drop a page
+/// from its cache at any time.
+const WARY_REQUESTS: u32 = 256;
 /// The B-tree counts as cold while one in so many inputs reads a page from the disk. Flushes read some too.
 const INPUTS_PER_COLD_PAGE: u64 = 16;
 /// The time over which that is counted.
@@ -31,7 +32,8 @@ const INPUT_BYTES_MAX: usize = 64 << 10;
 
 /// The knowledge of whether rows are cold, and the reads under way.
 pub(super) struct Cold {
-    values_until: Instant,
+    /// Requests that are still to be looked at.
+    wary_for: u32,
     is_tree_cold: bool,
     /// The counts at the beginning of the period.
     seen: (Instant, ColdReads),
@@ -44,15 +46,16 @@ impl Cold {
     pub fn new<E: Env>(parts: &Parts<E>) -> Cold {
         let (threads, waiting) = (Arc::new(Semaphore::new(THREADS_MAX)), Arc::new(Semaphore::new(WAITING_MAX)));
         let seen = (parts.env.now(), parts.engine.cold_reads());
-        Cold { values_until: Instant::default(), is_tree_cold: false, seen, inputs: 0, threads, waiting }
+        Cold { wary_for: 0, is_tree_cold: false, seen, inputs: 0, threads, waiting }
     }
 
     /// Gives a request to `deliver`, when its rows are in memory.
     pub fn pass<E: Env>(&mut self, parts: &Arc<Parts<E>>, request: Input, deliver: fn(&Parts<E>, Input)) {
         let Input::Request { arrived: now, .. } = request else { unreachable!("only a request can wait") };
         self.count(parts, now);
-        let is_cold =
-            self.is_tree_cold || now < self.values_until && !store::has_values_cached(&parts.engine.view(), &request);
+        let is_wary = self.wary_for > 0;
+        self.wary_for -= u32::from(is_wary);
+        let is_cold = self.is_tree_cold || is_wary && !store::has_values_cached(&parts.engine.view(), &request);
         if is_cold { self.read(parts, request, deliver) } else { deliver(parts, request) }
     }
 
@@ -71,7 +74,7 @@ impl Cold {
         let (found, (began, before)) = (parts.engine.cold_reads(), &mut self.seen);
         self.inputs += 1;
         if found.values > before.values {
-            (self.values_until, before.values) = (now + WARY, found.values);
+            (self.wary_for, before.values) = (WARY_REQUESTS, found.values);
         }
         if now.since(*began) >= PERIOD {
             self.is_tree_cold = (found.pages - before.pages) * INPUTS_PER_COLD_PAGE > self.inputs;

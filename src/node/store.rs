@@ -36,6 +36,9 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let config = StoreConfig::new(&parts.config, parts.last_settings());
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
     store.let_driver_read_ahead();
+    if !E::OBSERVES {
+        store.omit_proofs();
+    }
     store.has_free_pages(parts.engine.free_pages());
     store.learn_names(parts.address_book.lock().expect("no holder panics").stores.values());
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);

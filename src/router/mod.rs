@@ -207,7 +207,7 @@ impl<E: Env> Router<E> {
     async fn execute_within(&self, op: Op, deadline: Option<Instant>) -> Result<(Answer, bool), Failure> {
         self.demand_version(op.since())?;
         let began = self.env.now();
-        let why = "no route to the key's shard is known yet".to_owned();
+        let why = "no route to the key's shard is known yet".into();
         let mut tries = Tries { may_be_done: false, began, last_try: began, count: 0, why };
         let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), &mut tries).await;
         self.log_if_slow(&op, &tries);
@@ -237,9 +237,9 @@ impl<E: Env> Router<E> {
             match next {
                 Next::Done(value) => return Ok(value),
                 Next::Failed(failure) => return Err(failure),
-                Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason,
+                Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason.into(),
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) => {
-                    tries.why = reason;
+                    tries.why = reason.into();
                     let pause = lock(&self.rng).jitter(PAUSE_MIN * (1 << PAUSE_DOUBLINGS.min(pauses)));
                     let pause = pause + planted::leak();
                     pauses += 1;
@@ -396,12 +396,12 @@ impl<E: Env> Router<E> {
     /// is known, otherwise the replicas in turn. If no shard is known for the key, the shard before it may have had
     /// the key before a split, and names the new one when it refuses. The later pages of an export are on the store
     /// that holds its view, also if its replica has moved away.
-    fn guess(&self, op: &Op, tries: u32, now: Instant) -> Option<(ShardRoute, Peer, String, Heard)> {
+    fn guess(&self, op: &Op, tries: u32, now: Instant) -> Option<(Arc<ShardRoute>, Peer, String, Heard)> {
         let is_in_use =
             |store: &StoreId| lock(&self.address_book).stores.get(store).is_some_and(|info| !info.state.is_gone());
         let holder = op.holder().filter(is_in_use);
         let mut state = lock(&self.state);
-        let route = state.cache.find_before(op.key())?.clone();
+        let route = state.cache.share_before(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
             route.shard.peer_on(store).copied().or((tries < FORMER_HOLDER_TRIES).then_some(former))

@@ -2,14 +2,14 @@
 //!
 //! Invariant: the ranges in the cache never overlap.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use crate::types::{KeyRange, ShardId, ShardRoute};
+use crate::types::{KeyRange, ShardId, ShardRoute, SortKey};
 
 /// Routes by the start of their range.
 #[derive(Clone, Debug, Default)]
 pub struct RouteCache {
-    routes: BTreeMap<Vec<u8>, ShardRoute>,
+    routes: BTreeMap<SortKey, Arc<ShardRoute>>,
     starts: BTreeMap<ShardId, Vec<u8>>,
 }
 
@@ -21,7 +21,12 @@ impl RouteCache {
 
     /// The shard before a key without a known shard. It had the key if it was split since.
     pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
-        self.routes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back().map(|(_, route)| route)
+        self.share_before(key).map(Arc::as_ref)
+    }
+
+    /// As [`Self::find_before`], for a request that keeps the route.
+    pub(super) fn share_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
+        self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
     }
 
     /// The keys of the shard that holds `key`; without one, the keys between the known shards.
@@ -33,7 +38,7 @@ impl RouteCache {
         let after = self.routes.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
         KeyRange {
             start: before.map(|range| range.end.clone()).unwrap_or_default(),
-            end: after.map(|(start, _)| start.clone()).unwrap_or_default(),
+            end: after.map(|(start, _)| start.to_vec()).unwrap_or_default(),
         }
     }
 
@@ -45,7 +50,7 @@ impl RouteCache {
 
     /// All routes, by range.
     pub fn all(&self) -> Vec<ShardRoute> {
-        self.routes.values().cloned().collect()
+        self.routes.values().map(|route| ShardRoute::clone(route)).collect()
     }
 
     /// Whether the cache is empty.
@@ -56,8 +61,8 @@ impl RouteCache {
     fn rivals<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a ShardRoute> {
         let before = self.routes.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&range.start[..]))).next_back();
         let from = self.routes.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
-        let from = from.take_while(|(start, _)| range.end.is_empty() || **start < range.end);
-        before.into_iter().chain(from).map(|(_, route)| route).filter(|route| route.shard.range.overlaps(range))
+        let from = from.take_while(|(start, _)| range.end.is_empty() || ***start < *range.end);
+        before.into_iter().chain(from).map(|(_, route)| &**route).filter(|route| route.shard.range.overlaps(range))
     }
 
     /// Takes over `route`, unless a newer one is known. True if the cache changed.
@@ -70,7 +75,7 @@ impl RouteCache {
         // The older route of the same shard may cover other keys.
         self.forget(route.shard.id);
         self.starts.insert(route.shard.id, route.shard.range.start.clone());
-        self.routes.insert(route.shard.range.start.clone(), route.clone());
+        self.routes.insert(SortKey::new(&route.shard.range.start), Arc::new(route.clone()));
         true
     }
 
@@ -81,16 +86,16 @@ impl RouteCache {
 
     /// The leader of `shard` did not answer, or leads no more.
     pub fn forget_leader(&mut self, shard: ShardId) {
-        let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(start));
+        let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
         if let Some(route) = route {
-            route.leader = None;
+            Arc::make_mut(route).leader = None;
         }
     }
 
     /// The shard has no replica where the route said.
     pub fn forget(&mut self, shard: ShardId) {
         if let Some(start) = self.starts.remove(&shard) {
-            self.routes.remove(&start);
+            self.routes.remove(&start[..]);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Logs slow requests, with where their time went: pauses between tries, or the last try.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 use tracing::field::display;
 
@@ -19,7 +19,7 @@ pub(super) struct Tries {
     pub last_try: Instant,
     pub count: u32,
     /// The reason why the try before was not the last.
-    pub why: String,
+    pub why: Cow<'static, str>,
 }
 
 /// Slow requests that have no line of their own.

@@ -36,12 +36,19 @@ pub struct ShardView<'a> {
     shard: ShardId,
     /// The applied index, and the machine.
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
+    /// The same, if the caller has them.
+    known: Option<(u64, &'a KvMachine)>,
 }
 
-impl ShardView<'_> {
+impl<'a> ShardView<'a> {
+    /// The shard of `machine` in `view`, which has the same applied index.
+    pub(crate) fn known(view: &'a View, applied: u64, machine: &'a KvMachine) -> ShardView<'a> {
+        ShardView { known: Some((applied, machine)), ..ShardView::new(view, machine.shard().id) }
+    }
+
     /// `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
-        ShardView { view, shard, machine: OnceCell::new() }
+        ShardView { view, shard, machine: OnceCell::new(), known: None }
     }
 
     /// `None` if the view has no replica with data, or a frozen one: its keys may have changed in another shard.
@@ -56,7 +63,7 @@ impl ShardView<'_> {
 
     /// The applied index of the replica in this view; zero if it has no data there.
     pub fn applied(&self) -> Result<u64, EngineError> {
-        Ok(self.machine()?.map_or(0, |(applied, _)| *applied))
+        Ok(self.machine()?.map_or(0, |(applied, _)| applied))
     }
 
     /// The time of the shard in this view, see [`KvMachine::time`].
@@ -64,12 +71,15 @@ impl ShardView<'_> {
         Ok(self.machine()?.map_or(0, |(_, machine)| machine.time()))
     }
 
-    fn machine(&self) -> Result<Option<&(u64, KvMachine)>, EngineError> {
+    fn machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
+        if self.known.is_some() {
+            return Ok(self.known);
+        }
         let machine = self.machine.get_or_init(|| {
             let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);
             row.map(|row| Ok((row.applied, decode(&row.machine)?))).transpose()
         });
-        Ok(machine.as_ref().map_err(Clone::clone)?.as_ref())
+        Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|(applied, machine)| (*applied, machine)))
     }
 }
 

@@ -4,8 +4,9 @@
 //! - a history has every change of a key above the floor of that key;
 //! - all histories together stay within `limits.watch-history-bytes`. The oldest changes go first.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use super::by_shard::ByShard;
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -83,7 +84,7 @@ impl History {
 /// The histories of all replicas with data.
 #[derive(Default)]
 pub struct Histories {
-    by_shard: BTreeMap<ShardId, History>,
+    by_shard: ByShard<History>,
     /// The changes by age: those of a shard up to a revision, and their bytes.
     ages: VecDeque<(ShardId, u64, usize)>,
     bytes: usize,
@@ -91,13 +92,15 @@ pub struct Histories {
 
 impl Histories {
     pub fn get(&self, shard: ShardId) -> Option<&History> {
-        self.by_shard.get(&shard)
+        self.by_shard.get(shard)
     }
 
     /// A replica was opened at this revision. After a split it has a history already.
     pub fn open(&mut self, shard: ShardId, revision: u64) {
         let floor = if planted(Bug::OpenWithoutFloor) { 0 } else { revision };
-        self.by_shard.entry(shard).or_insert_with(|| History::since(floor));
+        if self.by_shard.get(shard).is_none() {
+            self.by_shard.insert(shard, History::since(floor));
+        }
     }
 
     /// A snapshot has taken the replica to this revision.
@@ -109,7 +112,7 @@ impl Histories {
     }
 
     pub fn forget(&mut self, shard: ShardId) {
-        self.by_shard.remove(&shard);
+        self.by_shard.remove(shard);
     }
 
     /// Adds the changes of a turn.
@@ -117,7 +120,7 @@ impl Histories {
         if changes.len() == 0 {
             return;
         }
-        let Some(history) = self.by_shard.get_mut(&shard) else { return };
+        let Some(history) = self.by_shard.get_mut(shard) else { return };
         let (mut bytes, mut last) = (0, 0);
         history
             .changes
@@ -132,13 +135,13 @@ impl Histories {
         while let Some((shard, revision, bytes)) = self.ages.pop_front_if(|_| self.bytes > bytes_max) {
             probe!("a store forgets its oldest changes");
             self.bytes -= bytes;
-            self.by_shard.get_mut(&shard).into_iter().for_each(|history| history.forget_up_to(revision));
+            self.by_shard.get_mut(shard).into_iter().for_each(|history| history.forget_up_to(revision));
         }
     }
 
     /// `left` keeps the keys of its range, and `right` goes on with the others, if it has a replica here.
     pub fn split(&mut self, (left, kept): (ShardId, &KeyRange), right: Option<(ShardId, &KeyRange)>) {
-        let Some(old) = self.by_shard.get_mut(&left) else { return };
+        let Some(old) = self.by_shard.get_mut(left) else { return };
         let floor = *old.floor_at(&kept.end);
         let floors = old.floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut old.changes);
@@ -157,7 +160,7 @@ impl Histories {
 
     /// `shard` has got the keys from `start` on. Their changes up to `revision` have stayed behind.
     pub fn merge(&mut self, shard: ShardId, start: &[u8], revision: u64) {
-        let Some(history) = self.by_shard.get_mut(&shard) else { return };
+        let Some(history) = self.by_shard.get_mut(shard) else { return };
         if planted(Bug::MergeRaisesFloors) {
             history.floor = history.floor.max(revision);
         }

@@ -9,6 +9,7 @@
 
 mod activity;
 mod budget;
+mod by_shard;
 mod change;
 mod confirm;
 mod contained;
@@ -101,6 +102,8 @@ pub struct Store {
     confirmations: confirm::Confirmations,
     /// See [`Store::pause_copying`].
     is_copying_paused: bool,
+    /// See [`Store::omit_proofs`].
+    has_observer: bool,
     waiting: WaitingRequests,
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
@@ -165,6 +168,7 @@ impl Store {
             unsynced: VecDeque::new(),
             confirmations: confirm::Confirmations::default(),
             is_copying_paused: false,
+            has_observer: true,
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
@@ -194,6 +198,11 @@ impl Store {
     /// This store.
     pub fn id(&self) -> StoreId {
         self.id
+    }
+
+    /// No simulator checks the facts of this store, so it need not report those of each request.
+    pub(crate) fn omit_proofs(&mut self) {
+        self.has_observer = false;
     }
 
     fn note_stale(&mut self, shard: ShardId, what: Stale) {

@@ -198,13 +198,14 @@ impl Store {
         let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
         group.ask_directly(|store, question| self.confirmations.outgoing.entry(store).or_default().push(question));
         if let Some(reads) = group.take_reads_alone() {
-            if let Some(why) = self.answer_reads(shard, reads, batch.view())? {
+            if let Some(why) = self.answer_reads(shard, reads, batch.view(), true)? {
                 self.quarantine(shard, why);
             }
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
         group.limit_row_reads(self.row_bytes_left);
+        group.set_has_observer(self.has_observer);
         // The changes of a group that fails are left out.
         batch.begin_part();
         let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
@@ -251,7 +252,7 @@ impl Store {
         }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         ready.timed.into_iter().for_each(|entry| self.set_clock(shard, entry));
-        let damage = self.answer_reads(shard, ready.reads, batch.view())?;
+        let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let answer = self.answer_refused_read(token);
             self.out.send_before_commit.extend(answer);
@@ -275,11 +276,18 @@ impl Store {
         Ok(())
     }
 
-    /// Answers confirmed reads. Gives the reason if a row is damaged.
-    fn answer_reads(&mut self, shard: ShardId, reads: Vec<u64>, view: &View) -> Result<Option<String>, EngineError> {
+    /// Answers confirmed reads. Gives the reason if a row is damaged. If the replica `is_as_in_view`, having applied
+    /// nothing in this batch, its row need not be decoded.
+    fn answer_reads(
+        &mut self,
+        shard: ShardId,
+        reads: Vec<u64>,
+        view: &View,
+        is_as_in_view: bool,
+    ) -> Result<Option<String>, EngineError> {
         let (rows, mut damage) = (ShardView::new(view, shard), None);
         for token in reads {
-            match self.answer_read(token, &rows) {
+            match self.answer_read(token, &rows, is_as_in_view) {
                 Ok(answer) => self.out.send_before_commit.extend(answer),
                 Err(EngineError::Damaged(why)) => damage = Some(why),
                 Err(error) => return Err(error),

@@ -24,7 +24,7 @@ use crate::{
         Send, Store,
         lifecycle::{
             PendingCreation,
-            replica::{Quarantined, Replica, State},
+            replica::{Replica, State},
         },
     },
     types::{Instant, Peer, PeerRole, Shard, ShardId, Stale},
@@ -197,8 +197,8 @@ impl Store {
 fn is_superseded(ours: &Replica, RaftMessage { to, epoch, .. }: &RaftMessage) -> bool {
     match ours {
         Replica::AwaitingSnapshot(open) | Replica::Serving(open) => epoch.conf_ver > open.group.conf_ver(),
-        Replica::Quarantined(Quarantined { replica, first_conf_ver, .. }) => {
-            !replica.is_none() && to.replica > *replica && epoch.conf_ver > *first_conf_ver
+        Replica::Quarantined(bad) => {
+            !bad.replica.is_none() && to.replica > bad.replica && epoch.conf_ver > bad.first_conf_ver
         }
         Replica::Creating(_) | Replica::Installing(..) | Replica::Removing(_) => false,
     }

@@ -154,7 +154,7 @@ impl Store {
         for shard in late {
             self.end_split(shard, Refusal::Unavailable("the split was not done in time".into()));
         }
-        for (shard, group) in self.replicas.groups() {
+        for (shard, group) in self.replicas.groups().filter(|(_, group)| group.leads()) {
             if self.splits.jobs.len() >= JOBS_MAX {
                 break;
             }
@@ -166,7 +166,7 @@ impl Store {
             let waits =
                 is_single || self.splits.jobs.contains_key(&shard) || self.splits.not_before.contains_key(&shard);
             let waits = waits || machine.is_unsettled() || self.merges.has(shard);
-            if !group.leads() || waits || machine.shard().peer(group.replica()).is_none() {
+            if waits || machine.shard().peer(group.replica()).is_none() {
                 continue;
             }
             let (epoch, stage) = (machine.shard().epoch, Stage::Searching(None));

@@ -4,13 +4,16 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use crate::types::{KeyRange, ShardId};
+use crate::{
+    store::by_shard::ByShard,
+    types::{KeyRange, ShardId},
+};
 
-/// Ranges by start, and starts by shard.
+/// Ranges by start, and by shard.
 #[derive(Default)]
 pub struct Ranges {
     by_start: BTreeMap<Vec<u8>, (KeyRange, ShardId)>,
-    starts: BTreeMap<ShardId, Vec<u8>>,
+    by_shard: ByShard<KeyRange>,
 }
 
 impl Ranges {
@@ -21,18 +24,17 @@ impl Ranges {
             panic!("{shard} {range:?} overlaps {other}");
         }
         self.by_start.insert(range.start.clone(), (range.clone(), shard));
-        self.starts.insert(shard, range.start.clone());
+        self.by_shard.insert(shard, range.clone());
     }
 
     /// `shard` holds nothing any more. Gives its range.
     pub fn remove(&mut self, shard: ShardId) -> Option<KeyRange> {
-        let start = self.starts.remove(&shard)?;
-        self.by_start.remove(&start).map(|(range, _)| range)
+        self.by_shard.remove(shard).inspect(|range| drop(self.by_start.remove(&range.start)))
     }
 
     /// The range of `shard`.
     pub fn of(&self, shard: ShardId) -> Option<&KeyRange> {
-        self.by_start.get(self.starts.get(&shard)?).map(|(range, _)| range)
+        self.by_shard.get(shard)
     }
 
     /// The shards that share a key with `range`, ascending by range.

@@ -77,7 +77,7 @@ impl Store {
                 }
                 PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
                     Group::<KvMachine>::write_uninitialised(shard, replica, first_conf_ver, batch);
-                    self.replicas.put(shard, Replica::Creating(Creating { shard: None, first_leader: None }));
+                    self.replicas.put(shard, Replica::Creating(Box::new(Creating { shard: None, first_leader: None })));
                 }
             }
         }
@@ -90,7 +90,7 @@ impl Store {
         self.replicas.take(shard.id);
         self.stop_receiving(shard.id);
         self.keys.hold(shard.id, &shard.range);
-        self.replicas.put(shard.id, Replica::Creating(Creating { shard: Some(shard), first_leader }));
+        self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
     }
 
     /// Opens the replicas that the last batch created, and gives them the messages that came too early.
@@ -160,7 +160,7 @@ impl Store {
     /// A snapshot begins to replace the replica's data.
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
         let open = self.replicas.take_active(shard);
-        self.replicas.put(shard, Replica::Installing(open, installing));
+        self.replicas.put(shard, Replica::Installing(open, Box::new(installing)));
         self.polls.stir(shard);
     }
 
@@ -170,7 +170,7 @@ impl Store {
             panic!("{shard}: no snapshot is being installed");
         };
         self.replicas.put(shard, Replica::Serving(open));
-        installing
+        *installing
     }
 
     /// Quarantines an open replica.
@@ -200,7 +200,7 @@ impl Store {
             );
         }
         self.out.facts.push(Fact::Quarantined { shard, replica: *replica, why: why.clone() });
-        self.replicas.put(shard, Replica::Quarantined(quarantined));
+        self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
         self.quarantine_changed();
         self.forget(shard, "the replica was quarantined");
         self.end_exports(shard);
@@ -254,9 +254,10 @@ impl Store {
 
     /// As [`Self::erase`]. An interrupted installation is removed too.
     fn erase_quarantined(&mut self, shard: ShardId, batch: &mut Batch) -> Result<ReplicaId, EngineError> {
-        let Some(Replica::Quarantined(Quarantined { replica, stage, .. })) = self.replicas.take(shard) else {
+        let Some(Replica::Quarantined(quarantined)) = self.replicas.take(shard) else {
             panic!("{shard}: its replica is not quarantined");
         };
+        let Quarantined { replica, stage, .. } = *quarantined;
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));

@@ -1,6 +1,6 @@
 //! The replicas of a store, each in one state. Only the parent module can change a state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use strum::EnumCount;
@@ -8,6 +8,7 @@ use strum::EnumCount;
 use crate::{
     raft::Group,
     shard::KvMachine,
+    store::by_shard::ByShard,
     types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
     wire::{RaftMessage, SnapshotId},
 };
@@ -25,15 +26,15 @@ pub struct Announced {
 #[strum_discriminants(name(State), derive(EnumCount))]
 pub enum Replica {
     /// The batch under way writes it. It is opened once that batch is durable.
-    Creating(Creating),
+    Creating(Box<Creating>),
     /// It has no data yet. It votes, and receives its first snapshot.
     AwaitingSnapshot(Box<Open>),
     /// It has data, and takes part in its raft group.
     Serving(Box<Open>),
     /// A snapshot replaces its data. It takes part in nothing meanwhile.
-    Installing(Box<Open>, Installing),
+    Installing(Box<Open>, Box<Installing>),
     /// It is damaged, or contradicted itself. It does nothing until it is destroyed or the store restarts.
-    Quarantined(Quarantined),
+    Quarantined(Box<Quarantined>),
     /// It was removed from its shard. It takes part until a turn ends, and is destroyed then.
     Removing(Box<Open>),
 }
@@ -119,7 +120,7 @@ impl Replica {
 /// All replicas of a store. A replica is *open* if it has a group, and *active* if that group takes ticks and messages.
 #[derive(Default)]
 pub struct Replicas {
-    by_shard: BTreeMap<ShardId, Replica>,
+    by_shard: ByShard<Replica>,
     /// An index, so that no turn searches through all replicas.
     by_state: [BTreeSet<ShardId>; State::COUNT],
 }
@@ -132,7 +133,7 @@ impl Replicas {
     }
 
     pub(super) fn take(&mut self, shard: ShardId) -> Option<Replica> {
-        let replica = self.by_shard.remove(&shard)?;
+        let replica = self.by_shard.remove(shard)?;
         self.by_state[State::from(&replica) as usize].remove(&shard);
         Some(replica)
     }
@@ -146,7 +147,7 @@ impl Replicas {
 
     /// The replica of `shard`, in any state.
     pub fn get(&self, shard: ShardId) -> Option<&Replica> {
-        self.by_shard.get(&shard)
+        self.by_shard.get(shard)
     }
 
     /// The shards whose replica is in this state.
@@ -169,7 +170,7 @@ impl Replicas {
     }
 
     pub fn group_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
-        match self.by_shard.get_mut(&shard)? {
+        match self.by_shard.get_mut(shard)? {
             Replica::Installing(open, _) => Some(&mut open.group),
             other => Some(&mut other.active_mut()?.group),
         }
@@ -177,7 +178,7 @@ impl Replicas {
 
     /// The groups of all open replicas.
     pub fn groups(&self) -> impl Iterator<Item = (ShardId, &Group<KvMachine>)> {
-        self.by_shard.iter().filter_map(|(shard, replica)| Some((*shard, replica.group()?)))
+        self.by_shard.iter().filter_map(|(shard, replica)| Some((shard, replica.group()?)))
     }
 
     /// The descriptor of `shard`, if its replica is open and has data.
@@ -191,11 +192,11 @@ impl Replicas {
     }
 
     pub fn active_mut(&mut self, shard: ShardId) -> Option<&mut Group<KvMachine>> {
-        Some(&mut self.by_shard.get_mut(&shard)?.active_mut()?.group)
+        Some(&mut self.by_shard.get_mut(shard)?.active_mut()?.group)
     }
 
     pub fn all_active(&mut self) -> impl Iterator<Item = (ShardId, &mut Open)> {
-        self.by_shard.iter_mut().filter_map(|(shard, replica)| Some((*shard, replica.active_mut()?)))
+        self.by_shard.iter_mut().filter_map(|(shard, replica)| Some((shard, replica.active_mut()?)))
     }
 
     pub fn are_all_active(&self) -> bool {
@@ -209,7 +210,7 @@ impl Replicas {
     }
 
     pub fn installing_mut(&mut self, shard: ShardId) -> Option<&mut Installing> {
-        match self.by_shard.get_mut(&shard)? {
+        match self.by_shard.get_mut(shard)? {
             Replica::Installing(_, installing) => Some(installing),
             _ => None,
         }
@@ -223,7 +224,7 @@ impl Replicas {
     }
 
     pub fn quarantined_mut(&mut self, shard: ShardId) -> Option<&mut Quarantined> {
-        match self.by_shard.get_mut(&shard)? {
+        match self.by_shard.get_mut(shard)? {
             Replica::Quarantined(quarantined) => Some(quarantined),
             _ => None,
         }

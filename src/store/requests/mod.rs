@@ -20,7 +20,7 @@ use crate::{
     engine::EngineError,
     planted::{Bug, planted},
     probe::probe,
-    raft::{Outcome, Refused},
+    raft::{Group, Outcome, Refused},
     shard::{Blocked, Command, Proposal, Reply, ShardView},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
     wire::{Answer, DataReply, DataRequest, Found, Op, Program, RangeOp, Refusal, TxnAnswer, TxnOp, Written},
@@ -265,7 +265,7 @@ impl Store {
         taken.unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
         self.activity.count(shard, &request.op);
-        self.out.facts.push(Fact::ReadTaken { shard, token });
+        self.out.facts.extend(self.has_observer.then_some(Fact::ReadTaken { shard, token }));
         self.waiting.insert(token, request);
         Ok(())
     }
@@ -327,7 +327,12 @@ impl Store {
     }
 
     /// Answers a read from `rows`.
-    pub(super) fn answer_read(&mut self, token: u64, rows: &ShardView) -> Result<Option<Send>, EngineError> {
+    pub(super) fn answer_read(
+        &mut self,
+        token: u64,
+        rows: &ShardView,
+        is_as_in_view: bool,
+    ) -> Result<Option<Send>, EngineError> {
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
         let Some(Waiting { ticket, shard, op, since, turn, .. }) = self.waiting.get(token) else {
             return Ok(self.confirm_piece(token, true));
@@ -343,7 +348,9 @@ impl Store {
         let times = self.read_times(shard, token, *since);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
         let reader = Reader { replicas: &self.replicas, shard, held: self.next_held_view(), times, waited };
-        let read = contained(|| read(rows, op, &reader))
+        let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
+        let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
+        let read = contained(|| read(known.as_ref().unwrap_or(rows), op, &reader))
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
         if let Err(Unread::Held(blocked)) = read {
             let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
@@ -361,9 +368,11 @@ impl Store {
                 && self.waiting.leader_time(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
-        if let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied())
+        if self.has_observer
+            && let (Some(group), Ok(applied)) = (self.replicas.group(shard), rows.applied())
             && (read.is_ok() || !rows.is_frozen())
         {
+            assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");

@@ -1,0 +1,57 @@
+//! A map for what each replica has. A write looks its shard up dozens of times, and a search through a B-tree would
+//! wait for the memory at each level. Here the ids lie side by side.
+//!
+//! An insertion moves the later entries, so values are small or boxed. New shards have the highest ids.
+
+use crate::types::ShardId;
+
+/// Values by shard, ascending.
+pub struct ByShard<T> {
+    ids: Vec<ShardId>,
+    values: Vec<T>,
+}
+
+impl<T> Default for ByShard<T> {
+    fn default() -> Self {
+        ByShard { ids: Vec::new(), values: Vec::new() }
+    }
+}
+
+impl<T> ByShard<T> {
+    pub fn len(&self) -> usize {
+        self.ids.len()
+    }
+
+    #[inline]
+    pub fn get(&self, shard: ShardId) -> Option<&T> {
+        self.ids.binary_search(&shard).ok().map(|at| &self.values[at])
+    }
+
+    #[inline]
+    pub fn get_mut(&mut self, shard: ShardId) -> Option<&mut T> {
+        self.ids.binary_search(&shard).ok().map(|at| &mut self.values[at])
+    }
+
+    /// Gives the value that it replaces.
+    pub fn insert(&mut self, shard: ShardId, value: T) -> Option<T> {
+        match self.ids.binary_search(&shard) {
+            Ok(at) => return Some(std::mem::replace(&mut self.values[at], value)),
+            Err(at) => (self.ids.insert(at, shard), self.values.insert(at, value)),
+        };
+        None
+    }
+
+    pub fn remove(&mut self, shard: ShardId) -> Option<T> {
+        let at = self.ids.binary_search(&shard).ok()?;
+        self.ids.remove(at);
+        Some(self.values.remove(at))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (ShardId, &T)> {
+        self.ids.iter().copied().zip(&self.values)
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (ShardId, &mut T)> {
+        self.ids.iter().copied().zip(&mut self.values)
+    }
+}
