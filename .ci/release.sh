@@ -17,6 +17,7 @@ begin() {
     stripped "$dist/$name/$program"
     mv "$static.debug" "$dist/$name.debug"
     cp LICENSE CHANGELOG.md "$dist/$name/"
+    bash .ci/notices.sh "$program" >"$dist/$name/NOTICES"
 }
 # pack: makes an archive of that folder.
 pack() {
