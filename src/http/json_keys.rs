@@ -3,7 +3,7 @@
 use axum::{
     body::Body,
     http::{header, request::Parts},
-    response::{IntoResponse, Response},
+    response::Response,
 };
 use bytes::Bytes;
 
@@ -67,11 +67,14 @@ pub(super) async fn get<E: Env>(front: &Front<E>, head: &Parts) -> Result<Respon
         failed => return Ok(answer_data(&name, failed, true)),
     };
     let version = version.filter(|_| needs_version);
-    let answer = match conditions.instead(version) {
+    let mut answer = match conditions.instead(version) {
         Some(status) => withheld(&name, status, version),
         None => found(front, &name, value).map_err(|full| ApiError::overloaded(&name, &full))?,
     };
-    Ok((version.map(|version| [(header::ETAG, tag_of(version))]), answer).into_response())
+    if let Some(version) = version {
+        answer.headers_mut().insert(header::ETAG, tag_of(version).try_into().expect("it has digits and quotes"));
+    }
+    Ok(answer)
 }
 
 fn found<E: Env>(front: &Front<E>, name: &str, value: Option<Bytes>) -> Result<Response, Full> {

@@ -56,6 +56,10 @@ impl<E: Env> Dispatcher<E> {
                     None => return,
                 },
             }
+            // A task that waits is woken for each single request.
+            if events.is_empty() && local.is_empty() {
+                self.parts.env.let_others_run().await;
+            }
         }
     }
 

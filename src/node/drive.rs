@@ -153,7 +153,11 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
                 Err(mpsc::error::TryRecvError::Empty) => {
                     let (input, synced) = (pin!(inbox.recv()), pin!(self.syncs.ended()));
                     match within(&self.env, end.since(self.env.now()), select(input, synced)).await {
-                        Some(Either::Left((next, _))) => next,
+                        Some(Either::Left((next, _))) => {
+                            // More inputs are on their way, and share the turn.
+                            self.env.let_others_run().await;
+                            next
+                        }
                         _ => break,
                     }
                 }
@@ -262,9 +266,14 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     }
 
     fn send_held(&mut self) {
+        // Together they share envelopes.
+        let mut all = Vec::new();
         while let Some(Held { batch, sends, facts }) = self.syncs.release() {
             facts.iter().filter(|_| batch <= self.engine.last_durable()).for_each(|fact| self.report(fact));
-            (self.deliver)(&self.machine, sends);
+            all.extend(sends);
+        }
+        if !all.is_empty() {
+            (self.deliver)(&self.machine, all);
         }
     }
 

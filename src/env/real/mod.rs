@@ -141,6 +141,11 @@ impl Env for RealEnv {
 
     const OBSERVES: bool = false;
 
+    /// tokio runs a task that was just woken before all others.
+    fn let_others_run(&self) -> impl Future<Output = ()> + Send {
+        tokio::task::yield_now()
+    }
+
     fn now(&self) -> Instant {
         Instant::default() + self.inner.start.elapsed()
     }

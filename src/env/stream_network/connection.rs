@@ -207,6 +207,8 @@ impl<E: Env> Writer<E> {
     async fn run(&mut self, shared: &Shared<E>, peer: Identity, outbox: &Outbox) -> End {
         loop {
             outbox.filled().await;
+            // Otherwise each request that a node passes on would have a system call of its own, on both nodes.
+            shared.env.let_others_run().await;
             let bodies = outbox.take(WRITE_BYTES as u64);
             if bodies.is_empty() && outbox.is_hung_up() {
                 // The other side closes too when it reads the end, and so the reader ends.
