@@ -33,6 +33,8 @@ pub(super) struct Log {
     truncated: u64,
     truncated_term: u64,
     kept: VecDeque<Kept>,
+    /// The term of the last entry in `kept`, if there is one.
+    last_term: u64,
     bytes: u64,
     /// The entries that are not applied yet.
     recent: VecDeque<Entry>,
@@ -100,6 +102,7 @@ impl Log {
             truncated: row.truncated,
             truncated_term: row.truncated_term,
             bytes: kept.iter().map(|entry| entry.bytes).sum(),
+            last_term: kept.back().map_or(0, |entry| entry.term),
             kept,
             recent,
             read: VecDeque::new(),
@@ -190,6 +193,7 @@ impl Log {
             batch.put_new(Table::Log, &entry_key(self.shard, entry.index), bytes.into());
             let kept = Kept::new(&entry);
             self.bytes += kept.bytes;
+            self.last_term = kept.term;
             self.kept.push_back(kept);
             self.recent.push_back(entry);
         }
@@ -378,6 +382,10 @@ impl Storage for Log {
         }
         if index < self.truncated {
             return Err(Error::Store(StorageError::Compacted));
+        }
+        // Terms never fall, so all entries have this one. raft-rs asks often, and `kept` is seldom in the cache.
+        if self.truncated_term == self.last_term && index <= self.last() {
+            return Ok(self.truncated_term);
         }
         let entry = self.kept.get((index - self.truncated - 1) as usize);
         entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))

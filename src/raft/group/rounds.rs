@@ -127,10 +127,12 @@ impl<M: Machine> Group<M> {
     /// Whether queued reads can start a ReadIndex. Before the term's first commit raft-rs drops that of a leader
     /// silently. A follower asks its leader for one at a time, so that the next has all reads that came meanwhile.
     pub(super) fn may_ask(&self) -> bool {
+        if self.reads.queued.is_empty() {
+            return false;
+        }
         let has_committed = self.raft.raft.commit_to_current_term();
         let has_committed = has_committed || planted(Bug::AskTooSoon);
-        let may_begin = if self.leads() { has_committed } else { self.reads.oldest().is_none() };
-        !self.reads.queued.is_empty() && may_begin
+        if self.leads() { has_committed } else { self.reads.oldest().is_none() }
     }
 
     pub(super) fn flush_reads(&mut self) {
