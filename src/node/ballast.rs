@@ -22,6 +22,8 @@ const ROWS_MIN: u64 = 2048;
 
 /// Bytes of one write.
 const PIECE_BYTES: u64 = 1 << 20;
+/// Writes between two syncs. One sync of the whole file would hold up each commit on this disk.
+const PIECES_PER_SYNC: u64 = 8;
 
 /// The file's length. A small reserve means a small disk.
 fn length(reserve: u64) -> u64 {
@@ -66,6 +68,9 @@ fn fill<D: Disk>(disk: &D, path: &Path, length: u64) -> io::Result<()> {
     let file = disk.create(path)?;
     while file.len()? < length {
         file.write_at(file.len()?, &piece)?;
+        if file.len()?.is_multiple_of(PIECES_PER_SYNC * piece.len() as u64) {
+            file.sync()?;
+        }
     }
     file.sync()
 }
