@@ -55,8 +55,9 @@ fn random_writes_cost_few_bytes_and_leave_little_garbage() {
     change(&engine, (0..KEYS).map(|_| rng.below(KEYS)), Some(1000));
     let [written, kept] =
         [disk.counters().bytes_written - before, occupied(&disk)].map(|all| all as f64 / (KEYS * 1000) as f64);
-    // The journal has a value once here. A node also has it in its log.
-    assert!(written < 3.8 && kept < 2.5, "{written} bytes are written for a byte, and {kept} are kept");
+    println!("{written} bytes are written for a byte, and {kept} are kept");
+    // The journal has each value, and so has the file of long values.
+    assert!((2.0..3.8).contains(&written) && kept < 2.5);
 }
 
 #[test]

@@ -177,21 +177,20 @@ impl Machine {
     }
 
     fn note(&mut self, operation: Operation) {
+        // Tests without a simulated clock read the counters too.
+        match operation {
+            Operation::Write { bytes, .. } => self.counters.bytes_written += bytes,
+            Operation::Sync | Operation::SyncDir => self.counters.syncs += 1,
+            _ => {}
+        }
         let Some(now) = time::now() else { return };
         match operation {
             Operation::Write { offset, bytes } => {
-                self.counters.bytes_written += bytes;
                 self.trace.note(now, self.node, "disk write at {}, {} bytes", [offset, bytes]);
             }
             Operation::SetLen { len } => self.trace.note(now, self.node, "disk set length {}", [len]),
-            Operation::Sync => {
-                self.counters.syncs += 1;
-                self.trace.note(now, self.node, "disk sync", []);
-            }
-            Operation::SyncDir => {
-                self.counters.syncs += 1;
-                self.trace.note(now, self.node, "disk sync of a folder", []);
-            }
+            Operation::Sync => self.trace.note(now, self.node, "disk sync", []),
+            Operation::SyncDir => self.trace.note(now, self.node, "disk sync of a folder", []),
             Operation::Discard => self.trace.note(now, self.node, "disk discard", []),
             Operation::Create => self.trace.note(now, self.node, "disk create", []),
             Operation::Rename => self.trace.note(now, self.node, "disk rename", []),
