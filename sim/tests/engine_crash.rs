@@ -347,7 +347,6 @@ fn a_bug_in_the_flush_is_found() {
         Bug::CollectReplaced,
         Bug::QuoteOtherSegment,
         Bug::ForgetRemoval,
-        Bug::NewAfterStart,
         Bug::ForgetRuns,
         Bug::FreeDeferred,
         Bug::ReleaseUnderView,
@@ -358,6 +357,45 @@ fn a_bug_in_the_flush_is_found() {
         let found = (0..SEEDS).find(breaks);
         println!("{}: seed {found:?}", bug.name());
         assert!(found.is_some(), "no seed finds {}", bug.name());
+    }
+}
+
+/// The rows that are left when new ones are removed after a kill in the middle of their flush. With `restarts` the
+/// removals are read from the journal, too.
+fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
+    run_seed(1, move || async move {
+        plant(bug);
+        let disk = powered(1, Trace::new());
+        let open = || Engine::open(&disk.mount(), &path()).unwrap();
+        let restart = |engine: Engine| {
+            disk.fence();
+            drop(engine);
+            disk.revive();
+            open()
+        };
+        let commit = |engine: &Engine, change: fn(&mut Batch, [u8; 16])| {
+            let mut batch = Batch::new(engine.view());
+            (0..400u128).for_each(|index| change(&mut batch, index.to_be_bytes()));
+            engine.commit(batch).unwrap();
+        };
+        let engine = open();
+        engine.raise_format(&disk.mount(), &path()).unwrap();
+        commit(&engine, |batch, key| batch.put_new(Table::Log, &key, vec![7; 1000].into()));
+        engine.end_segment().unwrap();
+        assert!(engine.flush().unwrap(), "the flush has more parts");
+        let engine = restart(engine);
+        commit(&engine, |batch, key| batch.delete(Table::Log, key.into()));
+        let engine = if restarts { restart(engine) } else { engine };
+        engine.view().scan(Table::Log, &[], &[]).unwrap().count()
+    })
+}
+
+/// Seeds miss this: the flush must be of the journal's last batches, and its first part must have the row.
+#[test]
+fn a_row_that_an_interrupted_flush_has_written_can_be_removed() {
+    for restarts in [false, true] {
+        assert_eq!(left_after_interrupted_flush(restarts, None), 0);
+        assert!(left_after_interrupted_flush(restarts, Some(Bug::NewAfterStart)) > 0);
     }
 }
 

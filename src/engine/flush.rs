@@ -42,8 +42,9 @@ const LONG_BYTES: usize = 256;
 const LONG_PER_SEGMENT: usize = 1024;
 /// A flush collects extents with at most this share of live bytes. A higher one saves space, and costs writes.
 const LIVE_SHARE: f64 = 0.375;
-/// One in so many keys of the tree may be deferred. Then a page gets more than ten rows of a slice.
-const KEYS_PER_DEFERRED: f64 = 8.0;
+/// One in so many keys of the tree may be deferred. Then a page gets more than ten rows of a slice. More
+/// deferred rows save writes, but their old values are found to be garbage later.
+const KEYS_PER_DEFERRED: f64 = 6.0;
 /// The rows of so many flushes may be deferred however small the tree is.
 const RUNS_MIN: f64 = 3.0;
 

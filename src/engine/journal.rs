@@ -33,8 +33,7 @@ use super::{
     key::Key,
     layers::{self, Layer},
     quotes::Source,
-    record::{self, AllChanges, Record, sum},
-    start::is_first_batch,
+    record::{self, AllChanges, Record, is_first_batch, sum},
 };
 use crate::{
     env::{Disk, File},
@@ -45,6 +44,9 @@ use crate::{
 /// The position of the first segment. The used part of the head lies in one sector, so a power cut leaves the old or
 /// the new head.
 pub(super) const HEAD_BYTES: usize = 4096;
+
+/// Bytes that are reserved for the records of the next write at most.
+const UNWRITTEN_BYTES: usize = 256 << 10;
 
 /// A position in the journal: after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -238,7 +240,9 @@ impl Journal {
 
     /// The records that the file lacks. The caller writes them before any others.
     pub fn take_unwritten(&mut self) -> Unwritten {
-        let records = std::mem::take(&mut self.unwritten);
+        // The next records are about as long, and a vector that grows is copied.
+        let next = Vec::with_capacity((2 * self.unwritten.len()).min(UNWRITTEN_BYTES));
+        let records = std::mem::replace(&mut self.unwritten, next);
         let position = self.position(self.at - records.len());
         Unwritten { file: self.file.clone(), position, records, last: self.last.number }
     }

@@ -65,8 +65,14 @@ pub(super) fn bytes(layer: &Layer) -> usize {
 }
 
 /// The number of rows that a layer changes, as a measure of the pages that its flush writes.
+/// The short rows of groups share their pages, and so do the entries that a log gains and loses.
 pub(super) fn rows(layer: &Layer) -> usize {
-    layer.values().map(Changes::len).sum()
+    let per_page = |table: &Table| match table {
+        Table::Hard | Table::Group => 4,
+        Table::Log => 2,
+        _ => 1,
+    };
+    layer.iter().map(|(table, rows)| rows.len().div_ceil(per_page(table))).sum()
 }
 
 /// The last change of a row in `layers`, the oldest of which comes first.

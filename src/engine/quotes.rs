@@ -1,5 +1,5 @@
-//! A long value comes in an entry of the log, and then stands in a row of its own. In format 12 the journal has it once:
-//! the row *quotes* the entry.
+//! A long value comes in an entry of the log, and then stands in a row of its own. In format 12 the journal has it
+//! once: the row *quotes* the entry.
 //!
 //! Invariants:
 //! - a quote names an entry of the same segment, which a start reads before it;

@@ -31,6 +31,9 @@ const NEW: u32 = 1 << 31;
 /// key of the entry and the place in it follow the key.
 const QUOTES: u32 = 1 << 30;
 
+/// The beginning of the key in the first batch of a start.
+const START: &[u8] = b"start ";
+
 /// Changed rows of a table; `None` removes a row.
 pub(super) type Changes = BTreeMap<Key, Option<Bytes>>;
 
@@ -155,6 +158,17 @@ fn take<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
     let (taken, rest) = bytes.split_at_checked(length as usize)?;
     *bytes = rest;
     Some(taken)
+}
+
+/// A batch that differs for each start and changes nothing: it removes a row that never exists.
+pub(super) fn first_batch(start: u64) -> AllChanges {
+    let key = Key::new(&[START, &start.to_be_bytes()].concat());
+    AllChanges::from([(Table::Meta, Changes::from([(key, None)]))])
+}
+
+/// Whether a start has written this batch.
+pub(super) fn is_first_batch(changes: &AllChanges) -> bool {
+    changes.get(&Table::Meta).is_some_and(|rows| rows.keys().any(|key| key.starts_with(START)))
 }
 
 #[cfg(test)]

@@ -9,13 +9,12 @@
 use redb::{Database, ReadableTable, TableDefinition};
 
 use super::{
-    Engine, EngineError, Sizes, Table,
+    Engine, EngineError, Sizes,
     flushed::Tables,
     journal::{Found, Journal},
-    key::Key,
     layers,
     memory::Memory,
-    record::{self, AllChanges, Changes},
+    record::{self, first_batch},
 };
 use crate::{
     planted::{Bug, planted},
@@ -24,9 +23,6 @@ use crate::{
 
 /// If the second segment is fuller than this, commits would soon wait for the flush of the first, under the watchdog.
 const SHARE_MAX: f64 = 0.75;
-
-/// The beginning of the key in the first batch of a start.
-const START: &[u8] = b"start ";
 
 /// The number of starts that went on in the journal.
 pub(super) const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts");
@@ -85,15 +81,4 @@ fn count_start(database: &Database) -> Result<u64, redb::Error> {
     drop(starts);
     transaction.commit()?;
     Ok(start)
-}
-
-/// A batch that differs for each start and changes nothing: it removes a row that never exists.
-fn first_batch(start: u64) -> AllChanges {
-    let key = Key::new(&[START, &start.to_be_bytes()].concat());
-    AllChanges::from([(Table::Meta, Changes::from([(key, None)]))])
-}
-
-/// Whether a start has written this batch.
-pub(super) fn is_first_batch(changes: &AllChanges) -> bool {
-    changes.get(&Table::Meta).is_some_and(|rows| rows.keys().any(|key| key.starts_with(START)))
 }

@@ -277,7 +277,13 @@ impl KvMachine {
         let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
-        batch.write(Table::Data, &key, bytes);
+        match bytes {
+            // An anchor is gone again before the next flush, and then costs it nothing.
+            Some(bytes) if cause == Cause::Hold && old.sums == Sums::default() => {
+                batch.put_new(Table::Data, &key, bytes)
+            }
+            bytes => batch.write(Table::Data, &key, bytes),
+        }
         let (epoch, time) = (self.shard.epoch, self.time);
         self.changes.push(RowChange { key, epoch, time, cause, before: old.state, after: new.state, is_held });
         new.sums
