@@ -7,7 +7,10 @@
 use std::{collections::VecDeque, ops::Range};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{self, FuturesUnordered},
+};
 
 use super::{Front, Pool, Tally};
 use crate::{
@@ -17,7 +20,7 @@ use crate::{
     probe::probe,
     router::txn::{SHARDS_AT_ONCE, Try, unexpected},
     types::Instant,
-    wire::{KeyUse, Seen, Take, TxnAnswer, TxnOp, WriteId},
+    wire::{KeyUse, Program, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
 };
 
 /// Bytes of values that a transaction reads without counting them, so that short ones work while the memory is full.
@@ -119,6 +122,25 @@ impl<E: Env> Front<E> {
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }
 
+    /// Waits in the lines of its keys, with programs that change nothing. If the transaction held them instead, the
+    /// next one would meet that hold and do the same, and a hot key would never again take two in one entry.
+    pub(super) async fn wait_for_holders(&self, Wanted { uses, deadline, .. }: Wanted<'_>) {
+        let until = self.end_of_waiting(deadline);
+        let wait = |part: Range<usize>| {
+            let conditions = uses[part].iter().map(|(key, _)| (key.clone(), Test::When(When::Present))).collect();
+            let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
+            // The next try meets a failure again.
+            self.router.ask_shard(TxnOp::Run(program, None), until).map(drop)
+        };
+        stream::iter(self.router.by_shard(uses)).for_each_concurrent(SHARDS_AT_ONCE, wait).await;
+    }
+
+    /// The deadline of a request that may wait for a key, and so its place in the line. The rest of the time is for the
+    /// decision.
+    fn end_of_waiting(&self, deadline: Instant) -> Instant {
+        self.env.now() + (deadline - self.env.now()) * 9 / 10
+    }
+
     /// Asks the shards of these keys once. Gives their answers, and the memory of the values.
     async fn try_to_hold(
         &self,
@@ -128,9 +150,7 @@ impl<E: Env> Front<E> {
     ) -> Result<(Gathered, Tally), Failure> {
         let (holder, write_id) = (&own.holder, id.map(|(place, id)| (uses[place].0.clone(), id)));
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-        // The rest of the time is for the decision.
-        let until = self.env.now() + (deadline - self.env.now()) * 9 / 10;
-        let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, until);
+        let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, self.end_of_waiting(deadline));
         if waits && planted(Bug::HoldOutOfOrder) && holder.id.number % 2 == 1 {
             holding.parts.make_contiguous().reverse();
         }

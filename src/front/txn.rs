@@ -35,6 +35,15 @@ pub struct Holding<E: Env> {
     since: Instant,
 }
 
+/// The end of a try that the shard of the first key commits. Nothing has happened unless it is done.
+enum Short {
+    Done(Ran),
+    /// A key is held, or the shard has refused the anchor.
+    Conflict,
+    /// The values that it has found do not fit into the command.
+    TooLong,
+}
+
 impl<E: Env> Front<E> {
     /// Runs a program. With a `name`, a copy of the request changes nothing.
     pub async fn transact(&self, program: Program, name: Option<&[u8]>) -> Result<Ran, Failure> {
@@ -117,11 +126,17 @@ impl<E: Env> Front<E> {
                 _ => return Err(unexpected()),
             }
         } else if let Some(first) = self.first_to_hold(&program, wanted) {
-            if let Some(ran) = Box::pin(self.commit_in_first_shard(&program, wanted, first)).await? {
+            let mut tried = Box::pin(self.commit_in_first_shard(&program, wanted, first)).await?;
+            if let Short::Conflict = tried {
+                self.metrics.transaction("conflict");
+                Box::pin(self.wait_for_holders(wanted)).await;
+                tried = Box::pin(self.commit_in_first_shard(&program, wanted, first)).await?;
+                probe!(matches!(tried, Short::Done(_)), "a transaction commits after the holders of its keys");
+            }
+            if let Short::Done(ran) = tried {
                 return Ok(ran);
             }
             probe!("a transaction that the shard of its first key cannot commit holds all its keys");
-            self.metrics.transaction("conflict");
             // Its own holds may be in the way, too.
             wanted.waits = !planted(Bug::SecondTryNoWait);
         }
@@ -148,19 +163,20 @@ impl<E: Env> Front<E> {
     }
 
     /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the
-    /// holds in this shard. `None` if nothing has happened.
+    /// holds in this shard.
     async fn commit_in_first_shard(
         &self,
         program: &Program,
         wanted: Wanted<'_>,
         first: usize,
-    ) -> Result<Option<Ran>, Failure> {
-        let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(None) };
+    ) -> Result<Short, Failure> {
+        let Some((taken, seen)) = self.take_later(wanted, first).await? else { return Ok(Short::Conflict) };
         if !self.is_short(program, seen.iter().map(Seen::bytes).sum(), wanted) {
-            return Ok(None);
+            return Ok(Short::TooLong);
         }
         let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();
-        self.router.commit(taken.own, program.clone(), held, taken.deadline).await
+        let ran = self.router.commit(taken.own, program.clone(), held, taken.deadline).await?;
+        Ok(ran.map_or(Short::Conflict, Short::Done))
     }
 
     /// Holds the keys of a program, evaluates it, and commits.

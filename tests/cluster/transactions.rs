@@ -214,6 +214,31 @@ fn sixty_four_clients_on_one_hot_key_all_finish() {
 }
 
 #[test]
+fn a_hot_first_key_is_not_held_for_ever_after_a_conflict() {
+    const CLIENTS: u64 = 16;
+    const EACH: u64 = 100;
+    let folder = Folder::new();
+    let node = &two_shards(&folder);
+    let client = |number: u64| {
+        let both = json!({ "then": [add("a", 1), add(&format!("z{number}"), 1)] });
+        // A transaction with an id holds all its keys.
+        txn(node, &format!("idempotency-key: {number}\r\n"), &both);
+        for round in 1..EACH {
+            txn(node, "", &json!({ "then": [add("a", 1), add(&format!("z{number}-{round}"), 1)] }));
+        }
+    };
+    std::thread::scope(|scope| (0..CLIENTS).for_each(|number| drop(scope.spawn(move || client(number)))));
+    assert!(node.reads("a", &(CLIENTS * EACH).to_string()));
+    let mut line = Line::open(&node.plan.address());
+    line.send(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n");
+    let metrics = line.answer().body;
+    let counted = metrics.lines().find_map(|line| line.split_once("transaction_events_total{event=\"conflict\"} "));
+    let conflicts: u64 = counted.map_or(0, |(_, count)| count.parse().unwrap());
+    println!("{conflicts} conflicts");
+    assert!(conflicts < CLIENTS * EACH / 2);
+}
+
+#[test]
 fn a_closure_returns_nothing_that_it_has_made_of_two_moments() {
     let folder = Folder::new();
     let node = &two_shards(&folder);
