@@ -151,6 +151,8 @@ impl OnKey {
             OnKey::Expire(expiry, ExpireIf::Always) => write(When::Present, Edit::Keep, expiry, Number),
             OnKey::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
             OnKey::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
+            // It writes only a key that has a lifetime, which `WATCH` shows.
+            OnKey::GetAndExpire(Expiry::Forever) => None,
             OnKey::GetAndExpire(expiry) => write(When::Present, Edit::Keep, expiry, OldValue),
             _ => None,
         }

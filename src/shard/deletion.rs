@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::{KvMachine, Reply, Row, kv::Stored, removals::Removals, tail::Deleted};
+use super::{KvMachine, Reply, Row, kv::Stored, tail::Deleted};
 use crate::{
     engine::{Batch, EngineError, Table},
     planted::{Bug, planted},
@@ -35,7 +35,13 @@ impl KvMachine {
     /// Whether this row of `key` has a value that no request may find.
     #[inline]
     pub(crate) fn is_deleted(&self, key: &[u8], row: &Row) -> bool {
-        self.deleted_up_to(key).zip(row.content.as_ref()).is_some_and(|(last, content)| content.version <= last)
+        self.deleted_at(key, row).is_some()
+    }
+
+    /// The revision of the deletion that has removed the value of this row.
+    #[inline]
+    pub(super) fn deleted_at(&self, key: &[u8], row: &Row) -> Option<u64> {
+        self.deleted_up_to(key).filter(|last| row.content.as_ref().is_some_and(|content| content.version <= *last))
     }
 
     /// Before a command reads the row of `key`.
@@ -52,7 +58,8 @@ impl KvMachine {
     fn sweep_row(&mut self, key: Bytes, bytes: &Bytes, batch: &mut Batch) -> Result<(), EngineError> {
         self.bytes_read += bytes.len() as u64;
         let row = Row::decode(bytes)?;
-        if self.is_deleted(&key, &row) {
+        if let Some(revision) = self.deleted_at(&key, &row) {
+            self.removals.add(&key, revision);
             let before = Stored::new(&key, Some(bytes), row.content.as_ref());
             self.replace(key, before, &Row { content: None, ..row }, Cause::Sweep, batch);
         }
@@ -76,7 +83,6 @@ impl KvMachine {
         self.revision += 1;
         let (revision, end) = (self.revision, Bytes::from(range.end.clone()));
         self.tail_mut().deleted.push(Deleted { range: range.clone(), revision });
-        self.removals = Removals::since(revision);
         self.news.push(Changed {
             revision,
             key: range.start.clone().into(),

@@ -92,15 +92,20 @@ pub fn read(shard: &ShardView, key: &[u8]) -> Result<Result<Option<Content>, Not
 #[inline]
 pub(crate) fn read_row(shard: &ShardView, key: &[u8]) -> Result<Result<Row, NotOwned>, EngineError> {
     let machine = shard.serving()?;
+    Ok(read_unswept(shard.view, machine, key)?.map(|row| without_deleted(machine, key, row)))
+}
+
+/// The row of `key`, whose value may lie in a deleted range.
+#[inline]
+fn read_unswept(view: &View, machine: Option<&KvMachine>, key: &[u8]) -> Result<Result<Row, NotOwned>, EngineError> {
     let owned = machine.is_some_and(|machine| machine.shard().range.contains(key));
     let owned = owned || planted(Bug::DropRangeCheck) || planted(Bug::ReadAcrossSplit);
     if !owned {
         probe!("a split takes a key away while its read waits");
         return Ok(Err(NotOwned));
     }
-    let row = shard.view.get(Table::Data, key)?;
-    let row = row.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
-    Ok(Ok(without_deleted(machine, key, row)))
+    let row = view.get(Table::Data, key)?;
+    Ok(Ok(row.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default()))
 }
 
 /// The row as requests find it.
@@ -121,13 +126,15 @@ pub(crate) fn look(
     let Some((_, machine)) = shard.machine()? else { return Ok(Err(NotOwned)) };
     let (mut seen, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for (key, needs_value) in keys.iter().take_while(|(key, _)| machine.shard().range.contains(key)) {
-        let Ok(row) = read_row(shard, key)? else { break };
+        let Ok(row) = read_unswept(shard.view, shard.serving()?, key)? else { break };
+        let removed = newest.last_removal(key).max(machine.deleted_at(key, &row).unwrap_or(0));
+        let row = without_deleted(Some(machine), key, row);
         let is_over = row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < overdue);
         seen.push(Seen {
             found: row.content.as_ref().map(|content| content.found(time, *needs_value)),
             unix_end: row.unix_end(),
             revision: machine.revision,
-            removed: newest.last_removal(key),
+            removed,
             is_in_doubt: is_over || row.writer().is_some() && !planted(Bug::LookPastHold),
         });
         bytes += row.content.map_or(0, |content| content.value.len() as u64);

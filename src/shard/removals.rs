@@ -12,7 +12,7 @@ const REMOVALS_MAX: usize = 256;
 /// These removals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Removals {
-    /// The hash of each key and the revision of its removal, the oldest first.
+    /// The hash of each key and the revision of its removal. The keys of a deleted range come when they are swept.
     last: VecDeque<(u64, u64)>,
     /// No other removal has a later revision.
     floor: u64,
@@ -37,7 +37,7 @@ impl Removals {
         if self.last.len() == REMOVALS_MAX
             && let Some((_, oldest)) = self.last.pop_front()
         {
-            self.floor = oldest;
+            self.floor = self.floor.max(oldest);
         }
         self.last.push_back((xxh3_64(key), revision));
     }

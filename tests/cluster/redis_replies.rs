@@ -109,6 +109,31 @@ fn a_watch_notices_a_key_that_a_transaction_has_made_and_removed() {
 }
 
 #[test]
+fn a_watch_notices_only_the_commands_that_change_its_key() {
+    let folder = Folder::new();
+    let node = start_with(&folder, SHARDS);
+    let mut line = connect(&node);
+    // With these before it, the key is not swept by the deletion itself.
+    let others = "MSET a1 1 a2 1 a3 1 a4 1 a5 1";
+    for (inside, done) in [("PING", "*1\r\n+PONG\r\n"), ("SET z 1", "*1\r\n+OK\r\n")] {
+        for (before, between, is_noticed) in [
+            ("DEL a9", &["FLUSHALL"][..], false),
+            ("DEL a9", &[others, "FLUSHDB"], false),
+            ("DEL a9", &["SET a9 1", "FLUSHDB"], true),
+            ("DEL a9", &[others, "SET a9 1", "FLUSHDB"], true),
+            ("SET a9 1", &["GETEX a9 PERSIST"], false),
+            ("SET a9 1 EX 1000", &["GETEX a9 PERSIST"], true),
+        ] {
+            for command in [&[before, "WATCH a9"], between, &["MULTI", inside]].concat() {
+                assert!(!line.ask(command).starts_with('-'), "{command}");
+            }
+            assert_eq!(line.ask("EXEC"), if is_noticed { "*-1\r\n" } else { done }, "{before} {between:?} {inside}");
+        }
+    }
+    node.stop();
+}
+
+#[test]
 fn a_watch_that_fails_lets_no_transaction_pass() {
     let folder = Folder::new();
     let node = start_with(&folder, SHARDS);

@@ -199,7 +199,7 @@ impl<G: Cluster> Lane<G> {
     fn draw_expire(&mut self, time: Option<Duration>) -> (Vec<Bytes>, Action, Shape) {
         match self.rng.below(10) {
             0 | 1 => return (words!["PERSIST"], Action::Expire(Ttl::Forever, TtlIf::Limited), Shape::Flag),
-            2 => return (words!["GETEX", "PERSIST"], Action::Expire(Ttl::Forever, TtlIf::Always), Shape::Old),
+            2 => return (words!["GETEX", "PERSIST"], Action::Expire(Ttl::Forever, TtlIf::Limited), Shape::Old),
             3 => {
                 let (ttl, option) = self.draw_ttl_option(time);
                 return ([words!["GETEX"], option].concat(), Action::Expire(ttl, TtlIf::Always), Shape::Old);
