@@ -33,6 +33,7 @@ pub fn the_last_member_has_missed_moves() {
     let knobs = Knobs { seed, clients: 2, replicas: 3, ages: false, migrates: false, ..knobs };
     let knobs = Knobs { merge_after: millis(0), split_load: 0, deletes_ranges: false, watches: 0, ..knobs };
     let knobs = Knobs { workloads: BTreeSet::new(), last_faults: Vec::new(), ..knobs };
-    let disaster = LoseMajority { pick: seed as usize, loss: Loss::Forgotten, down: millis(161) };
+    // With this pick the administrator asks the member that was away.
+    let disaster = LoseMajority { pick: 0, loss: Loss::Forgotten, down: millis(161) };
     at_least(&must_hold(knobs, Plan::empty(secs(40)).with(secs(8), disaster)), "majorities lost: forgotten", 1);
 }
