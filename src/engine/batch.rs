@@ -9,8 +9,8 @@ use super::{
     flushed::Tables,
     key::Key,
     layers::{self, Layer, Merged, end_of},
-    quotes::{Quotes, ROW_BYTES_MIN, Source},
-    record::{AllChanges, Changes},
+    quotes::{Quotes, ROW_BYTES_MIN},
+    record::{AllChanges, Changes, Source},
 };
 
 static NONE: Changes = Changes::new();

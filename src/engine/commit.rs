@@ -38,6 +38,7 @@ impl Engine {
 
     /// Adds `batch` to the state that views show, and gives its number. Only the memory has it until the next
     /// [`Self::sync`] or commit. It never blocks: if the journal is full or busy, the batch comes back.
+    #[allow(clippy::result_large_err, reason = "the error is the argument itself")]
     pub fn stage(&self, batch: Batch) -> Result<u64, Batch> {
         let mut journal = self.journal();
         let Some(journal) = journal.as_mut().filter(|journal| self.fits(journal, &batch)) else { return Err(batch) };

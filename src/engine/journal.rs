@@ -32,8 +32,7 @@ use super::{
     files::folder_of,
     key::Key,
     layers::{self, Layer},
-    quotes::Source,
-    record::{self, AllChanges, Record, is_first_batch, sum},
+    record::{self, AllChanges, Record, Source, is_first_batch, sum},
 };
 use crate::{
     env::{Disk, File},

@@ -7,11 +7,13 @@
 
 use bytes::Bytes;
 
-use super::{Table, key::Key, record::AllChanges};
+use super::{
+    Table,
+    key::Key,
+    record::{AllChanges, LogKey, OWN_BYTES, Source},
+};
 use crate::probe::probe;
 
-/// The first bytes of a row, which are never quoted: they have its head.
-pub(super) const OWN_BYTES: usize = 32;
 /// A row with fewer bytes is not worth a quote.
 pub(super) const ROW_BYTES_MIN: usize = 4 * OWN_BYTES;
 /// Bytes of a command that may follow its value.
@@ -19,37 +21,8 @@ const TRAILER_BYTES_MAX: usize = 64;
 /// The end of a value is recognised by so many bytes.
 const END_BYTES: usize = 8;
 
-/// The key of a row in [`Table::Log`].
-pub(super) type LogKey = [u8; 16];
-
-/// A place in an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Source {
-    pub entry: LogKey,
-    /// Bytes of the entry behind the place.
-    pub behind: u32,
-}
-
 /// Rows of [`Table::Data`], each with the place at which it ends.
 pub(super) type Quotes = Vec<(Key, Source)>;
-
-impl Source {
-    /// The `bytes` before this place, in its entry.
-    pub fn quoted<'a>(&self, entry: &'a [u8], bytes: usize) -> Option<&'a [u8]> {
-        let end = entry.len().checked_sub(self.behind as usize)?;
-        Some(&entry[end.checked_sub(bytes)?..end])
-    }
-
-    /// The entry as of a batch with these changes. `earlier` finds it in the batches of the segment before that one.
-    pub fn entry<'a>(
-        &self,
-        changes: &'a AllChanges,
-        earlier: impl FnOnce(&Key) -> Option<&'a Option<Bytes>>,
-    ) -> Option<&'a Bytes> {
-        let key = Key::new(&self.entry);
-        changes.get(&Table::Log).and_then(|entries| entries.get(&key)).or_else(|| earlier(&key))?.as_ref()
-    }
-}
 
 /// Turns hints, which name the end of the command that wrote a row, into quotes. They are ascending by key.
 pub(super) fn find<'a>(

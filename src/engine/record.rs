@@ -6,11 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{
-    Table,
-    key::Key,
-    quotes::{OWN_BYTES, Source},
-};
+use super::{Table, key::Key};
 use crate::planted::{Bug, planted};
 
 /// Bytes of a record before its changes.
@@ -30,6 +26,8 @@ const NEW: u32 = 1 << 31;
 /// Set in the length of a key whose row ends in a [quote](super::quotes), in format 12. The first bytes of the row, the
 /// key of the entry and the place in it follow the key.
 const QUOTES: u32 = 1 << 30;
+/// The first bytes of a row, which are never quoted: they have its head.
+pub(super) const OWN_BYTES: usize = 32;
 
 /// The beginning of the key in the first batch of a start.
 const START: &[u8] = b"start ";
@@ -39,6 +37,35 @@ pub(super) type Changes = BTreeMap<Key, Option<Bytes>>;
 
 /// All changes of a batch.
 pub(super) type AllChanges = BTreeMap<Table, Changes>;
+
+/// The key of a row in [`Table::Log`].
+pub(super) type LogKey = [u8; 16];
+
+/// A place in an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Source {
+    pub entry: LogKey,
+    /// Bytes of the entry behind the place.
+    pub behind: u32,
+}
+
+impl Source {
+    /// The `bytes` before this place, in its entry.
+    pub fn quoted<'a>(&self, entry: &'a [u8], bytes: usize) -> Option<&'a [u8]> {
+        let end = entry.len().checked_sub(self.behind as usize)?;
+        Some(&entry[end.checked_sub(bytes)?..end])
+    }
+
+    /// The entry as of a batch with these changes. `earlier` finds it in the batches of the segment before that one.
+    pub fn entry<'a>(
+        &self,
+        changes: &'a AllChanges,
+        earlier: impl FnOnce(&Key) -> Option<&'a Option<Bytes>>,
+    ) -> Option<&'a Bytes> {
+        let key = Key::new(&self.entry);
+        changes.get(&Table::Log).and_then(|entries| entries.get(&key)).or_else(|| earlier(&key))?.as_ref()
+    }
+}
 
 /// A record that was read.
 pub(super) struct Record<'a> {
