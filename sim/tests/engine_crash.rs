@@ -215,6 +215,11 @@ impl Victim {
         }
         for _ in 0..self.random.below(10) {
             *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
+            // A copy of the file has few parts, and flushes shall come between them.
+            if disk.list(Path::new(FOLDER)).is_ok_and(|names| names.iter().any(|name| name.ends_with(".new"))) {
+                engine.end_segment()?;
+                break;
+            }
         }
         engine.release()
     }
