@@ -39,6 +39,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     if !E::OBSERVES {
         store.omit_proofs();
     }
+    store.learn_version(parts.address_book.lock().expect("no holder panics").version);
     store.has_free_pages(parts.engine.free_pages());
     store.learn_names(parts.address_book.lock().expect("no holder panics").stores.values());
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);

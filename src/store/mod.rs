@@ -109,6 +109,8 @@ pub struct Store {
     newest_used: ClusterVersion,
     /// The version of the cluster, by Prophet's last answer.
     cluster_version: ClusterVersion,
+    /// Whether all nodes know pinned borders, see [`Store::learn_version`].
+    can_pin: bool,
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
     /// Bytes of old rows that this turn may still read to apply entries.
@@ -172,6 +174,7 @@ impl Store {
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
+            can_pin: false,
             answered_bytes: 0,
             row_bytes_left: 0,
             used_up_by: None,
@@ -198,6 +201,12 @@ impl Store {
     /// This store.
     pub fn id(&self) -> StoreId {
         self.id
+    }
+
+    /// The cluster has had this version. An administrator's split must pin its border also before Prophet's first
+    /// answer, and while a new leader of Prophet names an older version.
+    pub(crate) fn learn_version(&mut self, version: ClusterVersion) {
+        self.can_pin |= version >= ClusterVersion::RANGES;
     }
 
     /// No simulator checks the facts of this store, so it need not report those of each request.

@@ -35,6 +35,7 @@ impl Store {
             Input::StoreOrders(orders) => {
                 self.learn_names(&orders.stores);
                 self.cluster_version = orders.version;
+                self.learn_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first(shard));
                 self.sought = orders.seek;

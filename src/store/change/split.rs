@@ -21,7 +21,7 @@ use crate::{
     raft::{Group, GroupRow, Outcome},
     shard::{Command, KvMachine, Reply, Row, Sums},
     store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
-    types::{ClusterVersion, Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
+    types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
@@ -331,7 +331,7 @@ impl Store {
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
         (job.stage, job.since) = (Stage::Splitting(new), self.now);
-        let is_pinned = job.ticket.is_some() && self.cluster_version >= ClusterVersion::RANGES;
+        let is_pinned = job.ticket.is_some() && self.can_pin;
         self.out.facts.push(Fact::SplitProposed { shard });
         self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left, is_pinned });
         Ok(())
