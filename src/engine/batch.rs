@@ -10,10 +10,8 @@ use super::{
     key::Key,
     layers::{self, Layer, Merged, end_of},
     quotes::{Quotes, ROW_BYTES_MIN},
-    record::{AllChanges, Changes, Source},
+    record::{AllChanges, Source},
 };
-
-static NONE: Changes = Changes::new();
 
 /// The state right after a commit. Cheap to clone.
 #[derive(Clone)]
@@ -36,19 +34,17 @@ impl View {
 
     /// The value at `key`.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let key = Key::new(key);
-        match layers::find(&self.0.layers, table, &key) {
+        match layers::find(&self.0.layers, table, key) {
             Some(change) => Ok(change.clone()),
-            None => self.0.tables.get(table, &key),
+            None => self.0.tables.get(table, &Key::new(key)),
         }
     }
 
     /// As [`Self::get`], without a read of a long value.
     pub(crate) fn outline(&self, table: Table, key: &[u8]) -> Result<Option<Outline>, EngineError> {
-        let key = Key::new(key);
-        match layers::find(&self.0.layers, table, &key) {
-            Some(change) => Ok(change.clone().map(|row| Outline::of(&key, row))),
-            None => self.0.tables.outline(table, &key),
+        match layers::find(&self.0.layers, table, key) {
+            Some(change) => Ok(change.as_ref().map(|row| Outline::of(key, row))),
+            None => self.0.tables.outline(table, &Key::new(key)),
         }
     }
 
@@ -92,8 +88,8 @@ pub struct Batch {
     urgency: Urgency,
     /// Bytes and urgency before the part under way, see [`Batch::begin_part`].
     before_part: Option<(u64, Urgency)>,
-    /// The rows of that part, each with the change that it has replaced.
-    undo: Vec<(Table, Key, Option<Option<Bytes>>)>,
+    /// The places of the rows of that part, each with the change that it has replaced.
+    undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The end of the command that is being applied.
     command: Option<Source>,
     /// Long rows, each with the end of the command that wrote it.
@@ -159,7 +155,7 @@ impl Batch {
 
     /// The value at `key`, changes included.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match self.changes.get(&table).and_then(|changes| changes.get(&Key::new(key))) {
+        match self.changes.get(&table).and_then(|changes| changes.get(key)) {
             Some(change) => Ok(change.clone()),
             None => self.view.get(table, key),
         }
@@ -167,8 +163,8 @@ impl Batch {
 
     /// As [`Self::get`], without a read of a long value.
     pub(crate) fn outline(&self, table: Table, key: &[u8]) -> Result<Option<Outline>, EngineError> {
-        match self.changes.get(&table).and_then(|changes| changes.get(&Key::new(key))) {
-            Some(change) => Ok(change.clone().map(|row| Outline::of(key, row))),
+        match self.changes.get(&table).and_then(|changes| changes.get(key)) {
+            Some(change) => Ok(change.as_ref().map(|row| Outline::of(key, row))),
             None => self.view.outline(table, key),
         }
     }
@@ -192,8 +188,13 @@ impl Batch {
     /// Writes a row, or removes it.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
         let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
-        self.hints.extend(self.command.filter(|_| is_long).map(|command| (Key::new(key), command)));
-        self.change(table, Key::new(key), value);
+        let place = self.change(table, Key::new(key), value);
+        self.hints.extend(self.command.filter(|_| is_long).map(|command| (place, command)));
+    }
+
+    /// As [`Self::put`], for a row whose value is not in the command that is being applied.
+    pub(crate) fn put_again(&mut self, table: Table, key: &[u8], value: Bytes) {
+        self.change(table, Key::new(key), Some(value));
     }
 
     /// Removes a row, if it exists.
@@ -201,12 +202,13 @@ impl Batch {
         self.write(table, &key, None);
     }
 
-    fn change(&mut self, table: Table, key: Key, value: Option<Bytes>) {
+    /// Gives the place of the row among the changes of its table.
+    fn change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         self.urgency = Urgency::Now;
-        let undone = self.before_part.map(|_| key.clone());
-        let before = self.changes.entry(table).or_default().insert(key, value);
-        self.undo.extend(undone.map(|key| (table, key, before)));
+        let (place, before) = self.changes.entry(table).or_default().insert(key, value);
+        self.undo.extend(self.before_part.map(|_| (table, place, before)));
+        place
     }
 
     /// The changes from here on can be taken back, and they alone count for [`Self::must_sync`] until their end.
@@ -222,14 +224,10 @@ impl Batch {
             return self.undo.clear();
         }
         (self.bytes, self.urgency) = (bytes, urgency);
-        while let Some((table, key, before)) = self.undo.pop() {
-            let changes = self.changes.entry(table).or_default();
-            match before {
-                Some(before) => changes.insert(key, before),
-                None => changes.remove(&key),
-            };
+        while let Some((table, place, before)) = self.undo.pop() {
+            self.changes.entry(table).or_default().restore(place, before);
         }
-        self.changes.retain(|_, changes| !changes.is_empty());
+        self.changes.retain(|_, changes| changes.len() > 0);
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending, changes included.
@@ -239,8 +237,8 @@ impl Batch {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + '_, EngineError> {
-        let changes = self.changes.get(&table).unwrap_or(&NONE);
-        let mut ours = changes.range::<[u8], _>((Bound::Included(start), end_of(end))).peekable();
+        let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_of(end))));
+        let mut ours = changes.into_iter().flatten().peekable();
         let mut theirs = self.view.scan(table, start, end)?.peekable();
         Ok(std::iter::from_fn(move || {
             loop {

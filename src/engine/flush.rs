@@ -128,14 +128,11 @@ impl Engine {
         layers: impl IntoIterator<Item = &'a Layer>,
         mark: Option<Mark>,
     ) -> Flush {
-        let mut all = Layer::new();
-        layers.into_iter().for_each(|layer| layers::add(&mut all, layer.clone()));
-        let rows = all.into_iter().flat_map(|(table, rows)| rows.into_iter().map(move |(key, row)| (table, key, row)));
         let before = self.memory().tables();
         let step =
             if before.values.is_some() { Step::Collect(0) } else { Step::Tree(Deferred::default(), Arc::default()) };
         tree.last_flush += 1;
-        let (number, rows, segment_bytes) = (tree.last_flush, rows.collect(), self.0.sizes.segment_bytes);
+        let (number, rows, segment_bytes) = (tree.last_flush, layers::sorted(layers), self.0.sizes.segment_bytes);
         let mut flush = Flush {
             number,
             before,

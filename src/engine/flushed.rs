@@ -54,7 +54,7 @@ impl Tables {
     /// As [`Self::get`], without a read of a long value.
     pub fn outline(&self, table: Table, key: &Key) -> Result<Option<Outline>, EngineError> {
         self.find(table, key, |row| match row {
-            Stored::Value(value) => Ok(Outline::of(key, Bytes::copy_from_slice(value))),
+            Stored::Value(value) => Ok(Outline::of(key, value)),
             Stored::Place(place) => Ok(place.outline()),
         })
     }

@@ -30,7 +30,6 @@ use bytes::{Buf, BufMut};
 use super::{
     EngineError,
     files::folder_of,
-    key::Key,
     layers::{self, Layer},
     record::{self, AllChanges, Record, Source, is_first_batch, sum},
 };
@@ -224,7 +223,7 @@ impl Journal {
     }
 
     /// Adds the changes under the next number, in memory.
-    pub fn append(&mut self, changes: &AllChanges, quotes: &[(Key, Source)]) {
+    pub fn append(&mut self, changes: &AllChanges, quotes: &[(usize, Source)]) {
         let (number, before) = (self.last.number + 1, self.unwritten.len());
         let sum = record::encode(self.last.sum, number, changes, quotes, &mut self.unwritten);
         self.at += self.unwritten.len() - before;

@@ -1,6 +1,6 @@
 //! The key of a changed row in memory.
 
-use std::{borrow::Borrow, cmp::Ordering, ops::Deref};
+use std::{borrow::Borrow, cmp::Ordering, hash::{Hash, Hasher}, ops::Deref};
 
 use crate::types::SortKey;
 
@@ -32,6 +32,7 @@ impl Ord for Key {
 }
 
 impl PartialOrd for Key {
+    #[inline]
     fn partial_cmp(&self, other: &Key) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -45,6 +46,13 @@ impl PartialEq for Key {
 
 impl Eq for Key {}
 
+impl Hash for Key {
+    #[inline]
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.bytes[..].hash(hasher);
+    }
+}
+
 impl Deref for Key {
     type Target = [u8];
 
@@ -55,6 +63,7 @@ impl Deref for Key {
 }
 
 impl Borrow<[u8]> for Key {
+    #[inline]
     fn borrow(&self) -> &[u8] {
         self
     }

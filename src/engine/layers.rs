@@ -1,14 +1,16 @@
 //! The rows that redb does not have yet, in layers. A batch changes the newest layer in place if no view holds it.
 //! Otherwise it begins a new one, until that view is gone.
 
-use std::{collections::btree_map::Entry, iter::Peekable, ops::Bound, sync::Arc};
+use std::{iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
     EngineError, Table,
+    changes::Changes,
     key::Key,
-    record::{AllChanges, Changes, row_bytes},
+    record::{AllChanges, row_bytes},
+    rows::Row,
 };
 use crate::planted::{Bug, planted};
 
@@ -19,8 +21,7 @@ pub(super) type Layer = AllChanges;
 pub(super) fn add(layer: &mut Layer, changes: AllChanges) {
     for (table, changes) in changes {
         match layer.get_mut(&table) {
-            // `append` would build the whole tree anew.
-            Some(rows) => rows.extend(changes),
+            Some(rows) => changes.into_iter().for_each(|(key, change)| drop(rows.insert(key, change))),
             None => drop(layer.insert(table, changes)),
         }
     }
@@ -33,17 +34,12 @@ pub(super) fn join(layer: &mut Layer, changes: AllChanges) -> usize {
     for (table, changes) in changes {
         let rows = layer.entry(table).or_default();
         for (key, value) in changes {
-            match rows.entry(key) {
-                Entry::Vacant(place) if value.is_none() && place.key().is_new => gone += row_bytes(place.key(), &None),
-                Entry::Vacant(place) => drop(place.insert(value)),
-                Entry::Occupied(mut old) => {
-                    gone += row_bytes(old.key(), old.get());
-                    if value.is_none() && (old.key().is_new || planted(Bug::ForgetRemoval)) {
-                        gone += row_bytes(&old.remove_entry().0, &None);
-                    } else {
-                        old.insert(value);
-                    }
-                }
+            let (place, replaced) = rows.insert(key, value);
+            let (key, value) = rows.at(place).expect("inserted just now");
+            gone += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
+            if value.is_none() && (key.is_new || replaced.is_some() && planted(Bug::ForgetRemoval)) {
+                gone += row_bytes(key, &None);
+                rows.restore(place, None);
             }
         }
     }
@@ -59,9 +55,22 @@ pub(super) fn aged(layer: Layer) -> Layer {
     layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(age).collect())).collect()
 }
 
+/// The last change of each row in these layers, the oldest of which comes first. Ascending by table and key.
+pub(super) fn sorted<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for (table, changes) in layers.into_iter().flatten() {
+        rows.extend(changes.iter().map(|(key, change)| (*table, key, change)));
+    }
+    rows.sort_by_key(|(table, key, _)| (*table, *key));
+    let last = rows.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1)).filter_map(<[_]>::last);
+    let mut sorted = Vec::with_capacity(rows.len());
+    sorted.extend(last.map(|&(table, key, change)| (table, key.clone(), change.clone())));
+    sorted
+}
+
 /// Bytes of the changes in a layer.
 pub(super) fn bytes(layer: &Layer) -> usize {
-    layer.values().flatten().map(|(key, value)| row_bytes(key, value)).sum()
+    layer.values().flat_map(Changes::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
 /// The number of rows that a layer changes, as a measure of the pages that its flush writes.
@@ -76,7 +85,7 @@ pub(super) fn rows(layer: &Layer) -> usize {
 }
 
 /// The last change of a row in `layers`, the oldest of which comes first.
-pub(super) fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &Key) -> Option<&'a Option<Bytes>> {
+pub(super) fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &[u8]) -> Option<&'a Option<Bytes>> {
     layers.iter().rev().find_map(|layer| layer.get(&table)?.get(key))
 }
 
@@ -94,7 +103,7 @@ impl Iterator for Cursor {
     fn next(&mut self) -> Option<Self::Item> {
         let rows: &Changes = self.layer.get(&self.table)?;
         let from = self.from.as_ref().map(|key| &key[..]);
-        let (key, value) = rows.range::<[u8], _>((from, end_of(&self.end))).next()?;
+        let (key, value) = rows.range((from, end_of(&self.end))).next()?;
         let (key, value) = (key.to_vec(), value.clone());
         self.from = Bound::Excluded(key.clone());
         Some((key, value))

@@ -127,7 +127,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::engine::{key::Key, record::Changes};
+    use crate::engine::{changes::Changes, key::Key};
 
     #[test]
     fn views_that_are_gone_leave_no_layers() {
@@ -136,7 +136,7 @@ mod tests {
         Table::ALL.iter().for_each(|table| drop(tables.open_table(table.definition()).unwrap()));
         tables.commit().unwrap();
         let mut memory = Memory::new(Tables::open(&database, Arc::default(), None).unwrap());
-        let put = |value: u8| [(Table::Data, Changes::from([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
+        let put = |value: u8| [(Table::Data, Changes::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
         let mut views = Vec::new();
         for value in 0..5 {
             memory.add(put(value));

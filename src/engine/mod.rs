@@ -16,6 +16,7 @@
 
 mod backend;
 mod batch;
+mod changes;
 mod checkpoint;
 mod commit;
 mod compact;

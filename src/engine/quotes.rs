@@ -9,46 +9,45 @@ use bytes::Bytes;
 
 use super::{
     Table,
-    key::Key,
     record::{AllChanges, LogKey, OWN_BYTES, Source},
 };
 use crate::probe::probe;
 
 /// A row with fewer bytes is not worth a quote.
 pub(super) const ROW_BYTES_MIN: usize = 4 * OWN_BYTES;
-/// Bytes of a command that may follow its value.
-const TRAILER_BYTES_MAX: usize = 64;
+/// Bytes of a command that may follow a value, such as the later steps of a transaction.
+const TRAILER_BYTES_MAX: usize = 2048;
 /// The end of a value is recognised by so many bytes.
 const END_BYTES: usize = 8;
 
-/// Rows of [`Table::Data`], each with the place at which it ends.
-pub(super) type Quotes = Vec<(Key, Source)>;
+/// Rows by their places among the changes of [`Table::Data`], each with the place in an entry at which it ends.
+pub(super) type Quotes = Vec<(usize, Source)>;
 
-/// Turns hints, which name the end of the command that wrote a row, into quotes. They are ascending by key.
+/// Turns hints, which name the end of the command that wrote a row, into quotes. Their places ascend.
 pub(super) fn find<'a>(
     mut hints: Quotes,
     changes: &'a AllChanges,
-    earlier: impl Fn(&Key) -> Option<&'a Option<Bytes>>,
+    earlier: impl Fn(&[u8]) -> Option<&'a Option<Bytes>>,
 ) -> Quotes {
     let Some(rows) = changes.get(&Table::Data) else { return Quotes::new() };
     let mut last: Option<(LogKey, Option<&Bytes>)> = None;
-    hints.retain_mut(|(key, source)| {
+    hints.retain_mut(|(place, source)| {
         last = last.filter(|(known, _)| *known == source.entry);
         let (_, entry) = *last.get_or_insert_with(|| (source.entry, source.entry(changes, &earlier)));
-        let value = rows.get(key).and_then(|row| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
+        let value = rows.at(*place).and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= ROW_BYTES_MIN));
         let exact = entry.zip(value).and_then(|(entry, row)| place_of(&row[OWN_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
     });
-    hints.sort_by(|(a, _), (b, _)| a.cmp(b));
-    hints.dedup_by(|(a, _), (b, _)| a == b);
+    hints.sort_by_key(|(place, _)| *place);
+    hints.dedup_by_key(|(place, _)| *place);
     probe!(!hints.is_empty(), "a row in the journal quotes its entry");
     hints
 }
 
 /// The place at which `tail` ends, shortly before the end of its command.
 fn place_of(tail: &[u8], entry: &[u8], command: Source) -> Option<Source> {
-    let mut places =
-        (0..=TRAILER_BYTES_MAX as u32).map(|more| Source { behind: command.behind.saturating_add(more), ..command });
-    let place = places.find(|place| place.quoted(entry, END_BYTES).is_some_and(|end| tail.ends_with(end)))?;
+    let (before, end) = (&entry[..entry.len().checked_sub(command.behind as usize)?], tail.last_chunk::<END_BYTES>()?);
+    let more = before.windows(END_BYTES).rev().take(TRAILER_BYTES_MAX + 1).position(|bytes| bytes == end)?;
+    let place = Source { behind: command.behind + more as u32, ..command };
     (place.quoted(entry, tail.len())? == tail).then_some(place)
 }

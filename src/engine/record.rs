@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Table, key::Key};
+use super::{Table, changes::Changes, key::Key};
 use crate::planted::{Bug, planted};
 
 /// Bytes of a record before its changes.
@@ -31,9 +31,6 @@ pub(super) const OWN_BYTES: usize = 32;
 
 /// The beginning of the key in the first batch of a start.
 const START: &[u8] = b"start ";
-
-/// Changed rows of a table; `None` removes a row.
-pub(super) type Changes = BTreeMap<Key, Option<Bytes>>;
 
 /// All changes of a batch.
 pub(super) type AllChanges = BTreeMap<Table, Changes>;
@@ -60,10 +57,9 @@ impl Source {
     pub fn entry<'a>(
         &self,
         changes: &'a AllChanges,
-        earlier: impl FnOnce(&Key) -> Option<&'a Option<Bytes>>,
+        earlier: impl FnOnce(&[u8]) -> Option<&'a Option<Bytes>>,
     ) -> Option<&'a Bytes> {
-        let key = Key::new(&self.entry);
-        changes.get(&Table::Log).and_then(|entries| entries.get(&key)).or_else(|| earlier(&key))?.as_ref()
+        changes.get(&Table::Log).and_then(|entries| entries.get(&self.entry)).or_else(|| earlier(&self.entry))?.as_ref()
     }
 }
 
@@ -96,7 +92,7 @@ pub(super) fn encode(
     seed: u64,
     number: u64,
     changes: &AllChanges,
-    quotes: &[(Key, Source)],
+    quotes: &[(usize, Source)],
     record: &mut Vec<u8>,
 ) -> u64 {
     let (start, mut quotes) = (record.len(), quotes.iter().peekable());
@@ -107,8 +103,8 @@ pub(super) fn encode(
     for (table, rows) in changes {
         record.put_u8(*table as u8);
         record.put_u32_le(rows.len() as u32);
-        for (key, value) in rows {
-            let quote = quotes.next_if(|(quoting, _)| *table == Table::Data && quoting == key);
+        for (place, (key, value)) in rows.iter().enumerate() {
+            let quote = quotes.next_if(|(quoting, _)| *table == Table::Data && *quoting == place);
             let flags = if key.is_new { NEW } else { 0 } | if quote.is_some() { QUOTES } else { 0 };
             record.put_u32_le(key.len() as u32 | flags);
             record.put_u32_le(value.as_ref().map_or(REMOVED, |value| value.len() as u32));
@@ -158,7 +154,7 @@ impl Record<'_> {
         let mut changes = AllChanges::new();
         while !bytes.is_empty() {
             let table = *Table::ALL.get(bytes.try_get_u8().ok()? as usize)?;
-            let mut rows = Changes::new();
+            let mut rows = Changes::default();
             for _ in 0..bytes.try_get_u32_le().ok()? {
                 let (flags, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
                 let key = Key::marked(take(&mut bytes, flags & !(NEW | QUOTES))?, flags & NEW != 0);
@@ -190,12 +186,12 @@ fn take<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
 /// A batch that differs for each start and changes nothing: it removes a row that never exists.
 pub(super) fn first_batch(start: u64) -> AllChanges {
     let key = Key::new(&[START, &start.to_be_bytes()].concat());
-    AllChanges::from([(Table::Meta, Changes::from([(key, None)]))])
+    AllChanges::from([(Table::Meta, Changes::from_iter([(key, None)]))])
 }
 
 /// Whether a start has written this batch.
 pub(super) fn is_first_batch(changes: &AllChanges) -> bool {
-    changes.get(&Table::Meta).is_some_and(|rows| rows.keys().any(|key| key.starts_with(START)))
+    changes.get(&Table::Meta).is_some_and(|rows| rows.iter().any(|(key, _)| key.starts_with(START)))
 }
 
 #[cfg(test)]
@@ -205,7 +201,7 @@ mod tests {
     #[test]
     fn every_table_keeps_its_name() {
         for &table in Table::ALL {
-            let rows = Changes::from([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
+            let rows = Changes::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = AllChanges::from([(table, rows)]);
             let mut bytes = Vec::new();
             let sum = encode(7, 9, &changes, &[], &mut bytes);

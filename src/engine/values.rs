@@ -20,6 +20,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{EngineError, Table, backend::Failure};
@@ -33,6 +34,8 @@ const ESCAPED: u8 = 0;
 const HEAD_BYTES: usize = 1 + 4 + 4;
 /// The first bytes of a value, which its place repeats.
 const START_BYTES: usize = 10;
+/// The first bytes of a value that its [`Outline`] has at most.
+const OUTLINE_BYTES: usize = 24;
 
 /// The hash of a row.
 pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
@@ -42,7 +45,7 @@ pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
 /// The facts about a value that are known without reading it.
 pub(crate) struct Outline {
     /// Its first bytes, or all of them.
-    pub start: Bytes,
+    pub start: SmallVec<[u8; OUTLINE_BYTES]>,
     /// Its length.
     pub bytes: usize,
     /// See [`row_hash`].
@@ -50,8 +53,9 @@ pub(crate) struct Outline {
 }
 
 impl Outline {
-    pub fn of(key: &[u8], row: Bytes) -> Outline {
-        Outline { bytes: row.len(), hash: row_hash(key, &row), start: row }
+    pub fn of(key: &[u8], row: &[u8]) -> Outline {
+        let start = SmallVec::from_slice(&row[..row.len().min(OUTLINE_BYTES)]);
+        Outline { bytes: row.len(), hash: row_hash(key, row), start }
     }
 }
 
@@ -72,7 +76,7 @@ impl Place {
 
     pub fn outline(&self) -> Outline {
         let bytes = self.bytes as usize;
-        let start = Bytes::copy_from_slice(&self.start[..bytes.min(START_BYTES)]);
+        let start = SmallVec::from_slice(&self.start[..bytes.min(START_BYTES)]);
         Outline { start, bytes, hash: u64::from_le_bytes(self.hash) }
     }
 }
@@ -113,9 +117,8 @@ pub(super) fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: 
     let (offset, hash) = (offset + records.len() as u64, row_hash(key, value).to_le_bytes());
     records.put_slice(value);
     let start = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let mut row = Vec::with_capacity(TAG.len() + size_of::<Place>());
-    row.extend(TAG);
-    postcard::to_extend(&Place { offset, bytes: value.len() as u32, hash, start }, row).expect("a vector grows").into()
+    let row = (TAG, Place { offset, bytes: value.len() as u32, hash, start });
+    Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<Place>()]).expect("any place fits"))
 }
 
 /// A record that was read. Only a place proves that it is sound.

@@ -242,8 +242,7 @@ impl KvMachine {
         Ok(row)
     }
 
-    /// The row of `key` and its sums. Without `needs_value` it may have only the first bytes of its value, which saves
-    /// the read of a long one.
+    /// The row of `key` and its sums. Without `needs_value` its value may be empty, which saves the read of a long one.
     pub(super) fn old_row(
         &mut self,
         key: &[u8],
@@ -256,10 +255,9 @@ impl KvMachine {
                 return Ok(Default::default());
             };
             // Otherwise the head is longer than the start.
-            if let Ok(row) = Row::decode(&start) {
-                let value_bytes = row.content.as_ref().map_or(0, |content| content.value.len()) + bytes - start.len();
+            if let Ok((row, head_bytes)) = Row::decode_head(&start) {
                 self.bytes_read += bytes as u64;
-                return Ok((row, Sums { bytes: (key.len() + value_bytes) as u64, content: hash }));
+                return Ok((row, Sums { bytes: (key.len() + bytes - head_bytes) as u64, content: hash }));
             }
         }
         let Some(bytes) = self.read_row(key, batch)? else { return Ok(Default::default()) };
@@ -282,6 +280,7 @@ impl KvMachine {
             Some(bytes) if cause == Cause::Hold && old.sums == Sums::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
+            Some(bytes) if cause == Cause::Hold => batch.put_again(Table::Data, &key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let (epoch, time) = (self.shard.epoch, self.time);

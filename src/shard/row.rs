@@ -123,16 +123,24 @@ impl Row {
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
         let head = (kind, known, &self.writes, more);
         let mut bytes = Vec::with_capacity(encoded_bytes(&head) + value.len());
-        bytes = postcard::to_extend(&head, bytes).expect("a vector grows");
+        bytes = postcard::to_io(&head, bytes).expect("a vector grows");
         bytes.extend_from_slice(value);
         bytes.into()
     }
 
     /// The row with these bytes.
     pub fn decode(row: &Bytes) -> Result<Row, EngineError> {
-        let ((known, writes, hold, named_end), value) = parts(row)?;
-        let value = row.slice(row.len() - value.len()..);
-        Ok(Row { content: known.map(|(version, expiry)| Content { version, expiry, value }), writes, hold, named_end })
+        let (mut decoded, head_bytes) = Row::decode_head(row)?;
+        decoded.content.iter_mut().for_each(|content| content.value = row.slice(head_bytes..));
+        Ok(decoded)
+    }
+
+    /// The row that begins with these bytes, with an empty value, and the length of its head.
+    #[inline]
+    pub(super) fn decode_head(start: &[u8]) -> Result<(Row, usize), EngineError> {
+        let ((known, writes, hold, named_end), value) = parts(start)?;
+        let content = known.map(|(version, expiry)| Content { version, expiry, value: Bytes::new() });
+        Ok((Row { content, writes, hold, named_end }, start.len() - value.len()))
     }
 }
 
