@@ -15,13 +15,15 @@
 //!   a power cut leaves the old pair or the new one. All other blocks are synced before anything refers to them;
 //! - a page of checksums is written in place, too. Disks write a sector as a whole, and the checksums of blocks in use
 //!   stay as they are;
+//! - a checksum is in the file before its block is read, and before the next header, sync or change of the length;
 //! - all other blocks align with the pages of the system, so that a write changes no second page.
 
 use std::{
+    collections::BTreeMap,
     io,
     ops::Range,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -39,6 +41,9 @@ pub(super) const SUM_BYTES: usize = 8;
 
 /// Blocks whose checksums fill one block.
 const GROUP: usize = BLOCK_BYTES / SUM_BYTES;
+
+/// Checksums that wait in memory, about.
+const UNWRITTEN_MAX: usize = 8 * GROUP;
 
 /// Bytes of the header with its checksum, and of the mark behind them.
 const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
@@ -77,6 +82,9 @@ impl Troubles {
 pub(super) struct Backend<F: File> {
     file: F,
     failure: Failure,
+    /// Checksums that the file lacks, by their positions. redb writes its pages one by one and in no order, and
+    /// neighbours share a write here.
+    unwritten: Mutex<BTreeMap<usize, [u8; SUM_BYTES]>>,
 }
 
 /// Whether a file lacks the mark of this layout, as those before format 10 do.
@@ -152,7 +160,21 @@ pub(super) fn check(first: usize, blocks: &[u8], sums: &[u8]) -> io::Result<()> 
 impl<F: File> Backend<F> {
     pub fn new(file: F, failure: Failure) -> Backend<F> {
         file.expect_scattered_use();
-        Backend { file, failure }
+        Backend { file, failure, unwritten: Mutex::default() }
+    }
+
+    fn unwritten(&self) -> MutexGuard<'_, BTreeMap<usize, [u8; SUM_BYTES]>> {
+        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes all checksums that the file lacks.
+    fn write_sums(&self) -> io::Result<()> {
+        let mut unwritten = self.unwritten();
+        for run in Vec::from_iter(&*unwritten).chunk_by(|(a, _), (b, _)| **a + SUM_BYTES == **b) {
+            self.file.write_at(*run[0].0 as u64, &Vec::from_iter(run.iter().flat_map(|(_, sum)| **sum)))?;
+        }
+        unwritten.clear();
+        Ok(())
     }
 
     fn kept<T>(&self, result: io::Result<T>) -> io::Result<T> {
@@ -175,6 +197,9 @@ impl<F: File> Backend<F> {
                 self.failure.cold_pages.fetch_add(1, Ordering::Relaxed);
                 self.file.read_at(block as u64, part)?;
             }
+            if self.unwritten().range(sum..sum + sums.len()).next().is_some() {
+                self.write_sums()?;
+            }
             self.file.read_at(sum as u64, &mut sums)?;
             check(run.start, part, &sums)?;
         }
@@ -186,12 +211,15 @@ impl<F: File> Backend<F> {
         for run in runs(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (Place { sum, block }, sums) = (place(run.start), sums(run.start, part));
+            if run.start == 0 || self.unwritten().len() >= UNWRITTEN_MAX {
+                self.write_sums()?;
+            }
             if run.start == 0 {
                 self.file.write_at(0, &[&sums, part].concat())?;
                 continue;
             }
             self.file.write_at(block as u64, part)?;
-            self.file.write_at(sum as u64, &sums)?;
+            self.unwritten().extend((sum..).step_by(SUM_BYTES).zip(sums.as_chunks().0.iter().copied()));
         }
         Ok(())
     }
@@ -210,6 +238,7 @@ impl<F: File> Backend<F> {
     }
 
     fn resize(&self, blocks: usize) -> io::Result<()> {
+        self.write_sums()?;
         let before = self.blocks()?;
         if blocks < before && blocks > 1 {
             // The blocks that go may come back, as zeros. Their checksums are in a block that may stay.
@@ -249,7 +278,7 @@ impl<F: File> StorageBackend for Backend<F> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.kept(self.file.sync())
+        self.kept(self.write_sums().and_then(|()| self.file.sync()))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -265,8 +294,6 @@ impl<F: File> StorageBackend for Backend<F> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use super::*;
 
     /// A file in memory.
@@ -331,12 +358,25 @@ mod tests {
     fn a_block_in_the_place_of_another_one_is_noticed() {
         let backend = backend(3);
         backend.write(BLOCK_BYTES as u64, &[7; 2 * BLOCK_BYTES]).unwrap();
+        backend.sync_data().unwrap();
         let mut file = backend.file.0.lock().unwrap();
         file.copy_within(place(1).block..place(2).block, place(2).block);
         file.copy_within(place(1).sum..place(2).sum, place(2).sum);
         drop(file);
         assert!(backend.read(BLOCK_BYTES as u64, &mut [0; 16]).is_ok());
         assert!(backend.read(2 * BLOCK_BYTES as u64, &mut [0; 16]).is_err());
+    }
+
+    #[test]
+    fn a_sync_and_a_header_each_bring_the_checksums_into_the_file() {
+        for is_synced in [false, true] {
+            let backend = backend(6);
+            [4, 1, 2].into_iter().for_each(|block| backend.write_blocks(block, &[7; BLOCK_BYTES]).unwrap());
+            if is_synced { backend.sync_data() } else { backend.write_blocks(0, &[1; BLOCK_BYTES]) }.unwrap();
+            let mut read = vec![0; 5 * BLOCK_BYTES];
+            Backend::new(backend.file, Failure::default()).read_blocks(1, &mut read).unwrap();
+            assert_eq!(Vec::from_iter(read.into_iter().step_by(BLOCK_BYTES)), [7, 7, 0, 7, 0]);
+        }
     }
 
     /// Writes across the ends of groups, and lengths that end in them.

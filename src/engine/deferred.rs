@@ -128,10 +128,6 @@ impl Deferred {
         Row::take(&mut &self.bytes[start..]).expect("it was written so")
     }
 
-    fn rows(&self, range: Range<usize>) -> impl Iterator<Item = Row<'_>> {
-        range.map(|nth| self.row(nth))
-    }
-
     /// The rows among which `key` has its place.
     fn near(&self, key: &Key) -> Range<usize> {
         let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS;
@@ -152,20 +148,25 @@ impl Deferred {
     /// Adds the rows of `run`, and takes out `share` of all rows, `least` at least: the oldest one and those behind it,
     /// round the end. Gives the rows that stay, and the slice.
     pub fn exchange<'a>(&'a self, run: &'a Deferred, share: f64, least: usize) -> (Deferred, Vec<Row<'a>>) {
-        let (mut all, mut old) = (Vec::with_capacity(self.len() + run.len()), self.rows(0..self.len()).peekable());
-        for row in run.rows(0..run.len()) {
-            all.extend(std::iter::from_fn(|| old.next_if(|old| old.key < row.key)));
-            old.next_if(|old| old.key == row.key);
-            all.push(row);
+        // The rows have numbers, which take a tenth of their memory. Those of the run follow these.
+        let row = |nth: &u32| {
+            (*nth as usize).checked_sub(self.len()).map_or_else(|| self.row(*nth as usize), |nth| run.row(nth))
+        };
+        let (mut all, mut old) = (Vec::with_capacity(self.len() + run.len()), (0..self.len() as u32).peekable());
+        for new in (self.len() as u32..).take(run.len()) {
+            let key = row(&new).key;
+            all.extend(std::iter::from_fn(|| old.next_if(|old| row(old).key < key)));
+            old.next_if(|old| row(old).key == key);
+            all.push(new);
         }
         all.extend(old);
         let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(all.len());
-        let first = (0..all.len()).min_by_key(|nth| all[*nth].flush).unwrap_or(0);
+        let first = (0..all.len()).min_by_key(|nth| row(&all[*nth]).flush).unwrap_or(0);
         let (end, wrapped) = (all.len().min(first + count), (first + count).saturating_sub(all.len()));
         let mut left = Deferred::default();
         left.bytes.reserve(self.bytes() + run.bytes());
         left.starts.reserve(all.len() - count);
-        left.extend(all[wrapped..first].iter().chain(&all[end..]).copied());
-        (left, [&all[..wrapped], &all[first..end]].concat())
+        left.extend(all[wrapped..first].iter().chain(&all[end..]).map(row));
+        (left, all[..wrapped].iter().chain(&all[first..end]).map(row).collect())
     }
 }

@@ -37,6 +37,8 @@ const DONE_AT: f64 = 0.7;
 const PARTS: usize = 8;
 /// Bytes of rows in a part for redb at most.
 const TREE_PART_BYTES_MAX: usize = 256 << 10;
+/// Bytes of long values that are read or written at once, about. So few stay in the processor's cache.
+const PIECE_BYTES_MAX: usize = 120 << 10;
 /// A value is long from this many bytes on, or from this part of a small segment.
 const LONG_BYTES: usize = 256;
 const LONG_PER_SEGMENT: usize = 1024;
@@ -176,6 +178,10 @@ impl Flush {
         (self.segment_bytes / PARTS).max(1)
     }
 
+    fn piece_bytes(&self) -> usize {
+        self.part_bytes().div_ceil(2).min(PIECE_BYTES_MAX)
+    }
+
     fn tree_part_bytes(&self) -> usize {
         self.part_bytes().min(TREE_PART_BYTES_MAX)
     }
@@ -236,19 +242,18 @@ impl Flush {
 
     /// Adds the values of an extent that are live, and that this flush does not replace.
     fn collect(&mut self, (offset, bytes): (u64, u64), values: &Values) -> Result<(), EngineError> {
-        let mut extent = vec![0; bytes as usize];
-        values.file.read_at(offset, &mut extent).map_err(EngineError::disk)?;
         let mut live = Vec::new();
-        for record in values::records(&extent, offset) {
+        values.read_records(offset..offset + bytes, self.piece_bytes(), |record| {
             let (table, key) = (record.table, Key::new(record.key));
             let place = self.before.place(table, &key)?;
-            let Some(place) = place.filter(|place| place.offset == record.offset) else { continue };
+            let Some(place) = place.filter(|place| place.offset == record.offset) else { return Ok(()) };
             values.check(&key, record.value, &place)?;
             let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
             if !is_replaced || planted(Bug::CollectReplaced) {
                 live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
             }
-        }
+            Ok(())
+        })?;
         probe!(!live.is_empty(), "a flush writes long values again, out of an extent that is mostly garbage");
         self.rows.append(&mut live);
         self.rows.sort_by(|a, b| (a.0, &a.1).cmp(&(b.0, &b.1)));
@@ -257,25 +262,27 @@ impl Flush {
 
     /// Writes a part of the long values at `offset`, and gives its end.
     fn write_values(&mut self, offset: u64, values: &Values) -> std::io::Result<u64> {
-        // The last value of a part reaches beyond it.
-        let mut records = Vec::with_capacity(self.part_bytes() + self.part_bytes() / PARTS);
-        while self.next < self.rows.len() && records.len() < self.part_bytes() {
+        // The last value of a piece reaches beyond it.
+        let (mut records, mut end) = (Vec::with_capacity(2 * self.piece_bytes()), offset);
+        while self.next < self.rows.len() && end - offset < self.part_bytes() as u64 {
             let is_long = self.is_long(&self.rows[self.next]);
             let (table, key, value) = &mut self.rows[self.next];
             *value = match value.take() {
-                Some(value) if is_long => Some(values::put_record(&mut records, offset, *table, key, &value)),
+                Some(value) if is_long => Some(values::put_record(&mut records, end, *table, key, &value)),
                 short if table.has_long_values() => short.map(values::escape),
                 other => other,
             };
             self.next += 1;
-        }
-        if !records.is_empty() {
-            values.file.write_at(offset, &records)?;
-            if !planted(Bug::PlaceBeforeValue) {
-                values.file.sync()?;
+            if records.len() >= self.piece_bytes() || self.next == self.rows.len() && !records.is_empty() {
+                values.file.write_at(end, &records)?;
+                end += records.len() as u64;
+                records.clear();
             }
         }
-        Ok(offset + records.len() as u64)
+        if end > offset && !planted(Bug::PlaceBeforeValue) {
+            values.file.sync()?;
+        }
+        Ok(end)
     }
 
     /// Exchanges the users' keys for a slice. Its share is such that the deferred rows come to their limit: a part of

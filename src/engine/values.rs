@@ -14,6 +14,7 @@
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::atomic::Ordering,
 };
@@ -130,16 +131,17 @@ pub(super) struct Record<'a> {
     pub offset: u64,
 }
 
-/// The records in `bytes`, which were read at `offset`.
-pub(super) fn records(bytes: &[u8], offset: u64) -> impl Iterator<Item = Record<'_>> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || {
-        let table = *Table::ALL.get(rest.try_get_u8().ok()? as usize)?;
-        let (key_bytes, value_bytes) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
-        let key = rest.split_off(..key_bytes as usize)?;
-        let offset = offset + (bytes.len() - rest.len()) as u64;
-        Some(Record { table, key, value: rest.split_off(..value_bytes as usize)?, offset })
-    })
+impl Record<'_> {
+    /// The record at the beginning of `bytes`, which were read at `offset`. If it is not all there, the error has its
+    /// length as far as that is known.
+    fn first(bytes: &[u8], offset: u64) -> Result<Record<'_>, usize> {
+        let (mut head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or(HEAD_BYTES)?;
+        let table = *Table::ALL.get(head.get_u8() as usize).ok_or(usize::MAX)?;
+        let (key_bytes, value_bytes) = (head.get_u32_le() as usize, head.get_u32_le() as usize);
+        let both = rest.get(..key_bytes + value_bytes).ok_or(HEAD_BYTES + key_bytes + value_bytes)?;
+        let (key, value) = both.split_at(key_bytes);
+        Ok(Record { table, key, value, offset: offset + (HEAD_BYTES + key_bytes) as u64 })
+    }
 }
 
 /// The file of long values beside the redb file at `path`.
@@ -167,6 +169,32 @@ impl Values {
             self.file.read_at(place.offset, &mut value).map_err(|error| self.fail(error))?;
         }
         self.check(key, &value, place).map(|()| value.into())
+    }
+
+    /// Gives `take` the records of an extent, up to one with a damaged head. It reads them in pieces of `piece_bytes`,
+    /// or of one record.
+    pub fn read_records(
+        &self,
+        mut extent: Range<u64>,
+        piece_bytes: usize,
+        mut take: impl FnMut(Record<'_>) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let (mut piece, mut needed) = (Vec::new(), HEAD_BYTES);
+        while needed as u64 <= extent.end - extent.start {
+            let offset = extent.start;
+            piece.resize(needed.max(piece_bytes).min((extent.end - offset) as usize), 0);
+            self.file.read_at(offset, &mut piece).map_err(EngineError::disk)?;
+            needed = loop {
+                match Record::first(&piece[(extent.start - offset) as usize..], extent.start) {
+                    Ok(record) => {
+                        extent.start = record.offset + record.value.len() as u64;
+                        take(record)?;
+                    }
+                    Err(needed) => break needed,
+                }
+            };
+        }
+        Ok(())
     }
 
     /// False if a read would wait for the disk.
