@@ -107,10 +107,8 @@ pub struct Store {
     waiting: WaitingRequests,
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
-    /// The version of the cluster, by Prophet's last answer.
+    /// The version of the cluster, see [`Store::learn_version`].
     cluster_version: ClusterVersion,
-    /// Whether all nodes know pinned borders, see [`Store::learn_version`].
-    can_pin: bool,
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
     /// Bytes of old rows that this turn may still read to apply entries.
@@ -174,7 +172,6 @@ impl Store {
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
-            can_pin: false,
             answered_bytes: 0,
             row_bytes_left: 0,
             used_up_by: None,
@@ -203,10 +200,14 @@ impl Store {
         self.id
     }
 
-    /// The cluster has had this version. An administrator's split must pin its border also before Prophet's first
-    /// answer, and while a new leader of Prophet names an older version.
+    /// The cluster has had this version. It never falls, though a new leader of Prophet may name an older one.
     pub(crate) fn learn_version(&mut self, version: ClusterVersion) {
-        self.can_pin |= version >= ClusterVersion::RANGES;
+        self.cluster_version = self.cluster_version.max(version);
+    }
+
+    /// Whether all nodes know pinned borders.
+    fn can_pin(&self) -> bool {
+        self.cluster_version >= ClusterVersion::RANGES
     }
 
     /// No simulator checks the facts of this store, so it need not report those of each request.

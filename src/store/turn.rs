@@ -34,7 +34,6 @@ impl Store {
             Input::Request { ticket, request, .. } => self.request(ticket, request),
             Input::StoreOrders(orders) => {
                 self.learn_names(&orders.stores);
-                self.cluster_version = orders.version;
                 self.learn_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first(shard));

@@ -331,7 +331,7 @@ impl Store {
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
         (job.stage, job.since) = (Stage::Splitting(new), self.now);
-        let is_pinned = job.ticket.is_some() && self.can_pin;
+        let is_pinned = job.ticket.is_some() && self.can_pin();
         self.out.facts.push(Fact::SplitProposed { shard });
         self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left, is_pinned });
         Ok(())
