@@ -92,6 +92,8 @@ pub struct Batch {
     undo: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The end of the command that is being applied.
     command: Option<Source>,
+    /// See [`Batch::applies_part`].
+    later_bytes: u32,
     /// Long rows, each with the end of the command that wrote it.
     hints: Quotes,
 }
@@ -107,6 +109,7 @@ impl Batch {
             before_part: None,
             undo: Vec::new(),
             command: None,
+            later_bytes: 0,
             hints: Quotes::new(),
         }
     }
@@ -183,13 +186,21 @@ impl Batch {
     /// after the command. The journal does not repeat a value that it finds there.
     pub fn applies(&mut self, entry: [u8; 16], behind: usize) {
         self.command = Some(Source { entry, behind: behind as u32 }).filter(|_| self.view.is_format_raised());
+        self.later_bytes = 0;
+    }
+
+    /// The next rows come from a part of that command which so many of its bytes follow, or a few more.
+    pub(crate) fn applies_part(&mut self, later_bytes: usize) {
+        self.later_bytes = later_bytes as u32;
     }
 
     /// Writes a row, or removes it.
     pub(crate) fn write(&mut self, table: Table, key: &[u8], value: Option<Bytes>) {
         let is_long = table == Table::Data && value.as_ref().is_some_and(|value| value.len() >= ROW_BYTES_MIN);
         let place = self.change(table, Key::new(key), value);
-        self.hints.extend(self.command.filter(|_| is_long).map(|command| (place, command)));
+        if let Some(command) = self.command.filter(|_| is_long) {
+            self.hints.push((place, Source { behind: command.behind + self.later_bytes, ..command }));
+        }
     }
 
     /// As [`Self::put`], for a row whose value is not in the command that is being applied.

@@ -1,6 +1,11 @@
 //! The key of a changed row in memory.
 
-use std::{borrow::Borrow, cmp::Ordering, hash::{Hash, Hasher}, ops::Deref};
+use std::{
+    borrow::Borrow,
+    cmp::Ordering,
+    hash::{Hash, Hasher},
+    ops::Deref,
+};
 
 use crate::types::SortKey;
 

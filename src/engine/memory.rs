@@ -136,7 +136,8 @@ mod tests {
         Table::ALL.iter().for_each(|table| drop(tables.open_table(table.definition()).unwrap()));
         tables.commit().unwrap();
         let mut memory = Memory::new(Tables::open(&database, Arc::default(), None).unwrap());
-        let put = |value: u8| [(Table::Data, Changes::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
+        let put =
+            |value: u8| [(Table::Data, Changes::from_iter([(Key::new(b"k"), Some(Bytes::from(vec![value])))]))].into();
         let mut views = Vec::new();
         for value in 0..5 {
             memory.add(put(value));

@@ -15,8 +15,8 @@ use crate::probe::probe;
 
 /// A row with fewer bytes is not worth a quote.
 pub(super) const ROW_BYTES_MIN: usize = 4 * OWN_BYTES;
-/// Bytes of a command that may follow a value, such as the later steps of a transaction.
-const TRAILER_BYTES_MAX: usize = 2048;
+/// Bytes that may lie between the end of a value and its hint.
+const TRAILER_BYTES_MAX: usize = 256;
 /// The end of a value is recognised by so many bytes.
 const END_BYTES: usize = 8;
 

@@ -201,7 +201,8 @@ mod tests {
     #[test]
     fn every_table_keeps_its_name() {
         for &table in Table::ALL {
-            let rows = Changes::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
+            let rows =
+                Changes::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = AllChanges::from([(table, rows)]);
             let mut bytes = Vec::new();
             let sum = encode(7, 9, &changes, &[], &mut bytes);

@@ -177,18 +177,25 @@ impl<E: Env> Front<E> {
     ) -> Result<Gathered, Failure> {
         let (keys, deadline) = (gathering.keys, gathering.deadline);
         let (mut all, mut bytes, mut stop) = (vec![None; keys.len()], 0, None);
-        let mut running = FuturesUnordered::new();
+        let mut running = None::<FuturesUnordered<_>>;
         loop {
-            while stop.is_none()
-                && running.len() < gathering.at_once
-                && let Some(part) = gathering.parts.pop_front()
-            {
+            let mut ask = |part: Range<usize>| {
                 gathering.requests += 1;
                 note(part.clone(), true);
-                let asked = self.router.ask_shard(op(keys[part.clone()].to_vec()), deadline);
-                running.push(async move { (part, asked.await) });
-            }
-            let Some((part, answer)) = running.next().await else { break };
+                self.router.ask_shard(op(keys[part.clone()].to_vec()), deadline).map(|answer| (part, answer))
+            };
+            let is_alone = running.is_none() && gathering.parts.len() <= 1;
+            let mut parts = std::iter::from_fn(|| gathering.parts.pop_front().filter(|_| stop.is_none()));
+            // A set of futures costs more than the request for a single shard.
+            let (part, answer) = if is_alone {
+                let Some(part) = parts.next() else { break };
+                ask(part).await
+            } else {
+                let running = running.get_or_insert_default();
+                running.extend(parts.take(gathering.at_once - running.len()).map(ask));
+                let Some(answered) = running.next().await else { break };
+                answered
+            };
             let end = match answer {
                 Ok((TxnAnswer::Seen(seen), _)) if (1..=part.len()).contains(&seen.len()) => {
                     let rest = part.start + seen.len()..part.end;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: rights and limits are checked for all keys before one is held.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
@@ -47,12 +47,19 @@ enum Short {
 impl<E: Env> Front<E> {
     /// Runs a program. With a `name`, a copy of the request changes nothing.
     pub async fn transact(&self, program: Program, name: Option<&[u8]>) -> Result<Ran, Failure> {
-        let uses = program.keys();
-        self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)))?;
+        let id = name.map(|name| program.id(name));
+        let run = Arc::new(TxnOp::Run(program, id));
+        let is_one_command = self.check_program(program_of(&run))?;
+        self.measured("txn", self.run(&run, id, is_one_command)).await
+    }
+
+    /// Checks rights and limits. Whether the program writes, and one shard has all its keys.
+    fn check_program(&self, program: &Program) -> Result<bool, Failure> {
+        let uses = program.sorted_uses();
+        self.check_keys(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)))?;
         program.value_lengths().try_for_each(|bytes| self.check_value(bytes))?;
         self.check_writes(program.bytes())?;
-        let id = name.map(|name| program.id(name));
-        self.measured("txn", self.run(program, uses, id)).await
+        Ok(Program::place_of_id(&uses).is_some() && self.router.is_one_shard(uses[0].0, uses[uses.len() - 1].0))
     }
 
     /// Reads keys at one moment. The flag of a key asks for its value.
@@ -108,29 +115,41 @@ impl<E: Env> Front<E> {
         if bytes as u64 > max { Err(Failure::Invalid(why())) } else { Ok(()) }
     }
 
-    async fn run(&self, program: Program, uses: Vec<(Bytes, KeyUse)>, id: Option<WriteId>) -> Result<Ran, Failure> {
+    async fn run(&self, run: &Arc<TxnOp>, id: Option<WriteId>, is_one_command: bool) -> Result<Ran, Failure> {
+        let deadline = self.deadline();
+        let tried = if is_one_command { Some(self.router.ask_shard(run.clone(), deadline).await?) } else { None };
+        match tried {
+            Some((TxnAnswer::Ran(ran), _)) => Ok(ran),
+            tried => Box::pin(self.run_in_steps(program_of(run), id, tried, deadline)).await,
+        }
+    }
+
+    /// Runs a program that takes more than one command. `tried` is the answer to that command, if it was sent.
+    async fn run_in_steps(
+        &self,
+        program: &Program,
+        id: Option<WriteId>,
+        tried: Option<(TxnAnswer, bool)>,
+        deadline: Instant,
+    ) -> Result<Ran, Failure> {
+        let uses = program.keys();
         let Some(place_of_id) = Program::place_of_id(&uses) else {
             let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
             let seen = Box::pin(self.read_at_once(&keys)).await?;
-            return Ok(self.evaluate(&program, &keys, &seen)?.0);
+            return Ok(self.evaluate(program, &keys, &seen)?.0);
         };
         let (may_grow, id) = (id.is_some() || !program.only_removes(), id.map(|id| (place_of_id, id)));
-        let mut wanted = Wanted { uses: &uses, id, may_grow, waits: false, deadline: self.deadline() };
+        let mut wanted = Wanted { uses: &uses, id, may_grow, waits: false, deadline };
         let mut may_be_done = false;
-        if self.router.is_one_shard(&uses[0].0, &uses[uses.len() - 1].0) {
-            match self.router.ask_shard(TxnOp::Run(program.clone(), id.map(|(_, id)| id)), wanted.deadline).await? {
-                (TxnAnswer::Ran(ran), _) => return Ok(ran),
-                (answer @ (TxnAnswer::Conflict | TxnAnswer::Spans), was_sent) => {
-                    (may_be_done, wanted.waits) = (was_sent, answer == TxnAnswer::Conflict);
-                }
-                _ => return Err(unexpected()),
-            }
-        } else if let Some(first) = self.first_to_hold(&program, wanted) {
-            let mut tried = Box::pin(self.commit_in_first_shard(&program, wanted, first)).await?;
+        if let Some(tried) = tried {
+            let (answer @ (TxnAnswer::Conflict | TxnAnswer::Spans), was_sent) = tried else { return Err(unexpected()) };
+            (may_be_done, wanted.waits) = (was_sent, answer == TxnAnswer::Conflict);
+        } else if let Some(first) = self.first_to_hold(program, wanted) {
+            let mut tried = self.commit_in_first_shard(program, wanted, first).await?;
             if let Short::Conflict = tried {
                 self.metrics.transaction("conflict");
                 Box::pin(self.wait_for_holders(wanted)).await;
-                tried = Box::pin(self.commit_in_first_shard(&program, wanted, first)).await?;
+                tried = self.commit_in_first_shard(program, wanted, first).await?;
                 probe!(matches!(tried, Short::Done(_)), "a transaction commits after the holders of its keys");
             }
             if let Short::Done(ran) = tried {
@@ -140,7 +159,7 @@ impl<E: Env> Front<E> {
             // Its own holds may be in the way, too.
             wanted.waits = !planted(Bug::SecondTryNoWait);
         }
-        let result = Box::pin(self.coordinate(&program, wanted, &mut may_be_done)).await;
+        let result = Box::pin(self.coordinate(program, wanted, &mut may_be_done)).await;
         result.map_err(|failure| match failure {
             Failure::Unknown(_) => failure,
             _ if may_be_done => Failure::Unknown(format!("the outcome is unknown: {failure}")),
@@ -233,7 +252,7 @@ impl<E: Env> Front<E> {
     async fn decide(&self, taken: Taken, settlements: Settlements) -> Result<Decision, Failure> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
-            let value_bytes = effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::bytes);
+            let value_bytes = effect.as_ref().map_or(0, Effect::bytes);
             self.check_value(value_bytes)?;
             bytes += key.len() + value_bytes;
         }
@@ -274,6 +293,10 @@ impl<E: Env> Holding<E> {
         }
         front.measured("txn", front.end(taken, settlements)).await
     }
+}
+
+fn program_of(run: &TxnOp) -> &Program {
+    run.program().expect("it was made of one")
 }
 
 /// These keys, without effects.

@@ -66,8 +66,7 @@ impl<E: Env> Api<E> {
             Verb::Set => json_keys::set(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
             Verb::Get => json_keys::get(&front, &head).await.unwrap_or_else(|error| get_error(&error)),
             Verb::Delete => json_keys::delete(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
-            // Unboxed, its future would make those of the plain requests larger.
-            Verb::Txn => Box::pin(txn::txn(&front, &head, body)).await.unwrap_or_else(|error| plain_error(&error)),
+            Verb::Txn => txn::txn(&front, &head, body).await.unwrap_or_else(|error| plain_error(&error)),
         };
         probe_each!(is_served(&answer), "HTTP serves", route.name(), ON_KEY.iter().map(OnKey::name));
         answer

@@ -4,7 +4,7 @@
 use std::{
     collections::VecDeque,
     convert::Infallible,
-    io, mem,
+    fmt, io, mem,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -71,6 +71,11 @@ impl Escaped<'_> {
     /// Adds JSON as it is.
     pub fn raw(&mut self, json: &str) {
         self.tail.extend_from_slice(json.as_bytes());
+    }
+
+    /// As [`Self::raw`], for JSON with numbers in it.
+    pub fn formatted(&mut self, json: fmt::Arguments<'_>) {
+        io::Write::write_fmt(&mut self.tail, json).expect("a vector takes all bytes");
     }
 
     /// Adds `json`, which ends in the name of a field, and the string for that field.

@@ -1,6 +1,7 @@
 //! `POST /txn`: a transaction on any keys.
 
 use axum::{body::Body, http::request::Parts, response::Response};
+use smallvec::SmallVec;
 
 use super::{
     bodies::read_body,
@@ -44,7 +45,7 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
 struct Kinds {
     has_write: bool,
     /// For each step, whether its result has a number.
-    numbered: Vec<bool>,
+    numbered: SmallVec<[bool; 16]>,
 }
 
 impl Kinds {
@@ -83,13 +84,13 @@ fn write_result(json: &mut Escaped<'_>, result: StepResult, has_number: bool) ->
             json.field(r#","value""#, Form::Text, &value)?;
             json.exact_field(r#","value-base64""#, &value)?;
             if let Some(millis) = millis_left {
-                json.raw(&format!(r#","ttl":"{millis}ms""#));
+                json.formatted(format_args!(r#","ttl":"{millis}ms""#));
             }
         }
         StepResult::Written { was_there, version, number } => {
             write_state(json, was_there, version);
             if has_number {
-                json.raw(&format!(r#","number":{number}"#));
+                json.formatted(format_args!(r#","number":{number}"#));
             }
         }
     }
@@ -99,6 +100,6 @@ fn write_result(json: &mut Escaped<'_>, result: StepResult, has_number: bool) ->
 fn write_state(json: &mut Escaped<'_>, found: bool, version: Option<u64>) {
     json.raw(if found { r#""found":true"# } else { r#""found":false"# });
     if let Some(version) = version {
-        json.raw(&format!(r#","version":"{version}""#));
+        json.formatted(format_args!(r#","version":"{version}""#));
     }
 }

@@ -22,6 +22,7 @@ mod recover;
 mod rotation;
 mod routes;
 mod rpc;
+mod settle;
 mod silence;
 mod slow;
 pub(crate) mod txn;
@@ -118,6 +119,7 @@ pub struct Router<E: Env> {
     state: Arc<Mutex<State>>,
     rng: Arc<Mutex<Rng>>,
     transactions: Arc<Mutex<txn::Transactions>>,
+    settling: Arc<settle::Settling>,
     cuts: Arc<Mutex<cut::KnownCuts>>,
     cut_pause_max: Duration,
     entry_bytes_max: u64,
@@ -168,6 +170,7 @@ impl<E: Env> Router<E> {
             state,
             rng,
             transactions: Arc::default(),
+            settling: Arc::default(),
             cuts: Arc::default(),
             cut_pause_max: config.limits.cut_pause_max,
             entry_bytes_max: config.raft.max_entry_bytes,
@@ -206,6 +209,9 @@ impl<E: Env> Router<E> {
     /// have happened.
     async fn execute_within(&self, op: Op, deadline: Option<Instant>) -> Result<(Answer, bool), Failure> {
         self.demand_version(op.since())?;
+        if self.settling.hurry() {
+            self.env.let_others_run().await;
+        }
         let began = self.env.now();
         let why = "no route to the key's shard is known yet".into();
         let mut tries = Tries { may_be_done: false, began, last_try: began, count: 0, why };

@@ -1,33 +1,29 @@
-//! The tries of transactions on this node, and the ends of transactions: its own, and those that another node has
-//! abandoned. `front::gather` takes the holds.
+//! The tries of transactions on this node, and the watch for those that another node has abandoned. `front::gather`
+//! takes the holds, and [`super::settle`] releases them.
 //!
-//! Invariants:
-//! - the anchor of a committed transaction is released after all its writes, since a hold without an anchor counts as
-//!   aborted;
-//! - once a decision is sent, only its answer or the anchor's shard says whether the keys may be released;
-//! - each try ends in a task of its own, so that it ends although its client has gone.
+//! Invariant: once a decision is sent, only its answer or the anchor's shard says whether the keys may be released.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, future::join_all, stream};
-use tokio::sync::oneshot;
+use futures_util::{FutureExt, future::join_all};
 
-use super::{Router, lock};
+use super::{
+    Router, lock,
+    settle::{End, Ends},
+};
 use crate::{
     client::Failure,
     env::{Channel, Env},
     planted::{Bug, planted},
     probe::probe,
     types::{ClusterVersion, Incarnation, Instant},
-    wire::{
-        Answer, Holder, KEYS_MAX, LongHold, Op, Program, Ran, Request, Response, Seen, Settlements, TxnAnswer, TxnId,
-        TxnOp,
-    },
+    wire::{Answer, Holder, LongHold, Op, Program, Ran, Request, Response, Seen, Settlements, TxnAnswer, TxnId, TxnOp},
 };
 
 /// Shards that a transaction asks at once.
@@ -36,8 +32,6 @@ pub(crate) const SHARDS_AT_ONCE: usize = 64;
 const COORDINATOR_PATIENCE: Duration = Duration::from_millis(600);
 /// Transactions of others that a node looks after at once. Its store reports the rest again.
 const RESOLVING_MAX: usize = 256;
-/// The anchors of finished transactions gather for this time, and share a command. No request waits for them.
-const FORGET_AFTER: Duration = Duration::from_millis(20);
 /// A hold lasts too long when a request for its key would fail.
 const LONG_HOLD: Duration = Duration::from_secs(5);
 /// A hold that the store has not reported for this time is over.
@@ -51,22 +45,10 @@ pub(super) struct Transactions {
     incarnation: Incarnation,
     last_number: u64,
     /// The numbers of the tries that have not ended.
-    working: BTreeSet<u64>,
-    /// The anchors of those that are settled, until they are released together.
-    finished: Vec<(Bytes, TxnId)>,
+    pub working: BTreeSet<u64>,
     resolving: BTreeSet<TxnId>,
     /// With the time of their last report.
     long_holds: BTreeMap<TxnId, (LongHold, Instant)>,
-}
-
-/// The work that is left of a try.
-enum End {
-    /// It was not decided, and never will be.
-    Release(Vec<Bytes>),
-    /// Only its anchor knows whether it is committed.
-    Resolve(Vec<Bytes>),
-    /// It is committed. The flag says whether its anchor is left.
-    Settle(Settlements, bool),
 }
 
 /// One try of a transaction. Dropping it releases its keys, unless it is committed.
@@ -75,17 +57,26 @@ pub(crate) struct Try {
     /// Its keys and its anchor, ascending, each with whether it may hold it.
     pub keys: Vec<(Bytes, bool)>,
     may_be_decided: bool,
-    end: Option<oneshot::Sender<End>>,
+    /// `None` once it has ended.
+    ends: Option<Ends>,
+}
+
+impl Try {
+    fn end(&mut self, end: End) {
+        let holder = Holder { id: self.holder.id, anchor: std::mem::take(&mut self.holder.anchor) };
+        // The receiver is gone if the node stops.
+        let _ = self.ends.take().map(|ends| ends.send((holder, end)));
+    }
 }
 
 impl Drop for Try {
     fn drop(&mut self) {
-        let Some(task) = self.end.take() else { return };
+        if self.ends.is_none() {
+            return;
+        }
         let keys = self.keys.drain(..).filter_map(|(key, may_be_held)| may_be_held.then_some(key)).collect();
         let may_be_decided = self.may_be_decided && !planted(Bug::ReleaseUndecided);
-        let end = if may_be_decided { End::Resolve(keys) } else { End::Release(keys) };
-        // The task is gone if the node stops.
-        let _ = task.send(end);
+        self.end(if may_be_decided { End::Resolve(keys) } else { End::Release(keys) });
     }
 }
 
@@ -105,11 +96,15 @@ impl<E: Env> Router<E> {
     }
 
     /// Sends `op` until `deadline`. The flag says whether a copy before the answered one may have happened.
-    pub(crate) async fn ask_shard(&self, op: TxnOp, deadline: Instant) -> Result<(TxnAnswer, bool), Failure> {
-        match self.execute_within(Op::Txn(Box::new(op)), Some(deadline)).await? {
+    pub(crate) fn ask_shard(
+        &self,
+        op: impl Into<Arc<TxnOp>>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(TxnAnswer, bool), Failure>> {
+        self.execute_within(Op::Txn(op.into()), Some(deadline)).map(|result| match result? {
             (Answer::Txn(answer), may_be_done) => Ok((answer, may_be_done)),
             _ => Err(unexpected()),
-        }
+        })
     }
 
     /// Whether one shard has both keys, as far as the routes are known.
@@ -145,24 +140,7 @@ impl<E: Env> Router<E> {
         };
         transactions.working.insert(holder.id.number);
         drop(transactions);
-        let ((end, ended), router, own) = (oneshot::channel(), self.clone(), holder.clone());
-        self.env.spawn("end of a transaction", async move {
-            // The task waits as long as the try, so it has the memory for its work only afterwards.
-            if let Ok(end) = ended.await {
-                let _ = Box::pin(router.end_try(&own, end)).await;
-            }
-            lock(&router.transactions).working.remove(&own.id.number);
-        });
-        Try { holder, keys: Vec::new(), may_be_decided: false, end: Some(end) }
-    }
-
-    /// After a failure, the nodes that lead its keys end the transaction.
-    async fn end_try(&self, holder: &Holder, end: End) -> Result<(), Failure> {
-        match end {
-            End::Release(keys) => self.settle(holder.id, released(keys)).await,
-            End::Resolve(keys) => Box::pin(self.resolve(holder, keys)).await.map(drop),
-            End::Settle(settlements, has_anchor) => self.finish(holder, settlements, has_anchor).await,
-        }
+        Try { holder, keys: Vec::new(), may_be_decided: false, ends: Some(self.ends()) }
     }
 
     /// A shard refuses anchors up to this number.
@@ -184,7 +162,7 @@ impl<E: Env> Router<E> {
         match answer? {
             (TxnAnswer::Decided { settled, has_anchor }, _) if settlements.get(settled.clone()).is_some() => {
                 settlements.drain(settled);
-                let _ = own.end.take().map(|task| task.send(End::Settle(settlements, has_anchor)));
+                own.end(End::Settle(settlements, has_anchor));
                 Ok(Decision::Committed)
             }
             (TxnAnswer::NoAnchor, may_be_done) => {
@@ -213,8 +191,7 @@ impl<E: Env> Router<E> {
         probe!(own.may_be_decided, "the answer to a commit in one command is lost");
         match answer?.0 {
             TxnAnswer::Concluded(ran, settlements) => {
-                let has_anchor = settlements.iter().any(|(_, effect)| effect.is_some());
-                let _ = own.end.take().map(|task| task.send(End::Settle(settlements, has_anchor)));
+                own.end(End::Short(settlements));
                 return Ok(Some(ran));
             }
             TxnAnswer::Fenced(fence) => self.pass_fence(fence),
@@ -225,76 +202,6 @@ impl<E: Env> Router<E> {
             }
         }
         Ok(None)
-    }
-
-    /// Writes and releases keys, in all their shards.
-    async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Failure> {
-        self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
-    }
-
-    /// Sends `op` for ascending keys, until their shards have released them all.
-    async fn release<T: Clone>(
-        &self,
-        keys: &[(Bytes, T)],
-        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
-    ) -> Result<(), Failure> {
-        let (deadline, op) = (self.env.now() + self.deadline, &op);
-        let release = |mut part: Range<usize>| async move {
-            while !part.is_empty() {
-                let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
-                match self.ask_shard(op(some), deadline).await? {
-                    (TxnAnswer::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
-                    _ => return Err(unexpected()),
-                }
-            }
-            Ok(())
-        };
-        let parts = self.by_shard(keys);
-        if let [only] = &parts[..] {
-            return release(only.clone()).await;
-        }
-        // A shard that fails keeps no other one from its keys.
-        stream::iter(parts)
-            .map(release)
-            .buffer_unordered(SHARDS_AT_ONCE)
-            .collect::<Vec<_>>()
-            .await
-            .into_iter()
-            .collect()
-    }
-
-    /// Settles the keys of a committed transaction, and then its anchor.
-    async fn finish(&self, holder: &Holder, settlements: Settlements, has_anchor: bool) -> Result<(), Failure> {
-        if has_anchor && planted(Bug::AnchorFirst) {
-            self.settle(holder.id, released([holder.anchor.clone()])).await?;
-        }
-        self.settle(holder.id, settlements).await?;
-        let is_first = has_anchor && {
-            let finished = &mut lock(&self.transactions).finished;
-            finished.push((holder.anchor.clone(), holder.id));
-            finished.len() == 1
-        };
-        if !is_first {
-            return Ok(());
-        }
-        self.env.sleep(FORGET_AFTER).await;
-        let mut anchors = std::mem::take(&mut lock(&self.transactions).finished);
-        anchors.sort_unstable();
-        anchors.dedup_by(|(a, _), (b, _)| a == b);
-        self.release(&anchors, TxnOp::Forget).await
-    }
-
-    /// Ends a transaction that holds these keys, and perhaps others. True if it is committed.
-    async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Failure> {
-        keys.retain(|key| *key != holder.anchor);
-        match self.ask_shard(TxnOp::Resolve(holder.clone()), self.env.now() + self.deadline).await?.0 {
-            TxnAnswer::NoAnchor => self.settle(holder.id, released(keys)).await.map(|()| false),
-            TxnAnswer::Committed(effects) => {
-                let all: BTreeMap<_, _> = released(keys).into_iter().chain(effects).collect();
-                self.finish(holder, all.into_iter().collect(), true).await.map(|()| true)
-            }
-            _ => Err(unexpected()),
-        }
     }
 
     /// Whether this node still works on the try.
@@ -349,10 +256,6 @@ impl<E: Env> Router<E> {
         });
         join_all(answers).await.concat()
     }
-}
-
-fn released(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
-    keys.into_iter().map(|key| (key, None)).collect()
 }
 
 /// The failure of a request whose reply does not fit it.

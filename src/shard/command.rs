@@ -1,5 +1,7 @@
 //! The commands in a shard's log, and their results. `legacy` has the encoding of commands.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::Sums;
@@ -61,7 +63,7 @@ pub enum Command {
         keys: Vec<Bytes>,
     },
     /// A step of a transaction.
-    Txn(Box<TxnOp>, Proposal),
+    Txn(Arc<TxnOp>, Proposal),
     /// Delete the keys of a range, as far as the shard has them.
     DeleteRange {
         /// The version of the shard's epoch at the proposal.

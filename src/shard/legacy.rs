@@ -27,7 +27,7 @@ enum Logged<'a> {
     Update { epoch_version: u64, form: Update<'a>, value_bytes_max: u64, time: u64 },
     Expire { epoch_version: u64, time: u64, keys: Cow<'a, [Bytes]> },
     Once { epoch_version: u64, form: Once<'a>, time: u64 },
-    Txn { epoch_version: u64, op: Cow<'a, Box<TxnOp>>, value_bytes_max: u64, time: u64 },
+    Txn { epoch_version: u64, op: Cow<'a, TxnOp>, value_bytes_max: u64, time: u64 },
     Absorb { right: Cow<'a, Box<Frozen>>, time: u64 },
     PinnedSplit { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: Sums },
     DeleteRange { epoch_version: u64, range: Cow<'a, KeyRange> },
@@ -120,7 +120,7 @@ impl Logged<'_> {
                 Command::Expire { epoch_version, time, keys: keys.into_owned() }
             }
             Logged::Txn { epoch_version, op, value_bytes_max, time } => {
-                Command::Txn(op.into_owned(), Proposal { epoch_version, value_bytes_max, time })
+                Command::Txn(op.into_owned().into(), Proposal { epoch_version, value_bytes_max, time })
             }
         }
     }

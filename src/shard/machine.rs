@@ -1,5 +1,7 @@
 //! A shard as the state machine of a raft group: each command goes to the file that applies it.
 
+use std::sync::Arc;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Command, Event, KvMachine, Reply, Sums, legacy};
@@ -28,7 +30,7 @@ impl Machine for KvMachine {
         match command {
             Command::Write(write, proposal) => self.write(write, proposal, batch),
             Command::Expire { epoch_version, time, keys } => self.expire(epoch_version, time, keys, batch),
-            Command::Txn(op, proposal) => self.transact(*op, proposal, batch),
+            Command::Txn(op, proposal) => self.transact(Arc::unwrap_or_clone(op), proposal, batch),
             Command::ChangePeer { conf_ver, peer } => Ok(self.change_peer(conf_ver, peer)),
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),

@@ -7,6 +7,8 @@
 //! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one.
 
 use bytes::Bytes;
+use serde::Serialize;
+use smallvec::SmallVec;
 
 use super::{Content, Hold, KvMachine, Proposal, Reply, Row, Sums, Transacted, kv::Stored};
 use crate::{
@@ -16,21 +18,24 @@ use crate::{
     types::Cause,
     wire::{
         Change, Effect, Found, Holder, Judged, Lifetime, Program, Ran, Seen, Settlements, Slot, Take, TxnAnswer, TxnId,
-        TxnOp, WriteId,
+        TxnOp, WriteId, encoded_bytes,
     },
 };
 
 /// Bytes of rows after which a request takes no further key.
 pub(super) const ROW_BYTES_MAX: u64 = 1 << 20;
 
+/// One for each key of a command. Most commands have few.
+type Few<T> = SmallVec<[T; 2]>;
+
 /// A row that a command has read.
-struct Open {
-    key: Bytes,
+struct Open<'k> {
+    key: &'k Bytes,
     row: Row,
     sums: Sums,
 }
 
-impl Open {
+impl Open<'_> {
     fn is_held_by(&self, id: TxnId) -> bool {
         self.row.hold.as_ref().is_some_and(|hold| hold.holder.id == id)
     }
@@ -68,9 +73,14 @@ impl KvMachine {
             }
             TxnOp::Hold(take) => applying.hold(take)?,
             TxnOp::Decide(holder, settlements) => Ok(applying.decide(holder, settlements)?),
-            TxnOp::Settle(id, settlements) => Ok(TxnAnswer::Settled(applying.settle(id, &settlements)?)),
+            TxnOp::Settle(id, settlements) => {
+                Ok(TxnAnswer::Settled(applying.settle(&settlements, |effect| (id, effect.as_ref()))?))
+            }
+            TxnOp::SettleMany(keys) => {
+                Ok(TxnAnswer::Settled(applying.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
+            }
             TxnOp::Resolve(holder) => Ok(applying.resolve(holder)?),
-            TxnOp::Forget(anchors) => Ok(TxnAnswer::Settled(applying.forget(&anchors)?)),
+            TxnOp::Forget(anchors) => Ok(TxnAnswer::Settled(applying.settle(&anchors, |id| (*id, None))?)),
             TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
         };
         let Applying { released, dues, bytes, .. } = applying;
@@ -86,11 +96,11 @@ impl Applying<'_> {
         self.bytes < ROW_BYTES_MAX && self.machine.shard.range.contains(key)
     }
 
-    /// Without `is_whole` the value may be cut, and must not be written back.
-    fn open(&mut self, key: &Bytes, is_whole: bool) -> Result<Open, EngineError> {
+    /// Without `is_whole` the value may be left out, and must not be written back.
+    fn open<'k>(&mut self, key: &'k Bytes, is_whole: bool) -> Result<Open<'k>, EngineError> {
         let (row, sums) = self.machine.old_row(key, is_whole, self.batch)?;
         self.bytes += if is_whole { sums.bytes } else { 0 };
-        Ok(Open { key: key.clone(), row, sums })
+        Ok(Open { key, row, sums })
     }
 
     fn change(&mut self, open: &mut Open, cause: Cause, change: impl FnOnce(&mut Row)) {
@@ -128,11 +138,11 @@ impl Applying<'_> {
         held: &[(Bytes, Seen)],
         value_bytes_max: u64,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let mut keys = program.keys();
+        let mut keys = program.sorted_uses();
         keys.truncate(keys.len().saturating_sub(held.len()));
-        let id = id.zip(Program::place_of_id(&keys).map(|place| &keys[place].0));
-        let mut rows = Vec::with_capacity(keys.len());
-        for (key, key_use) in &keys {
+        let id = id.zip(Program::place_of_id(&keys).map(|place| keys[place].0));
+        let mut rows = Few::with_capacity(keys.len());
+        for &(key, key_use) in &keys {
             if !self.may_take(key) {
                 probe!("a program does not fit the shard of its first key");
                 return Ok(Ok(TxnAnswer::Spans));
@@ -149,23 +159,24 @@ impl Applying<'_> {
         }
         rows.iter_mut().for_each(|open| self.remove_if_expired(open));
         let version = self.machine.revision + 1;
-        let slots = rows.iter().zip(&keys).map(|(open, (key, key_use))| Slot {
+        let slots = rows.iter().zip(&keys).map(|(open, &(key, key_use))| Slot {
             key: key.clone(),
             found: self.found(open, key_use.needs_value),
             next_version: version,
             change: None,
         });
-        let mut slots: Vec<_> = slots.chain(held.iter().map(|(key, seen)| seen.slot(key))).collect();
+        let mut slots: Few<_> = slots.chain(held.iter().map(|(key, seen)| seen.slot(key))).collect();
         let ran = match program.evaluate(&mut slots, value_bytes_max) {
             Ok(ran) => ran,
             Err(why) => return Ok(Err(Reply::Invalid(why))),
         };
         self.machine.revision = version;
-        let mut slots = slots.into_iter();
-        for (mut open, Slot { change, .. }) in rows.into_iter().zip(&mut slots) {
-            let remember = id.filter(|(_, of)| **of == open.key).map(|(id, _)| (id, ran.is_then));
+        let mut slots = slots.drain(..);
+        for (open, Slot { change, .. }) in rows.iter_mut().zip(&mut slots) {
+            let remember = id.filter(|(_, of)| *of == open.key).map(|(id, _)| (id, ran.is_then));
             if change.is_some() || remember.is_some() {
-                self.write(&mut open, Some(&Effect { version, change, remember }));
+                self.batch.applies_part(program.bytes_after(open.key));
+                self.write(open, Some(&Effect { version, change, remember }));
             }
         }
         let settlement = |Slot { key, next_version: version, change, .. }| {
@@ -198,7 +209,7 @@ impl Applying<'_> {
         if let Ok(TxnAnswer::Concluded(_, settlements)) = &answer {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
-                let hold = Hold { holder, reserved: None, effects: Some(effects) };
+                let hold = Hold { holder: holder.clone(), reserved: None, effects: Some(effects) };
                 self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
             }
         }
@@ -216,7 +227,7 @@ impl Applying<'_> {
         &mut self,
         Take { holder, keys, waits, write_id, .. }: Take,
     ) -> Result<Result<TxnAnswer, Reply>, EngineError> {
-        let mut rows = Vec::with_capacity(keys.len());
+        let mut rows = Few::with_capacity(keys.len());
         for (key, _) in &keys {
             if !self.may_take(key) {
                 break;
@@ -241,18 +252,18 @@ impl Applying<'_> {
         rows.iter_mut().filter(|open| open.row.hold.is_none()).for_each(|open| self.remove_if_expired(open));
         self.machine.revision += 1;
         let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
-        for (mut open, (_, key_use)) in rows.into_iter().zip(keys) {
-            let is_skipped = planted(Bug::SkipReadHolds) && !key_use.may_write && open.key != holder.anchor;
+        for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
+            let is_skipped = planted(Bug::SkipReadHolds) && !key_use.may_write && *open.key != holder.anchor;
             if open.row.hold.is_none() && !is_skipped {
                 let hold =
                     Hold { holder: holder.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
-                self.change(&mut open, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
+                self.change(open, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
             }
             seen.push(Seen {
-                found: self.found(&open, key_use.needs_value),
+                found: self.found(open, key_use.needs_value),
                 unix_end: open.row.unix_end(),
                 revision: open.row.hold.as_ref().and_then(|hold| hold.reserved).unwrap_or(revision),
-                removed: self.machine.last_removal(&open.key),
+                removed: self.machine.last_removal(open.key),
                 is_in_doubt: false,
             });
         }
@@ -270,12 +281,12 @@ impl Applying<'_> {
             return Ok(TxnAnswer::Decided { settled: 0..0, has_anchor: true });
         }
         let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
-        let settled = first..first + self.settle(holder.id, &settlements[first..])?;
+        let settled = first..first + self.settle(&settlements[first..], |effect| (holder.id, effect.as_ref()))?;
         let others = settlements.into_iter().enumerate().filter(|(place, _)| !settled.contains(place));
         let effects: Settlements = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
         let has_anchor = !effects.is_empty();
         if has_anchor {
-            let hold = Hold { holder, reserved: None, effects: Some(effects) };
+            let hold = Hold { holder: holder.clone(), reserved: None, effects: Some(effects) };
             self.change(&mut anchor, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
         } else {
             self.release(anchor, None);
@@ -283,29 +294,27 @@ impl Applying<'_> {
         Ok(TxnAnswer::Decided { settled, has_anchor })
     }
 
-    /// Settles the first keys, and gives their number.
-    fn settle(&mut self, id: TxnId, settlements: &[(Bytes, Option<Effect>)]) -> Result<usize, EngineError> {
-        for (place, (key, effect)) in settlements.iter().enumerate() {
+    /// Settles the first of the keys with which the command ends, and gives their number.
+    fn settle<T: Serialize>(
+        &mut self,
+        keys: &[(Bytes, T)],
+        settlement: impl Fn(&T) -> (TxnId, Option<&Effect>),
+    ) -> Result<usize, EngineError> {
+        let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
+        self.released.reserve(keys.len());
+        for (place, listed @ (key, rest)) in keys.iter().enumerate() {
             if !self.may_take(key) {
                 return Ok(place);
             }
-            let open = self.open(key, true)?;
+            later_bytes -= encoded_bytes(listed);
+            self.batch.applies_part(later_bytes);
+            let ((id, effect), open) = (settlement(rest), self.open(key, true)?);
             let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
             let is_meant = |effect: &&Effect| hold.reserved == Some(effect.version) || planted(Bug::SettleAnyVersion);
-            let effect = effect.as_ref().filter(is_meant);
+            let effect = effect.filter(is_meant);
             self.release(open, effect);
         }
-        Ok(settlements.len())
-    }
-
-    /// Releases the first anchors, and gives their number.
-    fn forget(&mut self, anchors: &[(Bytes, TxnId)]) -> Result<usize, EngineError> {
-        for (place, (anchor, id)) in anchors.iter().enumerate() {
-            if self.settle(*id, &[(anchor.clone(), None)])? == 0 {
-                return Ok(place);
-            }
-        }
-        Ok(anchors.len())
+        Ok(keys.len())
     }
 
     fn resolve(&mut self, holder: Holder) -> Result<TxnAnswer, EngineError> {
@@ -327,7 +336,7 @@ impl Applying<'_> {
         self.machine.revision += u64::from(effect.is_some());
         open.row.hold = None;
         self.write(&mut open, effect);
-        self.released.push(open.key);
+        self.released.push(open.key.clone());
     }
 
     /// Writes the row, with the effect if there is one.
@@ -337,7 +346,7 @@ impl Applying<'_> {
         let change = effect.and_then(|effect| effect.change.as_ref());
         if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
             probe!("a key comes and goes within one transaction");
-            self.machine.removals.add(&open.key, self.machine.revision);
+            self.machine.removals.add(open.key, self.machine.revision);
         }
         let cause = match change {
             Some(_) => Cause::Transaction { id },

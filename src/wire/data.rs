@@ -1,7 +1,7 @@
 //! Requests to a shard and their answers. One key has one [`Read`] and one [`Write`], and their [`Answer`] goes
 //! unchanged from the shard to the caller of the router. `legacy` has the encodings.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ pub enum Op {
         key: Bytes,
     },
     /// A request of a transaction.
-    Txn(Box<TxnOp>),
+    Txn(Arc<TxnOp>),
     /// A request for a range.
     Range(Box<RangeOp>),
 }

@@ -151,7 +151,7 @@ enum OpForm<'a> {
     Update(Update<'a>),
     Once(Once<'a>),
     ExportTimed(Key<'a>, Option<HeldView>, u32),
-    Txn(Cow<'a, Box<TxnOp>>),
+    Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
 }
 
@@ -221,7 +221,7 @@ impl OpForm<'_> {
             OpForm::Export(from, view, bytes_max) => export(from, view, bytes_max, false),
             OpForm::ExportTimed(from, view, bytes_max) => export(from, view, bytes_max, true),
             OpForm::Split(key) => Op::Split { key: key.into_owned() },
-            OpForm::Txn(op) => Op::Txn(op.into_owned()),
+            OpForm::Txn(op) => Op::Txn(op.into_owned().into()),
             OpForm::Range(op) => Op::Range(op.into_owned()),
         }
     }

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Edit, Found, Lifetime, When, WriteId, encode};
@@ -11,6 +12,8 @@ use super::{Edit, Found, Lifetime, When, WriteId, encode};
 pub const KEYS_MAX: usize = 1024;
 /// The steps of a program may copy this many longest values, or as many megabytes.
 const GROWTH_MAX: u64 = 4;
+/// Steps that [`Program::bytes_after`] looks at, since it is called for each key.
+const LAST_STEPS: usize = 16;
 
 /// Conditions and steps. It takes effect at one moment, wholly or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +155,7 @@ impl Program {
         if bytes > max { Err(format!("value: {bytes} bytes; 0 to {max} are valid")) } else { Ok(()) }
     }
 
-    pub(super) fn steps(&self) -> impl Iterator<Item = &Step> {
+    pub(super) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
         self.then.iter().chain(&self.otherwise)
     }
 
@@ -181,8 +184,14 @@ impl Program {
 
     /// Each key once and ascending, with all its uses.
     pub fn keys(&self) -> Vec<(Bytes, KeyUse)> {
-        let mut keys: Vec<_> = self.uses().map(|(key, key_use)| (key.clone(), key_use)).collect();
-        keys.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        self.sorted_uses().iter().map(|&(key, key_use)| (key.clone(), key_use)).collect()
+    }
+
+    /// As [`Self::keys`]. It allocates nothing for a short program, which each replica evaluates.
+    pub(crate) fn sorted_uses(&self) -> SmallVec<[(&Bytes, KeyUse); 8]> {
+        let mut keys = SmallVec::<[(&Bytes, KeyUse); 8]>::new();
+        self.uses().for_each(|used| keys.push(used));
+        keys.sort_unstable_by_key(|(key, _)| *key);
         keys.dedup_by(|(key, key_use), (kept, uses)| {
             *uses = if key == kept { uses.and(*key_use) } else { *uses };
             key == kept
@@ -191,7 +200,7 @@ impl Program {
     }
 
     /// The place of the key that remembers the id of a program with these keys: the first that it may write.
-    pub fn place_of_id(keys: &[(Bytes, KeyUse)]) -> Option<usize> {
+    pub fn place_of_id<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }
 
@@ -210,6 +219,15 @@ impl Program {
         let tested =
             self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
         self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
+    }
+
+    /// The bytes that its steps write after the last write of `key`. It counts only the last few steps.
+    pub fn bytes_after(&self, key: &[u8]) -> usize {
+        let later = self.steps().rev().take(LAST_STEPS).map_while(|step| match step {
+            Step::Write(other, edit, _) => (other != key).then(|| other.len() + edit.bytes()),
+            _ => Some(0),
+        });
+        later.sum()
     }
 
     /// Whether it may write a value that is longer than the program itself.

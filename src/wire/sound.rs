@@ -127,12 +127,13 @@ fn transaction(op: &TxnOp) -> bool {
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
         TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
+        TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
         TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
         TxnOp::Resolve(holder) => number(holder.id.number),
         TxnOp::Commit(holder, program, held) => {
-            let keys = program.keys();
-            let later = keys.iter().skip(keys.len().saturating_sub(held.len())).map(|(key, _)| key);
-            later.eq(held.iter().map(|(key, _)| key)) && keys.iter().all(|(key, _)| *key != holder.anchor)
+            let keys = program.sorted_uses();
+            let later = keys.iter().skip(keys.len().saturating_sub(held.len())).map(|(key, _)| *key);
+            later.eq(held.iter().map(|(key, _)| key)) && keys.iter().all(|(key, _)| **key != holder.anchor)
         }
     }
 }

@@ -89,6 +89,13 @@ pub struct Effect {
     pub remember: Option<(WriteId, bool)>,
 }
 
+impl Effect {
+    /// The bytes of its value.
+    pub fn bytes(&self) -> usize {
+        self.change.as_ref().map_or(0, Change::bytes)
+    }
+}
+
 /// Keys to release, each after its effect if it has one.
 pub type Settlements = Vec<(Bytes, Option<Effect>)>;
 
@@ -127,15 +134,21 @@ pub enum TxnOp {
     /// Hold the anchor and the first keys of a program, evaluate it, and decide, all in one command. The transaction
     /// holds the other keys, and has found these. A copy would evaluate it again, so it is sent only once.
     Commit(Holder, Program, Vec<(Bytes, Seen)>),
+    /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
+    SettleMany(Vec<(Bytes, (TxnId, Option<Effect>))>),
 }
 
 impl TxnOp {
-    /// The first version of a cluster whose nodes know [`TxnOp::Commit`].
+    /// The first version of a cluster whose nodes know [`TxnOp::Commit`] and [`TxnOp::SettleMany`].
     pub(crate) const COMMIT_SINCE: ClusterVersion = ClusterVersion::RANGES;
 
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
-        if let TxnOp::Commit(..) = self { TxnOp::COMMIT_SINCE } else { ClusterVersion::TRANSACTIONS }
+        if let TxnOp::Commit(..) | TxnOp::SettleMany(_) = self {
+            TxnOp::COMMIT_SINCE
+        } else {
+            ClusterVersion::TRANSACTIONS
+        }
     }
 
     /// The program that its shard evaluates.
@@ -158,6 +171,7 @@ impl TxnOp {
             TxnOp::Look(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Hold(take) => take.keys.get(place).map(|(key, _)| key),
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
             TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Commit(..) => None,
         }
@@ -179,7 +193,10 @@ impl TxnOp {
                 return program.bytes() + held.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
             }
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
-                keys.iter().filter_map(|(_, effect)| effect.as_ref()?.change.as_ref()).map(Change::bytes).sum()
+                keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(Effect::bytes).sum()
+            }
+            TxnOp::SettleMany(keys) => {
+                keys.iter().filter_map(|(_, (_, effect))| effect.as_ref()).map(Effect::bytes).sum()
             }
             _ => 0,
         };
@@ -199,7 +216,10 @@ impl TxnOp {
 
     /// Whether it ends a transaction.
     pub fn is_ending(&self) -> bool {
-        matches!(self, TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::Resolve(_) | TxnOp::Forget(_))
+        matches!(
+            self,
+            TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::SettleMany(_) | TxnOp::Resolve(_) | TxnOp::Forget(_)
+        )
     }
 
     /// Whether it begins a transaction that may add bytes. A nearly full disk takes all others, so that keys can be

@@ -41,7 +41,7 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
         "resolve" => TxnOp::Resolve(named()),
         other => panic!("no such request of a transaction: {other}"),
     };
-    Op::Txn(Box::new(op))
+    Op::Txn(op.into())
 }
 
 /// The input of `moment STORE STEP CUT [KEY]`.

@@ -35,7 +35,12 @@ fn bad(why: impl Into<String>) -> ApiError {
 
 fn each<T, U>(list: &str, entries: Vec<T>, read: impl Fn(T) -> Result<U, ApiError>) -> Result<Vec<U>, ApiError> {
     let placed = |place, error: ApiError| ApiError { error: format!("{list}[{place}]: {}", error.error), ..error };
-    entries.into_iter().enumerate().map(|(place, entry)| read(entry).map_err(|error| placed(place, error))).collect()
+    // `collect` would keep the memory of the entries, which are many times larger.
+    let mut all = Vec::with_capacity(entries.len());
+    for (place, entry) in entries.into_iter().enumerate() {
+        all.push(read(entry).map_err(|error| placed(place, error))?);
+    }
+    Ok(all)
 }
 
 fn condition(entry: Condition, limits: &Limits) -> Result<(Bytes, Test), ApiError> {
@@ -55,11 +60,11 @@ fn step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
     let mut from = bytes("from", entry.from, entry.from_base64)?;
     let mut ttl = entry.ttl.as_deref().map(lifetime).transpose()?;
     let mut by = entry.by;
-    let mut write = |edit, lifetime| Step::Write(key.clone(), edit, ttl.take().unwrap_or(lifetime));
+    let mut write = |key, edit, lifetime| Step::Write(key, edit, ttl.take().unwrap_or(lifetime));
     let step = match entry.op {
-        StepKind::Set => write(Edit::Put(needed("value", given.take())?), Lifetime::Forever),
-        StepKind::Add => write(Edit::Add(needed("by", by.take())?), Lifetime::Keep),
-        StepKind::Append => write(Edit::Append(needed("value", given.take())?), Lifetime::Keep),
+        StepKind::Set => write(key, Edit::Put(needed("value", given.take())?), Lifetime::Forever),
+        StepKind::Add => write(key, Edit::Add(needed("by", by.take())?), Lifetime::Keep),
+        StepKind::Append => write(key, Edit::Append(needed("value", given.take())?), Lifetime::Keep),
         StepKind::Get => Step::Get(key),
         StepKind::Delete => Step::Write(key, Edit::Remove, Lifetime::Forever),
         StepKind::Expire => Step::Write(key, Edit::Keep, needed("ttl", ttl.take())?),

@@ -1,5 +1,7 @@
 //! Reads the users' rows of a stopped store.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{Inspection, Owner, owners};
@@ -55,9 +57,13 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
             match format6::decode::<Command>(&command)? {
                 Command::Write(Write { key, edit: Edit::Put(value), .. }, _) => take(Rescued::Logged(key, Some(value))),
                 Command::Write(Write { key, edit: Edit::Remove, .. }, _) => take(Rescued::Logged(key, None)),
-                Command::Txn(op, _) => match *op {
+                Command::Txn(op, _) => match Arc::unwrap_or_clone(op) {
                     TxnOp::Decide(_, settlements) | TxnOp::Settle(_, settlements) => {
                         writes_of(settlements).for_each(&mut take)
+                    }
+                    TxnOp::SettleMany(keys) => {
+                        writes_of(keys.into_iter().map(|(key, (_, effect))| (key, effect)).collect())
+                            .for_each(&mut take)
                     }
                     TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
                         program.then.into_iter().filter_map(write_of).for_each(&mut take)

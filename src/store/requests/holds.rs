@@ -10,6 +10,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
+    sync::Arc,
     time::Duration,
 };
 
@@ -23,7 +24,7 @@ use crate::{
     shard::{self, ShardView, Transacted},
     store::{Overdue, Send, Store, Ticket},
     types::{Instant, KeyRange, ShardId},
-    wire::{DataReply, Holder, LongHold, Op, Refusal, TxnAnswer, TxnId, TxnOp},
+    wire::{DataReply, Holder, LongHold, Op, Refusal, Take, TxnAnswer, TxnId, TxnOp},
 };
 
 /// A hold that is known for so long is reported to the node, which looks after its transaction.
@@ -36,6 +37,8 @@ struct Held {
     holder: Holder,
     since: Instant,
     due: Instant,
+    /// Whether its release is proposed.
+    is_ending: bool,
 }
 
 /// The line in front of a key.
@@ -51,6 +54,17 @@ struct Line {
 impl Line {
     fn is_held_by(&self, id: Option<TxnId>) -> bool {
         self.held.as_ref().is_some_and(|held| Some(held.holder.id) == id)
+    }
+
+    fn has_requests(&self) -> bool {
+        self.passing.is_some() || !self.writes.is_empty() || !self.reads.is_empty()
+    }
+
+    /// Whether the next command in the log will find the key free, and passes no other request.
+    fn is_opening(&self) -> bool {
+        let is_opening = self.held.as_ref().is_some_and(|held| held.is_ending) && !self.has_requests();
+        probe!(is_opening, "a write follows the release of its key into the log");
+        is_opening
     }
 
     fn into_requests(self) -> impl Iterator<Item = Waiting> {
@@ -99,8 +113,9 @@ impl Holds {
 
     /// The key is not held any more.
     fn release(&mut self, shard: ShardId, key: Bytes) {
-        if let Some(line) = self.line(shard, &key) {
-            line.held = None;
+        let Some(lines) = self.shards.get_mut(&shard) else { return };
+        if let Some(line) = lines.by_key.remove(&key[..]).filter(Line::has_requests) {
+            lines.by_key.insert(key.clone(), Line { held: None, ..line });
             self.moving.insert((shard, key));
         }
     }
@@ -151,7 +166,7 @@ impl Store {
     pub(in crate::store) fn learn_hold(&mut self, shard: ShardId, key: Bytes, holder: &Holder) {
         let now = self.now;
         if let Some(line) = self.line_of(shard, key).filter(|line| !line.is_held_by(Some(holder.id))) {
-            line.held = Some(Held { holder: holder.clone(), since: now, due: now + DUE });
+            line.held = Some(Held { holder: holder.clone(), since: now, due: now + DUE, is_ending: false });
         }
     }
 
@@ -160,21 +175,25 @@ impl Store {
         let Some(lines) = self.holds.shards.get(&request.shard) else { return Way::Free };
         let is_closed = |key: &Bytes, id| {
             let is_its_turn = matches!(&request.turn, Turn::After(own) if own == key);
-            lines.by_key.get(key).is_some_and(|line| !line.is_held_by(id) && !is_its_turn)
+            lines.by_key.get(key).is_some_and(|line| !line.is_held_by(id) && !is_its_turn && !line.is_opening())
         };
         let closed = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
-            Op::Txn(op) => match &mut **op {
+            Op::Txn(op) => match &**op {
                 op @ (TxnOp::Run(..) | TxnOp::Commit(..)) => op.keys().find(|key| is_closed(key, None)).cloned(),
                 TxnOp::Hold(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.holder.id))) {
                     Some(place) if take.waits && place > 0 => {
-                        take.keys.truncate(place);
+                        *op = Arc::new(TxnOp::Hold(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));
                         None
                     }
                     place => place.map(|place| take.keys[place].0.clone()),
                 },
                 TxnOp::Settle(id, keys) => {
                     keys.iter().for_each(|(key, _)| self.leave_line(request.shard, key, *id));
+                    None
+                }
+                TxnOp::SettleMany(keys) => {
+                    keys.iter().for_each(|(key, (id, _))| self.leave_line(request.shard, key, *id));
                     None
                 }
                 _ => None,
@@ -184,9 +203,10 @@ impl Store {
         closed.map_or(Way::Free, |key| Way::at(&key, request))
     }
 
-    /// The transaction has given up, so it waits for this key no more.
+    /// The transaction is about to release this key, and waits for it no more.
     fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId) {
         let Some(line) = self.holds.line(shard, key) else { return };
+        line.held.iter_mut().for_each(|held| held.is_ending |= held.holder.id == id);
         let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
         let own: Vec<_> = line.writes.extract_if(.., |_, request| is_own(&request.op)).collect();
         own.into_iter().for_each(|(_, request)| self.refuse_set_aside(request, Refusal::Held));

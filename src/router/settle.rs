@@ -1,0 +1,283 @@
+//! The ends of transactions: their last writes, and the release of their keys and anchors. No client waits for that, so
+//! short transactions share its commands.
+//!
+//! Invariants:
+//! - the anchor of a committed transaction is released after all its writes, since a hold without an anchor counts as
+//!   aborted;
+//! - a try ends in another task than its request, so that it ends although its client has gone;
+//! - only transactions of the same shard share a command, so a shard that is down holds up no other one.
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use tokio::sync::{Notify, mpsc};
+
+use super::{
+    Router, lock,
+    txn::{SHARDS_AT_ONCE, unexpected},
+};
+use crate::{
+    client::Failure,
+    env::{Env, within},
+    planted::{Bug, planted},
+    probe::probe,
+    wire::{Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
+};
+
+/// The last writes of short transactions wait so long for the node's next request, and then share a sync with it.
+/// Otherwise that request would wait for theirs.
+const SETTLE_AFTER: Duration = Duration::from_millis(1);
+/// Bytes of a command that several transactions share.
+const SHARED_BYTES_MAX: u64 = 64 << 10;
+/// The anchors of finished transactions gather for this time, and share a command. No request waits for them.
+const FORGET_AFTER: Duration = Duration::from_millis(20);
+
+/// The work that is left of a try.
+pub(super) enum End {
+    /// It was not decided, and never will be.
+    Release(Vec<Bytes>),
+    /// Only its anchor knows whether it is committed.
+    Resolve(Vec<Bytes>),
+    /// It is committed. The flag says whether its anchor is left.
+    Settle(Settlements, bool),
+    /// It is committed by [`TxnOp::Commit`].
+    Short(Settlements),
+}
+
+/// Takes the ends of tries. The task behind it lasts as long as one of these does.
+pub(super) type Ends = mpsc::UnboundedSender<(Holder, End)>;
+
+/// The ends that a node has yet to send.
+#[derive(Default)]
+pub(super) struct Settling {
+    ends: Mutex<Option<mpsc::WeakUnboundedSender<(Holder, End)>>>,
+    /// Short transactions, each with the first of its keys that are left.
+    short: Mutex<Vec<(Bytes, (Holder, Settlements))>>,
+    awaits_request: AtomicBool,
+    request: Notify,
+    /// The anchors of those that are settled.
+    anchors: Mutex<Vec<(Bytes, TxnId)>>,
+}
+
+impl Settling {
+    /// A request begins. Whether writes have waited for it, which should go first: it may need their keys.
+    pub fn hurry(&self) -> bool {
+        let is_awaited =
+            self.awaits_request.load(Ordering::Relaxed) && self.awaits_request.swap(false, Ordering::AcqRel);
+        if is_awaited {
+            self.request.notify_waiters();
+        }
+        is_awaited
+    }
+}
+
+impl<E: Env> Router<E> {
+    /// The way for a new try to hand in its end.
+    pub(super) fn ends(&self) -> Ends {
+        let mut known = lock(&self.settling.ends);
+        known.as_ref().and_then(|ends| ends.upgrade()).unwrap_or_else(|| {
+            let ((ends, mut ended), router) = (mpsc::unbounded_channel(), self.clone());
+            *known = Some(ends.downgrade());
+            self.env.spawn("ends of transactions", async move {
+                while let Some((holder, end)) = ended.recv().await {
+                    router.begin_end(holder, end);
+                }
+            });
+            ends
+        })
+    }
+
+    fn begin_end(&self, holder: Holder, end: End) {
+        let is_shared = |keys: &Settlements| {
+            keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.is_one_shard(first, last))
+        };
+        match end {
+            End::Short(keys) if is_shared(&keys) => {
+                let mut short = lock(&self.settling.short);
+                short.push((keys[0].0.clone(), (holder, keys)));
+                if short.len() == 1 {
+                    self.env.spawn("end of a transaction", self.clone().end_short());
+                }
+            }
+            end => self.env.spawn("end of a transaction", self.clone().end_alone(holder, end)),
+        }
+    }
+
+    async fn end_alone(self, holder: Holder, end: End) {
+        // After a failure, the nodes that lead its keys end the transaction.
+        let _ = match end {
+            End::Release(keys) => self.settle(holder.id, released(keys)).await,
+            End::Resolve(keys) => self.resolve(&holder, keys).await.map(drop),
+            End::Settle(keys, has_anchor) => self.finish(&holder, keys, has_anchor).await,
+            End::Short(keys) => {
+                let has_anchor = has_effects(&keys);
+                self.finish(&holder, keys, has_anchor).await
+            }
+        };
+        lock(&self.transactions).working.remove(&holder.id.number);
+    }
+
+    /// Ends the short transactions that gather until the next request.
+    async fn end_short(self) {
+        let request = self.settling.request.notified();
+        self.settling.awaits_request.store(true, Ordering::Release);
+        within(&self.env, SETTLE_AFTER, request).await;
+        self.settling.awaits_request.store(false, Ordering::Relaxed);
+        let mut all = std::mem::take(&mut *lock(&self.settling.short));
+        all.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let (shards, mut all) = (self.by_shard(&all), all.into_iter().map(|(_, short)| short));
+        let bytes_max = SHARED_BYTES_MAX.min(self.entry_bytes_max / 2) as usize;
+        let commands = shards.into_iter().flat_map(|shard| share(all.by_ref().take(shard.len()), bytes_max));
+        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.end_together(shared)).await;
+    }
+
+    async fn end_together(&self, shared: Vec<(Holder, Settlements)>) {
+        probe!(shared.len() > 1, "several transactions are settled by one command");
+        let numbers: Vec<_> = shared.iter().map(|(holder, _)| holder.id.number).collect();
+        let (mut keys, mut anchors) = (Vec::with_capacity(shared.len()), Vec::with_capacity(shared.len()));
+        for (Holder { id, anchor }, settlements) in shared {
+            anchors.extend(has_effects(&settlements).then_some((anchor, id)));
+            keys.extend(settlements.into_iter().map(|(key, effect)| (key, (id, effect))));
+        }
+        keys.sort_by(|(a, _), (b, _)| a.cmp(b));
+        // After a failure, the nodes that lead their keys end the transactions.
+        let _ = self.forget_after(self.release(&keys, TxnOp::SettleMany), anchors).await;
+        let working = &mut lock(&self.transactions).working;
+        for number in &numbers {
+            working.remove(number);
+        }
+    }
+
+    /// Writes and releases keys, in all their shards.
+    async fn settle(&self, id: TxnId, settlements: Settlements) -> Result<(), Failure> {
+        self.release(&settlements, |settlements| TxnOp::Settle(id, settlements)).await
+    }
+
+    /// Sends `op` for ascending keys, until their shards have released them all.
+    async fn release<T: Clone>(
+        &self,
+        keys: &[(Bytes, T)],
+        op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
+    ) -> Result<(), Failure> {
+        let (deadline, op) = (self.env.now() + self.deadline, &op);
+        let release = |mut part: Range<usize>| async move {
+            while !part.is_empty() {
+                let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
+                match self.ask_shard(op(some), deadline).await? {
+                    (TxnAnswer::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
+                    _ => return Err(unexpected()),
+                }
+            }
+            Ok(())
+        };
+        let parts = self.by_shard(keys);
+        if let [only] = &parts[..] {
+            return release(only.clone()).await;
+        }
+        // A shard that fails keeps no other one from its keys.
+        stream::iter(parts)
+            .map(release)
+            .buffer_unordered(SHARDS_AT_ONCE)
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Settles the keys of a committed transaction, and then its anchor.
+    async fn finish(&self, holder: &Holder, settlements: Settlements, has_anchor: bool) -> Result<(), Failure> {
+        let anchors = Vec::from_iter(has_anchor.then(|| (holder.anchor.clone(), holder.id)));
+        self.forget_after(self.settle(holder.id, settlements), anchors).await
+    }
+
+    /// Releases anchors if the writes of their transactions succeed.
+    async fn forget_after(
+        &self,
+        writes: impl Future<Output = Result<(), Failure>>,
+        anchors: Vec<(Bytes, TxnId)>,
+    ) -> Result<(), Failure> {
+        if planted(Bug::AnchorFirst) {
+            self.forget(anchors.clone()).await?;
+        }
+        writes.await?;
+        let is_first = !anchors.is_empty() && {
+            let mut waiting = lock(&self.settling.anchors);
+            let is_first = waiting.is_empty();
+            waiting.extend(anchors);
+            is_first
+        };
+        if !is_first {
+            return Ok(());
+        }
+        self.env.sleep(FORGET_AFTER).await;
+        let anchors = std::mem::take(&mut *lock(&self.settling.anchors));
+        self.forget(anchors).await
+    }
+
+    async fn forget(&self, mut anchors: Vec<(Bytes, TxnId)>) -> Result<(), Failure> {
+        anchors.sort_unstable();
+        anchors.dedup_by(|(a, _), (b, _)| a == b);
+        self.release(&anchors, TxnOp::Forget).await
+    }
+
+    /// Ends a transaction that holds these keys, and perhaps others. True if it is committed.
+    pub(super) async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Failure> {
+        keys.retain(|key| *key != holder.anchor);
+        match self.ask_shard(TxnOp::Resolve(holder.clone()), self.env.now() + self.deadline).await?.0 {
+            TxnAnswer::NoAnchor => self.settle(holder.id, released(keys)).await.map(|()| false),
+            TxnAnswer::Committed(effects) => {
+                let all: BTreeMap<_, _> = released(keys).into_iter().chain(effects).collect();
+                self.finish(holder, all.into_iter().collect(), true).await.map(|()| true)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+/// Divides transactions into commands of at most `bytes_max`, or of one transaction.
+fn share(all: impl Iterator<Item = (Holder, Settlements)>, bytes_max: usize) -> Vec<Vec<(Holder, Settlements)>> {
+    let (mut commands, mut sum) = (Vec::<Vec<_>>::new(), 0);
+    for (holder, keys) in all {
+        let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&holder.id);
+        sum += bytes;
+        match commands.last_mut().filter(|_| sum <= bytes_max) {
+            Some(last) => last.push((holder, keys)),
+            None => {
+                commands.push(vec![(holder, keys)]);
+                sum = bytes;
+            }
+        }
+    }
+    commands
+}
+
+fn has_effects(settlements: &Settlements) -> bool {
+    settlements.iter().any(|(_, effect)| effect.is_some())
+}
+
+fn released(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
+    keys.into_iter().map(|key| (key, None)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Incarnation, StoreId};
+
+    #[test]
+    fn a_shared_command_has_whole_transactions_within_its_limit() {
+        let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
+        let short = |bytes| (Holder { id, anchor: Bytes::new() }, released([vec![0; bytes].into()]));
+        let commands = share([400, 400, 400, 2000, 10, 10].map(short).into_iter(), 1000);
+        assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
+    }
+}
