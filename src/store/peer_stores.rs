@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, Store};
+use super::{Send, Store, lifecycle::replica::State};
 use crate::{
     raft::Group,
     shard::KvMachine,
@@ -24,6 +24,8 @@ pub(super) struct PeerStores {
     /// Ticks of this store.
     pub ticks: u64,
     neighbours: BTreeSet<StoreId>,
+    /// Stores that have sent "alive" since this one did.
+    callers: BTreeSet<StoreId>,
     heard_at: BTreeMap<StoreId, u64>,
     /// Stores that have been silent for an election time-out.
     pub lost: BTreeSet<StoreId>,
@@ -66,8 +68,15 @@ impl Store {
         }
         if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
             let alive_message = |to: &StoreId| Send::Alive { to: *to, without: self.quarantined_shared_with(*to) };
-            let messages: Vec<_> = self.peers.neighbours.iter().map(alive_message).collect();
+            // A replica without data does not know its peers, but they know it.
+            let lacks_peers = [State::AwaitingSnapshot, State::Installing]
+                .into_iter()
+                .any(|state| !self.replicas.in_state(state).is_empty());
+            let callers =
+                self.peers.callers.iter().filter(|store| lacks_peers && !self.peers.neighbours.contains(store));
+            let messages: Vec<_> = self.peers.neighbours.iter().chain(callers).map(alive_message).collect();
             self.out.send_before_commit.extend(messages);
+            self.peers.callers.clear();
         }
         let silent = |store: &&StoreId| ticks - self.peers.heard_at.get(*store).copied().unwrap_or(ticks) > timeout;
         let lost: Vec<_> = self.peers.neighbours.iter().filter(silent).copied().collect();
@@ -128,6 +137,7 @@ impl Store {
     /// That store runs, but its replicas of these shards are out of service.
     pub(super) fn hear_alive(&mut self, store: StoreId, without: Vec<ShardId>) {
         self.hear_store(store);
+        self.peers.callers.insert(store);
         for shard in without {
             if self.with_group(shard, |group| wake(group, store, Why::Lost)) == Some(true) {
                 self.dirty.insert(shard);

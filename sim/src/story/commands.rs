@@ -1,7 +1,7 @@
 //! Reads the commands of a story.
 
 use matrixkv::{
-    store::Input,
+    store::{Input, Ticket},
     types::{Rng, StoreId},
 };
 
@@ -93,6 +93,7 @@ impl Cluster {
             "recover-empty" => self.recover_empty(words.number(1)),
             "left" => self.show_disk(words.number(1)),
             "rows" => self.show_rows(words.number(1)),
+            "peers" => self.input(words.number(1), Input::Checkup(Ticket(0))),
             "hush" => self.is_hushed = true,
             "loud" => self.is_hushed = false,
             _ => return false,

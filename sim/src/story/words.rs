@@ -48,7 +48,12 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             let news = polled.as_ref().map_or_else(String::clone, |polled| show::list(polled.iter().map(news)));
             writeln!(out, "  {id}: poll {} has {news}", ticket.0).unwrap();
         }
-        Send::Checkup { .. } | Send::ReadAhead { .. } | Send::Activity(_) => {}
+        Send::Checkup { checkup, .. } => {
+            for (store, is_heard) in &checkup.neighbours {
+                writeln!(out, "  {id} {} {}", if *is_heard { "hears" } else { "misses" }, store.0).unwrap();
+            }
+        }
+        Send::ReadAhead { .. } | Send::Activity(_) => {}
     }
 }
 
