@@ -21,18 +21,18 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{Notify, mpsc};
 
-use super::{
-    Router, lock,
-    txn::{SHARDS_AT_ONCE, unexpected},
-};
+use super::{Router, lock};
 use crate::{
     client::Failure,
     env::{Env, within},
     planted::{Bug, planted},
     probe::probe,
+    types::ClusterVersion,
     wire::{Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
 
+/// Shards that a transaction asks at once.
+pub(crate) const SHARDS_AT_ONCE: usize = 64;
 /// The last writes of short transactions wait so long for the node's next request, and then share a sync with it.
 /// Otherwise that request would wait for theirs.
 const SETTLE_AFTER: Duration = Duration::from_millis(1);
@@ -101,7 +101,7 @@ impl<E: Env> Router<E> {
             keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.is_one_shard(first, last))
         };
         match end {
-            End::Short(keys) if is_shared(&keys) => {
+            End::Short(keys) if self.knows(ClusterVersion::SHARED_ENDS) && is_shared(&keys) => {
                 let mut short = lock(&self.settling.short);
                 short.push((keys[0].0.clone(), (holder, keys)));
                 if short.len() == 1 {
@@ -266,6 +266,11 @@ fn has_effects(settlements: &Settlements) -> bool {
 
 fn released(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
     keys.into_iter().map(|key| (key, None)).collect()
+}
+
+/// The failure of a request whose reply does not fit it.
+pub(crate) fn unexpected() -> Failure {
+    Failure::Unknown("a transaction got a reply of an unexpected type".into())
 }
 
 #[cfg(test)]

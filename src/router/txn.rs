@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
 
+pub(crate) use super::settle::{SHARDS_AT_ONCE, unexpected};
 use super::{
     Router, lock,
     settle::{End, Ends},
@@ -26,8 +27,6 @@ use crate::{
     wire::{Answer, Holder, LongHold, Op, Program, Ran, Request, Response, Seen, Settlements, TxnAnswer, TxnId, TxnOp},
 };
 
-/// Shards that a transaction asks at once.
-pub(crate) const SHARDS_AT_ONCE: usize = 64;
 /// The time for a coordinator to say that it still works.
 const COORDINATOR_PATIENCE: Duration = Duration::from_millis(600);
 /// Transactions of others that a node looks after at once. Its store reports the rest again.
@@ -256,9 +255,4 @@ impl<E: Env> Router<E> {
         });
         join_all(answers).await.concat()
     }
-}
-
-/// The failure of a request whose reply does not fit it.
-pub(crate) fn unexpected() -> Failure {
-    Failure::Unknown("a transaction got a reply of an unexpected type".into())
 }

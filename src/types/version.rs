@@ -42,8 +42,11 @@ impl ClusterVersion {
     /// Watches, deletions of ranges, merges, splits by load, and the settings for these.
     pub const RANGES: ClusterVersion = ClusterVersion(10);
 
+    /// Transactions share their last writes: `wire::TxnOp::SettleMany`.
+    pub const SHARED_ENDS: ClusterVersion = ClusterVersion(11);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::RANGES;
+    pub const BUILD: ClusterVersion = ClusterVersion::SHARED_ENDS;
 }
 
 impl Default for ClusterVersion {

@@ -139,15 +139,21 @@ pub enum TxnOp {
 }
 
 impl TxnOp {
-    /// The first version of a cluster whose nodes know [`TxnOp::Commit`] and [`TxnOp::SettleMany`].
+    /// The first version of a cluster whose nodes know [`TxnOp::Commit`].
     pub(crate) const COMMIT_SINCE: ClusterVersion = ClusterVersion::RANGES;
 
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
-        if let TxnOp::Commit(..) | TxnOp::SettleMany(_) = self {
-            TxnOp::COMMIT_SINCE
-        } else {
-            ClusterVersion::TRANSACTIONS
+        match self {
+            TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
+            TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
+            TxnOp::Run(..)
+            | TxnOp::Look(_)
+            | TxnOp::Hold(_)
+            | TxnOp::Decide(..)
+            | TxnOp::Settle(..)
+            | TxnOp::Resolve(_)
+            | TxnOp::Forget(_) => ClusterVersion::TRANSACTIONS,
         }
     }
 
