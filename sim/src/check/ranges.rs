@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Epoch, Fact, PeerRole, ReplicaId, Shard, ShardId, StoreId};
+use matrixkv::types::{Epoch, Fact, KeyRange, PeerRole, ReplicaId, Shard, ShardId, StoreId};
 
 use super::{Found, Invariant, ReplicaKey};
 use crate::show;
@@ -33,6 +33,10 @@ pub struct Ranges {
     successors: BTreeSet<ReplicaKey>,
     /// Replicas that a later membership of their shard was without.
     removed: BTreeSet<ReplicaId>,
+    /// Replicas that have gone with their folders.
+    lost: BTreeSet<ReplicaId>,
+    /// The node, epoch and keys of each replica whose rows a recovery has taken.
+    sources: Vec<(usize, Epoch, KeyRange)>,
     /// Shards that take no more writes, and have not ended.
     frozen: BTreeSet<ShardId>,
     /// Shards whose merge is committed. Their replicas may go before any replica has applied it.
@@ -77,6 +81,10 @@ impl Ranges {
             Fact::Absorbing { shard, right } => self.absorb(*shard, right),
             Fact::Merged { replica, left, right } => {
                 self.absorb(left.id, right).or_else(|| self.described((node, left.id, *replica), left))
+            }
+            Fact::Recovers { range, epoch } => {
+                self.sources.push((node, *epoch, range.clone()));
+                None
             }
             Fact::Destroyed { shard, replica } => self.destroy((node, *shard, *replica)),
             Fact::Quarantined { shard, replica, .. } if !replica.is_none() => {
@@ -165,7 +173,7 @@ impl Ranges {
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.living.retain(|(home, _), _| *home != node);
         self.destroyed.retain(|(home, _, _)| *home != node);
-        self.epochs.retain(|(home, _, _), _| *home != node);
+        self.lost.extend(self.epochs.extract_if(.., |(home, _, _), _| *home == node).map(|((.., replica), _)| replica));
     }
 
     /// A replica on a node that the newest membership of its shard lacks, or whose shard has ended.
@@ -208,6 +216,7 @@ impl Ranges {
 
     fn opened(&mut self, key: ReplicaKey) -> Option<String> {
         let (node, shard, replica) = key;
+        self.lost.remove(&replica);
         let other = self.living.insert((node, shard), replica).filter(|other| *other != replica);
         if let Some(other) = other {
             return Some(format!("{replica} of {shard} is opened on node{node}, which has {other} of it already"));
@@ -230,8 +239,21 @@ impl Ranges {
         // on another node.
         let is_elsewhere =
             self.living.iter().any(|((home, id), other)| *home != node && (*id, *other) == (shard, replica));
-        let is_member = newest.peer(replica).is_some() && !is_elsewhere;
+        let is_member = newest.peer(replica).is_some() && !is_elsewhere && !self.saves_other_half(key, newest);
         is_member.then(|| format!("{replica} on node{node} is destroyed, and is a member: {}", show::shard(newest)))
+    }
+
+    /// Whether `shard` has lost its majority, and a recovery takes a replica that has missed its split. That one goes
+    /// first, for the keys that were split off, and then the shard goes on with another one.
+    fn saves_other_half(&self, key: ReplicaKey, shard: &Shard) -> bool {
+        let lost = shard.voters().filter(|peer| self.lost.contains(&peer.replica)).count();
+        let is_source = |(node, epoch, range): &(usize, Epoch, KeyRange)| {
+            *node == key.0
+                && self.epochs.get(&key) == Some(epoch)
+                && range.covers(&shard.range)
+                && *range != shard.range
+        };
+        2 * lost >= shard.voters().count() && self.sources.iter().any(is_source)
     }
 
     fn absorb(&mut self, left: ShardId, right: &Shard) -> Option<String> {
@@ -364,7 +386,7 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{Cause, KeyRange, Peer, RowChange, RowState};
+    use matrixkv::types::{Cause, Peer, RowChange, RowState};
 
     use super::*;
 
@@ -395,6 +417,24 @@ mod tests {
         let shard = shard(1, "", "", 1, 1, &[11, 12]);
         let voters = Some([11, 12, 13].map(ReplicaId).to_vec());
         assert!(ranges.fact(0, &Fact::Described { replica: ReplicaId(11), shard, voters }).is_some(), "13 is no voter");
+    }
+
+    #[test]
+    fn a_member_goes_only_to_recover_the_other_half_of_a_shard_without_a_majority() {
+        for (lost, recovers, is_fine) in [(2, true, true), (1, true, false), (2, false, false)] {
+            let (mut ranges, whole) = (Ranges::default(), shard(1, "", "", 1, 1, &[10, 11, 12, 13]));
+            for (node, &Peer { replica, .. }) in whole.peers.iter().enumerate() {
+                assert_eq!(ranges.fact(node, &Fact::Described { replica, shard: whole.clone(), voters: None }), None);
+            }
+            let (left, right) = (shard(1, "", "m", 1, 2, &[10, 11, 12, 13]), shard(2, "m", "", 1, 2, &[20, 21]));
+            assert_eq!(ranges.fact(0, &Fact::Split { replica: ReplicaId(10), left, right }), None);
+            (0..lost).for_each(|node| ranges.lost_folder(node));
+            if recovers {
+                ranges.fact(3, &Fact::Recovers { range: whole.range.clone(), epoch: whole.epoch });
+            }
+            let found = ranges.fact(3, &Fact::Destroyed { shard: whole.id, replica: ReplicaId(13) });
+            assert_eq!(found.is_none(), is_fine, "{lost} lost, {recovers}: {found:?}");
+        }
     }
 
     #[test]
