@@ -29,7 +29,7 @@ pub fn the_last_member_has_missed_a_store() {
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_moves() {
     // Few disasters move a shard while the member is away, so the seed changes with each try of a planted bug.
-    let (seed, Options { knobs, .. }) = (busy(2).seed, Options::of_seed(116, LENGTH));
+    let (seed, Options { knobs, .. }) = (busy(3).seed, Options::of_seed(116, LENGTH));
     let knobs = Knobs { seed, clients: 2, replicas: 3, ages: false, migrates: false, ..knobs };
     let knobs = Knobs { merge_after: millis(0), split_load: 0, deletes_ranges: false, watches: 0, ..knobs };
     let knobs = Knobs { workloads: BTreeSet::new(), last_faults: Vec::new(), ..knobs };

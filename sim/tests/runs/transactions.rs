@@ -70,8 +70,8 @@ pub fn readers_reach_one_shard_late() {
 /// Answers to decisions are lost with their connections, so coordinators send them again.
 #[test]
 pub fn connections_break_under_decisions() {
-    let plan = repeated(secs(4), millis(50), 140, |n| Reset { a: n as usize % 3, b: (n as usize + 1) % 3 });
-    must_transact(dense(3, (3, 8), secs(2)), plan, secs(11));
+    let plan = repeated(secs(4), millis(50), 280, |n| Reset { a: n as usize % 3, b: (n as usize + 1) % 3 });
+    must_transact(dense(3, (3, 8), secs(2)), plan, secs(18));
 }
 
 /// A leader stands still just after it has applied a decision, and the coordinator gives up before the answer comes.
