@@ -11,7 +11,7 @@
 #   WRITE=txn     puts those of CASES=txn into that page's section on transactions
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages="wrk etcd-server libnghttp2-dev strace python3"
+packages="wrk etcd-server libnghttp2-dev python3"
 binary=${MATRIXKV:-target/release/matrixkv}
 rounds=${ROUNDS:-3} lasts=${LASTS:-8}
 # The command as the page shows it.
@@ -101,9 +101,10 @@ sizes() {
     du -smc --exclude=ballast "$work/$cluster"/node? | awk 'END { printf "%.0f\n", $1 / 3 }'
 }
 
-for tool in wrk curl strace python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
+for tool in wrk curl python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
 read -ra cases <<<"${CASES:-small shards million slow}"
 read -ra stores <<<"${STORES:-matrixkv etcd etcd-grpc}"
+[[ " ${cases[*]} " != *" slow "* ]] || cc -O2 -pthread -o "$work/slow" tests/bench/slow.c || fail "slow.c needs Linux 5.19"
 peers=()
 if [[ " ${stores[*]}" == *" etcd"* ]]; then
     peers=(etcd)

@@ -23,11 +23,10 @@ start() {
     mkdir "$work/$cluster"
     if [[ $store == etcd* ]]; then start_etcd; else start_matrixkv "$1"; fi
 }
-# start_node N COMMAND...: etcd makes its system calls without the C library, so only a tracer slows the syncs of both stores.
+# start_node N COMMAND...
 start_node() {
     local slow=()
-    [ "$case" != slow ] ||
-        slow=(strace -D -f --seccomp-bpf -o /dev/null -e "trace=fsync,fdatasync" -e "inject=fsync,fdatasync:delay_enter=10ms")
+    [ "$case" != slow ] || slow=("$work/slow" 10)
     ${slow[@]+"${slow[@]}"} "${@:2}" >"$work/$cluster/node$1.log" 2>&1 </dev/null &
     pids_of[$cluster]+=" $!"
 }
