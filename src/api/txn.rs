@@ -162,7 +162,9 @@ pub struct StepResult {
 impl Transaction {
     /// The transaction in this JSON. An error names the line and the column.
     pub fn parse(json: &[u8]) -> serde_json::Result<Transaction> {
-        serde_json::from_slice(json).map(|Object(transaction)| transaction)
+        // One check of the whole text is faster than one of each string, but it would name no line.
+        let read = str::from_utf8(json).map_or_else(|_| serde_json::from_slice(json), serde_json::from_str);
+        read.map(|Object(transaction)| transaction)
     }
 }
 

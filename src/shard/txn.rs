@@ -176,7 +176,7 @@ impl Applying<'_> {
             let remember = id.filter(|(_, of)| *of == open.key).map(|(id, _)| (id, ran.is_then));
             if change.is_some() || remember.is_some() {
                 self.batch.applies_part(program.bytes_after(open.key));
-                self.write(open, Some(&Effect { version, change, remember }));
+                self.write(open, Some(Effect { version, change, remember }));
             }
         }
         let settlement = |Slot { key, next_version: version, change, .. }| {
@@ -335,15 +335,15 @@ impl Applying<'_> {
         // A removal needs a revision that no read has seen.
         self.machine.revision += u64::from(effect.is_some());
         open.row.hold = None;
-        self.write(&mut open, effect);
+        self.write(&mut open, effect.cloned());
         self.released.push(open.key.clone());
     }
 
     /// Writes the row, with the effect if there is one.
-    fn write(&mut self, open: &mut Open, effect: Option<&Effect>) {
+    fn write(&mut self, open: &mut Open, effect: Option<Effect>) {
         let time = self.machine.time;
-        let id = effect.and_then(|effect| effect.remember).map(|(id, _)| id.bytes());
-        let change = effect.and_then(|effect| effect.change.as_ref());
+        let id = effect.as_ref().and_then(|effect| effect.remember).map(|(id, _)| id.bytes());
+        let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
         if matches!(change, Some(Change::Remove)) && open.row.content.is_none() {
             probe!("a key comes and goes within one transaction");
             self.machine.removals.add(open.key, self.machine.revision);
@@ -358,21 +358,21 @@ impl Applying<'_> {
     }
 }
 
-fn apply(Effect { version, change, remember }: &Effect, row: &mut Row, time: u64) {
+fn apply(Effect { version, change, remember }: Effect, row: &mut Row, time: u64) {
     let mut put = |value: Option<Bytes>, lifetime: Lifetime| {
         let expiry = lifetime.expiry(row.content.as_ref().and_then(|old| old.expiry), time);
         let value = value.or_else(|| row.content.take().map(|old| old.value));
-        row.content = value.map(|value| Content { version: *version, expiry, value });
+        row.content = value.map(|value| Content { version, expiry, value });
         row.named_end = lifetime.named_end(row.named_end);
     };
     match change {
-        Some(Change::Put(value, lifetime)) => put(Some(value.clone()), *lifetime),
-        Some(Change::Keep(lifetime)) => put(None, *lifetime),
+        Some(Change::Put(value, lifetime)) => put(Some(value), lifetime),
+        Some(Change::Keep(lifetime)) => put(None, lifetime),
         Some(Change::Remove) => row.content = None,
         None => {}
     }
     row.writes.forget(time);
-    if let Some((id, is_done)) = *remember {
+    if let Some((id, is_done)) = remember {
         row.writes.add(id, Judged { is_done, version: row.content.as_ref().map(|content| content.version) }, time);
     }
 }

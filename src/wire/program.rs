@@ -285,9 +285,9 @@ impl Step {
     }
 
     fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, String> {
-        let (key, edit, lifetime, was_there) = match self {
+        let (key, edit, lifetime, is_copy) = match self {
             Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
-            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, slot(slots, key).found.is_some()),
+            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, false),
             Step::Copy { from, to } => {
                 let Some(Found { value, millis_left, .. }) = slot(slots, from).found.clone() else {
                     let version = slot(slots, to).found.as_ref().map(|found| found.version);
@@ -297,7 +297,8 @@ impl Step {
             }
         };
         let slot = slot(slots, key);
-        let is_kept = edit == Edit::Keep;
+        let was_there = is_copy || slot.found.is_some();
+        let is_kept = matches!(edit, Edit::Keep);
         let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
         if slot.found.is_none() && value.is_none() {
             slot.change.get_or_insert(Change::Keep(Lifetime::Keep));
