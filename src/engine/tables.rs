@@ -35,7 +35,7 @@ impl Table {
 
     /// Whether its long values lie in a file of their own, in format 12.
     pub(super) fn has_long_values(self) -> bool {
-        matches!(self, Table::Log | Table::Data | Table::Stage)
+        matches!(self, Table::Data | Table::Stage)
     }
 
     pub(super) fn definition(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
@@ -55,12 +55,7 @@ impl Table {
 
 /// The key of a group's row in `Hard` and `Group`.
 pub fn group_key(shard: ShardId) -> Vec<u8> {
-    shard_key(shard).to_vec()
-}
-
-/// As [`group_key`], without an allocation.
-pub(crate) fn shard_key(shard: ShardId) -> [u8; 8] {
-    shard.0.to_be_bytes()
+    shard.0.to_be_bytes().to_vec()
 }
 
 /// The shard at the beginning of a key of [`group_key`] or [`log_key`].

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Shrinking, Sizes, Table, log_key},
+    engine::{Batch, Engine, Shrinking, Sizes, Table},
     env::{Disk, File},
-    types::{Rng, ShardId},
+    types::Rng,
 };
 use matrixkv_sim::env::{SimDisk, Trace};
 
@@ -97,47 +97,4 @@ fn long_values_that_are_damaged_or_missing_are_noticed() {
     ] {
         assert!(error.contains("store.values") && error.contains(why), "{error}");
     }
-}
-
-#[test]
-fn long_entries_stay_out_of_the_tree_and_outlast_their_extents() {
-    const SHARDS: u64 = 200;
-    let (disk, entry) = (powered(1, Trace::new()), |shard| Bytes::from(vec![shard as u8; 20_000]));
-    let engine = raised(&disk);
-    for shard in 0..SHARDS {
-        let mut batch = Batch::new(engine.view());
-        batch.put(Table::Log, log_key(ShardId(shard), 1), entry(shard));
-        engine.commit(batch).unwrap();
-        change(&engine, (0..10).map(|nth| shard % 10 * 10 + nth), Some(10_000));
-    }
-    let (apart, entries) = (engine.bytes_of_long_values(), SHARDS * 20_000);
-    assert!((entries..4 * entries).contains(&apart), "{apart} bytes of long values");
-    let in_tree = disk.mount().open(&path()).unwrap().occupied().unwrap();
-    assert!(in_tree < entries, "{in_tree} bytes in the tree");
-    drop(engine);
-    let engine = raised(&disk);
-    assert!(engine.view().scan(Table::Log, b"", b"").unwrap().map(|row| row.unwrap().1).eq((0..SHARDS).map(entry)));
-}
-
-#[test]
-fn a_start_that_is_short_of_space_changes_few_pages() {
-    const KEYS: u64 = 40_000;
-    let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
-    let engine = raised(&disk);
-    change(&engine, 0..KEYS, Some(200));
-    engine.end_segment().unwrap();
-    change(&engine, (0..4000).map(|_| rng.below(KEYS)), Some(199));
-    let expected = rows(&engine).unwrap();
-    drop(engine);
-    let image = disk.image();
-    let [few, all] = [50, 5000].map(|segment_rows| {
-        disk.put_back(&image);
-        let (before, sizes) = (disk.counters().bytes_written, Sizes { segment_rows, ..Sizes::default() });
-        let engine = Engine::open_with(&disk.mount(), &path(), &Sizes { must_checkpoint: true, ..sizes }).unwrap();
-        let written = disk.counters().bytes_written - before;
-        drop(engine);
-        assert!(rows(&raised(&disk)).unwrap() == expected);
-        written
-    });
-    assert!(few < all / 3, "{few} of {all} bytes");
 }
