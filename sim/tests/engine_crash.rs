@@ -599,3 +599,17 @@ fn the_same_seed_gives_the_same_crashes() {
     assert_eq!(run(1, None).1, run(1, None).1);
     assert_ne!(run(1, None).1, run(2, None).1);
 }
+
+#[test]
+fn starts_that_are_short_of_space_lose_nothing() {
+    for seed in [2, 4] {
+        let mut victim = Victim::new(seed, Trace::new());
+        for nth in 0..KILLS / 2 {
+            let must_checkpoint = nth % 2 == 1;
+            let segment_rows = if must_checkpoint { 2 } else { Sizes::default().segment_rows };
+            victim.sizes = Sizes { must_checkpoint, segment_rows, ..victim.sizes };
+            victim.run_incarnation();
+        }
+        assert!(victim.failed_opens > 0, "no start was interrupted");
+    }
+}

@@ -14,10 +14,12 @@ pub(super) const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("m
 
 impl Engine {
     /// Makes all rows in memory and these later ones durable in the files at once, and empties the journal.
+    /// See [`Flush::tree_rows_max`](super::flush::Flush::tree_rows_max).
     pub(super) fn checkpoint<'a>(
         &self,
         journal: &mut Journal,
         later: impl IntoIterator<Item = &'a Layer>,
+        tree_rows_max: usize,
     ) -> Result<(), EngineError> {
         let mut tree = self.tree();
         // The flush under way must not write its older rows over these. A copy would lack its parts.
@@ -26,7 +28,9 @@ impl Engine {
         }
         let (layers, mark) = (self.memory().layers(), journal.next_mark());
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
-        let tables = self.begin_flush(&mut tree, layers, Some(mark)).at_once(&mut tree);
+        let mut flush = self.begin_flush(&mut tree, layers, Some(mark));
+        flush.tree_rows_max = tree_rows_max;
+        let tables = flush.at_once(&mut tree);
         let tables = tables.and_then(|tables| journal.begin(mark).map(|()| tables).map_err(EngineError::disk));
         let tables = tables.inspect_err(|error| self.fail(error))?;
         *self.memory() = Memory::new(tables);

@@ -5,7 +5,7 @@
 
 use std::sync::{PoisonError, atomic::Ordering};
 
-use super::{Batch, Engine, EngineError, Inner, journal::Journal, layers, record};
+use super::{Batch, Engine, EngineError, Inner, journal::Journal, record};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -66,6 +66,7 @@ impl Engine {
         if must_sync {
             self.0.durable.store(unwritten.last, Ordering::Release);
         }
+        self.journal().as_mut().expect("no commit came between").reuse(unwritten);
         Ok(())
     }
 
@@ -82,7 +83,7 @@ impl Engine {
         let (bytes, memory) = (record::length(batch.changes()), self.memory());
         journal.has_space(bytes)
             && memory.bytes() + bytes <= journal.limit()
-            && memory.rows() + layers::rows(batch.changes()) <= self.0.sizes.segment_rows
+            && memory.rows() + memory.rows_of(batch.changes()) <= self.0.sizes.segment_rows
     }
 
     /// Lets the next flush write all rows that wait in memory, though their segment is not full. It blocks like
@@ -116,10 +117,10 @@ impl Engine {
             let is_other_free = !self.must_flush();
             let may_switch = is_other_free || planted(Bug::ReuseSegment);
             let is_too_long = record::length(&changes) > journal.limit();
-            if !may_switch || is_too_long || layers::rows(&changes) > self.0.sizes.segment_rows {
+            if !may_switch || is_too_long || self.memory().rows_of(&changes) > self.0.sizes.segment_rows {
                 probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(is_too_long, "a batch is longer than a segment of the journal");
-                self.checkpoint(journal, [&changes])?;
+                self.checkpoint(journal, [&changes], usize::MAX)?;
                 self.0.writes_through.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
             }

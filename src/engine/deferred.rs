@@ -145,9 +145,14 @@ impl Deferred {
         self.near(key).filter(|nth| self.hashes[*nth] == hash).map(|nth| self.row(nth)).find(|row| row.key == &key[..])
     }
 
-    /// Adds the rows of `run`, and takes out `share` of all rows, `least` at least: the oldest one and those behind it,
-    /// round the end. Gives the rows that stay, and the slice.
-    pub fn exchange<'a>(&'a self, run: &'a Deferred, share: f64, least: usize) -> (Deferred, Vec<Row<'a>>) {
+    /// Adds the rows of `run`, and takes out `share` of all rows, within `least` and `most`: the oldest one and those
+    /// behind it, round the end. Gives the rows that stay, and the slice.
+    pub fn exchange<'a>(
+        &'a self,
+        run: &'a Deferred,
+        share: f64,
+        (least, most): (usize, usize),
+    ) -> (Deferred, Vec<Row<'a>>) {
         // The rows have numbers, which take a tenth of their memory. Those of the run follow these.
         let row = |nth: &u32| {
             (*nth as usize).checked_sub(self.len()).map_or_else(|| self.row(*nth as usize), |nth| run.row(nth))
@@ -160,7 +165,7 @@ impl Deferred {
             all.push(new);
         }
         all.extend(old);
-        let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(all.len());
+        let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(most).min(all.len());
         let first = (0..all.len()).min_by_key(|nth| row(&all[*nth]).flush).unwrap_or(0);
         let (end, wrapped) = (all.len().min(first + count), (first + count).saturating_sub(all.len()));
         let mut left = Deferred::default();

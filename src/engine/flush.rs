@@ -18,6 +18,7 @@ use super::{
     Engine, EngineError, Table,
     checkpoint::put_mark,
     deferred::{self, Deferred},
+    extents::Extents,
     flushed::Tables,
     journal::Mark,
     key::Key,
@@ -66,6 +67,8 @@ pub(super) struct Flush {
     sparse: Vec<(u64, u64)>,
     /// Rows of the slice at least.
     pub slice_min: usize,
+    /// The slice ends where redb would get more rows than these, each of which may take a page.
+    pub tree_rows_max: usize,
     /// The parts that are done, and all of them, about.
     parts: (usize, usize),
     segment_bytes: usize,
@@ -144,6 +147,7 @@ impl Engine {
             mark,
             sparse: Vec::new(),
             slice_min: 0,
+            tree_rows_max: usize::MAX,
             parts: (0, 0),
             segment_bytes,
         };
@@ -218,7 +222,7 @@ impl Flush {
             if let Step::Collect(done) = self.step {
                 if let Some(extent) = self.sparse.get(done) {
                     self.step = Step::Collect(done + 1);
-                    return self.collect(*extent, &values).map(|()| None);
+                    return self.collect(*extent, &tree.extents, &values).map(|()| None);
                 }
                 let long = self.rows.iter().filter(|row| self.is_long(row));
                 let bytes = long.map(|(_, key, value)| values::record_bytes(key, value.as_ref().map_or(0, Bytes::len)));
@@ -232,7 +236,7 @@ impl Flush {
                     return Ok(None);
                 }
                 if end > offset {
-                    tree.extents.add(offset, end - offset, self.number);
+                    tree.extents.add(offset, end - offset, self.number, self.segment_bytes / 2);
                 }
                 self.defer()?;
             }
@@ -241,9 +245,12 @@ impl Flush {
     }
 
     /// Adds the values of an extent that are live, and that this flush does not replace.
-    fn collect(&mut self, (offset, bytes): (u64, u64), values: &Values) -> Result<(), EngineError> {
-        let mut live = Vec::new();
+    fn collect(&mut self, (offset, bytes): (u64, u64), extents: &Extents, values: &Values) -> Result<(), EngineError> {
+        let (mut live, map) = (Vec::new(), extents.map(offset));
         values.read_records(offset..offset + bytes, self.piece_bytes(), |record| {
+            if map.is_garbage(record.offset - offset, record.value.len() as u64) {
+                return Ok(());
+            }
             let (table, key) = (record.table, Key::new(record.key));
             let place = self.before.place(table, &key)?;
             let Some(place) = place.filter(|place| place.offset == record.offset) else { return Ok(()) };
@@ -299,7 +306,8 @@ impl Flush {
         }));
         let by_rows = run.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
         let share = by_rows.min(1.0 / RUNS_MIN).max(run.bytes() as f64 / self.segment_bytes as f64);
-        let (left, slice) = self.before.deferred.exchange(&run, share, self.slice_min);
+        let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
+        let (left, slice) = self.before.deferred.exchange(&run, share, (self.slice_min, slice_max));
         probe!(left.oldest.is_some_and(|oldest| oldest < flush), "rows of several flushes are deferred");
         let slice =
             slice.into_iter().map(|row| (Table::Data, Key::new(row.key), row.value.map(Bytes::copy_from_slice)));

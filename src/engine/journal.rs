@@ -43,8 +43,8 @@ use crate::{
 /// the new head.
 pub(super) const HEAD_BYTES: usize = 4096;
 
-/// Bytes that are reserved for the records of the next write at most.
-const UNWRITTEN_BYTES: usize = 256 << 10;
+/// Bytes of memory that a write leaves to a later one at most.
+const SPARE_BYTES_MAX: usize = 1 << 20;
 
 /// A position in the journal: after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +86,8 @@ pub(super) struct Journal {
     is_synced: bool,
     /// The last records, which the file lacks.
     unwritten: Vec<u8>,
+    /// Empty memory for the records after those.
+    spare: Vec<u8>,
 }
 
 /// Records on their way to the file.
@@ -156,8 +158,9 @@ impl Journal {
         let durable = durable(head).ok_or_else(lacks)?;
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
         let (file, at, limit) = (Arc::new(file), segment_bytes, segment_bytes);
+        let (unwritten, spare) = Default::default();
         let mut journal =
-            Journal { file, segment: 0, at, segment_bytes, limit, last: held, is_synced: false, unwritten: Vec::new() };
+            Journal { file, segment: 0, at, segment_bytes, limit, last: held, is_synced: false, unwritten, spare };
         let mut found = Vec::new();
         while let Some((segment, records)) = next_records(segments, journal.last) {
             let (mut rows, mut synced) = (Layer::new(), 0);
@@ -238,11 +241,17 @@ impl Journal {
 
     /// The records that the file lacks. The caller writes them before any others.
     pub fn take_unwritten(&mut self) -> Unwritten {
-        // The next records are about as long, and a vector that grows is copied.
-        let next = Vec::with_capacity((2 * self.unwritten.len()).min(UNWRITTEN_BYTES));
-        let records = std::mem::replace(&mut self.unwritten, next);
+        let records = std::mem::replace(&mut self.unwritten, std::mem::take(&mut self.spare));
         let position = self.position(self.at - records.len());
         Unwritten { file: self.file.clone(), position, records, last: self.last.number }
+    }
+
+    /// Keeps the memory of records that are written, since a new vector would be copied each time that it grows.
+    pub fn reuse(&mut self, Unwritten { mut records, .. }: Unwritten) {
+        if records.capacity() <= SPARE_BYTES_MAX {
+            records.clear();
+            self.spare = records;
+        }
     }
 
     /// Writes all appended records. With `must_sync` they are durable afterwards.

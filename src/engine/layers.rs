@@ -74,11 +74,13 @@ pub(super) fn bytes(layer: &Layer) -> usize {
 }
 
 /// The number of rows that a layer changes, as a measure of the pages that its flush writes.
-/// The short rows of groups share their pages, and so do the entries that a log gains and loses.
-pub(super) fn rows(layer: &Layer) -> usize {
+/// The short rows of groups share their pages, and so do the entries that a log gains and loses. Users' keys that
+/// `are_deferred` count half: a start that is short of space leaves the other half in its run.
+pub(super) fn rows(layer: &Layer, are_deferred: bool) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
         Table::Log => 2,
+        Table::Data if are_deferred => 2,
         _ => 1,
     };
     layer.iter().map(|(table, rows)| rows.len().div_ceil(per_page(table))).sum()

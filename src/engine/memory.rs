@@ -76,10 +76,15 @@ impl Memory {
 
     /// Rows that the flush after the present one writes, about.
     pub fn rows(&self) -> usize {
-        self.unfrozen().iter().map(|layer| layers::rows(layer)).sum()
+        self.unfrozen().iter().map(|layer| self.rows_of(layer)).sum()
     }
 
-    /// Their bytes. With quotes they may be more than the segment has.
+    /// The part of [`Self::rows`] that these changes would be.
+    pub fn rows_of(&self, changes: &AllChanges) -> usize {
+        layers::rows(changes, self.tables.values.is_some())
+    }
+
+    /// The bytes of the rows of that flush. With quotes they may be more than the segment has.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

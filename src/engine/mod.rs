@@ -30,6 +30,7 @@ pub mod format6;
 mod journal;
 mod key;
 mod layers;
+mod live_map;
 mod memory;
 mod quotes;
 mod record;
@@ -54,8 +55,8 @@ use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 pub use batch::{Batch, View};
 pub use compact::Compaction;
 pub use shrink::Shrinking;
-pub(crate) use tables::entry_key;
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};
+pub(crate) use tables::{entry_key, shard_key};
 pub(crate) use values::{Outline, row_hash};
 
 use self::{
@@ -91,9 +92,10 @@ pub struct Sizes {
     /// Bytes of a segment of the journal. The file of a journal keeps its length, so a later increase has no effect.
     pub segment_bytes: usize,
     /// Rows that wait in memory for one flush at most. Each may change another page of redb, so this limits the space
-    /// that a flush needs on the disk.
+    /// that a flush needs on the disk. In format 12 a user's key counts as half a row.
     pub segment_rows: usize,
-    /// Whether a start writes the journal's batches to redb at once, however long that takes.
+    /// Whether a start writes the journal's batches to redb at once, however long that takes. It then changes no more
+    /// pages than two segments have rows.
     pub must_checkpoint: bool,
 }
 

@@ -30,10 +30,12 @@ pub(super) const STARTS: TableDefinition<(), u64> = TableDefinition::new("starts
 impl Engine {
     /// Adds the batches that were `found`, and makes them durable.
     pub(super) fn recover(&self, journal: &mut Journal, found: Vec<Found>) -> Result<(), EngineError> {
-        if !may_resume(journal, &found, &self.0.sizes) {
-            self.checkpoint(journal, found.iter().map(|found| &found.rows))?;
+        let sizes = &self.0.sizes;
+        if !may_resume(journal, &found, sizes, self.is_format_raised()) {
+            let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows.saturating_mul(2) } else { usize::MAX };
+            self.checkpoint(journal, found.iter().map(|found| &found.rows), tree_rows_max)?;
             // The view before the checkpoint has kept its pages in use. The next commit frees them.
-            return if self.0.sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
+            return if sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
         }
         journal.resume(&found, &first_batch(self.count_start()?)).map_err(EngineError::disk)?;
         let mut memory = self.memory();
@@ -59,8 +61,8 @@ impl Engine {
 }
 
 /// Whether the batches may stay in the journal. Otherwise a checkpoint writes them to redb at once.
-fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes) -> bool {
-    let share = |found: &Found| layers::rows(&found.rows) as f64 / sizes.segment_rows as f64;
+fn may_resume(journal: &Journal, found: &[Found], sizes: &Sizes, is_format_raised: bool) -> bool {
+    let share = |found: &Found| layers::rows(&found.rows, is_format_raised) as f64 / sizes.segment_rows as f64;
     // The limits may have been lowered since.
     let fits = |found: &Found| share(found) <= 1.0 && record::length(&found.rows) <= journal.limit();
     let has_time = match found {

@@ -55,7 +55,12 @@ impl Table {
 
 /// The key of a group's row in `Hard` and `Group`.
 pub fn group_key(shard: ShardId) -> Vec<u8> {
-    shard.0.to_be_bytes().to_vec()
+    shard_key(shard).to_vec()
+}
+
+/// As [`group_key`], without an allocation.
+pub(crate) fn shard_key(shard: ShardId) -> [u8; 8] {
+    shard.0.to_be_bytes()
 }
 
 /// The shard at the beginning of a key of [`group_key`] or [`log_key`].

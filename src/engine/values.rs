@@ -64,7 +64,7 @@ impl Outline {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Place {
     pub offset: u64,
-    bytes: u32,
+    pub bytes: u32,
     hash: [u8; 8],
     start: [u8; START_BYTES],
 }

@@ -19,7 +19,7 @@ use raft::{
 
 use super::GroupRow;
 use crate::{
-    engine::{Batch, EngineError, Table, View, entry_key, format6, group_key, log_key},
+    engine::{Batch, EngineError, Table, View, entry_key, format6, group_key, log_key, shard_key},
     planted::{Bug, planted},
     probe::probe,
     types::{ReplicaId, ShardId},
@@ -333,7 +333,7 @@ fn entries_from(
 }
 
 fn write_hard(shard: ShardId, hard: &HardState, batch: &mut Batch) {
-    batch.put(Table::Hard, group_key(shard), hard.write_to_bytes().expect("a hard state encodes").into());
+    batch.write(Table::Hard, &shard_key(shard), Some(hard.write_to_bytes().expect("a hard state encodes").into()));
 }
 
 fn damaged(error: protobuf::ProtobufError) -> EngineError {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::FIRST_INDEX;
 use crate::{
-    engine::{Batch, EngineError, Table, View, group_key},
+    engine::{Batch, EngineError, Table, View, group_key, shard_key},
     types::{Peer, PeerRole, ReplicaId, ShardId},
     wire::{decode, encode},
 };
@@ -90,7 +90,7 @@ impl GroupRow {
     /// Puts the row into the batch.
     pub fn write(&self, shard: ShardId, batch: &mut Batch) {
         assert!(self.truncated <= self.applied, "the log of {shard} was truncated past what is applied");
-        batch.put(Table::Group, group_key(shard), encode(self).into());
+        batch.write(Table::Group, &shard_key(shard), Some(encode(self).into()));
     }
 
     pub(super) fn conf_state(&self) -> ConfState {

@@ -98,3 +98,26 @@ fn long_values_that_are_damaged_or_missing_are_noticed() {
         assert!(error.contains("store.values") && error.contains(why), "{error}");
     }
 }
+
+#[test]
+fn a_start_that_is_short_of_space_changes_few_pages() {
+    const KEYS: u64 = 40_000;
+    let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
+    let engine = raised(&disk);
+    change(&engine, 0..KEYS, Some(200));
+    engine.end_segment().unwrap();
+    change(&engine, (0..4000).map(|_| rng.below(KEYS)), Some(199));
+    let expected = rows(&engine).unwrap();
+    drop(engine);
+    let image = disk.image();
+    let [few, all] = [50, 5000].map(|segment_rows| {
+        disk.put_back(&image);
+        let (before, sizes) = (disk.counters().bytes_written, Sizes { segment_rows, ..Sizes::default() });
+        let engine = Engine::open_with(&disk.mount(), &path(), &Sizes { must_checkpoint: true, ..sizes }).unwrap();
+        let written = disk.counters().bytes_written - before;
+        drop(engine);
+        assert!(rows(&raised(&disk)).unwrap() == expected);
+        written
+    });
+    assert!(few < all / 3, "{few} of {all} bytes");
+}

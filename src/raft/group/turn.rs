@@ -158,8 +158,8 @@ impl<M: Machine> Group<M> {
                 out.facts.push(Fact::Voted { shard: self.shard, replica: self.row.replica, term, vote });
             }
         }
-        let mut entries = std::mem::take(&mut self.committed);
-        entries.extend(ready.take_committed_entries());
+        self.add_committed(ready.take_committed_entries());
+        let entries = std::mem::take(&mut self.committed);
         let changes_members = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let has_applied = self.apply(entries, batch, &mut out)?;
         self.raft.mut_store().forget_applied(applied_in_view);
@@ -193,6 +193,10 @@ impl<M: Machine> Group<M> {
         }
         self.outstanding = Some(Box::new(ready));
         Ok(out)
+    }
+
+    fn add_committed(&mut self, entries: Vec<Entry>) {
+        if self.committed.is_empty() { self.committed = entries } else { self.committed.extend(entries) }
     }
 
     /// The commit index of this leader, if it has risen. Only applied entries change the voters, so at the start of a
@@ -427,11 +431,7 @@ impl<M: Machine> Group<M> {
             self.raft.mut_store().set_commit(commit);
         }
         self.raft.advance_apply_to(self.row.applied);
-        if self.committed.is_empty() {
-            self.committed = light.take_committed_entries();
-        } else {
-            self.committed.extend(light.take_committed_entries());
-        }
+        self.add_committed(light.take_committed_entries());
         let (mut messages, mut after) = (Vec::new(), Vec::new());
         self.collect_messages(farewell, &mut messages);
         self.collect_messages(
