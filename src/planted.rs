@@ -363,6 +363,8 @@ bugs! {
     SkipForgotten = "skip-forgotten",
     /// A watch goes on after its user has lost the rights.
     KeepStreamWithoutRights = "keep-stream-without-rights",
+    /// Rows stay deferred, however many extents they keep from being freed.
+    DeferForLong = "defer-for-long",
 }
 
 /// Whether this build can plant bugs.

@@ -140,6 +140,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         | Bug::QuoteOtherSegment
         | Bug::ForgetRemoval
         | Bug::NewAfterStart
+        | Bug::DeferForLong
         | Bug::ForgetRuns
         | Bug::FreeDeferred
         | Bug::ReleaseUnderView

@@ -79,6 +79,11 @@ impl Extents {
         self.used.values().fold((0, 0), |(all, live), extent| (all + extent.bytes, live + extent.live))
     }
 
+    /// Bytes of the extents of this flush and of later ones.
+    pub fn bytes_since(&self, flush: u64) -> u64 {
+        self.used.values().filter(|extent| extent.flush >= flush).map(|extent| extent.bytes).sum()
+    }
+
     /// The offset of the first gap of so many bytes.
     pub fn find_gap(&self, bytes: u64) -> u64 {
         let used = self.used.iter().map(|(offset, extent)| (*offset, extent.bytes));

@@ -50,6 +50,8 @@ const LIVE_SHARE: f64 = 0.375;
 const KEYS_PER_DEFERRED: f64 = 6.0;
 /// The rows of so many flushes may be deferred however small the tree is.
 const RUNS_MIN: f64 = 3.0;
+/// Deferred rows may keep extents of so many segments from being freed, and of half the live bytes more.
+const KEPT_SEGMENTS: u64 = 8;
 
 /// A flush under way.
 pub(super) struct Flush {
@@ -138,6 +140,10 @@ impl Engine {
             if before.values.is_some() { Step::Collect(0) } else { Step::Tree(Deferred::default(), Arc::default()) };
         tree.last_flush += 1;
         let (number, rows, segment_bytes) = (tree.last_flush, layers::sorted(layers), self.0.sizes.segment_bytes);
+        // A flush with few keys has a short slice, however long its values are.
+        let kept = before.deferred.oldest.map_or(0, |oldest| tree.extents.bytes_since(oldest));
+        let kept_max = KEPT_SEGMENTS * segment_bytes as u64 + tree.extents.bytes().1 / 2;
+        let must_hurry = kept > kept_max && !planted(Bug::DeferForLong);
         let mut flush = Flush {
             number,
             before,
@@ -146,7 +152,7 @@ impl Engine {
             step,
             mark,
             sparse: Vec::new(),
-            slice_min: 0,
+            slice_min: if must_hurry { self.0.sizes.segment_rows } else { 0 },
             tree_rows_max: usize::MAX,
             parts: (0, 0),
             segment_bytes,

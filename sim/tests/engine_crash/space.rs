@@ -6,9 +6,10 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, Shrinking, Sizes, Table},
     env::{Disk, File},
+    planted::{Bug, plant},
     types::Rng,
 };
-use matrixkv_sim::env::{SimDisk, Trace};
+use matrixkv_sim::env::{SimDisk, Trace, run_seed};
 
 use super::{path, powered, rows};
 
@@ -58,6 +59,31 @@ fn random_writes_cost_few_bytes_and_leave_little_garbage() {
     println!("{written} bytes are written for a byte, and {kept} are kept");
     // The journal has each value, and so has the file of long values.
     assert!((2.0..3.8).contains(&written) && kept < 2.5);
+}
+
+/// The most megabytes of long values while one row of `table` is written again and again, beside many keys.
+fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
+    run_seed(1, move || async move {
+        plant(bug);
+        let engine = raised(&powered(1, Trace::new()));
+        change(&engine, 0..20_000, Some(10));
+        let write = |nth: u8| {
+            let mut batch = Batch::new(engine.view());
+            batch.put(table, key(0), Bytes::from(vec![nth; 900_000]));
+            engine.commit(batch).unwrap();
+            while engine.flush().unwrap() {}
+            engine.bytes_of_long_values() / 1_000_000
+        };
+        (0..50).map(write).max().unwrap()
+    })
+}
+
+#[test]
+fn few_rows_with_long_values_do_not_fill_the_disk() {
+    for table in [Table::Data, Table::Stage] {
+        let [kept, planted] = [None, Some(Bug::DeferForLong)].map(|bug| kept_for_one_row(table, bug));
+        assert!(kept < 15 && planted > 40, "{kept} MB, and {planted} MB with the bug");
+    }
 }
 
 #[test]

@@ -119,7 +119,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         }
         Bug::PlaceBeforeValue | Bug::CollectReplaced | Bug::ForgetRuns | Bug::FreeDeferred => return None,
         Bug::ReleaseUnderView | Bug::RewriteWithoutFlushes => return None,
-        Bug::QuoteOtherSegment | Bug::ForgetRemoval | Bug::NewAfterStart => return None,
+        Bug::QuoteOtherSegment | Bug::ForgetRemoval | Bug::NewAfterStart | Bug::DeferForLong => return None,
         // `just evidence` hunts these with ordinary seeds, which is what they measure.
         Bug::VoteWithoutSync
         | Bug::JoinReadIndex
