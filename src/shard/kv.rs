@@ -289,7 +289,7 @@ impl KvMachine {
     }
 
     /// `key` has another content, which is the end of this row.
-    fn announce(&mut self, key: &Bytes, content: Option<(&Content, &Bytes)>, cause: Cause) {
+    fn announce(&mut self, key: &[u8], content: Option<(&Content, &Bytes)>, cause: Cause) {
         if content.is_none() {
             self.removals.add(key, self.revision);
         }
@@ -304,7 +304,7 @@ impl KvMachine {
             None if cause == Cause::Expiry => Happened::Expire,
             None => Happened::Delete,
         };
-        self.news.push(Changed { revision: self.revision, key: key.clone(), happened });
+        self.news.push(Changed { revision: self.revision, key: Bytes::copy_from_slice(key), happened });
     }
 
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {

@@ -4,7 +4,8 @@
 //! - the content of a held key changes only by the effect that has the hold's reserved version. So a copy of a
 //!   command that evaluates no program, however late, writes nothing twice;
 //! - a transaction commits only over the hold of its anchor, and an aborted one gets no new anchor. So one log decides;
-//! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one.
+//! - a command reads [`ROW_BYTES_MAX`] of rows, and one row more. So do the commands of an entry before its last one;
+//! - a key that the store keeps for long is copied, since that of a command is a slice of its entry.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -41,7 +42,7 @@ impl Open<'_> {
     }
 
     fn held(&self) -> Option<Reply> {
-        self.row.hold.as_ref().map(|hold| Reply::Held(self.key.clone(), hold.holder.clone()))
+        self.row.hold.as_ref().map(|hold| Reply::Held(Bytes::copy_from_slice(self.key), hold.holder.clone()))
     }
 }
 
@@ -354,7 +355,7 @@ impl Applying<'_> {
             None => Cause::Hold,
         };
         self.change(open, cause, |row| effect.into_iter().for_each(|effect| apply(effect, row, time)));
-        self.dues.extend(open.row.due().map(|due| (open.key.clone(), due)));
+        self.dues.extend(open.row.due().map(|due| (Bytes::copy_from_slice(open.key), due)));
     }
 }
 
@@ -376,3 +377,6 @@ fn apply(Effect { version, change, remember }: Effect, row: &mut Row, time: u64)
         row.writes.add(id, Judged { is_done, version: row.content.as_ref().map(|content| content.version) }, time);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,7 +13,7 @@ pub enum Edit {
     /// Leave the value as it is.
     Keep,
     /// Write this value.
-    Put(Bytes),
+    Put(#[serde(deserialize_with = "super::shared::bytes")] Bytes),
     /// Remove the key; fine where it is missing.
     Remove,
     /// Add this at the end. A missing key counts as an empty value. The number is the new length.

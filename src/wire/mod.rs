@@ -22,6 +22,7 @@ mod nodes;
 mod program;
 mod prophet;
 mod range;
+mod shared;
 mod snapshot;
 mod sound;
 mod traffic;
@@ -51,6 +52,7 @@ pub use prophet::{
     ProphetRequest, Recovery, ShardHeartbeat, ShardOrder, ShardStep, StoreHeartbeat, StoreOrders,
 };
 pub use range::{Frozen, RangeAnswer, RangeOp};
+pub(crate) use shared::Sharing;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use traffic::Traffic;
 pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Edit, Found, Lifetime, When, WriteId, encode};
+use super::{Edit, Found, Lifetime, When, WriteId, encode, shared};
 
 /// Keys of one transaction.
 pub const KEYS_MAX: usize = 1024;
@@ -19,6 +19,7 @@ const LAST_STEPS: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     /// All of them must hold for `then`.
+    #[serde(deserialize_with = "shared::keys")]
     pub conditions: Vec<(Bytes, Test)>,
     /// The steps if all conditions hold.
     pub then: Vec<Step>,
@@ -32,16 +33,16 @@ pub enum Test {
     /// On its presence or its version.
     When(When),
     /// It has this value.
-    Value(Bytes),
+    Value(#[serde(deserialize_with = "shared::bytes")] Bytes),
 }
 
 /// A step. It sees the writes of the steps before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// Read a key.
-    Get(Bytes),
+    Get(#[serde(deserialize_with = "shared::bytes")] Bytes),
     /// Change a key.
-    Write(Bytes, Edit, Lifetime),
+    Write(#[serde(deserialize_with = "shared::bytes")] Bytes, Edit, Lifetime),
     /// Give `to` the value and the lifetime of `from`. If `from` is missing, nothing changes.
     Copy {
         /// The key that is read.
@@ -76,7 +77,7 @@ impl KeyUse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// It gets this value.
-    Put(Bytes, Lifetime),
+    Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Lifetime),
     /// It keeps its value, if it has one, and gets a new version.
     Keep(Lifetime),
     /// It is removed. A key that was missing has come and gone.

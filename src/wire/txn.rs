@@ -8,7 +8,7 @@ use std::{fmt, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Found, Judged, KeyUse, Program, Ran, Slot, Step, WriteId};
+use super::{Change, Found, Judged, KeyUse, Program, Ran, Slot, Step, WriteId, shared};
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// Steps of a program that may copy a value before it counts as multiplying them.
@@ -37,6 +37,7 @@ pub struct Holder {
     /// Its id.
     pub id: TxnId,
     /// The private key whose hold decides between commit and abort.
+    #[serde(deserialize_with = "shared::bytes")]
     pub anchor: Bytes,
 }
 
@@ -105,6 +106,7 @@ pub struct Take {
     /// The transaction.
     pub holder: Holder,
     /// The keys, and the anchor if it is among them.
+    #[serde(deserialize_with = "shared::keys")]
     pub keys: Vec<(Bytes, KeyUse)>,
     /// Whether it takes the keys up to a held one, and waits if that is the first. Otherwise it takes none then.
     pub waits: bool,
@@ -124,18 +126,18 @@ pub enum TxnOp {
     /// Hold keys, and read them.
     Hold(Take),
     /// Commit: the anchor keeps all effects, and the keys of its shard are settled.
-    Decide(Holder, Settlements),
+    Decide(Holder, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Write and release keys.
-    Settle(TxnId, Settlements),
+    Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
     /// Abort, unless the transaction is committed.
     Resolve(Holder),
     /// Release the anchors of transactions whose writes are all settled.
-    Forget(Vec<(Bytes, TxnId)>),
+    Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
     /// Hold the anchor and the first keys of a program, evaluate it, and decide, all in one command. The transaction
     /// holds the other keys, and has found these. A copy would evaluate it again, so it is sent only once.
-    Commit(Holder, Program, Vec<(Bytes, Seen)>),
+    Commit(Holder, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
     /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
-    SettleMany(Vec<(Bytes, (TxnId, Option<Effect>))>),
+    SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
 }
 
 impl TxnOp {

@@ -5,7 +5,7 @@
 //! Entries, votes and applied data go into that batch, and the messages that depend on it wait for the commit.
 
 use super::*;
-use crate::probe::probe;
+use crate::{probe::probe, wire::Sharing};
 
 impl<M: Machine> Group<M> {
     /// Queues a command for the next turn's log entry. A membership change is appended at once. A later turn reports
@@ -321,6 +321,7 @@ impl<M: Machine> Group<M> {
         }
         let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
         let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
+        let _sharing = Sharing::of(&entry.data);
         for (command, bytes) in (0..).zip(commands) {
             if !is_change {
                 batch.applies(
