@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # How soon a new node has its replicas, and a node that was away has caught up, and what clients notice of it. The clients
-# read and write 2,000 keys a second through nodes that stay. Needs the release binary and the package `unicode-data`.
+# read and write at a fixed rate through nodes that stay. Needs the release binary and the package `unicode-data`.
 #   KEYS=N   keys with values of 1,000 bytes (default 500000)
+#   RATE=N   requests a second (default 2000)
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=/dev/null
@@ -10,7 +11,7 @@ cd "$(dirname "$0")/../.."
 export node_limits=$'[limits]\nmemory-max = "512MB"'
 keys=${KEYS:-500000} staying=$(http 0),$(http 1)
 millis() { echo $(($(date +%s%N) / 1000000)); }
-clients() { ctl "$staying" bench --clients 32 --keys "$keys" --value-bytes 1000 --rate 2000 --reads 50 --seconds "$1"; }
+clients() { ctl "$staying" bench --clients 32 --keys "$keys" --value-bytes 1000 --rate "${RATE:-2000}" --reads 50 --seconds "$1"; }
 latencies() { sed -n "s/^all \(reads\|writes\) *[0-9]*:/$1, \1:/p" | figures; }
 # beside_clients WHAT STORES NODE: starts that node, and measures until the cluster is settled on so many stores.
 beside_clients() {
