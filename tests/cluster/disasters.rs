@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     members::{moved, three, voters},
-    stores::{cluster, leader, shard_at, state, store_of, voters as voting_stores},
+    stores::{cluster, keep_replicas_in_place, leader, shard_at, state, store_of, voters as voting_stores},
     support::{Folder, Node, Plan, asked, ctl, done, next_host, single, within},
 };
 
@@ -152,6 +152,7 @@ fn shards_have_lost_their_majority() {
     let mut nodes = cluster(&folder, 4, 3);
     let key = |n: usize| format!("{n:02}");
     (0..40).for_each(|n| within("it is written", || nodes[n % 4].writes(&key(n), "v")));
+    keep_replicas_in_place(&nodes[0]);
     ["10", "20", "30"].iter().for_each(|key| drop(done(&nodes[0], &["split", key])));
     // The first one is the only member of Prophet.
     let held = voting_stores(&shard_at(&nodes[0], ""));

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::{
     stores::{
-        SELDOM, cluster, cluster_that_heartbeats, id, leader, replicas, shard_at, shards, state, store, store_of,
-        voters,
+        SELDOM, cluster, cluster_that_heartbeats, id, keep_replicas_in_place, leader, replicas, shard_at, shards,
+        state, store, store_of, voters,
     },
     support::{Folder, Node, asked, ctl, done, within},
 };
@@ -59,6 +59,7 @@ fn ctl_waits_until_each_command_has_taken_effect() {
     for key in ["a", "m", "z"] {
         within("it is written", || node.writes(key, key));
     }
+    keep_replicas_in_place(node);
     done(node, &["split", "m"]);
     let [left, right] = ["", "m"].map(|start| shard_at(node, start));
     assert_eq!((&left["range"]["end"], &right["range"]["end"]), (&json!("m"), &json!("")));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::support::{Folder, Node, Plan, asked, next_host, within};
+use crate::support::{Folder, Node, Plan, asked, done, next_host, within};
 
 /// Short heartbeats, so that changes are seen soon. Prophet cancels operators for a store that misses three of its
 /// heartbeats, so these must outlast a slow sync on a busy machine.
@@ -39,6 +39,11 @@ pub fn cluster_that_heartbeats(heartbeats: &str, folder: &Folder, stores: usize,
         known == stores && is_replicated && !shards(&nodes[0]).is_empty() && shards(&nodes[0]).iter().all(is_explained)
     });
     nodes
+}
+
+/// Prophet still repairs, and does not balance. Otherwise a replica may move after a test has looked where it is.
+pub fn keep_replicas_in_place(node: &Node) {
+    done(node, &["config", "set", "resource-schedule-limit", "0"]);
 }
 
 pub fn shards(node: &Node) -> Vec<Value> {
