@@ -11,7 +11,7 @@
 #   WRITE=txn     puts those of CASES=txn into that page's section on transactions
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-packages="wrk etcd-server libnghttp2-dev python3"
+packages="etcd-server libnghttp2-dev python3"
 binary=${MATRIXKV:-target/release/matrixkv}
 rounds=${ROUNDS:-3} lasts=${LASTS:-8}
 # The command as the page shows it.
@@ -73,7 +73,7 @@ await_calm() {
 }
 # measure TEST: requests a second, p50, p99, wrong answers, µs of CPU a request, and bytes written for a byte on one node.
 measure() {
-    local op=${1#skewed-} connections=256 before found writers=
+    local op=$1 connections=256 before found writers=
     # The tests of other clusters may have pushed these files out of the page cache.
     [ "$case" != million ] || find "$work/$cluster" -type f \( -name 'store.*' -o -name db \) -exec python3 -c "$READ" {} +
     await_calm
@@ -86,9 +86,9 @@ measure() {
         *-1) op=${op%-1} connections=1 ;;
     esac
     before=$(used)
-    found=$(BENCH_SKEWED=$([[ $1 != skewed-* ]] || echo 1) ask "$op" "$connections" "$lasts")
+    found=$(ask "$op" "$connections" "$lasts")
     [ -n "$found" ] || fail "no result of $store"
-    echo "$found $before $(used)" | awk -v op="$op" -v beside="$writers" '{
+    echo "$found $before $(used)" | awk -v op="${op#skewed-}" -v beside="$writers" '{
         written = op == "set" ? sprintf("%.1f", ($9 - $7) / 3 / ($1 * 1000)) : "-"
         print $2, $3, $4, $5, beside ? "-" : sprintf("%.0f", ($8 - $6) * 10000 / $1), written
     }'
@@ -101,14 +101,15 @@ sizes() {
     du -smc --exclude=ballast "$work/$cluster"/node? | awk 'END { printf "%.0f\n", $1 / 3 }'
 }
 
-for tool in wrk curl python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
+for tool in cc curl python3; do command -v $tool >/dev/null || fail "there is no $tool here: apt-get install $packages"; done
 read -ra cases <<<"${CASES:-small shards million slow}"
 read -ra stores <<<"${STORES:-matrixkv etcd etcd-grpc}"
 [[ " ${cases[*]} " != *" slow "* ]] || cc -O2 -pthread -o "$work/slow" tests/bench/slow.c || fail "slow.c needs Linux 5.19"
+build_client matrixkv http
 peers=()
 if [[ " ${stores[*]}" == *" etcd"* ]]; then
     peers=(etcd)
-    command -v etcd >/dev/null && cc -O2 -o "$work/grpc" tests/bench/grpc.c -lnghttp2 || fail "apt-get install $packages"
+    command -v etcd >/dev/null && build_client etcd http -DETCD=1 && build_client etcd-grpc grpc -lnghttp2 || fail "apt-get install $packages"
 fi
 for one in "${cases[@]}"; do
     for named in "${stores[@]}"; do

@@ -89,15 +89,9 @@ load() {
 
 # ask OP CONNECTIONS SECONDS: prints the number of requests, how many a second, p50 and p99 in ms, and how many went wrong.
 ask() {
-    local -x BENCH_STORE=$store BENCH_OP=$1 BENCH_KEYS=$keys BENCH_NODES
-    BENCH_NODES=$(at 0 0),$(at 1 0),$(at 2 0)
-    # The connections are shared evenly between the nodes. Each thread of wrk asks one node, and all have as many connections.
-    local threads=$(($2 < 3 ? $2 : 3))
-    [ "$2" != 64 ] || threads=4
-    local connections=$(($2 / threads * threads))
-    if [ "$store" = etcd-grpc ]; then
-        "$work/grpc" $connections "$3"
-    else
-        BENCH_THREADS=$threads wrk -t$threads -c$connections -d"$3" --timeout 10 -s tests/bench/bench.lua "http://$(at 0 0)"
-    fi | sed -n 's/^RESULT //p'
+    local client=matrixkv port=${port_of[$cluster]}
+    [[ $store != etcd* ]] || client=$store
+    "$work/ask-$client" "$1" "$keys" "$2" "$3" "$port" $((port + 10)) $((port + 20))
 }
+# build_client STORE PROTOCOL FLAG...
+build_client() { cc -O2 -o "$work/ask-$1" tests/bench/client/{main,"$2"}.c "${@:3}"; }
