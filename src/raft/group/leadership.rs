@@ -166,7 +166,12 @@ impl<M: Machine> Group<M> {
             .voters
             .iter()
             .filter(|id| **id != own && !self.is_slow(**id) && !self.quorum.unreachable.contains(id));
-        let progress = |id: &u64| self.raft.raft.prs().get(*id).filter(|p| p.recent_active).map(|p| p.matched);
+        let progress = |id: &u64| {
+            let raft::Progress { recent_active, matched, .. } = *self.raft.raft.prs().get(*id)?;
+            // raft-rs clears the flags of all followers once in an election time-out.
+            (recent_active || matched > 0 && !self.is_silent(*id))
+                .then(|| (recent_active, matched, self.quorum.heard_at.get(id).filter(|_| !recent_active)))
+        };
         if let Some((_, best)) = others.filter_map(|id| Some((progress(id)?, *id))).max() {
             self.begin_transfer(ReplicaId(best));
         }
