@@ -39,6 +39,17 @@ impl<M: Machine> Group<M> {
         self.tick_again();
     }
 
+    /// As [`Self::wake`], for a request. A quiet follower wakes its leader too, which the request may never do: two
+    /// followers that ticked without their leader would elect another one.
+    pub(super) fn wake_for_request(&mut self) {
+        let raft = &mut self.raft.raft;
+        if self.quiescence.is_quiet && raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID {
+            let (msg_type, from, to, term) = (MessageType::MsgHeartbeatResponse, raft.id, raft.leader_id, raft.term);
+            raft.msgs.push(Message { msg_type, from, to, term, ..Default::default() });
+        }
+        self.wake();
+    }
+
     /// As [`Self::wake`], but the group may go quiet again soon: there is no work.
     pub(super) fn tick_again(&mut self) {
         if !self.quiescence.is_quiet {

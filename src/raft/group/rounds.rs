@@ -86,7 +86,7 @@ impl<M: Machine> Group<M> {
     pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), Refused> {
         if !self.may_ask_directly() || !self.leads() && !may_ask_leader {
             probe!(self.is_quiet(), "a read wakes a quiet group");
-            self.wake();
+            self.wake_for_request();
         }
         let raft = &self.raft.raft;
         let knows_leader = raft.state == StateRole::Follower && raft.leader_id != raft::INVALID_ID;

@@ -12,7 +12,7 @@ impl<M: Machine> Group<M> {
     /// the outcome under `token`.
     pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), Refused> {
         // A refused proposal wakes the group too: the router may have come to a follower because the leader is gone.
-        self.wake();
+        self.wake_for_request();
         if !self.leads() {
             return Err(Refused::NotLeader);
         }
