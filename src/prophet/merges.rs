@@ -180,7 +180,7 @@ impl Prophet {
         let settings = meta.settings();
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Shards that an older build has created do not know that their border is to stay.
-        let is_initial = self.config.initial_split_keys.binary_search(&known.range.start).is_ok();
+        let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
         if ordered.len() >= MERGING_MAX || settings.merge_after.is_zero() || is_initial && !planted(Bug::MergePinned) {
             return None;
         }

@@ -141,6 +141,18 @@ fn idle_neighbours_are_merged_in_pairs_and_first_borders_stay() {
 }
 
 #[test]
+fn a_later_split_at_a_first_border_does_not_stay() {
+    let mut cluster = Cluster::new();
+    let gone = cluster.absorb(1);
+    cluster.pass(2);
+    let (id, epoch) = (cluster.new_id(), Epoch { version: 4, ..gone.epoch });
+    (cluster.shards[1].range.end, cluster.shards[1].epoch) = ("m".into(), epoch);
+    cluster.shards.insert(2, Shard { id, epoch, ..gone });
+    cluster.pass(2);
+    assert_eq!(cluster.merged(&[2]), ["m"]);
+}
+
+#[test]
 fn a_shard_is_dropped_when_a_newer_one_has_its_first_key() {
     let mut cluster = Cluster::new();
     let all = cluster.known();

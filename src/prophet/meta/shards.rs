@@ -27,6 +27,12 @@ impl MetaMachine {
         Ok(())
     }
 
+    /// Whether [`Self::create_shards`] has made this shard at one of `cuts`, and not a later split at the same key.
+    pub(in crate::prophet) fn is_initial(&self, shard: &Shard, cuts: &[Vec<u8>]) -> bool {
+        let has_early_id = |first: &Shard| shard.id.0 <= first.id.0 + 2 * cuts.len() as u64;
+        cuts.binary_search(&shard.range.start).is_ok() && self.shard_of(&[]).is_none_or(has_early_id)
+    }
+
     pub(super) fn insert_shard(&mut self, shard: Shard) {
         let new_on = |shard: &Shard| match shard.peers[..] {
             [peer] if shard.epoch == Epoch::FIRST => Some(peer.store),
