@@ -122,15 +122,13 @@ impl<E: Env> HeartbeatClient<E> {
         let mut is_answered = true;
         let mut warned = BTreeSet::new();
         while let Some(stats) = stats_sender.recv().await {
-            self.parts.env.observe(&Fact::Unfinished { part: Part::Calls, counts: self.unfinished() });
+            self.report_calls();
             let folder = self.parts.folder.lock().await.record.version;
             let info = self.info(self.parts.identity.get().store, folder, &stats);
             let StoreStats { quarantined, leaderless, without, .. } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless, without };
             let answer = self.parts.prophet.ask(ProphetRequest::StoreHeartbeat(Box::new(heartbeat))).await;
-            // Counted once more after the answer, since the shards' heartbeats may always leave together with the
-            // store's.
-            self.parts.env.observe(&Fact::Unfinished { part: Part::Calls, counts: self.unfinished() });
+            self.report_calls();
             if answer.is_ok() != is_answered {
                 is_answered = answer.is_ok();
                 match &answer {
@@ -199,15 +197,20 @@ impl<E: Env> HeartbeatClient<E> {
         }
     }
 
-    /// Calls to other nodes, and requests of them, that wait for an answer.
-    fn unfinished(&self) -> Vec<(&'static str, u64)> {
+    /// Reports the calls to other nodes, and requests of them, that wait for an answer. Each heartbeat is an
+    /// occasion, since that of the store may always leave together with other calls.
+    fn report_calls(&self) {
+        if !E::OBSERVES {
+            return;
+        }
         let counts = [
             ("calls to stores", self.parts.rpc.pending(Channel::Client)),
             ("calls to Prophet", self.parts.rpc.pending(Channel::Prophet)),
             ("calls to members of Prophet", self.parts.rpc.pending(Channel::Member)),
             ("calls of other nodes", self.parts.store_tickets.len()),
         ];
-        counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64)).collect()
+        let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
+        self.parts.env.observe(&Fact::Unfinished { part: Part::Calls, counts: counts.collect() });
     }
 
     /// Sends the heartbeats of the shards that this store leads.
@@ -221,6 +224,7 @@ impl<E: Env> HeartbeatClient<E> {
                 }
                 self.parts.inboxes.to_store(store::Input::ShardOrders(orders));
             }
+            self.report_calls();
         }
     }
 
