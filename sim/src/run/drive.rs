@@ -120,6 +120,8 @@ async fn recover(world: &World, plan: &Plan) -> bool {
     if !demand_full_replication(world, bound(world, plan)).await {
         return false;
     }
+    // A transaction whose message is lost holds its keys until its deadline, or until the connection breaks.
+    world.end_losses();
     // A connection that a fault broke silently is noticed by the first request over it, whose outcome is then unknown.
     world.break_connections();
     // A node shows the last leader that it heard of. By then a shard that had lost it has another one.

@@ -221,11 +221,15 @@ impl World {
         pairs.for_each(|(a, b)| self.0.net.reset(a, b));
     }
 
+    /// From now on the links lose nothing.
+    pub fn end_losses(&self) {
+        self.0.net.set_default_policy(Links { loss: 0.0, ..self.0.knobs.links }.policy());
+    }
+
     /// The cluster is fully replicated: from now on the links lose nothing, and every request must be done. Where a
     /// node takes few requests at a time on purpose, it refuses the others however calm it is.
     pub fn calm_down(&self) {
-        let links = Links { loss: 0.0, ..self.0.knobs.links };
-        self.0.net.set_default_policy(links.policy());
+        self.end_losses();
         self.truth().calm_since = Some(self.now());
         if !self.0.knobs.is_overloaded_on_purpose() {
             self.0.record.observer.set_calm(Some(self.now()));
