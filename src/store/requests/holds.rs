@@ -114,7 +114,8 @@ impl Holds {
     /// The key is not held any more.
     fn release(&mut self, shard: ShardId, key: Bytes) {
         let Some(lines) = self.shards.get_mut(&shard) else { return };
-        if let Some(line) = lines.by_key.remove(&key[..]).filter(Line::has_requests) {
+        // The line keeps its own key: this one may be a slice of a whole entry.
+        if let Some((key, line)) = lines.by_key.remove_entry(&key[..]).filter(|(_, line)| line.has_requests()) {
             lines.by_key.insert(key.clone(), Line { held: None, ..line });
             self.moving.insert((shard, key));
         }
