@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     EngineError, Outline, Table,
-    flushed::Tables,
+    flushed::{Length, Scanned, Tables},
     key::Key,
     layers::{self, Layer, Merged, end_of},
     quotes::{Quotes, ROW_BYTES_MIN},
@@ -62,6 +62,15 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        self.scan_as(table, start, end)
+    }
+
+    fn scan_as<T: Scanned>(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
         // redb accepts a reversed range, but it is a mistake of ours.
         assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
         let rows = self.0.tables.clone().scan(table, start, end)?;
@@ -248,9 +257,28 @@ impl Batch {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + '_, EngineError> {
+        self.scan_as(table, start, end)
+    }
+
+    /// As [`Self::scan`], with the length of each value. It reads no long one.
+    pub(crate) fn scan_lengths(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, usize), EngineError>> + use<'_>, EngineError> {
+        Ok(self.scan_as(table, start, end)?.map(|row| row.map(|(key, Length(bytes))| (key, bytes))))
+    }
+
+    fn scan_as<T: Scanned>(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<'_, T>, EngineError> {
         let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_of(end))));
         let mut ours = changes.into_iter().flatten().peekable();
-        let mut theirs = self.view.scan(table, start, end)?.peekable();
+        let mut theirs = self.view.scan_as::<T>(table, start, end)?.peekable();
         Ok(std::iter::from_fn(move || {
             loop {
                 let is_ours = match (ours.peek(), theirs.peek()) {
@@ -266,7 +294,7 @@ impl Batch {
                     return theirs.next();
                 }
                 if let Some((key, Some(value))) = ours.next() {
-                    return Some(Ok((key.to_vec(), value.clone())));
+                    return Some(Ok((key.to_vec(), value.clone().into())));
                 }
             }
         }))

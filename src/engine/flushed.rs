@@ -24,6 +24,35 @@ pub(super) struct Tables {
     pub values: Option<Arc<Values>>,
 }
 
+/// The form in which a scan gives a value.
+pub(super) trait Scanned: From<Bytes> {
+    fn read(tables: &Tables, key: &[u8], row: Stored) -> Result<Self, EngineError>;
+}
+
+impl Scanned for Bytes {
+    fn read(tables: &Tables, key: &[u8], row: Stored) -> Result<Bytes, EngineError> {
+        tables.value(key, row)
+    }
+}
+
+/// The bytes of a value, which are known without a read of a long one.
+pub(super) struct Length(pub usize);
+
+impl From<Bytes> for Length {
+    fn from(value: Bytes) -> Length {
+        Length(value.len())
+    }
+}
+
+impl Scanned for Length {
+    fn read(_: &Tables, _: &[u8], row: Stored) -> Result<Length, EngineError> {
+        Ok(Length(match row {
+            Stored::Value(value) => value.len(),
+            Stored::Place(place) => place.bytes as usize,
+        }))
+    }
+}
+
 impl Tables {
     /// The tables as `database` has them now.
     pub fn open(
@@ -93,12 +122,12 @@ impl Tables {
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
-    pub fn scan(
+    pub fn scan<T: Scanned>(
         self: Arc<Self>,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
         let range = self.rows[table as usize].range::<&[u8]>((Bound::Included(start), end_of(end)));
         let mut tree = range.map_err(EngineError::disk)?.peekable();
         let mut deferred = match table {
@@ -107,7 +136,7 @@ impl Tables {
             _ => 0..0,
         };
         Ok(std::iter::from_fn(move || {
-            let read = |key: &[u8], row: &[u8]| Ok((key.to_vec(), self.value(key, self.parse(table, row)?)?));
+            let read = |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, key, self.parse(table, row)?)?));
             loop {
                 let newer = (!deferred.is_empty()).then(|| self.deferred.row(deferred.start));
                 let is_first = |key: &[u8]| newer.is_none_or(|newer| key < newer.key);

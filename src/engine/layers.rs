@@ -124,7 +124,7 @@ pub(super) struct Merged<I: Iterator> {
     below: Peekable<I>,
 }
 
-impl<I: Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>>> Merged<I> {
+impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merged<I> {
     pub fn new(layers: &[Arc<Layer>], table: Table, start: &[u8], end: &[u8], below: I) -> Self {
         let cursor = |layer: &Arc<Layer>| {
             let (from, end) = (Bound::Included(start.to_vec()), end.to_vec());
@@ -153,8 +153,8 @@ impl<I: Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>>> Merged<I> {
     }
 }
 
-impl<I: Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>>> Iterator for Merged<I> {
-    type Item = Result<(Vec<u8>, Bytes), EngineError>;
+impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Iterator for Merged<I> {
+    type Item = Result<(Vec<u8>, T), EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -164,7 +164,7 @@ impl<I: Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>>> Iterator for Mer
             let (key, value) = self.next_change()?;
             self.below.next_if(|row| row.as_ref().is_ok_and(|(below, _)| *below == key));
             if let Some(value) = value {
-                return Some(Ok((key, value)));
+                return Some(Ok((key, value.into())));
             }
         }
     }

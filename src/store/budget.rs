@@ -1,7 +1,5 @@
 //! A limit on background work in one turn, so that a large replica does not hold up the store.
 
-use bytes::Bytes;
-
 use crate::engine::{Batch, EngineError, Table};
 
 /// Rows that one turn touches.
@@ -31,23 +29,22 @@ impl Budget {
     }
 }
 
-type Row = (Vec<u8>, Bytes);
+/// Rows, and the key of the next one.
+type Slice<T> = (Vec<(Vec<u8>, T)>, Option<Vec<u8>>);
 
-/// Rows from `start` on, as many as the budget allows, and the key of the next one.
-pub(super) fn slice(
-    table: Table,
-    start: &[u8],
-    end: &[u8],
-    batch: &Batch,
+/// The first rows of a scan, as many as the budget allows.
+pub(super) fn slice<T>(
+    scan: impl Iterator<Item = Result<(Vec<u8>, T), EngineError>>,
+    bytes_of: fn(&T) -> usize,
     budget: &mut Budget,
-) -> Result<(Vec<Row>, Option<Vec<u8>>), EngineError> {
+) -> Result<Slice<T>, EngineError> {
     let mut rows = Vec::new();
-    for row in batch.scan(table, start, end)? {
+    for row in scan {
         let (key, value) = row?;
         if budget.is_over() {
             return Ok((rows, Some(key)));
         }
-        budget.take(key.len() + value.len());
+        budget.take(key.len() + bytes_of(&value));
         rows.push((key, value));
     }
     Ok((rows, None))
@@ -61,7 +58,7 @@ pub(super) fn clear(
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    let (rows, rest) = slice(table, start, end, batch, budget)?;
+    let (rows, rest) = slice(batch.scan_lengths(table, start, end)?, |bytes| *bytes, budget)?;
     rows.into_iter().for_each(|(key, _)| batch.delete(table, key));
     Ok(rest)
 }

@@ -12,6 +12,8 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use super::receive::{Receiving, ack};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, shard_of, stage_key},
@@ -65,7 +67,8 @@ impl Installing {
     fn unstage(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<bool, EngineError> {
         let (first, end) = (stage_key(self.stage, &[]), stage_key(self.stage + 1, &[]));
         let range = self.head.range.as_ref().expect("a snapshot is received under its range");
-        let (rows, rest) = slice(Table::Stage, self.next.as_ref().unwrap_or(&first), &end, batch, budget)?;
+        let staged = batch.scan(Table::Stage, self.next.as_ref().unwrap_or(&first), &end)?;
+        let (rows, rest) = slice(staged, Bytes::len, budget)?;
         for (staged, value) in rows {
             let key = staged[first.len()..].to_vec();
             if !range.contains(&key) {
