@@ -365,6 +365,8 @@ bugs! {
     KeepStreamWithoutRights = "keep-stream-without-rights",
     /// Rows stay deferred, however many extents they keep from being freed.
     DeferForLong = "defer-for-long",
+    /// The sender of a snapshot hears nothing until its installation is over.
+    InstallSilently = "install-silently",
 }
 
 /// Whether this build can plant bugs.

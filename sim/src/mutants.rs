@@ -120,6 +120,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::TakeLivingKeys => &[Ranges],
         Bug::BackUpNoLifetimes | Bug::RestoreAsJson => &[Invariant::Backup],
         Bug::PanicOverScan => &[Panic, Converged],
+        Bug::InstallSilently => &[Converged],
         Bug::UseVersionEarly => &[Versions],
         Bug::ForgetUsers => &[Access, Invariant::Rights],
         // Two clusters under the same names: both elect, and each serves its own data.

@@ -63,6 +63,7 @@ const BUGS: &[(Bug, &str)] = &[
     (Bug::DropEpochCheck, "a_write_behind_a_split_is_void"),
     (Bug::ExpireNewer, "a_key_goes_when_its_time_is_over"),
     (Bug::ForgetSnapshotTerm, "a_new_replica_starts_from_a_snapshot"),
+    (Bug::InstallSilently, "a_long_installation_is_done_once"),
     (Bug::KeepReservation, "keys_of_an_abandoned_snapshot_are_free"),
     (Bug::LoseRevision, "versions_go_on_after_a_split"),
     (Bug::ManyFirstLeaders, "a_split_has_one_first_leader"),

@@ -67,7 +67,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::ForgetSnapshotTerm | Bug::KeepReservation | Bug::LoseRevision | Bug::TakeLivingKeys => return None,
         Bug::OwnTime | Bug::ExpireNewer | Bug::ReadDuringInstall | Bug::ReuseReadContext => return None,
         Bug::AgreeInAnyTerm | Bug::AskerIsMajority | Bug::ConfirmTooSoon | Bug::ConfirmLaterReads => return None,
-        Bug::AppliedAhead => return None,
+        Bug::AppliedAhead | Bug::InstallSilently => return None,
         Bug::WriteOverHold | Bug::RunOverHold | Bug::ExpireHeld | Bug::SkipReadHolds | Bug::MissOldHolds => {
             return None;
         }

@@ -21,7 +21,7 @@ use crate::{
         Send, Store,
         budget::{Budget, clear},
         contained::contained,
-        lifecycle::replica::State,
+        lifecycle::replica::Installing,
     },
     types::{Fact, Shard, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
@@ -89,6 +89,8 @@ pub struct Receivings {
     /// Stages whose rows are not needed any more, each with the key from which on they are still there.
     stale: BTreeMap<u64, Vec<u8>>,
     last_stage: u64,
+    /// The shards after this one go first, since a sender gives up a snapshot that stands still.
+    last_served: ShardId,
 }
 
 impl Receivings {
@@ -153,8 +155,12 @@ impl Store {
     /// A chunk for a replica that is here.
     fn take_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.head.shard;
-        // It is answered when the installation is done.
-        if self.replicas.is(shard, State::Installing) {
+        if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
+            // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
+            if (*id, head.from) == (chunk.id, chunk.head.from) && !planted(Bug::InstallSilently) {
+                probe!("the sender of a snapshot hears that its installation goes on");
+                self.answer_chunk(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)));
+            }
             return;
         }
         match self.with_group(shard, |group| group.judge_snapshot(&chunk.head)) {
@@ -233,8 +239,11 @@ impl Store {
     pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         let have_chunks = self.receiving.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
-        for shard in have_chunks.map(|(shard, _)| *shard).collect::<Vec<_>>() {
+        let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
+        shards.sort_by_key(|shard| *shard <= self.receiving.last_served);
+        for shard in shards {
             while !budget.is_over() {
+                self.receiving.last_served = shard;
                 let receiving = self.receiving.by_shard.get_mut(&shard).expect("listed just now");
                 let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
                 let staged = match contained(|| stage(receiving, &chunk, batch, &mut budget)) {

@@ -189,7 +189,10 @@ impl Store {
         let (most, chunk_bytes) = (self.config.snapshot_chunks_max, self.config.snapshot_chunk_bytes);
         let mut left = self.sending.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
-        for ((shard, _), job) in &mut self.sending.jobs {
+        // A snapshot without a place in the window is given up, and the youngest loses least by that.
+        let mut oldest_first: Vec<_> = self.sending.jobs.iter_mut().collect();
+        oldest_first.sort_by_key(|(_, job)| job.id);
+        for ((shard, _), job) in oldest_first {
             if left == 0 || bytes >= chunk_bytes {
                 break;
             }
