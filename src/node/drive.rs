@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use super::{
     flusher::Flusher,
     inboxes::Inbox,
+    pace::Pace,
     syncs::{Held, Syncs},
     watchdog::Watch,
 };
@@ -31,9 +32,6 @@ const BYTES_PER_TURN: usize = 4 << 20;
 /// Two readings of the clock are at most this many ticks apart for the machine. So a clock that jumps, or a process
 /// that was paused, does not make all peers look silent.
 const LEAP_TICKS_MAX: u32 = 10;
-
-/// The time between two looks at a flush that other work waits for.
-const FLUSH_GLANCE: Duration = Duration::from_millis(10);
 
 /// A state machine: Store or Prophet.
 pub(super) trait Driven: Send + 'static {
@@ -65,6 +63,10 @@ pub(super) trait Driven: Send + 'static {
     fn synced(&mut self, _batch: u64) {}
     /// Pauses or resumes work that no client waits for, and that writes much. Says whether such work waits.
     fn pause_copying(&mut self, _is_paused: bool) -> bool {
+        false
+    }
+    /// Whether the next turn does a slice of that work, and clients use the machine.
+    fn copies_beside_clients(&self) -> bool {
         false
     }
     /// Bytes of its keys and values, if it counts them.
@@ -110,9 +112,9 @@ pub(super) async fn drive<E: Env, M: Driven>(
     deliver: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
     let steady = Steady::new(env.now(), setup.tick_interval * LEAP_TICKS_MAX);
-    let (next_tick, syncs) = (env.now() + setup.tick_interval, Syncs::new());
+    let (next_tick, syncs, pace) = (env.now() + setup.tick_interval, Syncs::new(), Pace::default());
     let mut driver =
-        Driver { env, engine, machine, setup, deliver, steady, next_tick, view: None, syncs, is_short: false };
+        Driver { env, engine, machine, setup, deliver, steady, next_tick, view: None, syncs, pace, is_short: false };
     // The start may have left a full segment.
     driver.setup.flush.begin(&driver.env, &driver.engine);
     while !driver.machine.is_over() && driver.take_inputs(&mut inbox).await {
@@ -133,6 +135,7 @@ struct Driver<E, M: Driven, D> {
     /// which no machine reads.
     view: Option<View>,
     syncs: Syncs<M::Send>,
+    pace: Pace,
     /// Whether the disk has less than the reserve, and enough for deletions.
     is_short: bool,
 }
@@ -142,9 +145,12 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     /// the inbox is closed.
     async fn take_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
         let (mut count, mut bytes) = (0, 0);
-        let waits_for_flush = self.machine.pause_copying(self.engine.is_flush_behind());
-        probe!(waits_for_flush, "the rows of a snapshot or of garbage wait for a flush");
-        let end = if waits_for_flush { self.next_tick.min(self.env.now() + FLUSH_GLANCE) } else { self.next_tick };
+        let is_flush_behind = self.engine.is_flush_behind();
+        let pause = self.pace.pauses_until(self.env.now(), is_flush_behind);
+        let waits = self.machine.pause_copying(pause.is_some());
+        probe!(waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
+        probe!(waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
+        let end = pause.filter(|_| waits).map_or(self.next_tick, |end| end.min(self.next_tick));
         while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
@@ -192,7 +198,9 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         }
         let has_work = self.machine.has_work();
         if has_work {
+            let began = self.machine.copies_beside_clients().then(|| self.env.now());
             self.turn().await?;
+            began.into_iter().for_each(|began| self.pace.rest_after(began, self.env.now()));
         }
         self.syncs.begin(&self.env, &self.engine, &self.setup.folder, is_tick);
         poll_immediate(self.syncs.ended()).await;

@@ -21,6 +21,7 @@ mod founding;
 mod heartbeat;
 mod inboxes;
 mod outbox;
+mod pace;
 mod parts;
 mod peers;
 mod prophet;

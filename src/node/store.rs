@@ -121,6 +121,10 @@ impl Driven for Store {
         Store::pause_copying(self, is_paused)
     }
 
+    fn copies_beside_clients(&self) -> bool {
+        Store::copies_beside_clients(self)
+    }
+
     fn bytes_held(&self) -> Option<u64> {
         Some(self.bytes_of_rows())
     }

@@ -102,6 +102,8 @@ pub struct Store {
     confirmations: confirm::Confirmations,
     /// See [`Store::pause_copying`].
     is_copying_paused: bool,
+    /// See [`Store::copies_beside_clients`].
+    last_used: Instant,
     /// See [`Store::omit_proofs`].
     has_observer: bool,
     waiting: WaitingRequests,
@@ -168,6 +170,7 @@ impl Store {
             unsynced: VecDeque::new(),
             confirmations: confirm::Confirmations::default(),
             is_copying_paused: false,
+            last_used: Instant::default(),
             has_observer: true,
             waiting: WaitingRequests::default(),
             newest_used: ClusterVersion::FIRST,

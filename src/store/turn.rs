@@ -1,5 +1,7 @@
 //! The three verbs of a store: step, ready and advance. A turn fills one batch for all shards that have work.
 
+use std::time::Duration;
+
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
@@ -20,6 +22,8 @@ const LOG_BYTES_READ: u64 = 2 << 20;
 const ROW_BYTES_READ: u64 = 2 << 20;
 /// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
 const ROW_BYTES_ENTRIES: u64 = 64;
+/// A store counts as used by clients for this time after a request, or after a write that it has applied.
+const IN_USE_FOR: Duration = Duration::from_secs(1);
 
 impl Store {
     /// Takes an input. It never blocks and never reads the disk.
@@ -122,11 +126,15 @@ impl Store {
         self.may_sweep() || self.receiving.has_work() || !self.replicas.in_state(State::Installing).is_empty()
     }
 
-    /// Pauses or resumes the work on incoming snapshots and on garbage, which could fill the journal faster than it is
-    /// flushed. Says whether such work waits.
+    /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.
     pub(crate) fn pause_copying(&mut self, is_paused: bool) -> bool {
         self.is_copying_paused = is_paused;
         is_paused && self.has_rows_to_copy()
+    }
+
+    /// Whether the next turn does a slice of that work, and clients use this store.
+    pub(crate) fn copies_beside_clients(&self) -> bool {
+        !self.is_copying_paused && self.now.since(self.last_used) < IN_USE_FOR && self.has_rows_to_copy()
     }
 
     /// Runs `work`, unless copying is paused. The store may go on while its rows are synced, unless an installation
@@ -224,7 +232,11 @@ impl Store {
                 let has_claim = group.claim().is_some();
                 if let Some(machine) = group.machine_mut() {
                     self.unsettled.extend(machine.is_unsettled().then_some(shard));
-                    self.histories.record(shard, machine.take_news(), self.config.history_bytes_max);
+                    let news = machine.take_news();
+                    if news.len() > 0 {
+                        self.last_used = self.now;
+                    }
+                    self.histories.record(shard, news, self.config.history_bytes_max);
                 }
                 if has_claim {
                     self.note_claim(shard);

@@ -32,6 +32,7 @@ const ROUTES_MAX: usize = 64;
 impl Store {
     pub(super) fn request(&mut self, ticket: Ticket, request: DataRequest) {
         let DataRequest { shard, epoch, timeout, op } = request;
+        self.last_used = self.now;
         let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::First };
         if let Err(refusal) = self.try_request(request, epoch.version) {
             self.reply_now(ticket, DataReply::Refused(refusal));
