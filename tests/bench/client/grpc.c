@@ -54,14 +54,16 @@ static int on_header(nghttp2_session *session, const nghttp2_frame *frame, const
     return 0;
 }
 
-/* Whether the answer has the value of each row, in order. */
+/* Whether the answer has the key and the value of each row, in order, and no more. */
 static int has_rows(Connection *c) {
     char *at = c->answer, *end = c->answer + c->answer_bytes;
     for (int row = 0; row < c->rows; row++, at += VALUE_BYTES) {
+        char key[2 * KEY_BYTES];
+        if (!(at = memmem(at, end - at, key, put_key(key, 0x0a, c->key + row) - key))) return 0;
         if (!(at = memmem(at, end - at, "\x2a\xe8\x07", 3)) || end - (at += 3) < VALUE_BYTES) return 0;
         if (memcmp(at, values[(c->key + row) % VALUES], VALUE_BYTES)) return 0;
     }
-    return 1;
+    return end - at < VALUE_BYTES;
 }
 
 /* Whether a TxnResponse has `succeeded` behind its header. */

@@ -3,7 +3,7 @@
  * OP is set, get, mixed (half and half) or scan. With `skewed-` before it, half of the requests go to a thousandth of the keys.
  * `load` writes each key once, and `age` writes as many random keys. The second key of txn-one is in the same half of the keys
  * as the first, and that of txn-two in the other half. txn-hot is as txn-two, and its first key is always 0.
- * It prints the number of answers, how many a second, p50 and p99 in ms, and how many were wrong. */
+ * It prints the number of answers, the right ones a second, p50 and p99 in ms, and how many were wrong or never came. */
 #include "client.h"
 
 #include <arpa/inet.h>
@@ -12,10 +12,13 @@
 #include <time.h>
 
 enum { SCAN_ROWS = 100, PRIME = 7919, ANSWERS_MAX = 1 << 24, EVENTS_MAX = 256 };
+/* Seconds for the requests that are open at the end. */
+enum { PATIENCE = 10 };
 
 char values[VALUES][VALUE_BYTES + 1];
 static const char *op;
-static long keys, sent, answered, wrong;
+static long keys, sent, answered, wrong, right_in_time;
+static double end;
 static int is_skewed;
 static float took[ANSWERS_MAX];
 
@@ -44,8 +47,12 @@ static void take_answer(Connection *c) {
     if (answer == UNFINISHED) return;
     c->answer_bytes = 0;
     wrong += answer == WRONG;
+    if (wrong > keys && is("load")) errx(1, "the store refuses the load");
     if (answer == WRONG && is("load")) return send_request(c);
-    took[answered++ % ANSWERS_MAX] = (now() - c->began) * 1000;
+    double time = now();
+    took[answered++ % ANSWERS_MAX] = (time - c->began) * 1000;
+    if (time >= end) return;
+    right_in_time += answer == RIGHT;
     if (sent < keys || !(is("load") || is("age"))) ask(c);
 }
 
@@ -71,16 +78,17 @@ int main(int count, char **arguments) {
         for (int at = 0; at < VALUE_BYTES; at += 8) sprintf(values[n] + at, "%08d", n * PRIME);
     prepare();
     int poll = epoll_create1(0);
-    double began = now(), end = began + atof(arguments[4]);
+    double began = now();
+    end = began + atof(arguments[4]);
     for (int n = 0; n < atoi(arguments[3]); n++) ask(open_connection(arguments[5 + n % (count - 5)], poll));
-    while (answered < sent && now() < end) {
+    while (answered < sent && now() < end + PATIENCE) {
         struct epoll_event events[EVENTS_MAX];
         int ready = epoll_wait(poll, events, EVENTS_MAX, 100);
         for (int n = 0; n < ready; n++) take_answer(events[n].data.ptr);
     }
     if (answered == 0) errx(1, "no answer has come");
-    double rate = answered / (now() - began);
+    double rate = right_in_time / ((now() < end ? now() : end) - began);
     long kept = answered < ANSWERS_MAX ? answered : ANSWERS_MAX;
     qsort(took, kept, sizeof *took, ascending);
-    printf("%ld %.0f %.3f %.3f %ld\n", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong);
+    printf("%ld %.0f %.3f %.3f %ld\n", answered, rate, took[kept / 2], took[kept * 99 / 100], wrong + sent - answered);
 }
