@@ -188,6 +188,7 @@ impl Procedure {
         }
         world.dismiss(node);
         self.remove_store(store).await;
+        world.forget_store(node);
         self.wait_for_end(node).await;
         // The node stays out with its old folder.
         world.sleep(down).await;

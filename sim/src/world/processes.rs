@@ -118,7 +118,7 @@ impl World {
                 return;
             }
             Err(NodeError::Identity(why)) if slot.is_dismissed && why.contains("removed") => {
-                slot.was_refused = true;
+                (slot.was_refused, slot.is_store) = (true, false);
                 self.0.record.observer.event(self.now(), format!("node{node} stops because its store was removed"));
                 return;
             }
@@ -284,6 +284,11 @@ impl World {
     pub fn dismiss(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         (slot.is_dismissed, slot.was_refused) = (true, false);
+    }
+
+    /// The store of `node` is removed, so the version of the cluster does not wait for its build.
+    pub fn forget_store(&self, node: usize) {
+        self.nodes()[node].is_store = false;
     }
 
     /// Whether `node` has ended because its store was removed.
