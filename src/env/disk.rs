@@ -86,6 +86,14 @@ pub trait Disk: Clone + Send + Sync + 'static {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static;
 
+    /// As [`Self::offload`], for one of many short reads. It may have to wait for others.
+    fn offload_read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send + 'static {
+        self.offload(work)
+    }
+
     /// As [`Self::offload`], for work without a sync. A real node runs it on the caller's thread, since waking another
     /// one takes longer.
     fn run_briefly<T: Send + 'static>(

@@ -94,7 +94,7 @@ impl Cold {
                 let _ = store::read_rows_of(&engine.view(), &input);
                 input
             };
-            deliver(&own, own.env.disk().offload(read).await);
+            deliver(&own, own.env.disk().offload_read(read).await);
         });
     }
 }

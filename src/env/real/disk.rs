@@ -6,9 +6,13 @@ use std::{
     io,
     os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 
-use tokio::runtime::Handle;
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    task::JoinHandle,
+};
 
 use crate::env::{Disk, File, Lock, Space};
 
@@ -18,6 +22,13 @@ const WRITE_BYTES_MAX: usize = 64 << 10;
 
 /// The bits of a mode that give rights to other users than the owner.
 const RIGHTS_OF_OTHERS: u32 = 0o077;
+
+/// Threads for short reads. The allocator keeps megabytes for each thread, and under many reads tokio's own pool grows
+/// to hundreds. A limit on that pool would let reads, scripts and lookups of names hold up a sync.
+const READERS_MAX: usize = 16;
+static READERS: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread().max_blocking_threads(READERS_MAX).build().expect("it needs nothing of the system")
+});
 
 /// The disks of this machine. Files that are opened for writing become private to their owner.
 #[derive(Clone, Debug)]
@@ -142,15 +153,23 @@ impl Disk for RealDisk {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static {
-        let done = self.runtime.spawn_blocking(work);
-        async move {
-            match done.await {
-                Ok(value) => value,
-                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                // The runtime is shutting down, and the caller with it.
-                Err(_) => std::future::pending().await,
-            }
-        }
+        result_of(self.runtime.spawn_blocking(work))
+    }
+
+    fn offload_read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send + 'static {
+        result_of(READERS.spawn_blocking(work))
+    }
+}
+
+async fn result_of<T>(work: JoinHandle<T>) -> T {
+    match work.await {
+        Ok(value) => value,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down, and the caller with it.
+        Err(_) => std::future::pending().await,
     }
 }
 
@@ -309,5 +328,19 @@ mod tests {
         let here = std::thread::current().id();
         let there = RealEnv::new().disk().offload(|| std::thread::current().id()).await;
         assert_ne!(here, there);
+    }
+
+    #[tokio::test]
+    async fn reads_that_hang_take_few_threads_and_hold_up_no_sync() {
+        static ANSWER: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+        let disk = RealDisk::new(Handle::current());
+        let read = || {
+            ANSWER.wait();
+            std::thread::current().id()
+        };
+        let reads: Vec<_> = (0..8 * READERS_MAX).map(|_| disk.offload_read(read)).collect();
+        disk.offload(|| ANSWER.set(())).await.unwrap();
+        let threads: std::collections::HashSet<_> = futures_util::future::join_all(reads).await.into_iter().collect();
+        assert!(threads.len() <= READERS_MAX, "{} threads", threads.len());
     }
 }
