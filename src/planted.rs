@@ -367,6 +367,16 @@ bugs! {
     DeferForLong = "defer-for-long",
     /// The sender of a snapshot hears nothing until its installation is over.
     InstallSilently = "install-silently",
+    /// The head of a row counts as a part of its value, if that is in the file of long values.
+    CountHeadOfLong = "count-head-of-long",
+    /// A start defers the rows again that earlier flushes have moved into the tree.
+    ForgetSlices = "forget-slices",
+    /// A start takes a row for moved into the tree by a flush that came before the row.
+    SliceCoversLater = "slice-covers-later",
+    /// A leader takes writes at any rate while its flush is late.
+    OutrunFlush = "outrun-flush",
+    /// A commit that overtakes a flush collects no garbage in its place.
+    CheckpointKeepsGarbage = "checkpoint-keeps-garbage",
 }
 
 /// Whether this build can plant bugs.

@@ -120,7 +120,8 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         Bug::TakeLivingKeys => &[Ranges],
         Bug::BackUpNoLifetimes | Bug::RestoreAsJson => &[Invariant::Backup],
         Bug::PanicOverScan => &[Panic, Converged],
-        Bug::InstallSilently => &[Converged],
+        Bug::InstallSilently | Bug::OutrunFlush | Bug::ForgetSlices | Bug::CheckpointKeepsGarbage => &[Converged],
+        Bug::CountHeadOfLong => &[Applied, Quarantined],
         Bug::UseVersionEarly => &[Versions],
         Bug::ForgetUsers => &[Access, Invariant::Rights],
         // Two clusters under the same names: both elect, and each serves its own data.
@@ -143,6 +144,7 @@ pub fn expected(bug: Bug) -> &'static [Invariant] {
         | Bug::NewAfterStart
         | Bug::DeferForLong
         | Bug::ForgetRuns
+        | Bug::SliceCoversLater
         | Bug::FreeDeferred
         | Bug::ReleaseUnderView
         | Bug::RewriteWithoutFlushes => &[Linearizable, Durable, Applied, Keys, LogMatching, Quarantined, Stopped],

@@ -5,8 +5,8 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    EngineError, Outline, Table,
-    flushed::{Length, Scanned, Tables},
+    EngineError, Glimpse, Table,
+    flushed::{Scanned, Tables},
     key::Key,
     layers::{self, Layer, Merged, end_of},
     quotes::{Quotes, ROW_BYTES_MIN},
@@ -41,10 +41,10 @@ impl View {
     }
 
     /// As [`Self::get`], without a read of a long value.
-    pub(crate) fn outline(&self, table: Table, key: &[u8]) -> Result<Option<Outline>, EngineError> {
+    pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
-            Some(change) => Ok(change.as_ref().map(|row| Outline::of(key, row))),
-            None => self.0.tables.outline(table, &Key::new(key)),
+            Some(change) => Ok(change.clone().map(Glimpse::Whole)),
+            None => self.0.tables.get(table, &Key::new(key)),
         }
     }
 
@@ -62,6 +62,16 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        self.scan_as(table, start, end)
+    }
+
+    /// As [`Self::scan`], without a read of a long value.
+    pub(crate) fn scan_glimpses(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<>, EngineError> {
         self.scan_as(table, start, end)
     }
 
@@ -174,10 +184,10 @@ impl Batch {
     }
 
     /// As [`Self::get`], without a read of a long value.
-    pub(crate) fn outline(&self, table: Table, key: &[u8]) -> Result<Option<Outline>, EngineError> {
+    pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
-            Some(change) => Ok(change.as_ref().map(|row| Outline::of(key, row))),
-            None => self.view.outline(table, key),
+            Some(change) => Ok(change.clone().map(Glimpse::Whole)),
+            None => self.view.glimpse(table, key),
         }
     }
 
@@ -260,14 +270,14 @@ impl Batch {
         self.scan_as(table, start, end)
     }
 
-    /// As [`Self::scan`], with the length of each value. It reads no long one.
-    pub(crate) fn scan_lengths(
+    /// As [`Self::scan`], without a read of a long value.
+    pub(crate) fn scan_glimpses(
         &self,
         table: Table,
         start: &[u8],
         end: &[u8],
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, usize), EngineError>> + use<'_>, EngineError> {
-        Ok(self.scan_as(table, start, end)?.map(|row| row.map(|(key, Length(bytes))| (key, bytes))))
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Glimpse), EngineError>> + use<'_>, EngineError> {
+        self.scan_as(table, start, end)
     }
 
     fn scan_as<T: Scanned>(

@@ -11,7 +11,7 @@ use super::{
     deferred::Deferred,
     key::Key,
     layers::end_of,
-    values::{Outline, Place, Stored, Values},
+    values::{Glimpse, Place, Stored, Values},
 };
 
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
@@ -24,7 +24,7 @@ pub(super) struct Tables {
     pub values: Option<Arc<Values>>,
 }
 
-/// The form in which a scan gives a value.
+/// The form in which a read gives a value.
 pub(super) trait Scanned: From<Bytes> {
     fn read(tables: &Tables, key: &[u8], row: Stored) -> Result<Self, EngineError>;
 }
@@ -35,21 +35,12 @@ impl Scanned for Bytes {
     }
 }
 
-/// The bytes of a value, which are known without a read of a long one.
-pub(super) struct Length(pub usize);
-
-impl From<Bytes> for Length {
-    fn from(value: Bytes) -> Length {
-        Length(value.len())
-    }
-}
-
-impl Scanned for Length {
-    fn read(_: &Tables, _: &[u8], row: Stored) -> Result<Length, EngineError> {
-        Ok(Length(match row {
-            Stored::Value(value) => value.len(),
-            Stored::Place(place) => place.bytes as usize,
-        }))
+impl Scanned for Glimpse {
+    fn read(_: &Tables, _: &[u8], row: Stored) -> Result<Glimpse, EngineError> {
+        Ok(match row {
+            Stored::Value(value) => Glimpse::Whole(Bytes::copy_from_slice(value)),
+            Stored::Place(place) => Glimpse::Long(place.outline()),
+        })
     }
 }
 
@@ -76,16 +67,8 @@ impl Tables {
         self.rows[Table::Data as usize].len().map_err(EngineError::disk)
     }
 
-    pub fn get(&self, table: Table, key: &Key) -> Result<Option<Bytes>, EngineError> {
-        self.find(table, key, |row| self.value(key, row))
-    }
-
-    /// As [`Self::get`], without a read of a long value.
-    pub fn outline(&self, table: Table, key: &Key) -> Result<Option<Outline>, EngineError> {
-        self.find(table, key, |row| match row {
-            Stored::Value(value) => Ok(Outline::of(key, value)),
-            Stored::Place(place) => Ok(place.outline()),
-        })
+    pub fn get<T: Scanned>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
+        self.find(table, key, |row| T::read(self, key, row))
     }
 
     /// The place of the value, if it is a long one.

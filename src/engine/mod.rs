@@ -57,7 +57,7 @@ pub use compact::Compaction;
 pub use shrink::Shrinking;
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};
 pub(crate) use tables::{entry_key, shard_key};
-pub(crate) use values::{Outline, row_hash};
+pub(crate) use values::{Glimpse, Outline, row_hash};
 
 use self::{
     backend::{Failure, Troubles},

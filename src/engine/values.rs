@@ -21,7 +21,6 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{EngineError, Table, backend::Failure};
@@ -35,29 +34,42 @@ const ESCAPED: u8 = 0;
 const HEAD_BYTES: usize = 1 + 4 + 4;
 /// The first bytes of a value, which its place repeats.
 const START_BYTES: usize = 10;
-/// The first bytes of a value that its [`Outline`] has at most.
-const OUTLINE_BYTES: usize = 24;
 
 /// The hash of a row.
 pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-/// The facts about a value that are known without reading it.
+/// A row as far as it is known without a read from this file.
+pub(crate) enum Glimpse {
+    Whole(Bytes),
+    Long(Outline),
+}
+
+impl Glimpse {
+    /// The length of the whole row.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Glimpse::Whole(row) => row.len(),
+            Glimpse::Long(outline) => outline.bytes,
+        }
+    }
+}
+
+impl From<Bytes> for Glimpse {
+    fn from(row: Bytes) -> Glimpse {
+        Glimpse::Whole(row)
+    }
+}
+
+/// The facts about a long value that its place has.
 pub(crate) struct Outline {
-    /// Its first bytes, or all of them.
-    pub start: SmallVec<[u8; OUTLINE_BYTES]>,
+    /// Its first bytes, and zeros behind its end.
+    pub start: [u8; START_BYTES],
     /// Its length.
     pub bytes: usize,
     /// See [`row_hash`].
     pub hash: u64,
-}
-
-impl Outline {
-    pub fn of(key: &[u8], row: &[u8]) -> Outline {
-        let start = SmallVec::from_slice(&row[..row.len().min(OUTLINE_BYTES)]);
-        Outline { bytes: row.len(), hash: row_hash(key, row), start }
-    }
 }
 
 /// The place of a value in the file.
@@ -76,9 +88,7 @@ impl Place {
     }
 
     pub fn outline(&self) -> Outline {
-        let bytes = self.bytes as usize;
-        let start = SmallVec::from_slice(&self.start[..bytes.min(START_BYTES)]);
-        Outline { start, bytes, hash: u64::from_le_bytes(self.hash) }
+        Outline { start: self.start, bytes: self.bytes as usize, hash: u64::from_le_bytes(self.hash) }
     }
 }
 

@@ -8,9 +8,9 @@
 
 use bytes::Bytes;
 
-use super::{KvMachine, Reply, Row, kv::Stored, tail::Deleted};
+use super::{Head, KvMachine, Reply, Row, kv::Stored, tail::Deleted};
 use crate::{
-    engine::{Batch, EngineError, Table},
+    engine::{Batch, EngineError, Glimpse, Table},
     planted::{Bug, planted},
     probe::probe,
     types::{Cause, KeyRange},
@@ -51,16 +51,16 @@ impl KvMachine {
             return Ok(());
         }
         probe!("a command meets a key of a deleted range that is not swept yet");
-        let row = batch.get(Table::Data, key)?;
-        row.map_or(Ok(()), |row| self.sweep_row(Bytes::copy_from_slice(key), &row, batch))
+        let row = batch.glimpse(Table::Data, key)?;
+        row.map_or(Ok(()), |row| self.sweep_row(Bytes::copy_from_slice(key), row, batch))
     }
 
-    fn sweep_row(&mut self, key: Bytes, bytes: &Bytes, batch: &mut Batch) -> Result<(), EngineError> {
-        self.bytes_read += bytes.len() as u64;
-        let row = Row::decode(bytes)?;
+    fn sweep_row(&mut self, key: Bytes, glimpse: Glimpse, batch: &mut Batch) -> Result<(), EngineError> {
+        let Head { row, sums, bytes } = Head::new(&key, glimpse, || batch.get(Table::Data, &key))?;
+        self.bytes_read += bytes as u64;
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.removals.add(&key, revision);
-            let before = Stored::new(&key, Some(bytes), row.content.as_ref());
+            let before = Stored::with_sums(sums, row.content.as_ref());
             self.replace(key, before, &Row { content: None, ..row }, Cause::Sweep, batch);
         }
         Ok(())
@@ -104,16 +104,16 @@ impl KvMachine {
             return Ok(());
         };
         let (mut rows, mut bytes, mut next) = (Vec::new(), 0, None);
-        for row in batch.scan(Table::Data, &range.start, &range.end)? {
+        for row in batch.scan_glimpses(Table::Data, &range.start, &range.end)? {
             let (key, row) = row?;
             if rows.len() == rows_max || bytes >= bytes_max {
                 next = Some(key);
                 break;
             }
-            bytes += key.len() + row.len();
+            bytes += key.len() + row.bytes();
             rows.push((key, row));
         }
-        rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), &row, batch))?;
+        rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), row, batch))?;
         let deleted = &mut self.tail_mut().deleted;
         let last = deleted.pop().expect("looked at just now");
         deleted.extend(next.map(|start| Deleted { range: KeyRange { start, ..last.range }, ..last }));

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Content, Row, Sums, removals::Removals, tail::Tail};
+use super::{Content, Head, Row, Sums, removals::Removals, tail::Tail};
 use crate::{
-    engine::{Batch, EngineError, Outline, Table, View},
+    engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
     types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
@@ -251,14 +251,10 @@ impl KvMachine {
     ) -> Result<(Row, Sums), EngineError> {
         if !needs_value {
             self.sweep_key(key, batch)?;
-            let Some(Outline { start, bytes, hash }) = batch.outline(Table::Data, key)? else {
-                return Ok(Default::default());
-            };
-            // Otherwise the head is longer than the start.
-            if let Ok((row, head_bytes)) = Row::decode_head(&start) {
-                self.bytes_read += bytes as u64;
-                return Ok((row, Sums { bytes: (key.len() + bytes - head_bytes) as u64, content: hash }));
-            }
+            let Some(glimpse) = batch.glimpse(Table::Data, key)? else { return Ok(Default::default()) };
+            let Head { row, sums, bytes } = Head::new(key, glimpse, || batch.get(Table::Data, key))?;
+            self.bytes_read += bytes as u64;
+            return Ok((row, sums));
         }
         let Some(bytes) = self.read_row(key, batch)? else { return Ok(Default::default()) };
         let row = Row::decode(&bytes)?;

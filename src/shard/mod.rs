@@ -10,6 +10,7 @@
 
 mod command;
 mod deletion;
+mod head;
 mod kv;
 mod legacy;
 mod machine;
@@ -27,6 +28,7 @@ mod write;
 mod writes;
 
 pub use command::{Command, Proposal, Reply, Transacted};
+pub(crate) use head::Head;
 pub use kv::{Event, KvMachine, Preparation};
 pub(crate) use read::{Blocked, list, look, read_row, scan_rows, scan_to_writer};
 pub use read::{NotOwned, Page, ShardView, read, scan, scan_with_expiries};

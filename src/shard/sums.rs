@@ -27,13 +27,17 @@ impl fmt::Debug for Sums {
 impl Sums {
     /// The sums of one row. The row's head counts for the content only.
     pub fn of(key: &[u8], row: &[u8]) -> Sums {
-        Sums { bytes: (key.len() + value_bytes(row)) as u64, content: row_hash(key, row) }
+        Sums::of_parts(key, row, value_bytes(row))
     }
 
     /// As [`Self::of`], without decoding `bytes` again.
     pub(super) fn of_decoded(key: &[u8], bytes: &[u8], row: &Row) -> Sums {
-        let value_bytes = row.content.as_ref().map_or(0, |content| content.value.len());
-        Sums { bytes: (key.len() + value_bytes) as u64, content: row_hash(key, bytes) }
+        Sums::of_parts(key, bytes, row.content.as_ref().map_or(0, |content| content.value.len()))
+    }
+
+    /// As [`Self::of`], for a row that ends in a value of this length.
+    pub(super) fn of_parts(key: &[u8], row: &[u8], value_bytes: usize) -> Sums {
+        Sums { bytes: (key.len() + value_bytes) as u64, content: row_hash(key, row) }
     }
 
     /// The sums over a scan.

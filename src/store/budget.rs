@@ -1,6 +1,6 @@
 //! A limit on background work in one turn, so that a large replica does not hold up the store.
 
-use crate::engine::{Batch, EngineError, Table};
+use crate::engine::{Batch, EngineError, Glimpse, Table};
 
 /// Rows that one turn touches.
 const SLICE_ROWS: usize = 2048;
@@ -58,7 +58,7 @@ pub(super) fn clear(
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    let (rows, rest) = slice(batch.scan_lengths(table, start, end)?, |bytes| *bytes, budget)?;
+    let (rows, rest) = slice(batch.scan_glimpses(table, start, end)?, Glimpse::bytes, budget)?;
     rows.into_iter().for_each(|(key, _)| batch.delete(table, key));
     Ok(rest)
 }

@@ -6,7 +6,7 @@ use raft::eraftpb::{EntryType, Message};
 use super::Input;
 use crate::{
     engine::{EngineError, Table, View},
-    shard::{Command, needs_old_value},
+    shard::{Command, Head, needs_old_value},
     types::KeyRange,
     wire::{Op, RaftMessage, RangeOp, TxnOp, Write, decode},
 };
@@ -79,7 +79,7 @@ pub(crate) fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut byt
 fn read_old_row(view: &View, write: &Write) -> Result<(), EngineError> {
     match needs_old_value(write) {
         true => view.get(Table::Data, &write.key).map(drop),
-        false => view.outline(Table::Data, &write.key).map(drop),
+        false => Head::read(view, &write.key).map(drop),
     }
 }
 

@@ -19,6 +19,7 @@ mod full_disk;
 mod headers;
 mod limits;
 mod logs;
+mod long_values;
 mod members;
 mod memory;
 mod memory_cap;

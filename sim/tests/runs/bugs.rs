@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use matrixkv::planted::Bug;
 
 use crate::{
-    backups, connections, crashes, disasters, links, liveness, machines, moves, prophet, snapshots, splits,
+    backups, connections, crashes, disasters, flushes, links, liveness, machines, moves, prophet, snapshots, splits,
     support::{breaks, share},
     transactions, upgrades, watches, workloads,
 };
@@ -26,6 +26,7 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::TrustCopies => machines::a_node_returns_with_an_old_copy,
         Bug::CheckSpaceOnce => machines::disks_are_full,
         Bug::CountRefused => machines::ten_times_the_clients_on_slow_disks,
+        Bug::CountHeadOfLong => flushes::shards_of_long_values_split,
         Bug::IgnoreGone => liveness::a_killed_leader_is_replaced_before_a_time_out,
         Bug::KeepLeaderships => liveness::a_node_that_stops_hands_over,
         Bug::RetryUnknown => links::writes_that_time_out_commit_late,
@@ -111,6 +112,8 @@ fn scenario(bug: Bug) -> Option<fn()> {
         Bug::MergePinned | Bug::MergeBusy | Bug::DropOverlapped | Bug::DropAnyVersion | Bug::ForgetDropped => {
             return None;
         }
+        // `flushes.rs` compares runs with and without it.
+        Bug::OutrunFlush => return None,
         // The explorer finds this, see `explorer.rs`.
         Bug::CountSplitKey => return None,
         // `engine_crash.rs` finds these, with many more crashes than a run has.
@@ -118,8 +121,9 @@ fn scenario(bug: Bug) -> Option<fn()> {
             return None;
         }
         Bug::PlaceBeforeValue | Bug::CollectReplaced | Bug::ForgetRuns | Bug::FreeDeferred => return None,
-        Bug::ReleaseUnderView | Bug::RewriteWithoutFlushes => return None,
+        Bug::ReleaseUnderView | Bug::RewriteWithoutFlushes | Bug::ForgetSlices | Bug::SliceCoversLater => return None,
         Bug::QuoteOtherSegment | Bug::ForgetRemoval | Bug::NewAfterStart | Bug::DeferForLong => return None,
+        Bug::CheckpointKeepsGarbage => return None,
         // `just evidence` hunts these with ordinary seeds, which is what they measure.
         Bug::VoteWithoutSync
         | Bug::JoinReadIndex

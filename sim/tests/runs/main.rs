@@ -12,6 +12,7 @@ mod crashes;
 mod disasters;
 mod explorer;
 mod files;
+mod flushes;
 mod links;
 mod liveness;
 mod machines;

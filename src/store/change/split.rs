@@ -15,11 +15,11 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    engine::{Batch, EngineError, Table, View},
+    engine::{Batch, EngineError, View},
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, GroupRow, Outcome},
-    shard::{Command, KvMachine, Reply, Row, Sums},
+    shard::{Command, Head, KvMachine, Reply, Sums},
     store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
@@ -86,16 +86,16 @@ impl Scan {
 
     /// Reads rows until `stop` is true, the budget is used up, or none is left.
     fn read(&mut self, budget: &mut Budget, stop: impl Fn(&Scan) -> bool) -> Result<Progress, EngineError> {
-        for row in self.view.scan(Table::Data, &self.range.start, &self.range.end)? {
-            let (key, value) = row?;
+        for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
+            let (key, Head { row, sums, bytes }) = row?;
             // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
-            let is_anchor = Row::decode(&value).is_ok_and(|row| row.hold.is_some_and(|hold| hold.holder.anchor == key));
+            let is_anchor = row.hold.is_some_and(|hold| hold.holder.anchor == key);
             if !is_anchor && stop(self) {
                 self.last = key;
                 return Ok(Progress::Stopped);
             }
-            self.sums = self.sums.plus(Sums::of(&key, &value));
-            budget.take(key.len() + value.len());
+            self.sums = self.sums.plus(sums);
+            budget.take(key.len() + bytes);
             if !is_anchor {
                 self.keys += 1;
                 self.last.clone_from(&key);

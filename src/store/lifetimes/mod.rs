@@ -21,11 +21,11 @@ use self::{
 };
 use super::{Store, budget::Budget};
 use crate::{
-    engine::{EngineError, Table, View},
+    engine::{EngineError, View},
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome},
-    shard::{Command, KvMachine, Reply, Row},
+    shard::{Command, Head, KvMachine, Reply},
     types::{Instant, ShardId},
     wire::Holder,
 };
@@ -125,13 +125,12 @@ impl Expiries {
         budget: &mut Budget,
         holds: &mut Vec<(Bytes, Holder)>,
     ) -> Result<Option<Vec<u8>>, EngineError> {
-        for row in view.scan(Table::Data, from, end)? {
-            let (key, row) = row?;
+        for row in Head::scan(view, from, end)? {
+            let (key, Head { row, bytes, .. }) = row?;
             if budget.is_over() || self.is_jammed() {
                 return Ok(Some(key));
             }
-            budget.take(key.len() + row.len());
-            let row = Row::decode(&row)?;
+            budget.take(key.len() + bytes);
             if let Some(hold) = row.hold {
                 probe!("a leader finds a hold on its walk");
                 holds.extend((!planted(Bug::MissOldHolds)).then(|| (key.into(), hold.holder)));
