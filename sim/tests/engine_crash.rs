@@ -353,6 +353,7 @@ fn a_bug_in_the_flush_is_found() {
         Bug::QuoteOtherSegment,
         Bug::ForgetRemoval,
         Bug::ForgetRuns,
+        Bug::SliceCoversLater,
         Bug::FreeDeferred,
         Bug::ReleaseUnderView,
         Bug::RewriteWithoutFlushes,

@@ -8,18 +8,26 @@ use super::{
     layers::Layer,
     memory::Memory,
 };
+use crate::planted::{Bug, planted};
 
 /// The mark of the last batch in the file.
 pub(super) const MARK: TableDefinition<(), (u64, u64)> = TableDefinition::new("mark");
 
+/// The reason for a checkpoint.
+pub(super) enum Occasion {
+    /// See [`Flush::tree_rows_max`](super::flush::Flush::tree_rows_max).
+    Start { tree_rows_max: usize },
+    /// A batch does not fit the journal. That may happen again and again, so that no other flush collects garbage.
+    Commit,
+}
+
 impl Engine {
     /// Makes all rows in memory and these later ones durable in the files at once, and empties the journal.
-    /// See [`Flush::tree_rows_max`](super::flush::Flush::tree_rows_max).
     pub(super) fn checkpoint<'a>(
         &self,
         journal: &mut Journal,
         later: impl IntoIterator<Item = &'a Layer>,
-        tree_rows_max: usize,
+        occasion: Occasion,
     ) -> Result<(), EngineError> {
         let mut tree = self.tree();
         // The flush under way must not write its older rows over these. A copy would lack its parts.
@@ -29,7 +37,11 @@ impl Engine {
         let (layers, mark) = (self.memory().layers(), journal.next_mark());
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
         let mut flush = self.begin_flush(&mut tree, layers, Some(mark));
-        flush.tree_rows_max = tree_rows_max;
+        match occasion {
+            Occasion::Start { tree_rows_max } => flush.tree_rows_max = tree_rows_max,
+            Occasion::Commit if planted(Bug::CheckpointKeepsGarbage) => {}
+            Occasion::Commit => flush.collect_garbage(&tree),
+        }
         let tables = flush.at_once(&mut tree);
         let tables = tables.and_then(|tables| journal.begin(mark).map(|()| tables).map_err(EngineError::disk));
         let tables = tables.inspect_err(|error| self.fail(error))?;

@@ -5,7 +5,7 @@
 
 use std::sync::{PoisonError, atomic::Ordering};
 
-use super::{Batch, Engine, EngineError, Inner, journal::Journal, record};
+use super::{Batch, Engine, EngineError, Inner, checkpoint::Occasion, journal::Journal, record};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -120,7 +120,7 @@ impl Engine {
             if !may_switch || is_too_long || self.memory().rows_of(&changes) > self.0.sizes.segment_rows {
                 probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");
                 probe!(is_too_long, "a batch is longer than a segment of the journal");
-                self.checkpoint(journal, [&changes], usize::MAX)?;
+                self.checkpoint(journal, [&changes], Occasion::Commit)?;
                 self.0.writes_through.fetch_add(1, Ordering::Relaxed);
                 return Ok(true);
             }

@@ -1,25 +1,22 @@
 //! Rows of [`Table::Data`](super::Table::Data) that are flushed, and wait for their turn in the B-tree. In a large
 //! tree each row of a flush would change a page of its own. So a flush saves its rows side by side, as a run, and moves
-//! only a slice of the waiting rows into the tree: neighbours, which share pages. The slices go round the keys.
+//! only a slice of the waiting rows into the tree: neighbours, which share pages.
 //!
-//! Invariants:
-//! - a deferred row is at least as new as its row in the tree;
-//! - redb has the runs of all flushes from that of the oldest deferred row on. A start reads them in order, and so
-//!   finds the last change of each row.
+//! The slices go through the keys in rounds. A round moves all rows that waited at its beginning, and never turns back:
+//! behind it few rows wait, and each would take a page of its own.
+//!
+//! Invariant: a deferred row is at least as new as its row in the tree. For those on disk see [`super::runs`].
 
 use std::ops::Range;
 
 use bytes::{Buf, BufMut};
-use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::key::Key;
 
-/// The runs, by flush and piece.
-pub(super) const RUNS: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
+/// The first and the last key of neighbours in a slice. A slice that goes round the end has two spans.
+pub(super) type Span = (Key, Key);
 
-/// Bytes of a piece of a run. redb rounds a page up to a power of two.
-const PIECE_BYTES: usize = (64 << 10) - 64;
 /// Takes the place of a value's length where a row is removed.
 const REMOVED: u32 = u32::MAX;
 /// A search begins among the keys of each n-th row, which are few enough to stay in the processor's cache.
@@ -36,7 +33,7 @@ pub(super) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
+    pub fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
         let flush = bytes.try_get_u64_le().ok()?;
         let (key, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
         let key = bytes.split_off(..key as usize)?;
@@ -55,6 +52,8 @@ pub(super) struct Deferred {
     hashes: Vec<u8>,
     /// The flush of the oldest row.
     pub oldest: Option<u64>,
+    /// The flush that began the round under way.
+    pub round: u64,
 }
 
 impl<'a> Extend<Row<'a>> for Deferred {
@@ -76,40 +75,9 @@ impl<'a> Extend<Row<'a>> for Deferred {
 }
 
 impl Deferred {
-    /// The rows of the runs in a file, and the number of the last one.
-    pub fn open(transaction: &ReadTransaction) -> Result<(Deferred, u64), redb::Error> {
-        let (mut bytes, mut last) = (Vec::new(), 0);
-        for piece in transaction.open_table(RUNS)?.iter()? {
-            let (key, piece) = piece?;
-            last = key.value().0;
-            bytes.extend_from_slice(piece.value());
-        }
-        let (mut rest, mut rows) = (&bytes[..], Vec::new());
-        while !rest.is_empty() {
-            rows.push(Row::take(&mut rest).ok_or_else(|| redb::Error::Corrupted("a run ends inside a row".into()))?);
-        }
-        rows.sort_by_key(|row| row.key);
-        let mut deferred = Deferred::default();
-        deferred.extend(rows.chunk_by(|a, b| a.key == b.key).filter_map(|changes| changes.last().copied()));
-        Ok((deferred, last))
-    }
-
-    /// Saves these rows as the run of `flush`.
-    pub fn save(&self, flush: u64, transaction: &WriteTransaction) -> Result<(), redb::Error> {
-        let mut runs = transaction.open_table(RUNS)?;
-        for (nth, piece) in (0..).zip(self.bytes.chunks(PIECE_BYTES)) {
-            runs.insert((flush, nth), piece)?;
-        }
-        Ok(())
-    }
-
-    /// Removes the runs of flushes before `flush`.
-    pub fn remove_runs(before: u64, transaction: &WriteTransaction) -> Result<(), redb::Error> {
-        let mut runs = transaction.open_table(RUNS)?;
-        while runs.first()?.is_some_and(|(key, _)| key.value().0 < before) {
-            runs.pop_first()?;
-        }
-        Ok(())
+    /// The rows one behind the other, as [`Row::take`] reads them.
+    pub fn encoded(&self) -> &[u8] {
+        &self.bytes
     }
 
     pub fn len(&self) -> usize {
@@ -145,14 +113,15 @@ impl Deferred {
         self.near(key).filter(|nth| self.hashes[*nth] == hash).map(|nth| self.row(nth)).find(|row| row.key == &key[..])
     }
 
-    /// Adds the rows of `run`, and takes out `share` of all rows, within `least` and `most`: the oldest one and those
-    /// behind it, round the end. Gives the rows that stay, and the slice.
+    /// Adds the rows of `run`, and takes out `share` of all rows, within `least` and `most`: the next one of the round
+    /// and those behind it, round the end. Gives the rows that stay, the slice of `flush`, and its spans.
     pub fn exchange<'a>(
         &'a self,
+        flush: u64,
         run: &'a Deferred,
         share: f64,
         (least, most): (usize, usize),
-    ) -> (Deferred, Vec<Row<'a>>) {
+    ) -> (Deferred, Vec<Row<'a>>, Vec<Span>) {
         // The rows have numbers, which take a tenth of their memory. Those of the run follow these.
         let row = |nth: &u32| {
             (*nth as usize).checked_sub(self.len()).map_or_else(|| self.row(*nth as usize), |nth| run.row(nth))
@@ -166,12 +135,50 @@ impl Deferred {
         }
         all.extend(old);
         let count = ((all.len() as f64 * share).ceil() as usize).max(least).min(most).min(all.len());
-        let first = (0..all.len()).min_by_key(|nth| row(&all[*nth]).flush).unwrap_or(0);
+        let next = all.iter().position(|nth| row(nth).flush <= self.round);
+        let first = next.unwrap_or(0);
         let (end, wrapped) = (all.len().min(first + count), (first + count).saturating_sub(all.len()));
-        let mut left = Deferred::default();
+        let round = if next.is_some() && end < all.len() { self.round } else { flush };
+        let mut left = Deferred { round, ..Deferred::default() };
         left.bytes.reserve(self.bytes() + run.bytes());
         left.starts.reserve(all.len() - count);
         left.extend(all[wrapped..first].iter().chain(&all[end..]).map(row));
-        (left, all[..wrapped].iter().chain(&all[first..end]).map(row).collect())
+        let (parts, key) = ([&all[..wrapped], &all[first..end]], |nth| Key::new(row(nth).key));
+        let spans = parts.iter().filter_map(|part| part.first().map(key).zip(part.last().map(key))).collect();
+        (left, parts.into_iter().flatten().map(row).collect(), spans)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::types::Rng;
+
+    /// The mean number of a slice's rows in a page of 64 keys, and the most flushes for which a row waits.
+    fn go_round(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
+        let (mut waiting, mut rows, mut pages, mut longest) = (Deferred::default(), 0, 0, 0);
+        for flush in 1..200 {
+            let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
+            let mut run = Deferred::default();
+            run.extend(keys.iter().map(|key| Row { key, value: None, flush }));
+            let (left, slice, _) = waiting.exchange(flush, &run, 0.12, (0, usize::MAX));
+            rows += slice.len();
+            pages += BTreeSet::from_iter(slice.into_iter().map(|mut row| row.key.get_u64() / 64)).len();
+            longest = longest.max(flush - left.oldest.unwrap());
+            waiting = left;
+        }
+        (rows / pages, longest)
+    }
+
+    #[test]
+    fn the_rows_of_a_slice_share_pages_and_none_waits_for_long() {
+        let mut rng = Rng::new(1);
+        let scattered = go_round(|_| rng.below(20_000));
+        let mostly_ascending = go_round(|nth| if nth % 100 == 0 { rng.below(20_000) } else { 20_000 + nth });
+        for (rows_per_page, flushes) in [scattered, mostly_ascending] {
+            assert!(rows_per_page >= 13 && flushes < 36, "{rows_per_page} rows in a page, after {flushes} flushes");
+        }
     }
 }

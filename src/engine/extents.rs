@@ -26,10 +26,8 @@ struct Extent {
     bytes: u64,
     /// Bytes of the records that redb has places of.
     live: u64,
-    /// The number of the flush that wrote it.
+    /// The number of the flush that wrote it, or that has written its live values again.
     flush: u64,
-    /// Whether a flush since the start has written its live values again.
-    is_collected: bool,
     /// Empty for an extent from before the start.
     map: LiveMap,
 }
@@ -55,7 +53,7 @@ impl Extents {
         let (mut extents, mut end) = (Extents::default(), 0);
         for row in transaction.open_table(EXTENTS)?.iter()? {
             let (offset, (bytes, live, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
-            extents.used.insert(offset, Extent { bytes, live, flush, is_collected: false, map: LiveMap::default() });
+            extents.used.insert(offset, Extent { bytes, live, flush, map: LiveMap::default() });
             extents.free.extend((end < offset).then(|| (end, offset - end)));
             end = offset + blocks(bytes);
         }
@@ -104,7 +102,7 @@ impl Extents {
     pub fn add(&mut self, offset: u64, bytes: u64, flush: u64, map_bytes_max: usize) {
         let has_memory = self.used.values().map(|extent| extent.map.bytes()).sum::<usize>() < map_bytes_max;
         let map = if has_memory { LiveMap::new(bytes) } else { LiveMap::default() };
-        self.used.insert(offset, Extent { bytes, live: 0, flush, is_collected: false, map });
+        self.used.insert(offset, Extent { bytes, live: 0, flush, map });
         self.changed.insert(offset);
     }
 
@@ -130,7 +128,7 @@ impl Extents {
     pub fn sparse(&self, before: u64, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
         let share_of = |extent: &Extent| extent.live as f64 / extent.bytes as f64;
         let is_sparse = |extent: &Extent| extent.live > 0 && share_of(extent) <= share;
-        let old = self.used.iter().filter(|(_, extent)| extent.flush < before && !extent.is_collected);
+        let old = self.used.iter().filter(|(_, extent)| extent.flush < before);
         let mut sparse: Vec<_> = old.filter(|(_, extent)| is_sparse(extent)).collect();
         sparse.sort_by(|(_, a), (_, b)| share_of(a).total_cmp(&share_of(b)));
         let mut sum = 0;
@@ -141,9 +139,13 @@ impl Extents {
         sparse.into_iter().map(|(offset, extent)| (*offset, extent.bytes)).take_while(fits).collect()
     }
 
-    /// A flush has written the live values of this extent again.
-    pub fn set_collected(&mut self, offset: u64) {
-        self.used.get_mut(&offset).into_iter().for_each(|extent| extent.is_collected = true);
+    /// `flush` has written the live values of this extent again. They count here while their new rows are deferred, so
+    /// no flush collects it again meanwhile, not even after a start.
+    pub fn set_collected(&mut self, offset: u64, flush: u64) {
+        if let Some(extent) = self.used.get_mut(&offset) {
+            extent.flush = flush;
+            self.changed.insert(offset);
+        }
     }
 
     /// Frees the empty extents of flushes before `before`, and gives their offsets.

@@ -17,13 +17,14 @@ use redb::Durability;
 use super::{
     Engine, EngineError, Table,
     checkpoint::put_mark,
-    deferred::{self, Deferred},
+    deferred::{self, Deferred, Span},
     extents::Extents,
     flushed::Tables,
     journal::Mark,
     key::Key,
     layers::{self, Layer},
     rows::{ROW_BYTES, Row, write_rows},
+    runs,
     tree::Tree,
     values::{self, Values},
 };
@@ -32,8 +33,6 @@ use crate::{
     probe::probe,
 };
 
-/// A paced flush is done when this share of the other segment is full.
-const DONE_AT: f64 = 0.7;
 /// A flush writes a segment in about so many parts.
 const PARTS: usize = 8;
 /// Bytes of rows in a part for redb at most.
@@ -81,8 +80,8 @@ enum Step {
     Collect(usize),
     /// The offset of the extent, and the end of its part that is written.
     Values(u64, u64),
-    /// The run of this flush, and all rows that are deferred afterwards.
-    Tree(Deferred, Arc<Deferred>),
+    /// The run of this flush, its slice, and all rows that are deferred afterwards.
+    Tree(Deferred, Vec<Span>, Arc<Deferred>),
 }
 
 impl Engine {
@@ -99,33 +98,12 @@ impl Engine {
         let frozen = self.memory().frozen();
         if let Some((layers, mark)) = frozen.filter(|_| self.under_way().is_none()) {
             let mut flush = self.begin_flush(&mut tree, layers.iter().map(|layer| &**layer), Some(mark));
-            flush.collect_sparse(&tree, LIVE_SHARE, u64::MAX);
+            flush.collect_garbage(&tree);
             *self.under_way() = Some(flush);
         }
         let goes_on = self.flush_part(&mut tree).inspect_err(|error| self.fail(error))?;
         // A flush without batches may have come first.
         Ok(goes_on || self.must_flush())
-    }
-
-    /// Whether the flush under way may pause: a larger share of it is done than of the segment in use is full. It
-    /// blocks while another call writes a part.
-    pub fn is_flush_ahead(&self) -> bool {
-        let (used, _between_parts) = (self.share_used(), self.tree());
-        let parts = self.under_way().as_ref().map(|flush| flush.parts);
-        parts.is_some_and(|(done, all)| DONE_AT * done as f64 > used * all.max(done + 1) as f64)
-    }
-
-    /// Whether a flush should be done by now. If the segment in use fills up too, a commit has to write both.
-    pub(crate) fn is_flush_behind(&self) -> bool {
-        self.must_flush() && self.share_used() > DONE_AT
-    }
-
-    /// How full the segment in use is, from 0 to 1.
-    fn share_used(&self) -> f64 {
-        let by_bytes = self.journal().as_ref().map_or(1.0, |journal| journal.share_used());
-        let (memory, sizes) = (self.memory(), &self.0.sizes);
-        let in_memory = memory.bytes() as f64 / sizes.segment_bytes as f64;
-        by_bytes.max(in_memory).max(memory.rows() as f64 / sizes.segment_rows as f64)
     }
 
     /// A flush of these layers, the oldest of which comes first.
@@ -136,8 +114,11 @@ impl Engine {
         mark: Option<Mark>,
     ) -> Flush {
         let before = self.memory().tables();
-        let step =
-            if before.values.is_some() { Step::Collect(0) } else { Step::Tree(Deferred::default(), Arc::default()) };
+        let step = if before.values.is_some() {
+            Step::Collect(0)
+        } else {
+            Step::Tree(Deferred::default(), Vec::new(), Arc::default())
+        };
         tree.last_flush += 1;
         let (number, rows, segment_bytes) = (tree.last_flush, layers::sorted(layers), self.0.sizes.segment_bytes);
         // A flush with few keys has a short slice, however long its values are.
@@ -169,6 +150,9 @@ impl Engine {
         let Some(mut flush) = self.under_way().take() else { return Ok(false) };
         let Some(tables) = flush.part(tree, true)? else {
             probe!("a flush takes several parts");
+            if flush.mark.is_some() {
+                self.memory().set_share_flushed(flush.share_done());
+            }
             *self.under_way() = Some(flush);
             return Ok(true);
         };
@@ -184,6 +168,12 @@ fn cost((_, key, value): &Row) -> usize {
 }
 
 impl Flush {
+    /// From 0 to below 1.
+    pub fn share_done(&self) -> f64 {
+        let (done, all) = self.parts;
+        done as f64 / all.max(done + 1) as f64
+    }
+
     fn part_bytes(&self) -> usize {
         (self.segment_bytes / PARTS).max(1)
     }
@@ -201,6 +191,11 @@ impl Flush {
         self.before.values.is_some()
             && table.has_long_values()
             && value.as_ref().is_some_and(|value| value.len() > least)
+    }
+
+    /// Lets it collect the extents that are mostly garbage.
+    pub fn collect_garbage(&mut self, tree: &Tree) {
+        self.collect_sparse(tree, LIVE_SHARE, u64::MAX);
     }
 
     /// Lets it collect extents of flushes before `before` with at most this share of live bytes. Whether there are any.
@@ -313,18 +308,18 @@ impl Flush {
         let by_rows = run.len() as f64 * KEYS_PER_DEFERRED / self.before.keys_in_tree()?.max(1) as f64;
         let share = by_rows.min(1.0 / RUNS_MIN).max(run.bytes() as f64 / self.segment_bytes as f64);
         let slice_max = self.tree_rows_max.saturating_sub(self.rows.len() - keys.len());
-        let (left, slice) = self.before.deferred.exchange(&run, share, (self.slice_min, slice_max));
+        let (left, slice, spans) = self.before.deferred.exchange(flush, &run, share, (self.slice_min, slice_max));
         probe!(left.oldest.is_some_and(|oldest| oldest < flush), "rows of several flushes are deferred");
         let slice =
             slice.into_iter().map(|row| (Table::Data, Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
         self.rows.splice(keys, slice);
-        (self.next, self.step) = (0, Step::Tree(run, Arc::new(left)));
+        (self.next, self.step) = (0, Step::Tree(run, spans, Arc::new(left)));
         Ok(())
     }
 
     /// Writes rows of about `bytes` to redb. After the last one it gives the new state.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<Option<Arc<Tables>>, EngineError> {
-        let Step::Tree(run, left) = &self.step else { unreachable!("the steps before are done") };
+        let Step::Tree(run, spans, left) = &self.step else { unreachable!("the steps before are done") };
         let fits = |row: &&Row| {
             let fits = bytes > 0;
             bytes = bytes.saturating_sub(cost(row));
@@ -347,10 +342,11 @@ impl Flush {
         let mut free = Vec::new();
         if has_places && is_last {
             let oldest = left.oldest.unwrap_or(u64::MAX);
-            run.save(self.number, &transaction).map_err(EngineError::disk)?;
+            runs::save(self.number, run, (left.round, spans), &transaction).map_err(EngineError::disk)?;
             let needed = if planted(Bug::ForgetRuns) { oldest.max(self.number) } else { oldest };
-            Deferred::remove_runs(needed, &transaction).map_err(EngineError::disk)?;
+            runs::remove_before(needed, &transaction).map_err(EngineError::disk)?;
             free = tree.extents.free_empty(if planted(Bug::FreeDeferred) { u64::MAX } else { oldest });
+            self.sparse.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
         }
         if has_places {
             tree.extents.save(&transaction).map_err(EngineError::disk)?;
@@ -364,7 +360,6 @@ impl Flush {
         if !is_last {
             return Ok(None);
         }
-        self.sparse.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset));
         tree.rewrite.iter().try_for_each(|rewrite| rewrite.follow(&self.rows))?;
         tree.retire(&self.before, free, None);
         Tables::open(&tree.database, left.clone(), self.before.values.clone()).map(Some)

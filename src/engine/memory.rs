@@ -30,6 +30,8 @@ struct Frozen {
     layers: usize,
     /// The mark of their last batch.
     mark: Mark,
+    /// The share of their flush that is done.
+    done: f64,
 }
 
 impl Memory {
@@ -98,7 +100,7 @@ impl Memory {
     /// The next flush writes all layers. `mark` is that of the last batch, and all batches are synced.
     pub fn freeze(&mut self, mark: Mark) {
         assert!(self.frozen.is_none(), "the last flush is not done");
-        self.frozen = Some(Frozen { layers: self.layers.len(), mark });
+        self.frozen = Some(Frozen { layers: self.layers.len(), mark, done: 0.0 });
         self.bytes = 0;
     }
 
@@ -107,9 +109,18 @@ impl Memory {
         self.frozen.is_some()
     }
 
+    /// The share of the flush of the frozen layers that is done, if there are any.
+    pub fn share_flushed(&self) -> Option<f64> {
+        self.frozen.map(|frozen| frozen.done)
+    }
+
+    pub fn set_share_flushed(&mut self, done: f64) {
+        self.frozen.iter_mut().for_each(|frozen| frozen.done = done);
+    }
+
     /// The frozen layers and their mark.
     pub fn frozen(&self) -> Option<(Vec<Arc<Layer>>, Mark)> {
-        self.frozen.map(|Frozen { layers, mark }| (self.layers[..layers].to_vec(), mark))
+        self.frozen.map(|Frozen { layers, mark, .. }| (self.layers[..layers].to_vec(), mark))
     }
 
     /// The flushed rows.

@@ -12,11 +12,11 @@ use super::{
     EngineError, Table,
     backend::Failure,
     checkpoint::MARK,
-    deferred::RUNS,
     extents::EXTENTS,
     files::{aside, attach},
     key::Key,
     rows::{ROW_BYTES, Row, write_rows},
+    runs::{RUNS, SLICES},
     start::STARTS,
 };
 use crate::{
@@ -93,6 +93,7 @@ pub(super) fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> 
     copy(MARK, from, to)?;
     copy(STARTS, from, to)?;
     copy(EXTENTS, from, to)?;
+    copy(SLICES, from, to)?;
     copy(RUNS, from, to)
 }
 

@@ -10,6 +10,7 @@ use redb::{Database, ReadableTable, TableDefinition};
 
 use super::{
     Engine, EngineError, Sizes,
+    checkpoint::Occasion,
     flushed::Tables,
     journal::{Found, Journal},
     layers,
@@ -33,7 +34,7 @@ impl Engine {
         let sizes = &self.0.sizes;
         if !may_resume(journal, &found, sizes, self.is_format_raised()) {
             let tree_rows_max = if sizes.must_checkpoint { sizes.segment_rows.saturating_mul(2) } else { usize::MAX };
-            self.checkpoint(journal, found.iter().map(|found| &found.rows), tree_rows_max)?;
+            self.checkpoint(journal, found.iter().map(|found| &found.rows), Occasion::Start { tree_rows_max })?;
             // The view before the checkpoint has kept its pages in use. The next commit frees them.
             return if sizes.must_checkpoint { self.count_start().map(drop) } else { Ok(()) };
         }

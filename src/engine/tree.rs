@@ -11,12 +11,12 @@ use redb::{Database, ReadableDatabase as _};
 use super::{
     Engine, EngineError, FORMAT_VERSION,
     backend::Failure,
-    deferred::{Deferred, RUNS},
     extents::{EXTENTS, Extents},
     files::folder_of,
     flushed::Tables,
     put_format,
     rewrite::Rewrite,
+    runs::{self, RUNS},
     values::{self, Values},
 };
 use crate::{
@@ -70,7 +70,7 @@ impl Tree {
         if length < extents.end() {
             return Err(error("it ends before its last value: the disk is damaged"));
         }
-        let (deferred, last_run) = Deferred::open(&read).map_err(EngineError::disk)?;
+        let (deferred, last_run) = runs::open(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
         self.retired.push_back(Retired { tables: Weak::new(), extents: gaps, database: None });

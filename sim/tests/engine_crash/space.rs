@@ -29,6 +29,10 @@ fn key(number: u64) -> Vec<u8> {
 
 /// Writes values of this length, or deletes, a hundred keys in a batch.
 fn change(engine: &Engine, keys: impl Iterator<Item = u64>, bytes: Option<usize>) {
+    commit(engine, keys, bytes, || while engine.flush().unwrap() {});
+}
+
+fn commit(engine: &Engine, keys: impl Iterator<Item = u64>, bytes: Option<usize>, after_each: impl Fn()) {
     for keys in keys.collect::<Vec<_>>().chunks(100) {
         let mut batch = Batch::new(engine.view());
         for &number in keys {
@@ -38,7 +42,7 @@ fn change(engine: &Engine, keys: impl Iterator<Item = u64>, bytes: Option<usize>
             }
         }
         engine.commit(batch).unwrap();
-        while engine.flush().unwrap() {}
+        after_each();
     }
 }
 
@@ -84,6 +88,37 @@ fn few_rows_with_long_values_do_not_fill_the_disk() {
         let [kept, planted] = [None, Some(Bug::DeferForLong)].map(|bug| kept_for_one_row(table, bug));
         assert!(kept < 15 && planted > 40, "{kept} MB, and {planted} MB with the bug");
     }
+}
+
+/// `write` replaces each value five times on average. That leaves little garbage, unless `bug` is planted.
+fn assert_little_garbage(bug: Bug, write: fn(&SimDisk, &[u64])) {
+    const KEYS: u64 = 20_000;
+    let [kept, planted] = [None, Some(bug)].map(|bug| {
+        run_seed(1, move || async move {
+            plant(bug);
+            let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
+            change(&raised(&disk), 0..KEYS, Some(1000));
+            write(&disk, &Vec::from_iter((0..5 * KEYS).map(|_| rng.below(KEYS))));
+            assert_eq!(rows(&raised(&disk)).unwrap().len() as u64, KEYS);
+            occupied(&disk) as f64 / (KEYS * 1000) as f64
+        })
+    });
+    println!("{kept} bytes are kept for a byte, and {planted} with {}", bug.name());
+    assert!(kept < 3.5 && planted > 5.0);
+}
+
+#[test]
+fn frequent_restarts_do_not_fill_the_disk() {
+    assert_little_garbage(Bug::ForgetSlices, |disk, keys| {
+        keys.chunks(1000).for_each(|keys| change(&raised(disk), keys.iter().copied(), Some(1000)));
+    });
+}
+
+#[test]
+fn commits_that_overtake_each_flush_do_not_fill_the_disk() {
+    assert_little_garbage(Bug::CheckpointKeepsGarbage, |disk, keys| {
+        commit(&raised(disk), keys.iter().copied(), Some(1000), || {});
+    });
 }
 
 #[test]
