@@ -60,6 +60,7 @@ pub struct Metrics {
     in_flight: Gauge,
     commits: Histogram,
     committed_bytes: Counter,
+    throttled_writes: Counter,
     applied: Counter,
     elections: Counter,
     resignations: Counter,
@@ -102,6 +103,7 @@ impl Default for Metrics {
             in_flight: Gauge::default(),
             commits: times(),
             committed_bytes: Counter::default(),
+            throttled_writes: Counter::default(),
             applied: Counter::default(),
             elections: Counter::default(),
             resignations: Counter::default(),
@@ -147,6 +149,7 @@ impl Metrics {
             self.commits.clone(),
         );
         all.register_with_unit("committed", "Keys and values committed to disk", bytes(), self.committed_bytes.clone());
+        all.register("writes_throttled", "Writes that waited for a flush", self.throttled_writes.clone());
         all.register("entries_applied", "Raft entries applied", self.applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
@@ -237,6 +240,11 @@ impl Metrics {
             within.iter_mut().zip(counts).for_each(|((_, sum), count)| *sum += count);
         }
         (all, within)
+    }
+
+    /// So many writes have waited for a flush.
+    pub(crate) fn throttled_writes(&self, count: u64) {
+        self.throttled_writes.inc_by(count);
     }
 
     /// A commit has ended.

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::{
     flusher::Flusher,
     inboxes::Inbox,
-    pace::Pace,
+    pace::{FLUSH_GLANCE, Pace},
     syncs::{Held, Syncs},
     watchdog::Watch,
 };
@@ -67,6 +67,14 @@ pub(super) trait Driven: Send + 'static {
     }
     /// Whether the next turn does a slice of that work, and clients use the machine.
     fn copies_beside_clients(&self) -> bool {
+        false
+    }
+    /// Lets new writes wait, or go on. Gives the number of those that have waited, and go on now.
+    fn throttle_writes(&mut self, _now: Instant, _is_on: bool) -> usize {
+        0
+    }
+    /// Whether writes wait.
+    fn has_throttled_writes(&self) -> bool {
         false
     }
     /// Bytes of its keys and values, if it counts them.
@@ -145,12 +153,15 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     /// the inbox is closed.
     async fn take_inputs(&mut self, inbox: &mut Inbox<M::Input>) -> bool {
         let (mut count, mut bytes) = (0, 0);
-        let is_flush_behind = self.engine.is_flush_behind();
-        let pause = self.pace.pauses_until(self.env.now(), is_flush_behind);
+        let (clock, is_flush_behind) = (self.env.now(), self.engine.is_flush_behind());
+        let pause = self.pace.pauses_until(clock, is_flush_behind);
         let waits = self.machine.pause_copying(pause.is_some());
         probe!(waits && is_flush_behind, "the rows of a snapshot or of garbage wait for a flush");
         probe!(waits && !is_flush_behind, "the rows of a snapshot or of garbage give way to clients");
-        let end = pause.filter(|_| waits).map_or(self.next_tick, |end| end.min(self.next_tick));
+        let released = self.machine.throttle_writes(self.steady.at(clock), self.engine.is_flush_late());
+        self.setup.metrics.throttled_writes(released as u64);
+        let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
+        let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
         while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),

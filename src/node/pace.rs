@@ -9,8 +9,8 @@ use crate::types::Instant;
 const RESTS_PER_SLICE: u32 = 4;
 /// No rest is longer, so that a busy store or a slow disk still gets its replicas.
 const REST_MAX: Duration = Duration::from_millis(50);
-/// The time between two looks at a flush that the work waits for.
-const FLUSH_GLANCE: Duration = Duration::from_millis(10);
+/// The time between two looks at a flush that the work, or a client's write, waits for.
+pub(super) const FLUSH_GLANCE: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Pace {

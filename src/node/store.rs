@@ -125,6 +125,14 @@ impl Driven for Store {
         Store::copies_beside_clients(self)
     }
 
+    fn throttle_writes(&mut self, now: Instant, is_on: bool) -> usize {
+        Store::throttle_writes(self, now, is_on)
+    }
+
+    fn has_throttled_writes(&self) -> bool {
+        Store::has_throttled_writes(self)
+    }
+
     fn bytes_held(&self) -> Option<u64> {
         Some(self.bytes_of_rows())
     }

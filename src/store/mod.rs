@@ -44,7 +44,9 @@ use self::{
     contained::contained,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
-    requests::{cuts::Cuts, exports, holds::Holds, polls::Polls, ranges::Sweeps, waiting::WaitingRequests},
+    requests::{
+        cuts::Cuts, exports, holds::Holds, polls::Polls, ranges::Sweeps, throttle::Throttle, waiting::WaitingRequests,
+    },
     snapshot::{receive::Receivings, send::Sending},
 };
 use crate::{
@@ -69,6 +71,7 @@ pub struct Store {
     exports: exports::Exports,
     holds: Holds,
     cuts: Cuts,
+    throttle: Throttle,
     receiving: Receivings,
     /// By shard: the lowest replica id that may still be created here.
     tombstones: BTreeMap<ShardId, ReplicaId>,
@@ -148,6 +151,7 @@ impl Store {
             exports: exports::Exports::default(),
             holds: Holds::default(),
             cuts: Cuts::default(),
+            throttle: Throttle::default(),
             receiving: Receivings::default(),
             tombstones: BTreeMap::new(),
             splits: Splits::default(),

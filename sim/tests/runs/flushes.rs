@@ -1,12 +1,34 @@
 //! Named scenarios in which journals are small, so that most rows are flushed.
 
-use matrixkv_sim::{knobs::Knobs, plan::Plan};
+use matrixkv::planted::Bug;
+use matrixkv_sim::{
+    knobs::Knobs,
+    plan::Plan,
+    run::{Options, Verdict, run},
+};
 
-use crate::support::{at_least, must_hold, secs, splitting};
+use crate::support::{at_least, busy, eager, millis, must_hold, secs, splitting};
 
 /// The sums of a shard follow from the heads of its rows, wherever their values are.
 #[test]
 pub fn shards_of_long_values_split() {
     let knobs = Knobs { journal_bytes_max: 8 << 10, ..splitting(61) };
     at_least(&must_hold(knobs, Plan::empty(secs(20))), "splits applied", 3);
+}
+
+/// Each commit that overtakes a flush stops its whole store, reads and heartbeats too.
+#[test]
+fn writes_slow_down_to_the_speed_of_the_flush() {
+    let [overtaken, planted] = [None, Some(Bug::OutrunFlush)].map(|bug| {
+        let knobs =
+            Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 3, shard_capacity: 64 << 20, ..eager(busy(62)) };
+        let knobs =
+            Knobs { clients: 24, keys: 200, skew: 1, value_bytes_max: 2000, request_deadline: secs(3), ..knobs };
+        let knobs = Knobs { journal_bytes_max: 128 << 10, disk_latency: (millis(20), millis(25)), ..knobs };
+        let report = run(Options { bug, ..Options::of_plan(knobs, Plan::empty(secs(30))) });
+        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+        report.counters.reaches("a commit overtakes a flush, since both segments are full").times
+    });
+    println!("{overtaken} flushes are overtaken, and {planted} with the bug");
+    assert!(planted >= 20 && overtaken < planted / 3);
 }

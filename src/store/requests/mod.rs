@@ -6,6 +6,7 @@ pub mod holds;
 pub mod polls;
 pub mod ranges;
 pub mod read;
+pub mod throttle;
 pub mod waiting;
 
 use bytes::Bytes;
@@ -34,7 +35,14 @@ impl Store {
         let DataRequest { shard, epoch, timeout, op } = request;
         self.last_used = self.now;
         let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::First };
-        if let Err(refusal) = self.try_request(request, epoch.version) {
+        if let Some(request) = self.pass_throttle(request, epoch.version) {
+            self.begin_or_refuse(request, epoch.version);
+        }
+    }
+
+    fn begin_or_refuse(&mut self, request: Waiting, epoch_version: u64) {
+        let ticket = request.ticket;
+        if let Err(refusal) = self.try_request(request, epoch_version) {
             self.reply_now(ticket, DataReply::Refused(refusal));
         }
     }
@@ -42,10 +50,8 @@ impl Store {
     /// Begins a request again that has waited for a held key or for a cut. Its shard may have been split meanwhile.
     fn take_up(&mut self, request: Waiting) {
         self.waiting.take_back(&request);
-        let (ticket, here) = (request.ticket, self.replicas.descriptor(request.shard));
-        if let Err(refusal) = self.try_request(request, here.map_or(0, |here| here.epoch.version)) {
-            self.reply_now(ticket, DataReply::Refused(refusal));
-        }
+        let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
+        self.begin_or_refuse(request, epoch_version);
     }
 
     /// Refuses a request that has waited for a held key.
@@ -96,16 +102,7 @@ impl Store {
             probe!("a request reaches a shard that is being merged");
             return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
         }
-        let bytes = self.waiting.bytes();
-        // The requests that fill the store may wait for just this one.
-        let is_ending = matches!(&op, Op::Txn(op) if op.is_ending());
-        if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > self.config.requests_bytes_max {
-            let why = "too many bytes wait in this store (limits.memory-max)";
-            return Err(Refusal::Overloaded(why.into()));
-        }
-        if self.waiting.len() >= self.config.requests_max && !is_ending {
-            return Err(Refusal::Overloaded("too many requests wait in this store".into()));
-        }
+        self.check_load(&op)?;
         probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
         let taken = match &request.op {
@@ -150,6 +147,20 @@ impl Store {
             Some(ShardRoute { shard, leader, term: 0 })
         };
         self.replicas.group(shard).and_then(route).or_else(created)
+    }
+
+    fn check_load(&self, op: &Op) -> Result<(), Refusal> {
+        let bytes = self.waiting.bytes();
+        // The requests that fill the store may wait for just this one.
+        let is_ending = matches!(op, Op::Txn(op) if op.is_ending());
+        if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > self.config.requests_bytes_max {
+            let why = "too many bytes wait in this store (limits.memory-max)";
+            return Err(Refusal::Overloaded(why.into()));
+        }
+        if self.waiting.len() >= self.config.requests_max && !is_ending {
+            return Err(Refusal::Overloaded("too many requests wait in this store".into()));
+        }
+        Ok(())
     }
 
     fn check_limits(&self, op: &Op) -> Result<(), Refusal> {

@@ -43,7 +43,7 @@ pub struct WaitingRequests {
     by_token: BTreeMap<u64, Waiting>,
     by_shard: BTreeMap<ShardId, usize>,
     bytes: usize,
-    /// The number of those that wait elsewhere, for a held key or for a cut. `bytes` has theirs too.
+    /// The number of those that wait elsewhere, for a held key, a cut or a flush. `bytes` has theirs too.
     aside: usize,
     /// By token of a follower's read: the time of the shard that came with its read index.
     leader_times: BTreeMap<u64, u64>,
