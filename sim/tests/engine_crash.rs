@@ -346,7 +346,6 @@ fn a_bug_in_the_flush_is_found() {
         Bug::MarkTooSoon,
         Bug::FlushTooSoon,
         Bug::ReuseSegment,
-        Bug::TrustPageCache,
         Bug::ReplayEmptyAsRemoved,
         Bug::PlaceBeforeValue,
         Bug::CollectReplaced,
@@ -364,6 +363,32 @@ fn a_bug_in_the_flush_is_found() {
         println!("{}: seed {found:?}", bug.name());
         assert!(found.is_some(), "no seed finds {}", bug.name());
     }
+}
+
+/// Whether the rows of a start outlast a power cut, where this operation of the commit before has failed.
+fn keeps_rows_after_an_error(seed: u64, operation: u64, bug: Option<Bug>) -> bool {
+    run_seed(seed, move || async move {
+        plant(bug);
+        let disk = powered(seed, Trace::new());
+        let engine = Engine::open(&disk.mount(), &path()).unwrap();
+        let mut batch = Batch::new(engine.view());
+        batch.put(Table::Data, b"key".into(), vec![1; 20_000].into());
+        disk.arm_error(operation);
+        assert!(engine.commit(batch).is_err());
+        disk.revive();
+        let engine = Engine::open(&disk.mount(), &path()).unwrap();
+        let shown = rows(&engine).unwrap();
+        disk.fence();
+        disk.power_loss();
+        disk.revive();
+        Engine::open(&disk.mount(), &path()).and_then(|engine| rows(&engine)).is_ok_and(|found| found == shown)
+    })
+}
+
+#[test]
+fn a_record_whose_sync_has_failed_is_written_again() {
+    let keeps_all = |bug| (0..SEEDS).all(|seed| (1..=3).all(|nth| keeps_rows_after_an_error(seed, nth, bug)));
+    assert_eq!([None, Some(Bug::TrustPageCache)].map(keeps_all), [true, false]);
 }
 
 /// The rows that are left when new ones are removed after a kill in the middle of their flush. With `restarts` the
