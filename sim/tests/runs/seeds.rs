@@ -23,6 +23,9 @@ const MORE_SEEDS: Range<u64> = 4..42;
 /// Ordinary seeds with an old copy of a folder and with an empty one, which few have.
 const FOLDER_SEEDS: [u64; 2] = [45, 57];
 
+/// Ordinary seeds with rare situations of splits and snapshots.
+const RARE_SEEDS: [u64; 3] = [44, 53, 58];
+
 /// The situations that these seeds may miss. A sweep of 500 must reach them all.
 const UNREACHED_MAX: usize = 12;
 
@@ -35,7 +38,7 @@ fn fixed_seeds_pass() {
 #[test]
 #[ignore = "takes a minute: run by `.ci/run`"]
 fn more_fixed_seeds_pass_and_draw_every_route_and_command() {
-    let counters = must_pass(MORE_SEEDS.chain(FOLDER_SEEDS).map(|seed| ("all", seed)));
+    let counters = must_pass(MORE_SEEDS.chain(FOLDER_SEEDS).chain(RARE_SEEDS).map(|seed| ("all", seed)));
     let unreached = |probes: Vec<Probe>| -> Vec<_> {
         probes.iter().map(|probe| probe.situation).filter(|situation| counters.reaches(situation).runs == 0).collect()
     };
