@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 case ${1:-} in
-    simulated) binaries=(--test runs --test engine_crash) files=(sim/tests/runs sim/tests/engine_crash*) ;;
+    simulated) binaries=(--test runs) files=(sim/tests/runs) ;;
     real) binaries=(--test cluster) files=(tests/cluster) ;;
     *) echo "usage: .ci/longer.sh simulated|real" >&2 && exit 2 ;;
 esac

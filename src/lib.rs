@@ -3,72 +3,20 @@
 //! Programs use [`client::Client`]; `docs/api.md` lists the items that later releases keep. The hidden modules are
 //! public only for the simulator, the tests and the binary, and change with any release.
 //!
-//! Modules depend on each other in one direction:
-//! `types <- wire <- raft, engine <- shard <- store <- node`, `raft <- prophet <- node`, `env <- node, client`,
-//! `wire <- client <- router <- front <- http, redis`, `http <- backup`.
-//! Store and Prophet exchange messages, and never import each other.
-//!
-//! Without the default feature `server` the crate has only the client and the modules below it.
+//! This crate has the command line. It exports the other modules from `matrixkv-service`, which builds on
+//! `matrixkv-core` and `matrixkv-base`. Without the default feature `server` it has only the client and the modules
+//! below it.
 
-#![cfg_attr(
-    not(feature = "server"),
-    allow(dead_code, unused_imports, unused_macros, reason = "the modules below the client serve the node too")
-)]
-
-#[doc(hidden)]
-pub mod api;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod backup;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod cli;
-pub mod client;
-pub mod config;
+
+#[doc(hidden)]
+pub use matrixkv_service::{api, planted, probe, text, types, wire};
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub mod engine;
-pub mod env;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod front;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod health;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod http;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod metrics;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod node;
-#[doc(hidden)]
-pub mod planted;
-#[doc(hidden)]
-pub mod probe;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod prophet;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod raft;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod redis;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod router;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod shard;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod store;
-#[doc(hidden)]
-pub mod text;
-#[doc(hidden)]
-pub mod types;
-#[doc(hidden)]
-pub mod wire;
+pub use matrixkv_service::{
+    backup, engine, front, health, http, metrics, node, prophet, raft, redis, router, shard, store,
+};
+#[doc(inline)]
+pub use matrixkv_service::{client, config, env};

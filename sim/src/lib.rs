@@ -18,8 +18,6 @@ pub mod fault;
 #[doc(hidden)]
 pub mod foreign;
 #[doc(hidden)]
-pub mod invariant;
-#[doc(hidden)]
 pub mod knobs;
 #[doc(hidden)]
 pub mod mutants;
@@ -38,14 +36,9 @@ pub mod run;
 #[doc(hidden)]
 pub mod script;
 #[doc(hidden)]
-pub mod show;
-#[doc(hidden)]
 pub mod shrink;
-mod span;
 #[doc(hidden)]
 pub mod steer;
-#[doc(hidden)]
-pub mod story;
 #[doc(hidden)]
 pub mod sweep;
 #[doc(hidden)]
@@ -60,3 +53,6 @@ pub use matrixkv_checker::junit;
 pub use matrixkv_checker::{history, linear, transactions};
 #[doc(hidden)]
 pub use matrixkv_sim_env as env;
+use matrixkv_story::span;
+#[doc(hidden)]
+pub use matrixkv_story::{invariant, show, story};

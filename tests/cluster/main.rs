@@ -50,6 +50,7 @@ mod strangers;
 mod support;
 mod tasks;
 mod transactions;
+mod transport;
 mod users;
 mod watch_http;
 mod watches;

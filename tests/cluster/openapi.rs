@@ -14,7 +14,8 @@ use crate::support::{Answer, Folder, Line, Node, asked, done, single, within};
 const ROLES: [&str; 3] = ["client", "viewer", "admin"];
 
 fn description() -> Value {
-    serde_json::from_slice(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/api/openapi.json")).unwrap()).unwrap()
+    serde_json::from_slice(&fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/service/api/openapi.json")).unwrap())
+        .unwrap()
 }
 
 /// The method, the path and the description of each route.

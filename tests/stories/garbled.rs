@@ -10,7 +10,7 @@ use matrixkv::{
         Body, DataRequest, HeldView, Op, RaftMessage, Removal, Request, SnapshotChunk, SnapshotId, StoreOrders, encode,
     },
 };
-use matrixkv_sim::story::Cluster;
+use matrixkv_story::story::Cluster;
 use proptest::prelude::*;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType, Snapshot};

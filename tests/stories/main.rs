@@ -16,9 +16,9 @@ use std::{
 };
 
 use matrixkv::planted::{Bug, CAN_PLANT, plant};
-use matrixkv_sim::story;
+use matrixkv_story::story;
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stories");
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/stories");
 
 fn file(name: &str) -> PathBuf {
     Path::new(FOLDER).join(format!("{name}.txt"))

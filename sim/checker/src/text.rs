@@ -1,1 +1,1 @@
-../../../src/text.rs
+../../../src/base/text.rs

@@ -17,7 +17,7 @@ use crate::{
 
 /// Stories use engines again, so these probes depend on the schedules that other jobs have run.
 static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
-    let probes = probe::declared().into_iter().filter(|probe| probe.file.contains("src/engine/"));
+    let probes = probe::declared().into_iter().filter(|probe| probe.file.contains("/engine/"));
     probes.map(|probe| probe.situation).collect()
 });
 

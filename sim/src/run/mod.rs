@@ -15,7 +15,6 @@ mod healing;
 mod last_faults;
 mod liveness;
 mod migration;
-pub(crate) mod panic;
 mod report;
 mod restore;
 mod results;
@@ -31,6 +30,7 @@ use matrixkv::{
     planted::{self, Bug},
     probe,
 };
+use matrixkv_story::panic;
 
 pub(crate) use course::{demand_full_replication, read_all, under_faults};
 pub(crate) use drive::End;

@@ -1,11 +1,12 @@
 //! Generates `docs/ctl.md` from the declaration of the command line. Only tests compile this module.
 
+#[path = "../../../tests/support/generated.rs"]
+mod generated;
+
 use clap::{Arg, Command, CommandFactory};
 
-use crate::{
-    api::reference::{cell, keep_current},
-    cli::Cli,
-};
+use self::generated::{cell, keep_current};
+use crate::cli::Cli;
 
 const HEAD: &str = "\
 <!-- Generated from src/cli/ctl by `BLESS=1 cargo test --lib reference`. -->

@@ -63,7 +63,7 @@ fn read(file: &Path) -> Result<Transaction, String> {
     Transaction::parse(json.as_bytes()).map_err(|error| format!("{name} is not a transaction: {error}"))
 }
 
-fn lines(transaction: &Transaction, TxnResult { is_then, results }: &TxnResult) -> Vec<String> {
+fn lines(transaction: &Transaction, TxnResult { is_then, results, .. }: &TxnResult) -> Vec<String> {
     let (head, steps) = match is_then {
         true => ("the transaction is done", &transaction.then),
         false if transaction.otherwise.is_empty() => ("a condition does not hold", &transaction.otherwise),
@@ -76,7 +76,7 @@ fn lines(transaction: &Transaction, TxnResult { is_then, results }: &TxnResult) 
     [head.to_owned()].into_iter().chain(steps).collect()
 }
 
-fn line(step: &Step, StepResult { found, version, value, lifetime, number }: &StepResult) -> String {
+fn line(step: &Step, StepResult { found, version, value, lifetime, number, .. }: &StepResult) -> String {
     let exact = step.key_base64.as_ref().and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     let key = exact.unwrap_or_else(|| step.key.clone().unwrap_or_default().into());
     let missing = match step.op {

@@ -141,27 +141,14 @@ fn is_change(event: &Event) -> bool {
     !matches!(event, Event::Put { is_listed: true, .. } | Event::Listed | Event::Position | Event::Interrupted(_))
 }
 
-/// The name of the event in the HTTP API, and its keys and values with the names of their fields.
-fn parts(event: &Event) -> (&'static str, Vec<(&'static str, &[u8])>) {
-    match event {
-        Event::Put { key, value, .. } => ("put", vec![("key", key), ("value", value)]),
-        Event::Delete(key) => ("delete", vec![("key", key)]),
-        Event::Expire(key) => ("expire", vec![("key", key)]),
-        Event::DeleteRange(Keys { start, end }) => ("delete-range", vec![("start", start), ("end", end)]),
-        Event::ReadAgain(Keys { start, end }) => ("read-again", vec![("start", start), ("end", end)]),
-        Event::Listed => ("listed", Vec::new()),
-        Event::Position | Event::Interrupted(_) => ("position", Vec::new()),
-    }
-}
-
 /// Fields with TABs between them. They always have escapes, since no line around them could say so.
 fn line(event: &Event) -> String {
-    let (name, fields) = parts(event);
+    let (name, fields) = event.parts();
     fields.iter().fold(name.to_owned(), |line, (_, bytes)| format!("{line}\t{}", out::escape(bytes)))
 }
 
 fn print_json(event: &Event, watch: &Watch) {
-    let (name, fields) = parts(event);
+    let (name, fields) = event.parts();
     let mut object = Map::from_iter([("event".into(), name.into())]);
     for (name, bytes) in fields {
         object.insert(name.into(), String::from_utf8_lossy(bytes).into());

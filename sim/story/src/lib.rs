@@ -1,0 +1,14 @@
+//! Stories, which run the state machines of MatrixKV step by step, and the checks that they share with the simulator.
+//! This crate needs no node, so a story runs soon after an edit of the core.
+//!
+//! Programs depend on the crate `matrixkv-sim`, which exports the items that later releases keep.
+
+pub mod check;
+pub mod invariant;
+pub mod panic;
+pub mod show;
+#[allow(missing_docs, reason = "serde prescribes its functions")]
+pub mod span;
+pub mod story;
+
+use matrixkv_checker::{history, linear};

@@ -1,0 +1,85 @@
+//! The disk of a store in a story: an engine in memory, and the rows that a power cut would leave of it.
+
+use std::{path::Path, sync::Mutex};
+
+use bytes::Bytes;
+use matrixkv::{
+    engine::{Batch, Engine, Sizes, Table, View},
+    env::MemoryDisk,
+};
+
+/// Engines that no story uses. To open one takes longer than most stories do, so each is emptied and used again.
+static SPARE: Mutex<Vec<Engine>> = Mutex::new(Vec::new());
+
+/// Scans step over removed rows until the engine writes its rows to redb, which it does after twice this many.
+const SEGMENT_ROWS: usize = 128;
+
+type Rows = Vec<(Table, Vec<u8>, Bytes)>;
+
+pub(super) struct Disk {
+    engine: Engine,
+    /// The rows as of the last sync, if there were commits since and `keeps_synced` is set.
+    synced: Option<Rows>,
+    keeps_synced: bool,
+}
+
+impl Disk {
+    /// An empty disk. Without `keeps_synced` it loses nothing.
+    pub fn new(keeps_synced: bool) -> Disk {
+        let spare = SPARE.lock().expect("no holder panics").pop();
+        let engine = spare.unwrap_or_else(|| {
+            let sizes = Sizes { segment_rows: SEGMENT_ROWS, ..Sizes::default() };
+            Engine::open_with(&MemoryDisk::default(), Path::new("/store/store.redb"), &sizes).unwrap()
+        });
+        let mut disk = Disk { engine, synced: None, keeps_synced };
+        disk.replace_rows(Vec::new());
+        disk
+    }
+
+    pub fn view(&self) -> View {
+        self.engine.view()
+    }
+
+    pub fn commit(&mut self, batch: Batch) {
+        if batch.must_sync() {
+            self.synced = None;
+        } else if self.keeps_synced && self.synced.is_none() {
+            self.synced = Some(rows(batch.view()));
+        }
+        self.engine.commit(batch).unwrap();
+    }
+
+    /// The process ends. Its last commits survive, and the next start syncs them.
+    pub fn sync(&mut self) {
+        self.synced = None;
+    }
+
+    /// The commits since the last sync are lost.
+    pub fn lose_power(&mut self) {
+        if let Some(synced) = self.synced.take() {
+            self.replace_rows(synced);
+        }
+    }
+
+    fn replace_rows(&mut self, new: Rows) {
+        let mut batch = Batch::new(self.view());
+        rows(batch.view()).into_iter().for_each(|(table, key, _)| batch.delete(table, key));
+        new.into_iter().for_each(|(table, key, value)| batch.put(table, key, value));
+        self.engine.commit(batch).unwrap();
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        if let Ok(mut spare) = SPARE.lock() {
+            spare.push(self.engine.clone());
+        }
+    }
+}
+
+/// All rows of a store. The table `Meta` belongs to the engine and the node.
+fn rows(view: &View) -> Rows {
+    let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Meta);
+    let rows_of = |table| view.scan(table, &[], &[]).unwrap().map(move |row| (table, row.unwrap()));
+    tables.flat_map(rows_of).map(|(table, (key, value))| (table, key, value)).collect()
+}

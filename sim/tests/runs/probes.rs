@@ -1,0 +1,52 @@
+//! The probes of all crates, as the linker has gathered them.
+
+use matrixkv::probe::declared;
+
+#[test]
+fn routes_and_commands_are_declared() {
+    let situations: Vec<_> = declared().iter().map(|probe| probe.situation).collect();
+    for situation in [
+        "HTTP serves POST /set",
+        "HTTP serves a key with HEAD",
+        "HTTP serves POST /prophet",
+        "HTTP serves GET /ui/events",
+        "Prophet's URL serves GET /members",
+        "Redis serves INCRBYFLOAT",
+        "Redis serves EXEC",
+        "POST /operators accepts give-up",
+        "POST /users accepts remove",
+        "POST /config sets max-replicas",
+    ] {
+        assert!(situations.contains(&situation), "{situation}");
+    }
+}
+
+#[test]
+fn each_situation_is_declared_once() {
+    let mut situations: Vec<_> = declared().iter().map(|probe| probe.situation).collect();
+    situations.sort_unstable();
+    assert_eq!(situations.windows(2).find(|pair| pair[0] == pair[1]), None);
+}
+
+/// A linker may drop the registrations of a library, and a sweep cannot miss a probe that it does not know.
+#[test]
+fn each_probe_of_the_sources_is_declared() {
+    let declared = declared();
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let mut paths = vec![root.join("src/core"), root.join("src/service")];
+    let mut count = 0;
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        for (line, text) in (1..).zip(std::fs::read_to_string(&path).unwrap().lines()) {
+            if text.trim_start().starts_with("probe!(") && !text.contains('$') {
+                let is_declared = declared.iter().any(|probe| probe.line == line && path.ends_with(probe.file));
+                assert!(is_declared, "{}:{line}", path.display());
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 100, "only {count} probes were found");
+}

@@ -1,0 +1,267 @@
+//! Checks keys that must fit together.
+
+use super::cluster::ClusterSettings;
+use super::error::{ConfigError, Warning};
+use super::model::Config;
+use super::units::{MB, bare_address, format_size, is_loopback, is_wildcard, split_address};
+
+/// Bytes of a frame beside an entry or a chunk: epochs, headers, other messages.
+const FRAME_BYTES_OVER: u64 = MB;
+
+/// A key, its value as TOML, and what would be valid.
+pub(super) type Fault = (&'static str, String, String);
+
+/// A service of this node: the keys and addresses where it listens, and where others reach it.
+struct Service<'a> {
+    bind_key: &'static str,
+    bind: &'a str,
+    advertise_key: &'static str,
+    advertise: &'a str,
+}
+
+impl Config {
+    /// Checks that the keys fit together. The range of each key is checked when a file is read. `file_name` is for
+    /// errors.
+    pub fn validate(&self, file_name: &str) -> Result<(), ConfigError> {
+        let checks = [
+            check_raft,
+            |config: &Config| config.cluster.check(),
+            check_frames,
+            check_split_keys,
+            check_prophet,
+            check_services,
+            check_security,
+        ];
+        match checks.iter().find_map(|check| check(self).err()) {
+            None => Ok(()),
+            Some((key, value, valid)) => {
+                Err(ConfigError::Value { file: file_name.to_owned(), key: key.to_owned(), value, valid })
+            }
+        }
+    }
+
+    /// Keys that have no effect because of other keys.
+    pub(super) fn ignored(&self, file_name: &str) -> Vec<Warning> {
+        let ignored = |key: &str, why: &str| Warning::Ignored {
+            file: file_name.to_owned(),
+            key: key.to_owned(),
+            why: why.to_owned(),
+        };
+        let mut warnings = Vec::new();
+        if self.prophet.prophet_node && !self.prophet.external_etcd.is_empty() {
+            warnings.push(ignored("prophet.external-etcd", "prophet.prophet-node is true"));
+        }
+        if !self.prophet.prophet_node && !self.prophet.embed_etcd.join.is_empty() {
+            warnings.push(ignored("prophet.embed-etcd.join", "prophet.prophet-node is false"));
+        }
+        warnings
+    }
+
+    /// The services at which this node listens.
+    fn services(&self) -> Vec<Service<'_>> {
+        let mut services = vec![
+            service("addr-raft", &self.addr_raft, "addr-advertise-raft", &self.addr_advertise_raft),
+            service("addr-client", &self.addr_client, "addr-advertise-client", &self.addr_advertise_client),
+        ];
+        if self.prophet.prophet_node {
+            services.extend(self.prophet_services());
+        }
+        // No other node dials it.
+        services.extend(self.redis_addr.iter().map(|address| service("redis.addr", address, "redis.addr", "")));
+        services
+    }
+
+    /// The risk of ports that other machines reach, if there are any without protection. `http_address` is that of
+    /// `--addr`.
+    pub fn exposure(&self, http_address: &str) -> Option<String> {
+        let security = &self.security;
+        let has_tls = security.ca_path.is_some();
+        if has_tls && (security.client_cert_auth || security.token_auth) {
+            return None;
+        }
+        // With certificates the ports between nodes are closed.
+        let is_for_clients = |key: &str| ["redis.addr", "prophet.embed-etcd.client-urls"].contains(&key);
+        let bound = self.bound_addresses().into_iter();
+        let bound = bound.filter(|(key, _)| !has_tls || is_for_clients(key)).chain([("--addr", http_address)]);
+        let open = bound.filter(|(_, address)| !is_loopback(bare_address(address))).map(|(key, _)| key);
+        let ports = open.collect::<Vec<_>>().join(", ");
+        let what = "can read and write all data, or overhear the tokens of users";
+        (!ports.is_empty()).then(|| format!("anyone who reaches its ports ({ports}) {what}"))
+    }
+
+    /// Whether the node runs in protected mode: other machines reach a port, and the file has neither certificates nor
+    /// `insecure = true`.
+    pub fn is_protected(&self, http_address: &str) -> bool {
+        self.security.ca_path.is_none() && !self.security.insecure && self.exposure(http_address).is_some()
+    }
+
+    /// `host:port` of each port that the file has this node bind, with its key.
+    pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
+        self.services().into_iter().map(|service| (service.bind_key, bare_address(service.bind))).collect()
+    }
+
+    fn prophet_services(&self) -> [Service<'_>; 3] {
+        let prophet = &self.prophet;
+        let etcd = &prophet.embed_etcd;
+        [
+            service("prophet.rpc-addr", &prophet.rpc_addr, "prophet.rpc-advertise-addr", &prophet.rpc_advertise_addr),
+            service(
+                "prophet.embed-etcd.client-urls",
+                &etcd.client_urls,
+                "prophet.embed-etcd.advertise-client-urls",
+                &etcd.advertise_client_urls,
+            ),
+            service(
+                "prophet.embed-etcd.peer-urls",
+                &etcd.peer_urls,
+                "prophet.embed-etcd.advertise-peer-urls",
+                &etcd.advertise_peer_urls,
+            ),
+        ]
+    }
+}
+
+fn service<'a>(bind_key: &'static str, bind: &'a str, advertise_key: &'static str, advertise: &'a str) -> Service<'a> {
+    Service { bind_key, bind, advertise_key, advertise }
+}
+
+/// One lost heartbeat must not cause an election.
+fn check_raft(config: &Config) -> Result<(), Fault> {
+    let raft = &config.raft;
+    if raft.election_timeout_ticks > 2 * raft.heartbeat_ticks {
+        return Ok(());
+    }
+    let valid = format!("more than twice raft.heartbeat-ticks, which is {}", raft.heartbeat_ticks);
+    Err(("raft.election-timeout-ticks", raft.election_timeout_ticks.to_string(), valid))
+}
+
+impl ClusterSettings {
+    /// Whether the settings fit together.
+    pub(super) fn check(&self) -> Result<(), Fault> {
+        if self.low_space_ratio > self.high_space_ratio {
+            return Ok(());
+        }
+        let valid = format!("more than prophet.schedule.high-space-ratio, which is {}", self.high_space_ratio);
+        Err(("prophet.schedule.low-space-ratio", self.low_space_ratio.to_string(), valid))
+    }
+}
+
+/// Every valid proposal must fit into a frame, or no follower would get it.
+fn check_frames(config: &Config) -> Result<(), Fault> {
+    let frame = config.limits.frame_bytes_max;
+    let payload_max = frame.saturating_sub(FRAME_BYTES_OVER);
+    let sizes = [
+        ("raft.max-entry-bytes", config.raft.max_entry_bytes),
+        ("raft.max-size-per-msg", config.raft.max_size_per_msg),
+    ];
+    let Some((key, bytes)) = sizes.into_iter().find(|(_, bytes)| *bytes > payload_max) else {
+        return check_chunks(config, payload_max);
+    };
+    let (payload_max, frame) = (format_size(payload_max), format_size(frame));
+    let valid =
+        format!("at most \"{payload_max}\", which is 1MB under limits.frame-bytes-max (\"{frame}\"); or raise that");
+    Err((key, quoted(&format_size(bytes)), valid))
+}
+
+/// A chunk of a snapshot may exceed its size by a row.
+fn check_chunks(config: &Config, payload_max: u64) -> Result<(), Fault> {
+    let row = (config.limits.value_bytes_max + config.limits.key_bytes_max) as u64;
+    let (chunk, payload_max) = (config.snapshot.snap_chunk_size, payload_max.saturating_sub(row));
+    if chunk <= payload_max {
+        return Ok(());
+    }
+    let valid = format!("at most \"{}\", so that a chunk and a value fit into a message", format_size(payload_max));
+    Err(("snapshot.snap-chunk-size", quoted(&format_size(chunk)), valid))
+}
+
+/// A client must be able to write the first key of a shard. Otherwise the shard before it could not be filled.
+fn check_split_keys(config: &Config) -> Result<(), Fault> {
+    let limit = config.limits.key_bytes_max;
+    let keys = &config.prophet.initial_split_keys;
+    match keys.iter().find(|key| key.len() > limit) {
+        None => Ok(()),
+        Some(key) => {
+            let valid = format!("keys of at most limits.key-bytes-max, which is {limit} bytes");
+            Err(("prophet.replication.initial-split-keys", quoted(key), valid))
+        }
+    }
+}
+
+fn check_prophet(config: &Config) -> Result<(), Fault> {
+    let prophet = &config.prophet;
+    if !prophet.prophet_node && prophet.external_etcd.is_empty() {
+        let valid = "the client URLs of the Prophet members, because prophet.prophet-node is false; \
+                     or set that to true, which makes this node a member";
+        return Err(("prophet.external-etcd", "[]".to_owned(), valid.to_owned()));
+    }
+    let own = bare_address(&prophet.embed_etcd.advertise_peer_urls);
+    match prophet.embed_etcd.join.iter().find(|url| bare_address(url) == own) {
+        Some(url) if prophet.prophet_node => {
+            let valid = "peer URLs of other members, not this node's own; \"\" on the first Prophet node";
+            Err(("prophet.embed-etcd.join", quoted(url), valid.to_owned()))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_services(config: &Config) -> Result<(), Fault> {
+    let services = config.services();
+    for (index, service) in services.iter().enumerate() {
+        check_dialable(service)?;
+        for earlier in &services[..index] {
+            check_apart(earlier, service)?;
+        }
+    }
+    Ok(())
+}
+
+/// Half of the files would leave the ports open.
+fn check_security(config: &Config) -> Result<(), Fault> {
+    let security = &config.security;
+    let files = [
+        ("security.ca-path", &security.ca_path),
+        ("security.cert-path", &security.cert_path),
+        ("security.key-path", &security.key_path),
+    ];
+    let given = files.iter().find(|(_, path)| path.is_some());
+    let missing = files.iter().find(|(_, path)| path.is_none());
+    match (given, missing) {
+        (Some((given, _)), Some((missing, _))) => {
+            Err((missing, "not given".to_owned(), format!("a file's path, because {given} has one")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_dialable(service: &Service<'_>) -> Result<(), Fault> {
+    match split_address(bare_address(service.advertise)) {
+        Some((host, _)) if is_wildcard(host) => {
+            let valid = format!("an address that others can dial; {host} can only be bound");
+            Err((service.advertise_key, quoted(service.advertise), valid))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_apart(earlier: &Service<'_>, later: &Service<'_>) -> Result<(), Fault> {
+    let taken = |by: &str| format!("an address of its own; {by} has this one");
+    if collide(bare_address(earlier.bind), bare_address(later.bind)) {
+        return Err((later.bind_key, quoted(later.bind), taken(earlier.bind_key)));
+    }
+    if bare_address(earlier.advertise) == bare_address(later.advertise) {
+        return Err((later.advertise_key, quoted(later.advertise), taken(earlier.advertise_key)));
+    }
+    Ok(())
+}
+
+/// Whether the second address cannot be bound after the first. A wildcard uses its port on every interface.
+fn collide(left: &str, right: &str) -> bool {
+    let (Some(left), Some(right)) = (split_address(left), split_address(right)) else {
+        return left == right;
+    };
+    left.1 == right.1 && (left.0 == right.0 || is_wildcard(left.0) || is_wildcard(right.0))
+}
+
+fn quoted(text: &str) -> String {
+    toml::Value::from(text).to_string()
+}

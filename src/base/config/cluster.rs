@@ -1,0 +1,320 @@
+//! Settings of the cluster. Prophet's group holds them. The founding node's file gives the first values, and `matrixkv
+//! ctl config set` changes them. The files of other nodes do not count.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+use super::{
+    keys::{Fallback, KeyInfo},
+    kind::{Kind, Setting},
+    units::TB,
+};
+
+/// The shortest heartbeat interval that a short down-time can cause. With a shorter one a store would do little else.
+const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
+
+/// A down-time contains at least this many heartbeats, so that one lost message is no failure.
+pub const HEARTBEATS_IN_DOWN_TIME: u32 = 5;
+
+/// Bytes of a key or a value in [`ClusterSettings::set`]: each answer to a heartbeat carries all settings.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// Bytes. A smaller shard cannot be split any more.
+pub const SHARD_CAPACITY_MIN: u64 = 16;
+/// Bytes.
+pub const SHARD_CAPACITY_MAX: u64 = 1024 * 1024 * TB;
+/// The shard capacity of a cluster that was founded without `--shard-capacity`.
+pub(super) const SHARD_CAPACITY: u64 = 64 << 20;
+
+/// The one setting that a flag gives, `--shard-capacity`, and not the file.
+pub(super) const SHARD_CAPACITY_KEY: KeyInfo = KeyInfo {
+    path: "shard-capacity",
+    default: Fallback::Value(r#""64MB""#),
+    kind: Kind::Size(SHARD_CAPACITY_MIN, SHARD_CAPACITY_MAX),
+    meaning: "a shard splits once its keys and values exceed this many bytes",
+};
+
+/// The settings of a cluster.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct ClusterSettings {
+    /// Replicas of each shard.
+    pub max_replicas: usize,
+    /// Labels by which replicas are placed apart. The first one counts most.
+    pub location_labels: Vec<String>,
+    /// A replica that was silent for longer is replaced.
+    pub max_peer_down_time: Duration,
+    /// A store that was silent for longer is Down.
+    pub max_store_down_time: Duration,
+    /// Transfers of leaderships at once, for balance.
+    pub leader_limit: u64,
+    /// Moves of replicas at once, for balance.
+    pub shard_limit: u64,
+    /// Repairs at once.
+    pub repair_limit: u64,
+    /// Snapshots to one store at once.
+    pub max_snapshots: u64,
+    /// Lagging replicas on one store.
+    pub max_pending_peers: u64,
+    /// A store fuller than this takes no replica. 0 to 1.
+    pub low_space_ratio: f64,
+    /// A fuller store takes a replica only if no other one does. 0 to 1.
+    pub high_space_ratio: f64,
+    /// A shard with more bytes of keys and values is split.
+    pub shard_capacity: u64,
+    /// A small shard that has not changed for so long is merged; zero is never.
+    #[serde(default = "merge_after")]
+    pub merge_after: Duration,
+    /// Requests a second over which a shard is split by load; zero is never.
+    #[serde(default = "split_load")]
+    pub split_load: u64,
+}
+
+/// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
+pub(super) fn merge_after() -> Duration {
+    Duration::from_secs(3600)
+}
+
+pub(super) fn split_load() -> u64 {
+    3000
+}
+
+/// A setting as administrators see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettingInfo {
+    /// Its name.
+    pub key: &'static str,
+    /// Its value, as in a configuration file.
+    pub value: String,
+    /// The valid values.
+    pub valid: String,
+    /// A sentence about it.
+    pub meaning: &'static str,
+}
+
+/// The field of a key.
+enum Field<'a> {
+    Count(&'a mut usize),
+    Number(&'a mut u64),
+    Duration(&'a mut Duration),
+    Ratio(&'a mut f64),
+    Names(&'a mut Vec<String>),
+}
+
+impl Field<'_> {
+    fn get(&self) -> Setting {
+        match self {
+            Field::Count(count) => Setting::Number(**count as u64),
+            Field::Number(number) => Setting::Number(**number),
+            Field::Duration(duration) => Setting::Duration(**duration),
+            Field::Ratio(ratio) => Setting::Ratio(**ratio),
+            Field::Names(names) => Setting::List((*names).clone()),
+        }
+    }
+
+    /// Panics if the key's kind does not fit the field. No input can cause that, and a test sets every key.
+    fn set(self, setting: Setting) {
+        match (self, setting) {
+            (Field::Count(count), Setting::Number(number)) => {
+                *count = usize::try_from(number).expect("every range ends below 2^32");
+            }
+            (Field::Number(number), Setting::Number(new)) => *number = new,
+            (Field::Duration(duration), Setting::Duration(new)) => *duration = new,
+            (Field::Ratio(ratio), Setting::Ratio(new)) => *ratio = new,
+            (Field::Names(names), Setting::List(new)) => *names = new,
+            (_, other) => panic!("a setting of the cluster cannot be {other:?}"),
+        }
+    }
+}
+
+impl ClusterSettings {
+    /// All settings with their keys, in the order of display.
+    fn fields(&mut self) -> [(&'static str, Field<'_>); 14] {
+        [
+            ("prophet.replication.max-replicas", Field::Count(&mut self.max_replicas)),
+            ("prophet.replication.location-labels", Field::Names(&mut self.location_labels)),
+            ("replication.max-peer-down-time", Field::Duration(&mut self.max_peer_down_time)),
+            ("prophet.schedule.max-container-down-time", Field::Duration(&mut self.max_store_down_time)),
+            ("prophet.schedule.leader-schedule-limit", Field::Number(&mut self.leader_limit)),
+            ("prophet.schedule.resource-schedule-limit", Field::Number(&mut self.shard_limit)),
+            ("prophet.schedule.replica-schedule-limit", Field::Number(&mut self.repair_limit)),
+            ("prophet.schedule.max-snapshot-count", Field::Number(&mut self.max_snapshots)),
+            ("prophet.schedule.max-pending-peer-count", Field::Number(&mut self.max_pending_peers)),
+            ("prophet.schedule.low-space-ratio", Field::Ratio(&mut self.low_space_ratio)),
+            ("prophet.schedule.high-space-ratio", Field::Ratio(&mut self.high_space_ratio)),
+            (SHARD_CAPACITY_KEY.path, Field::Number(&mut self.shard_capacity)),
+            ("prophet.schedule.merge-after", Field::Duration(&mut self.merge_after)),
+            ("prophet.schedule.split-load", Field::Number(&mut self.split_load)),
+        ]
+    }
+
+    /// Every setting with its key and its value.
+    pub(super) fn values(&self) -> Vec<(&'static KeyInfo, Setting)> {
+        let mut copy = self.clone();
+        copy.fields().iter().map(|(path, field)| (key_at(path), field.get())).collect()
+    }
+
+    /// The paths of all keys.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &'static str> {
+        self.values().into_iter().map(|(key, _)| key.path)
+    }
+
+    /// All settings as administrators see them.
+    pub fn describe(&self) -> Vec<SettingInfo> {
+        let describe = |(key, value): (&'static KeyInfo, Setting)| SettingInfo {
+            key: key.name(),
+            value: key.kind.write(&value),
+            valid: key.kind.to_string(),
+            meaning: key.meaning,
+        };
+        self.values().into_iter().map(describe).collect()
+    }
+
+    /// Changes one setting. `key` may come without its section, and `text` without quotes. An error says what would be
+    /// valid, and then nothing has changed.
+    pub fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+        let bytes = key.len().max(text.len());
+        if bytes > TEXT_BYTES_MAX {
+            return Err(format!("a key or a value of {bytes} bytes; at most {TEXT_BYTES_MAX} are valid"));
+        }
+        let mut changed = self.clone();
+        let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_at(path).name() == key);
+        let Some((path, field)) = found else { return Err(unknown(key, self)) };
+        let info = key_at(path);
+        let setting = read(info.kind, text);
+        field.set(setting.ok_or_else(|| format!("{} = {text}: expected {}", info.name(), info.kind))?);
+        changed.check().map_err(|(key, value, valid)| format!("{key} would be {value}: expected {valid}"))?;
+        *self = changed;
+        Ok(())
+    }
+
+    /// The value `text` of `key` as it is proposed. Each member of Prophet parses it on its own, so it must be in a
+    /// form that older builds read alike. A value that may mean two things is refused.
+    pub fn proposed_text(&self, key: &str, text: &str) -> Result<String, String> {
+        let info = self.paths().map(key_at).find(|info| info.path == key || info.name() == key);
+        let Some(kind @ (Kind::Duration(..) | Kind::Size(..))) = info.map(|info| info.kind) else {
+            return Ok(text.to_owned());
+        };
+        let written = read(kind, text).map_or_else(|| text.to_owned(), |setting| kind.write(&setting));
+        kind.ambiguity(text).map_or(Ok(written), |why| Err(format!("{key} = {text}: {why}")))
+    }
+
+    /// The heartbeat interval of a store whose file says `configured`. It is shorter if a down-time is short.
+    pub fn heartbeat(&self, configured: Duration) -> Duration {
+        configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
+    }
+
+    /// The silence after which a replica is replaced: the shorter one of the two down-times.
+    pub fn down_time(&self) -> Duration {
+        self.max_peer_down_time.min(self.max_store_down_time)
+    }
+}
+
+fn key_at(path: &str) -> &'static KeyInfo {
+    match KeyInfo::find(path) {
+        Some(key) => key,
+        None => &SHARD_CAPACITY_KEY,
+    }
+}
+
+/// Reads the text as TOML, or as a string without its quotes.
+fn read(kind: Kind, text: &str) -> Option<Setting> {
+    let value = text.parse::<Value>().ok().and_then(|value| kind.read(&value));
+    value.or_else(|| kind.read(&Value::String(text.to_owned())))
+}
+
+fn unknown(key: &str, settings: &ClusterSettings) -> String {
+    let of_a_node = super::KEYS.iter().find(|known| known.path == key || known.name() == key);
+    if let Some(known) = of_a_node {
+        return format!("{} belongs to each node and is set in its configuration file", known.path);
+    }
+    let names: Vec<_> = settings.values().iter().map(|(key, _)| key.name()).collect();
+    format!("{key:?} is no setting of the cluster; those are {}", names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    fn settings() -> ClusterSettings {
+        Config::default().cluster
+    }
+
+    #[test]
+    fn every_setting_is_shown_as_it_can_be_set() {
+        for (changed, value) in [
+            ("max-replicas", "5"),
+            ("location-labels", r#"["zone", "rack"]"#),
+            ("max-peer-down-time", r#""15s""#),
+            ("max-container-down-time", r#""10s""#),
+            ("leader-schedule-limit", "0"),
+            ("resource-schedule-limit", "1"),
+            ("replica-schedule-limit", "2"),
+            ("max-snapshot-count", "7"),
+            ("max-pending-peer-count", "8"),
+            ("low-space-ratio", "0.9"),
+            ("high-space-ratio", "0.5"),
+            ("shard-capacity", r#""1MB""#),
+            ("merge-after", r#""0s""#),
+            ("split-load", "100"),
+        ] {
+            let mut settings = settings();
+            let before = settings.describe();
+            settings.set(changed, value).unwrap();
+            for (new, old) in settings.describe().iter().zip(&before) {
+                assert_eq!(new.value == value, new.key == changed, "{new:?}");
+                assert_eq!(new != old, new.key == changed, "{new:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn quotes_and_sections_may_be_left_out() {
+        let mut settings = settings();
+        settings.set("replication.max-peer-down-time", "15s").unwrap();
+        settings.set("shard-capacity", "1024").unwrap();
+        assert_eq!((settings.max_peer_down_time, settings.shard_capacity), (Duration::from_secs(15), 1024));
+    }
+
+    #[test]
+    fn values_are_proposed_as_every_build_reads_them() {
+        for (key, text, proposed) in [
+            ("shard-capacity", "1.5Mi", r#""1536KB""#),
+            ("replication.max-peer-down-time", "15S", r#""15s""#),
+            ("shard-capacity", "1M", r#""1MB""#),
+            ("max-replicas", "5", "5"),
+        ] {
+            assert_eq!(settings().proposed_text(key, text).as_deref(), Ok(proposed));
+        }
+        assert!(settings().proposed_text("max-peer-down-time", "\"1M\"").unwrap_err().contains("minutes or months"));
+    }
+
+    #[test]
+    fn what_is_not_valid_is_refused_and_changes_nothing() {
+        for (key, value, why) in [
+            ("max-replicas", "0", "max-replicas = 0: expected a number from 1 to 9"),
+            ("max-replicas", "three", "expected a number from 1 to 9"),
+            ("max-replicas", "", "expected a number from 1 to 9"),
+            ("location-labels", "zone", "expected a list of different names"),
+            ("max-peer-down-time", "1ms", "expected a duration from \"1s\" to \"365d\""),
+            ("high-space-ratio", "0.9", "low-space-ratio would be 0.8: expected more than"),
+            ("shard-capacity", "15", "expected a size from \"16B\""),
+            ("tick-interval", "1s", "raft.tick-interval belongs to each node"),
+            (
+                "max-replica",
+                "3",
+                "\"max-replica\" is no setting of the cluster; those are max-replicas, location-labels",
+            ),
+        ] {
+            let mut settings = settings();
+            let output = settings.set(key, value).unwrap_err();
+            assert!(output.contains(why), "{key} = {value}: {output}");
+            assert_eq!(settings, Config::default().cluster);
+        }
+        let long = format!("[{:?}]", "z".repeat(TEXT_BYTES_MAX));
+        assert!(settings().set("location-labels", &long).unwrap_err().contains("at most 1024 are valid"));
+    }
+}

@@ -1,0 +1,75 @@
+//! The parts of `limits.memory-max`. Each has a limit of its own, so that none takes another one's memory. The rest is
+//! for memory that is not counted: copies on their way, tasks, connections.
+
+use super::Limits;
+
+/// Bytes if neither the file nor the system gives a number, as in the simulator.
+const DEFAULT: u64 = 256 << 20;
+/// redb needs some memory.
+const CACHE_MIN: u64 = 4 << 20;
+/// A view keeps the data file from reusing pages, so their number is limited however much memory there is.
+const SNAPSHOTS_MAX: usize = 64;
+
+impl Limits {
+    fn memory(&self) -> u64 {
+        self.memory_max.unwrap_or(DEFAULT)
+    }
+
+    /// Bytes of request bodies, and as many of answers; enough for the longest.
+    pub fn bodies_bytes_max(&self) -> usize {
+        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX).max(self.body_bytes_max)
+    }
+
+    /// Bytes of Redis pipelines that have arrived while their clients read no replies.
+    pub fn pipelines_bytes_max(&self) -> usize {
+        usize::try_from(self.memory() / 4).unwrap_or(usize::MAX)
+    }
+
+    /// Bytes of requests that wait in a store until they are done. Entry, log and row each have a copy of them.
+    pub fn requests_bytes_max(&self) -> usize {
+        usize::try_from(self.memory() / 12).unwrap_or(usize::MAX)
+    }
+
+    /// Bytes that reads may find in one turn of a store, and one value more. They do not count as answers yet.
+    pub fn turn_answers_bytes_max(&self) -> u64 {
+        self.memory() / 32
+    }
+
+    /// Bytes of the changes that a store keeps for watches.
+    pub fn history_bytes_max(&self) -> usize {
+        usize::try_from(self.watch_history_bytes.min(self.memory() / 16)).unwrap_or(usize::MAX)
+    }
+
+    /// Bytes of the page cache of `store.redb`.
+    pub fn cache_bytes(&self) -> usize {
+        usize::try_from((self.memory() / 4).max(CACHE_MIN)).unwrap_or(usize::MAX)
+    }
+
+    /// Bytes of a segment of the journal of `store.redb`. Two segments are in memory at most.
+    pub fn segment_bytes(&self) -> usize {
+        self.journal_bytes_max.min(usize::try_from(self.memory() / 32).unwrap_or(usize::MAX))
+    }
+
+    /// Snapshots that a store sends at once; more wait until raft asks for them again. Each holds a view, and so the
+    /// rows that were in memory when it began: up to two segments of the journal. So do exports, of which there are
+    /// half as many.
+    pub fn snapshots_max(&self) -> usize {
+        let segments = 2 * self.segment_bytes() as u64;
+        usize::try_from(self.memory() / 4 / segments.max(1)).unwrap_or(usize::MAX).clamp(1, SNAPSHOTS_MAX)
+    }
+
+    /// Bytes of messages that wait for the store, and as many for Prophet.
+    pub fn inbox_bytes_max(&self) -> usize {
+        usize::try_from(self.memory() / 8).unwrap_or(usize::MAX)
+    }
+
+    /// Bytes of a snapshot's chunk. While a chunk is read, sent and stored, there are several copies of it.
+    pub fn chunk_bytes_max(&self) -> u64 {
+        self.memory() / 64
+    }
+
+    /// Bytes that may wait for one peer and channel.
+    pub fn queue_bytes_max(&self) -> u64 {
+        self.peer_queue_bytes_max.min((self.memory() / 16).max(self.value_bytes_max as u64 * 2))
+    }
+}

@@ -1,0 +1,115 @@
+//! A disk in memory that loses nothing: what the stories need of one.
+
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+use super::{Disk, File, Lock, Space};
+
+type Content = Arc<Mutex<Vec<u8>>>;
+
+/// Files by their paths. Clones share them.
+#[derive(Clone, Default)]
+pub struct MemoryDisk(Arc<Mutex<BTreeMap<PathBuf, Content>>>);
+
+#[derive(Debug)]
+pub struct MemoryFile(Content);
+
+struct NoLock;
+
+impl Lock for NoLock {}
+
+impl Disk for MemoryDisk {
+    type File = MemoryFile;
+
+    fn create_dir(&self, _folder: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn open(&self, path: &Path) -> io::Result<MemoryFile> {
+        self.0.lock().unwrap().get(path).cloned().map(MemoryFile).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn create(&self, path: &Path) -> io::Result<MemoryFile> {
+        let content = Content::default();
+        self.0.lock().unwrap().insert(path.to_owned(), content.clone());
+        Ok(MemoryFile(content))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let mut files = self.0.lock().unwrap();
+        let content = files.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        files.insert(to.to_owned(), content);
+        Ok(())
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.0.lock().unwrap().remove(path).map(drop).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+        let files = self.0.lock().unwrap();
+        let inside = files.keys().filter(|path| path.parent() == Some(folder));
+        Ok(inside.map(|path| path.file_name().unwrap().to_string_lossy().into_owned()).collect())
+    }
+
+    fn sync_dir(&self, _folder: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn space(&self, _folder: &Path) -> io::Result<Space> {
+        Ok(Space { capacity: 1 << 30, available: 1 << 30 })
+    }
+
+    fn lock(&self, _path: &Path) -> io::Result<Box<dyn Lock>> {
+        Ok(Box::new(NoLock))
+    }
+
+    fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send + 'static {
+        std::future::ready(work())
+    }
+}
+
+impl File for MemoryFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.lock().unwrap().len() as u64)
+    }
+
+    fn occupied(&self) -> io::Result<u64> {
+        self.len()
+    }
+
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let content = self.0.lock().unwrap();
+        let from = offset as usize;
+        let bytes = content.get(from..from + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        out.copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut content = self.0.lock().unwrap();
+        let end = offset as usize + bytes.len();
+        if content.len() < end {
+            content.resize(end, 0);
+        }
+        content[offset as usize..end].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.lock().unwrap().resize(len as usize, 0);
+        Ok(())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        Ok(())
+    }
+}

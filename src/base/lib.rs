@@ -1,0 +1,12 @@
+//! The values that all of MatrixKV shares: ids, messages, configuration and the interface to a disk.
+//!
+//! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
+
+pub mod config;
+pub mod disk;
+pub mod log;
+pub mod planted;
+pub mod probe;
+pub mod text;
+pub mod types;
+pub mod wire;

@@ -1,0 +1,25 @@
+//! Plain values that all modules use: ids, peers, key ranges, epochs, shards, time, users and random numbers.
+
+mod epoch;
+mod fact;
+mod id;
+mod layout;
+mod range;
+mod rng;
+mod shard;
+mod sort_key;
+mod time;
+mod user;
+mod version;
+
+pub use epoch::Epoch;
+pub use fact::{Cause, DiskFact, Fact, Part, RowChange, RowState, Stale};
+pub use id::{CallId, ClusterId, FolderVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
+pub use layout::{Layout, newest};
+pub use range::{KeyRange, brief};
+pub use rng::Rng;
+pub use shard::{Peer, PeerRole, Shard, ShardRoute};
+pub use sort_key::SortKey;
+pub use time::{Instant, Steady};
+pub use user::{Grant, Role, User};
+pub use version::ClusterVersion;

@@ -1,0 +1,50 @@
+//! A node's answer to the question for its state.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::ShardHeartbeat;
+use crate::types::{NodeToken, Shard, ShardId, StoreId};
+
+/// The state of a node at this moment. Heartbeats are too old to decide whether another node may stop.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkup {
+    /// Its configured name.
+    pub name: String,
+    /// Its data folder.
+    pub node: NodeToken,
+    /// Whether it is a member of Prophet, or is to be one.
+    pub runs_prophet: bool,
+    /// Its store, if that runs.
+    pub store: Option<StoreCheckup>,
+    /// The addresses that it cannot reach, each with the cause.
+    pub unreachable: Vec<(String, String)>,
+    /// The time until its certificate expires; zero if it has expired, `None` without TLS.
+    pub certificate_left: Option<Duration>,
+}
+
+impl Checkup {
+    /// The entry of `unreachable` of a node in protected mode. It has no field of its own, since older builds must read
+    /// a checkup. They look up only the addresses of nodes.
+    pub fn protected_mode() -> (String, String) {
+        ("public addresses".into(), "protected mode".into())
+    }
+}
+
+/// The state of a store at this moment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreCheckup {
+    /// The store.
+    pub id: StoreId,
+    /// The shards that it leads.
+    pub led: Vec<ShardHeartbeat>,
+    /// The shards whose replica here has data and hears no leader, ascending.
+    pub leaderless: Vec<Shard>,
+    /// The shards whose replica here is quarantined, ascending.
+    pub quarantined: Vec<ShardId>,
+    /// The stores that share a shard with it, each with whether it hears them.
+    pub neighbours: Vec<(StoreId, bool)>,
+    /// Bytes that clients may still write.
+    pub available: Option<u64>,
+}

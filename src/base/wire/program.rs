@@ -1,0 +1,392 @@
+//! A transaction as data: conditions, and the steps of two branches. One function evaluates it, in shards and in
+//! coordinators.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Edit, Found, Lifetime, When, WriteId, encode, shared};
+
+/// Keys of one transaction.
+pub const KEYS_MAX: usize = 1024;
+/// The steps of a program may copy this many longest values, or as many megabytes.
+const GROWTH_MAX: u64 = 4;
+/// Steps that [`Program::bytes_after`] looks at, since it is called for each key.
+const LAST_STEPS: usize = 16;
+
+/// Conditions and steps. It takes effect at one moment, wholly or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    /// All of them must hold for `then`.
+    #[serde(deserialize_with = "shared::keys")]
+    pub conditions: Vec<(Bytes, Test)>,
+    /// The steps if all conditions hold.
+    pub then: Vec<Step>,
+    /// The steps if one does not.
+    pub otherwise: Vec<Step>,
+}
+
+/// A condition on a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Test {
+    /// On its presence or its version.
+    When(When),
+    /// It has this value.
+    Value(#[serde(deserialize_with = "shared::bytes")] Bytes),
+}
+
+/// A step. It sees the writes of the steps before it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Read a key.
+    Get(#[serde(deserialize_with = "shared::bytes")] Bytes),
+    /// Change a key.
+    Write(#[serde(deserialize_with = "shared::bytes")] Bytes, Edit, Lifetime),
+    /// Give `to` the value and the lifetime of `from`. If `from` is missing, nothing changes.
+    Copy {
+        /// The key that is read.
+        from: Bytes,
+        /// The key that is written.
+        to: Bytes,
+    },
+}
+
+/// The use that a transaction may make of a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUse {
+    /// Whether it may change the key.
+    pub may_write: bool,
+    /// Whether it needs the value. Otherwise [`Found::value`] is empty.
+    pub needs_value: bool,
+}
+
+impl KeyUse {
+    /// Reads the value.
+    pub const READ: KeyUse = KeyUse { may_write: false, needs_value: true };
+    /// Reads the value, and may change it.
+    pub const UPDATE: KeyUse = KeyUse { may_write: true, needs_value: true };
+
+    /// Both uses.
+    pub fn and(self, other: KeyUse) -> KeyUse {
+        KeyUse { may_write: self.may_write || other.may_write, needs_value: self.needs_value || other.needs_value }
+    }
+}
+
+/// The change of a key at the end of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// It gets this value.
+    Put(#[serde(deserialize_with = "shared::bytes")] Bytes, Lifetime),
+    /// It keeps its value, if it has one, and gets a new version.
+    Keep(Lifetime),
+    /// It is removed. A key that was missing has come and gone.
+    Remove,
+}
+
+impl Change {
+    /// This change when so many milliseconds of its lifetime have passed.
+    pub fn after(mut self, passed: u64) -> Change {
+        if let Change::Put(_, lifetime) | Change::Keep(lifetime) = &mut self
+            && let Lifetime::Millis(millis) | Lifetime::Until { millis, .. } = lifetime
+        {
+            *millis = millis.saturating_sub(passed).max(1);
+        }
+        self
+    }
+
+    /// The bytes of its value.
+    pub fn bytes(&self) -> usize {
+        if let Change::Put(value, _) = self { value.len() } else { 0 }
+    }
+}
+
+/// The result of a [`Program`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ran {
+    /// Whether all conditions held.
+    pub is_then: bool,
+    /// One for each step of that branch. `None` if an earlier copy of the request has done it: a key remembers only
+    /// the branch.
+    pub results: Option<Vec<StepResult>>,
+}
+
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepResult {
+    /// Of a get: `None` where the key is missing.
+    Found(Option<Found>),
+    /// Of a write or a copy.
+    Written {
+        /// Whether the key was there before the step; of a copy, the key that it reads.
+        was_there: bool,
+        /// The version of the written key after the step; `None` where it is missing.
+        version: Option<u64>,
+        /// The number of [`Edit::result`].
+        number: i64,
+    },
+}
+
+/// A key during an evaluation.
+pub struct Slot {
+    /// The key.
+    pub key: Bytes,
+    /// Its content.
+    pub found: Option<Found>,
+    /// The version that a write gives it.
+    pub next_version: u64,
+    /// The sum of the steps that have written it.
+    pub change: Option<Change>,
+}
+
+/// The slot of `key` among ascending ones.
+fn slot<'a>(slots: &'a mut [Slot], key: &Bytes) -> &'a mut Slot {
+    &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("each key has a slot")]
+}
+
+impl Program {
+    /// Refuses a key of a transaction that is empty, or longer than `max`.
+    pub fn check_key(key: &[u8], max: usize) -> Result<(), String> {
+        let bytes = key.len();
+        if (1..=max).contains(&bytes) { Ok(()) } else { Err(format!("key: {bytes} bytes; 1 to {max} are valid")) }
+    }
+
+    /// Refuses a value of more than `max` bytes.
+    pub fn check_value(bytes: usize, max: usize) -> Result<(), String> {
+        if bytes > max { Err(format!("value: {bytes} bytes; 0 to {max} are valid")) } else { Ok(()) }
+    }
+
+    pub(super) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
+        self.then.iter().chain(&self.otherwise)
+    }
+
+    /// The keys of the conditions and of both branches, with repetitions.
+    pub(super) fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let sources =
+            self.steps().filter_map(|step| if let Step::Copy { from, .. } = step { Some(from) } else { None });
+        let targets = self.steps().map(|(Step::Get(key) | Step::Write(key, ..) | Step::Copy { to: key, .. })| key);
+        self.conditions.iter().map(|(key, _)| key).chain(targets).chain(sources)
+    }
+
+    /// The same, each with its use.
+    pub fn uses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
+        let replace = KeyUse { may_write: true, needs_value: false };
+        let tested = self.conditions.iter();
+        let tested =
+            tested.map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, Test::When(_)) }));
+        let used = self.steps().flat_map(move |step| match step {
+            Step::Get(key) => [Some((key, KeyUse::READ)), None],
+            Step::Write(key, Edit::Put(_) | Edit::Remove, _) => [Some((key, replace)), None],
+            Step::Write(key, ..) => [Some((key, KeyUse::UPDATE)), None],
+            Step::Copy { from, to } => [Some((from, KeyUse::READ)), Some((to, replace))],
+        });
+        tested.chain(used.flatten())
+    }
+
+    /// Each key once and ascending, with all its uses.
+    pub fn keys(&self) -> Vec<(Bytes, KeyUse)> {
+        self.sorted_uses().iter().map(|&(key, key_use)| (key.clone(), key_use)).collect()
+    }
+
+    /// As [`Self::keys`]. It allocates nothing for a short program, which each replica evaluates.
+    pub fn sorted_uses(&self) -> SmallVec<[(&Bytes, KeyUse); 8]> {
+        let mut keys = SmallVec::<[(&Bytes, KeyUse); 8]>::new();
+        self.uses().for_each(|used| keys.push(used));
+        keys.sort_unstable_by_key(|(key, _)| *key);
+        keys.dedup_by(|(key, key_use), (kept, uses)| {
+            *uses = if key == kept { uses.and(*key_use) } else { *uses };
+            key == kept
+        });
+        keys
+    }
+
+    /// The place of the key that remembers the id of a program with these keys: the first that it may write.
+    pub fn place_of_id<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
+        keys.iter().position(|(_, key_use)| key_use.may_write)
+    }
+
+    /// Whether it may begin a lifetime.
+    pub fn needs_time(&self) -> bool {
+        self.steps().any(|step| matches!(step, Step::Write(_, _, lifetime) if lifetime.millis().is_some()))
+    }
+
+    /// The bytes of each value that it writes.
+    pub fn value_lengths(&self) -> impl Iterator<Item = usize> {
+        self.steps().filter_map(|step| if let Step::Write(_, edit, _) = step { Some(edit.bytes()) } else { None })
+    }
+
+    /// The bytes of its keys and values.
+    pub fn bytes(&self) -> usize {
+        let tested =
+            self.conditions.iter().map(|(_, test)| if let Test::Value(value) = test { value.len() } else { 0 });
+        self.named_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
+    }
+
+    /// The bytes that its steps write after the last write of `key`. It counts only the last few steps.
+    pub fn bytes_after(&self, key: &[u8]) -> usize {
+        let later = self.steps().rev().take(LAST_STEPS).map_while(|step| match step {
+            Step::Write(other, edit, _) => (other != key).then(|| other.len() + edit.bytes()),
+            _ => Some(0),
+        });
+        later.sum()
+    }
+
+    /// Whether it may write a value that is longer than the program itself.
+    pub fn may_copy(&self) -> bool {
+        self.steps().any(|step| matches!(step, Step::Copy { .. } | Step::Write(_, Edit::Append(_), _)))
+    }
+
+    /// Whether all its writes are removals.
+    pub fn only_removes(&self) -> bool {
+        self.steps().all(|step| matches!(step, Step::Get(_) | Step::Write(_, Edit::Remove, _)))
+    }
+
+    /// Its id, where a client calls it `name`. Under the same name another program has another id.
+    pub fn id(&self, name: &[u8]) -> WriteId {
+        WriteId(xxh3_128(&encode(&(name, self))).to_be_bytes())
+    }
+
+    /// Evaluates it on one slot for each of [`Self::keys`]. After an error, no slot counts.
+    pub fn evaluate(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<Ran, String> {
+        let is_then = self.conditions.iter().all(|(key, test)| test.holds(slot(slots, key).found.as_ref()));
+        let steps = if is_then { &self.then } else { &self.otherwise };
+        let mut results = Vec::with_capacity(steps.len());
+        // Short steps may copy long values, again and again.
+        let (mut made, made_max) = (0, value_bytes_max.max(1 << 20).saturating_mul(GROWTH_MAX));
+        for (place, step) in steps.iter().enumerate() {
+            let result = step.run(slots, value_bytes_max);
+            results.push(result.map_err(|why| format!("step {}: {why}", place + 1))?);
+            if let Some(key) = step.copied_key() {
+                made += slot(slots, key).found.as_ref().map_or(0, |found| found.value.len() as u64);
+            }
+            if made > made_max {
+                return Err(format!("the steps get, copy or extend more than {made_max} bytes of values"));
+            }
+        }
+        Ok(Ran { is_then, results: Some(results) })
+    }
+}
+
+impl Test {
+    fn holds(&self, found: Option<&Found>) -> bool {
+        match self {
+            Test::When(when) => when.holds(found.map(|found| found.version)),
+            Test::Value(value) => found.is_some_and(|found| found.value == *value),
+        }
+    }
+}
+
+impl Step {
+    /// The key whose whole value the step returns or writes again.
+    pub(super) fn copied_key(&self) -> Option<&Bytes> {
+        match self {
+            Step::Get(key) | Step::Copy { from: key, .. } | Step::Write(key, Edit::Append(_), _) => Some(key),
+            Step::Write(..) => None,
+        }
+    }
+
+    fn run(&self, slots: &mut [Slot], value_bytes_max: u64) -> Result<StepResult, String> {
+        let (key, edit, lifetime, is_copy) = match self {
+            Step::Get(key) => return Ok(StepResult::Found(slot(slots, key).found.clone())),
+            Step::Write(key, edit, lifetime) => (key, edit.clone(), *lifetime, false),
+            Step::Copy { from, to } => {
+                let Some(Found { value, millis_left, .. }) = slot(slots, from).found.clone() else {
+                    let version = slot(slots, to).found.as_ref().map(|found| found.version);
+                    return Ok(StepResult::Written { was_there: false, version, number: 0 });
+                };
+                (to, Edit::Put(value), millis_left.map_or(Lifetime::Forever, Lifetime::Millis), true)
+            }
+        };
+        let slot = slot(slots, key);
+        let was_there = is_copy || slot.found.is_some();
+        let is_kept = matches!(edit, Edit::Keep);
+        let (value, number) = edit.result(slot.found.as_ref().map(|found| &found.value), value_bytes_max)?;
+        if slot.found.is_none() && value.is_none() {
+            slot.change.get_or_insert(Change::Keep(Lifetime::Keep));
+            return Ok(StepResult::Written { was_there, version: None, number });
+        }
+        let earlier = slot.change.take();
+        let lifetime = match (lifetime, &earlier) {
+            (Lifetime::Keep, Some(Change::Put(_, earlier) | Change::Keep(earlier))) => *earlier,
+            (Lifetime::Keep, Some(Change::Remove)) => Lifetime::Forever,
+            _ => lifetime,
+        };
+        let before = slot.found.take().and_then(|found| found.millis_left);
+        let millis_left = if lifetime == Lifetime::Keep { before } else { lifetime.millis() };
+        slot.found = value.clone().map(|value| Found { value, version: slot.next_version, millis_left });
+        slot.change = Some(match value {
+            None => Change::Remove,
+            Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::Keep(lifetime),
+            Some(value) => Change::Put(value, lifetime),
+        });
+        Ok(StepResult::Written { was_there, version: slot.found.as_ref().map(|found| found.version), number })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// Evaluates steps where `a` is "1" for five more milliseconds, and `b` is missing.
+    fn evaluate(conditions: Vec<(Bytes, Test)>, then: Vec<Step>) -> Result<(Ran, BTreeMap<Bytes, Change>), String> {
+        let a = Some(Found { value: "1".into(), version: 3, millis_left: Some(5) });
+        let mut slots =
+            [("a", a), ("b", None)].map(|(key, found)| Slot { key: key.into(), found, next_version: 9, change: None });
+        let ran = Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
+        Ok((ran, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
+    }
+
+    fn write(key: &'static str, edit: Edit, lifetime: Lifetime) -> Step {
+        Step::Write(key.into(), edit, lifetime)
+    }
+
+    #[test]
+    fn one_condition_that_fails_selects_the_other_branch() {
+        let then = || vec![write("a", Edit::Remove, Lifetime::Forever)];
+        let conditions =
+            |value: &'static str| vec![("b".into(), Test::When(When::Absent)), ("a".into(), Test::Value(value.into()))];
+        assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
+        let otherwise = Ran { is_then: false, results: Some(vec![StepResult::Found(None)]) };
+        assert_eq!(evaluate(conditions("2"), then()), Ok((otherwise, BTreeMap::new())));
+    }
+
+    #[test]
+    fn the_steps_of_a_key_become_one_change() {
+        use Lifetime::*;
+        let change = |key: &str, steps| evaluate(Vec::new(), steps).unwrap().1.remove(key.as_bytes());
+        let add = || write("a", Edit::Add(1), Keep);
+        assert_eq!(change("a", vec![add(), add()]), Some(Change::Put("3".into(), Keep)));
+        assert_eq!(change("a", vec![write("a", Edit::Keep, Millis(7))]), Some(Change::Keep(Millis(7))));
+        assert_eq!(
+            change("a", vec![write("a", Edit::Keep, Millis(7)), add()]),
+            Some(Change::Put("2".into(), Millis(7)))
+        );
+        assert_eq!(change("a", vec![add(), write("a", Edit::Keep, Forever)]), Some(Change::Put("2".into(), Forever)));
+        assert_eq!(change("a", vec![write("a", Edit::Remove, Keep), add()]), Some(Change::Put("1".into(), Forever)));
+        let copy = |from: &'static str, to: &'static str| Step::Copy { from: from.into(), to: to.into() };
+        assert_eq!(change("b", vec![add(), copy("a", "b")]), Some(Change::Put("2".into(), Millis(5))));
+        assert_eq!(change("a", vec![copy("b", "a")]), None);
+        let remove = || write("b", Edit::Remove, Forever);
+        assert_eq!(change("b", vec![remove(), write("b", Edit::Keep, Millis(7))]), Some(Change::Keep(Keep)));
+        assert_eq!(change("b", vec![copy("a", "b"), remove(), remove()]), Some(Change::Remove));
+    }
+
+    #[test]
+    fn time_shortens_only_a_lifetime_that_begins() {
+        let until = |millis| Change::Keep(Lifetime::Until { millis, unix_end: 99 });
+        assert_eq!((until(9).after(4), until(9).after(40)), (until(5), until(1)));
+        assert_eq!(Change::Keep(Lifetime::Keep).after(4), Change::Keep(Lifetime::Keep));
+    }
+
+    #[test]
+    fn a_step_that_does_not_fit_fails_the_program() {
+        let put = |value: Bytes| write("b", Edit::Put(value), Lifetime::Forever);
+        let error = evaluate(Vec::new(), vec![put("x".into()), write("b", Edit::Add(1), Lifetime::Keep)]).unwrap_err();
+        assert!(error.starts_with("step 2: value is not an integer"), "{error}");
+        let gets = std::iter::repeat_n(Step::Get("b".into()), 9);
+        let error = evaluate(Vec::new(), [put(vec![0; 1 << 20].into())].into_iter().chain(gets).collect()).unwrap_err();
+        assert!(error.contains("more than 8388608 bytes"), "{error}");
+    }
+}

@@ -1,0 +1,234 @@
+//! Checks messages from other nodes before a state machine sees them. A decoded message can still contradict itself: a
+//! range that ends before it begins, a shard without replicas, an impossible number, a replica without an id. Such a
+//! message would break an assertion. Long texts are refused too, since Prophet remembers them.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Activity, Body, CutStep, DataReply, DataRequest, Forward, Forwarded, JoinReply, KEYS_MAX, Knowledge, Leaderless,
+    MemberInfo, News, Op, Poll, ProphetReply, ProphetRequest, RaftMessage, RangeOp, Removal, Request, Response,
+    ShardHeartbeat, ShardOrder, ShardStep, StoreInfo, TxnOp,
+};
+use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
+
+/// Ids and counters grow one by one, and sizes are those of a disk. None reaches this number, and the sum of a few of
+/// them does not overflow.
+const NUMBER_MAX: u64 = 1 << 56;
+/// Bytes of the name, the addresses and the labels of a node. Prophet sends those of all nodes to each store.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+
+impl Body {
+    /// Whether the message is consistent in itself.
+    pub fn is_sound(&self) -> bool {
+        match self {
+            Body::Raft(message) => raft(message),
+            Body::Rafts(messages) => messages.iter().all(raft),
+            Body::Member { from, message } => from.as_deref().is_none_or(known_member) && raft(message),
+            Body::MemberCalls { from, .. } => known_member(from),
+            Body::Chunk(chunk) => raft(&chunk.head),
+            Body::Removed(known) => removal(known),
+            Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
+            Body::Request { request, .. } => match request {
+                Request::Data(request) => data_request(request),
+                Request::Prophet(request) | Request::ProphetFor { request, .. } => prophet_request(request),
+                Request::Forward(request) => forward(request),
+                Request::Join(request) => member(&request.member),
+                Request::Routes
+                | Request::LastVersion
+                | Request::NewVersion
+                | Request::Checkup
+                | Request::Ping
+                | Request::Inventory
+                | Request::Traffic
+                | Request::Works(_)
+                | Request::LongHolds => true,
+                Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
+                Request::Cut(..) => true,
+                Request::Poll(request) => poll(request),
+            },
+            Body::Response { response, .. } => match response {
+                Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
+                Response::Data(_) => true,
+                Response::Prophet(reply) => prophet_reply(reply),
+                Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
+                Response::Join(_) | Response::LastVersion(_) | Response::GivenUp => true,
+                Response::Checkup(checkup) => {
+                    checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
+                }
+                Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
+                Response::Works(_) | Response::LongHolds(_) | Response::Cut(_) => true,
+                Response::Polled(polled) => polled.iter().flatten().all(|polled| {
+                    range(&polled.range) && !matches!(&polled.news, News::Elsewhere(Some(known)) if !route(known))
+                }),
+                Response::Inventory(found) => found.replicas.iter().all(shard) && knowledge(&found.knowledge),
+                Response::Routes { routes, stores } => routes.iter().all(route) && stores.iter().all(store),
+            },
+        }
+    }
+}
+
+impl Shard {
+    /// Whether the descriptor is consistent in itself.
+    pub fn is_sound(&self) -> bool {
+        shard(self)
+    }
+}
+
+fn number(number: u64) -> bool {
+    number < NUMBER_MAX
+}
+
+/// Whether this is an id that was given. Zero means "not yet known".
+fn id(id: u64) -> bool {
+    id != 0 && number(id)
+}
+
+fn epoch(epoch: Epoch) -> bool {
+    number(epoch.conf_ver) && number(epoch.version)
+}
+
+fn range(range: &KeyRange) -> bool {
+    range.end.is_empty() || range.start < range.end
+}
+
+fn forward(Forward { request, .. }: &Forward) -> bool {
+    match request {
+        Forwarded::Ping => true,
+        Forwarded::Data(request) => data_request(request),
+        Forwarded::Prophet(request) => prophet_request(request),
+        Forwarded::Poll(request) => poll(request),
+    }
+}
+
+fn poll(Poll { spans, .. }: &Poll) -> bool {
+    spans.len() <= Poll::SPANS_MAX && spans.iter().all(|span| range(&span.range))
+}
+
+fn data_request(DataRequest { epoch: known, op, .. }: &DataRequest) -> bool {
+    epoch(*known) && operation(op)
+}
+
+fn operation(op: &Op) -> bool {
+    match op {
+        // An empty scan is a valid request.
+        Op::Scan { range, .. } => range.end.is_empty() || range.start <= range.end,
+        Op::Txn(op) => transaction(op),
+        Op::Range(op) => match &**op {
+            RangeOp::List { range: own, .. } | RangeOp::Delete(own) => range(own),
+            RangeOp::Merge(_) | RangeOp::Absorb { .. } => true,
+        },
+        _ => true,
+    }
+}
+
+/// The anchor is one more key, and is not among those that a decision settles.
+fn transaction(op: &TxnOp) -> bool {
+    let are_keys_sound = || op.keys().is_sorted_by(|a, b| a < b) && (1..=KEYS_MAX + 1).contains(&op.keys().count());
+    match op {
+        TxnOp::Run(..) => op.keys().next().is_some(),
+        TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
+        TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
+        TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
+        TxnOp::Resolve(holder) => number(holder.id.number),
+        TxnOp::Commit(holder, program, held) => {
+            let keys = program.sorted_uses();
+            let later = keys.iter().skip(keys.len().saturating_sub(held.len())).map(|(key, _)| *key);
+            later.eq(held.iter().map(|(key, _)| key)) && keys.iter().all(|(key, _)| **key != holder.anchor)
+        }
+    }
+}
+
+fn shard(Shard { id: own_id, range: own, epoch: known, peers }: &Shard) -> bool {
+    let (replicas, stores): (BTreeSet<_>, BTreeSet<_>) = peers.iter().map(|peer| (peer.replica, peer.store)).unzip();
+    let each_once = !peers.is_empty() && replicas.len() == peers.len() && stores.len() == peers.len();
+    each_once && peers.iter().all(|peer| id(peer.replica.0)) && id(own_id.0) && range(own) && epoch(*known)
+}
+
+fn route(route: &ShardRoute) -> bool {
+    shard(&route.shard) && number(route.term)
+}
+
+/// The id of Prophet's own group is zero.
+fn raft(message: &RaftMessage) -> bool {
+    let RaftMessage { shard, from, to, epoch: known, range: own, .. } = message;
+    let names_both = id(from.replica.0) && id(to.replica.0);
+    names_both && number(shard.0) && epoch(*known) && own.as_ref().is_none_or(range)
+}
+
+fn removal(Removal { shard, replica, epoch: known }: &Removal) -> bool {
+    id(shard.0) && id(replica.0) && epoch(*known)
+}
+
+fn order(ShardOrder { conf_ver, step, .. }: &ShardOrder) -> bool {
+    let (ShardStep::Put(peer) | ShardStep::Remove(peer) | ShardStep::Lead(peer)) = step;
+    number(*conf_ver) && id(peer.replica.0)
+}
+
+fn store(store: &StoreInfo) -> bool {
+    let StoreInfo { id, capacity, available, shard_count, leader_count, labels, .. } = store;
+    let texts = [&store.name, &store.raft_address, &store.client_address];
+    let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
+    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(number) && are_short(texts)
+}
+
+fn member(member: &MemberInfo) -> bool {
+    let MemberInfo { name, peer_address, client_url, rpc_address, .. } = member;
+    number(member.id.0) && are_short([name, peer_address, client_url, rpc_address])
+}
+
+/// A node that wants to join has no id yet; all others have one.
+fn known_member(info: &MemberInfo) -> bool {
+    id(info.id.0) && member(info)
+}
+
+fn are_short<'a>(texts: impl IntoIterator<Item = &'a String>) -> bool {
+    texts.into_iter().map(String::len).sum::<usize>() <= TEXT_BYTES_MAX
+}
+
+fn heartbeat(heartbeat: &ShardHeartbeat) -> bool {
+    route(&heartbeat.route) && number(heartbeat.size)
+}
+
+fn knowledge(Knowledge { stores, shards, members, policy, .. }: &Knowledge) -> bool {
+    let are_stores_sound = stores.iter().all(|known| id(known.id.0) && store(known));
+    let are_members_sound = members.iter().all(known_member);
+    are_stores_sound
+        && are_members_sound
+        && shards.iter().all(shard)
+        && policy.as_ref().is_none_or(|policy| number(policy.stamp))
+}
+
+fn prophet_request(request: &ProphetRequest) -> bool {
+    match request {
+        ProphetRequest::Register(info) => store(info),
+        ProphetRequest::StoreHeartbeat(heartbeat) => {
+            let are_sound = heartbeat.leaderless.iter().all(|replica| shard(&replica.shard) && id(replica.replica.0));
+            store(&heartbeat.info) && are_sound && heartbeat.leaderless.len() <= Leaderless::MAX
+        }
+        ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
+        ProphetRequest::CatchUpAndGoOn { knowledge: known, .. } => knowledge(known),
+        ProphetRequest::Activity(activity) => {
+            let Activity { requests, samples, idle, .. } = &**activity;
+            number(*requests) && samples.len() <= Activity::SAMPLES_MAX && idle.len() <= Activity::IDLE_MAX
+        }
+        _ => true,
+    }
+}
+
+fn prophet_reply(reply: &ProphetReply) -> bool {
+    match reply {
+        ProphetReply::Store(orders) => {
+            let recovered = orders.recover.iter().flat_map(|recovery| &recovery.into);
+            let shards = orders.create.iter().chain(recovered);
+            orders.stores.iter().all(store) && orders.members.iter().all(member) && shards.into_iter().all(shard)
+        }
+        ProphetReply::Cluster { routes, stores, members, .. } => {
+            routes.iter().all(route) && stores.iter().all(store) && members.iter().all(member)
+        }
+        ProphetReply::Shards { orders, .. } => orders.iter().all(order),
+        ProphetReply::Knowledge(known) => knowledge(known),
+        ProphetReply::Removed(removals) => removals.iter().all(removal),
+        ProphetReply::SplitIds { shard, replicas } => id(shard.0) && replicas.iter().all(|replica| id(replica.0)),
+        _ => true,
+    }
+}

@@ -1,0 +1,287 @@
+//! The requests of transactions to shards. ARCHITECTURE.md describes the protocol.
+//!
+//! The keys of a request ascend, and it goes to the shard of the first one. A shard takes as many as it has, or as fit
+//! into one command, and says how many. So no sender needs exact routes.
+
+use std::{fmt, ops::Range, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Change, Found, Judged, KeyUse, Program, Ran, Slot, Step, WriteId, shared};
+use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
+
+/// Steps of a program that may copy a value before it counts as multiplying them.
+const COPIES_MAX: usize = 4;
+
+/// One try of a transaction, and the node that coordinates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct TxnId {
+    /// Grows with each try of that node.
+    pub number: u64,
+    /// The node's store.
+    pub store: StoreId,
+    /// Its incarnation.
+    pub incarnation: Incarnation,
+}
+
+impl fmt::Display for TxnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}.{:x}.{:x}", self.store.0, self.incarnation.0, self.number)
+    }
+}
+
+/// The transaction that holds a key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Holder {
+    /// Its id.
+    pub id: TxnId,
+    /// The private key whose hold decides between commit and abort.
+    #[serde(deserialize_with = "shared::bytes")]
+    pub anchor: Bytes,
+}
+
+/// A key as a transaction finds it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seen {
+    /// `None` where it is missing.
+    pub found: Option<Found>,
+    /// The Unix time in milliseconds at which its lifetime ends, if a client has named one.
+    pub unix_end: Option<u64>,
+    /// The revision of its shard. Where the key is held for a write, the version that the write gives it.
+    pub revision: u64,
+    /// The key was not removed after this revision.
+    pub removed: u64,
+    /// Whether a transaction may have written it without that showing yet, or its lifetime is over. Never set for the
+    /// transaction that holds it.
+    pub is_in_doubt: bool,
+}
+
+impl Seen {
+    /// The bytes of its value.
+    pub fn bytes(&self) -> usize {
+        self.found.as_ref().map_or(0, |found| found.value.len())
+    }
+
+    /// The slot of a key that was found like this.
+    pub fn slot(&self, key: &Bytes) -> Slot {
+        Slot { key: key.clone(), found: self.found.clone(), next_version: self.revision, change: None }
+    }
+
+    /// Whether the key was not written since `earlier`. A missing key may be called changed without cause, after
+    /// many removals in its shard, a split, or the start of its leader's node.
+    pub fn is_unchanged_since(&self, earlier: &Seen) -> bool {
+        match (&earlier.found, &self.found) {
+            (Some(earlier), Some(found)) => earlier.version == found.version,
+            (None, None) => self.removed <= earlier.revision,
+            _ => false,
+        }
+    }
+}
+
+/// The effect of a committed transaction on one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Effect {
+    /// The version that the hold has reserved.
+    pub version: u64,
+    /// The change of the value, if there is one.
+    pub change: Option<Change>,
+    /// The id that the key is to remember, and whether the conditions held.
+    pub remember: Option<(WriteId, bool)>,
+}
+
+impl Effect {
+    /// The bytes of its value.
+    pub fn bytes(&self) -> usize {
+        self.change.as_ref().map_or(0, Change::bytes)
+    }
+}
+
+/// Keys to release, each after its effect if it has one.
+pub type Settlements = Vec<(Bytes, Option<Effect>)>;
+
+/// The request to hold keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Take {
+    /// The transaction.
+    pub holder: Holder,
+    /// The keys, and the anchor if it is among them.
+    #[serde(deserialize_with = "shared::keys")]
+    pub keys: Vec<(Bytes, KeyUse)>,
+    /// Whether it takes the keys up to a held one, and waits if that is the first. Otherwise it takes none then.
+    pub waits: bool,
+    /// An id to look up, and the key that would remember it.
+    pub write_id: Option<(Bytes, WriteId)>,
+    /// Whether the transaction may write a value. A nearly full disk refuses it then.
+    pub may_grow: bool,
+}
+
+/// A request of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnOp {
+    /// Evaluate a program, if the shard has all its keys. With an id, its copies change nothing.
+    Run(Program, Option<WriteId>),
+    /// Read keys at one moment. The flag asks for the value.
+    Look(Vec<(Bytes, bool)>),
+    /// Hold keys, and read them.
+    Hold(Take),
+    /// Commit: the anchor keeps all effects, and the keys of its shard are settled.
+    Decide(Holder, #[serde(deserialize_with = "shared::keys")] Settlements),
+    /// Write and release keys.
+    Settle(TxnId, #[serde(deserialize_with = "shared::keys")] Settlements),
+    /// Abort, unless the transaction is committed.
+    Resolve(Holder),
+    /// Release the anchors of transactions whose writes are all settled.
+    Forget(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
+    /// Hold the anchor and the first keys of a program, evaluate it, and decide, all in one command. The transaction
+    /// holds the other keys, and has found these. A copy would evaluate it again, so it is sent only once.
+    Commit(Holder, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
+    /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
+    SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
+}
+
+impl TxnOp {
+    /// The first version of a cluster whose nodes know [`TxnOp::Commit`].
+    pub const COMMIT_SINCE: ClusterVersion = ClusterVersion::RANGES;
+
+    /// The first version of a cluster whose nodes know it.
+    pub fn since(&self) -> ClusterVersion {
+        match self {
+            TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
+            TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
+            TxnOp::Run(..)
+            | TxnOp::Look(_)
+            | TxnOp::Hold(_)
+            | TxnOp::Decide(..)
+            | TxnOp::Settle(..)
+            | TxnOp::Resolve(_)
+            | TxnOp::Forget(_) => ClusterVersion::TRANSACTIONS,
+        }
+    }
+
+    /// The program that its shard evaluates.
+    pub fn program(&self) -> Option<&Program> {
+        if let TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) = self { Some(program) } else { None }
+    }
+
+    /// The key whose shard gets it.
+    pub fn key(&self) -> &[u8] {
+        let first = match self {
+            TxnOp::Decide(holder, _) | TxnOp::Resolve(holder) | TxnOp::Commit(holder, ..) => Some(&holder.anchor),
+            TxnOp::Run(program, _) => program.named_keys().min(),
+            _ => self.listed_key(0),
+        };
+        first.map_or(&[], |key| key)
+    }
+
+    fn listed_key(&self, place: usize) -> Option<&Bytes> {
+        match self {
+            TxnOp::Look(keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::Hold(take) => take.keys.get(place).map(|(key, _)| key),
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
+            TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
+            TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Commit(..) => None,
+        }
+    }
+
+    /// The keys that it names, without those of its [`Holder`] and those that a commit has found.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let held = if let TxnOp::Commit(.., held) = self { held.first() } else { None };
+        let named = self.program().into_iter().flat_map(Program::named_keys);
+        let named = named.filter(move |key| held.is_none_or(|(first, _)| *key < first));
+        (0..).map_while(|place| self.listed_key(place)).chain(named)
+    }
+
+    /// The bytes of its keys and values.
+    pub fn bytes(&self) -> usize {
+        let values = match self {
+            TxnOp::Run(program, _) => return program.bytes(),
+            TxnOp::Commit(_, program, held) => {
+                return program.bytes() + held.iter().map(|(key, seen)| key.len() + seen.bytes()).sum::<usize>();
+            }
+            TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => {
+                keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(Effect::bytes).sum()
+            }
+            TxnOp::SettleMany(keys) => {
+                keys.iter().filter_map(|(_, (_, effect))| effect.as_ref()).map(Effect::bytes).sum()
+            }
+            _ => 0,
+        };
+        values + self.keys().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Whether it may make or return many more bytes than it and its rows have.
+    pub fn may_multiply(&self) -> bool {
+        match self {
+            TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
+                program.steps().filter_map(Step::copied_key).nth(COPIES_MAX).is_some()
+            }
+            TxnOp::Resolve(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether it ends a transaction.
+    pub fn is_ending(&self) -> bool {
+        matches!(
+            self,
+            TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::SettleMany(_) | TxnOp::Resolve(_) | TxnOp::Forget(_)
+        )
+    }
+
+    /// Whether it begins a transaction that may add bytes. A nearly full disk takes all others, so that keys can be
+    /// removed and none stays held.
+    pub fn may_grow(&self) -> bool {
+        match self {
+            TxnOp::Run(program, id) => id.is_some() || !program.only_removes(),
+            TxnOp::Hold(take) => take.may_grow,
+            TxnOp::Commit(_, program, _) => !program.only_removes(),
+            _ => false,
+        }
+    }
+}
+
+/// The result of a [`TxnOp`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TxnAnswer {
+    /// The program is evaluated.
+    Ran(Ran),
+    /// The first keys of the request. A hold has taken these.
+    Seen(Vec<Seen>),
+    /// An earlier request with this id is remembered. Nothing is held.
+    Remembered(Judged),
+    /// Nothing happened, because another transaction holds a key.
+    Conflict,
+    /// Nothing happened, because the keys do not fit into one command of this shard.
+    Spans,
+    /// Nothing happened, because anchors up to this number are refused.
+    Fenced(u64),
+    /// The transaction is committed.
+    Decided {
+        /// The places of the keys that are settled.
+        settled: Range<usize>,
+        /// Whether the anchor stays until the others are.
+        has_anchor: bool,
+    },
+    /// So many of the first keys are settled.
+    Settled(usize),
+    /// The transaction is committed, and these keys may lack their effects.
+    Committed(Settlements),
+    /// There is no anchor, and there will be no new one: the transaction is aborted, or it is over.
+    NoAnchor,
+    /// The program is evaluated and committed, and the keys that it held before are to be settled. If one of them has
+    /// an effect, there is an anchor.
+    Concluded(Ran, Settlements),
+}
+
+/// Keys of one shard that a transaction has held for longer than it should need.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LongHold {
+    /// The transaction.
+    pub id: TxnId,
+    /// The shard.
+    pub shard: ShardId,
+    /// The time for which the shard's leader has known of it.
+    pub age: Duration,
+}

@@ -1,0 +1,195 @@
+//! The diagnosis that follows from a roll call: the health of the cluster, and which nodes may stop.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{
+    Answer, Contact, Leader, MemberAnswer, Observed, ObservedStore, RollCall, ShardCounts, list, shards::Seen,
+};
+use crate::{
+    config::ClusterSettings,
+    types::{ShardId, StoreId, brief},
+    wire::{Health, HotKey, LongHold, Problem, Severity, StoreInfo},
+};
+
+/// Of a longer key only the ends are shown.
+const KEY_BYTES_SHOWN: usize = 72;
+
+/// The result of a [`RollCall`].
+pub struct Diagnosis {
+    call: RollCall,
+    shards: BTreeMap<ShardId, Seen>,
+    /// The health by Prophet's heartbeats, where it knows more than the answers.
+    by_heartbeats: Option<Health>,
+    long_holds: Vec<LongHold>,
+    /// The keys that get most requests of a busy shard, the hottest first.
+    pub hot_keys: Vec<HotKey>,
+}
+
+impl RollCall {
+    /// The diagnosis.
+    pub fn diagnose(self) -> Diagnosis {
+        Diagnosis {
+            shards: self.shards(),
+            call: self,
+            by_heartbeats: None,
+            long_holds: Vec::new(),
+            hot_keys: Vec::new(),
+        }
+    }
+}
+
+impl Diagnosis {
+    /// The stores that are worth a second question: a shard may have been in the midst of a hand-over, a split or a
+    /// merge.
+    pub fn to_ask_again(&self) -> Vec<StoreInfo> {
+        let has_checkup = |store: &StoreId| self.call.checkup(*store).is_some();
+        let may_pass = |seen: &Seen| !seen.has_leader || seen.missing.iter().any(has_checkup);
+        let stores = self.call.stores.values().map(|(info, _)| info).filter(|info| has_checkup(&info.id));
+        if self.shards.values().any(may_pass) { stores.cloned().collect() } else { Vec::new() }
+    }
+
+    /// Takes later answers. A shard has trouble only if it had some at each look.
+    pub fn look_again(&mut self, answers: impl IntoIterator<Item = (StoreInfo, Answer)>) {
+        self.call.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
+        let shards = self.call.shards();
+        self.shards.retain(|shard, seen| seen.has_leader && seen.missing.is_empty() || shards.contains_key(shard));
+        for (shard, later) in shards {
+            if let Some(seen) = self.shards.get_mut(&shard).filter(|seen| !seen.has_leader || !seen.missing.is_empty())
+            {
+                *seen = later;
+            }
+        }
+    }
+
+    /// Prophet has judged the cluster by heartbeats, which show more than an answer without a checkup.
+    pub fn add_heartbeats(&mut self, health: Health) {
+        self.by_heartbeats = (!health.is_healthy() || self.health().is_healthy()).then_some(health);
+    }
+
+    /// Transactions have held keys for too long.
+    pub fn add_long_holds(&mut self, holds: Vec<LongHold>) {
+        self.long_holds = holds;
+    }
+
+    /// The health of the cluster.
+    pub fn health(&self) -> Health {
+        let by_answers = || self.observed().health_with(self.call.findings(&self.shards));
+        let mut health = self.by_heartbeats.clone().unwrap_or_else(by_answers);
+        let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
+        health.problems.splice(last..last, self.problem_of_holds());
+        health.problems.extend(self.hot_keys.iter().map(notice_of_hot_key));
+        health
+    }
+
+    fn problem_of_holds(&self) -> Option<Problem> {
+        let oldest = self.long_holds.iter().max_by_key(|hold| hold.age)?;
+        let shards: BTreeSet<ShardId> = self.long_holds.iter().map(|hold| hold.shard).collect();
+        let shards: Vec<_> = shards.iter().map(ShardId::to_string).collect();
+        let (shards, store) = (list(&shards), oldest.id.store);
+        Some(Problem {
+            severity: Severity::Outage,
+            what: format!("transactions hold keys of {shards} for too long; {store} began the oldest"),
+            since_ms: Some(oldest.age.as_millis() as u64),
+            under_way: "the keys are released when the shard of each transaction's first key answers".into(),
+            remedy: String::new(),
+        })
+    }
+
+    /// The stores that have not answered.
+    pub fn silent_stores(&self) -> impl Iterator<Item = StoreId> {
+        self.call.stores.keys().copied().filter(|store| !self.call.answers(*store))
+    }
+
+    /// The bytes of keys and values in each shard whose leader has answered.
+    pub fn sizes(&self) -> impl Iterator<Item = (ShardId, u64)> {
+        self.shards.iter().filter_map(|(shard, seen)| Some((*shard, seen.size?)))
+    }
+
+    /// The reasons why the node with this name, or with this store, must not stop now. `None` if there is no such node.
+    pub fn obstacles(&self, node: &str) -> Option<Vec<String>> {
+        let number = node.strip_prefix("store-").unwrap_or(node).parse().ok().map(StoreId);
+        let stores = || self.call.stores.values().map(|(info, _)| info);
+        let numbered = stores().find(|info| Some(info.id) == number).map(|info| info.name.as_str());
+        let name = if stores().any(|info| info.name == node) { node } else { numbered.unwrap_or(node) };
+        let own: Vec<StoreId> = stores().filter(|info| info.name == name).map(|info| info.id).collect();
+        let is_member = self.call.members.iter().any(|(member, ..)| member.name == name);
+        if own.is_empty() && !is_member {
+            return None;
+        }
+        let mut obstacles = Vec::new();
+        let needy = self.shards.values().filter(|seen| !seen.can_spare(&own, &self.call));
+        let needy: Vec<_> = needy.map(|seen| seen.shard.id.to_string()).collect();
+        if !needy.is_empty() {
+            obstacles
+                .push(format!("without {name}, too few replicas are in service and connected of {}", list(&needy)));
+        }
+        let short = self.shards.values().filter(|seen| seen.may_come_to_need(&own, &self.call));
+        let short: Vec<_> = short.map(|seen| seen.shard.id.to_string()).collect();
+        if needy.is_empty() && !short.is_empty() {
+            obstacles.push(format!("{name} may get a replica that is missing, and is needed then by {}", list(&short)));
+        }
+        let others = self.call.members.iter();
+        let others = others.filter(|(member, answer, _)| member.name != name && *answer == MemberAnswer::TakesPart);
+        // Followers of Prophet send each other nothing, but their stores do.
+        let others =
+            others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
+        let (left, all) = (self.call.most_connected(&others.collect::<Vec<_>>()), self.call.members.len());
+        if is_member && 2 * left <= all {
+            obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
+        }
+        let by_heartbeats = self.by_heartbeats.iter().filter(|health| !health.is_healthy());
+        obstacles.extend(by_heartbeats.map(|health| health.problems[0].what.clone()));
+        Some(obstacles)
+    }
+
+    fn observed(&self) -> Observed {
+        let RollCall { leader, settings, .. } = &self.call;
+        let mut shards = ShardCounts::new(settings.as_ref().map_or(0, |settings| settings.max_replicas));
+        let mut replicas: BTreeMap<StoreId, u64> = BTreeMap::new();
+        for Seen { shard, has_leader, missing, lost, .. } in self.shards.values() {
+            let (runs, follows) = (|store| !lost.contains(&store), |store| !missing.contains(&store));
+            shards.add_with_laggards(shard, *has_leader, |peer| runs(peer.store), |peer| follows(peer.store));
+            shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
+        }
+        let stores = self.call.stores.iter().map(|(id, (info, _))| {
+            let (checkup, silence) = (self.call.checkup(*id), info.heard_ms_ago.map(Duration::from_millis));
+            let available = checkup.and_then(|checkup| checkup.available).unwrap_or(info.available.max(1));
+            let store = ObservedStore {
+                info: StoreInfo { available, ..info.clone() },
+                contact: if self.call.answers(*id) { Contact::Answers } else { Contact::Silent(silence) },
+                replicas: replicas.get(id).copied().unwrap_or_default(),
+                quarantined: checkup.map_or(0, |checkup| checkup.quarantined.len()),
+            };
+            (*id, store)
+        });
+        let members = self.call.members.iter().map(|(member, answer, silence)| {
+            // A node with an empty folder answers at the address of the member that it was.
+            let is_successor = |(_, answer): &(_, Answer)| {
+                matches!(answer, Answer::Checkup(node) if node.name == member.name && node.node != member.node)
+            };
+            let is_lost = matches!(leader, Leader::Silent(_)) && self.call.stores.values().any(is_successor);
+            let is_silent = *answer == MemberAnswer::Missing || is_lost;
+            (member.name.clone(), if is_silent { Contact::Silent(*silence) } else { Contact::Answers })
+        });
+        let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
+        Observed { leader: leader.clone(), stores: stores.collect(), members: members.collect(), shards, down_time }
+    }
+}
+
+fn notice_of_hot_key(HotKey { key, shard, per_second }: &HotKey) -> Problem {
+    // Escapes keep a key from steering a terminal.
+    let name = match str::from_utf8(key) {
+        Ok(text) if text.len() <= KEY_BYTES_SHOWN => format!("{text:?}"),
+        _ => format!("\"{}\"", brief(key)),
+    };
+    Problem {
+        severity: Severity::Notice,
+        what: format!("the key {name} is hot: it gets about {per_second} requests a second, most of those to {shard}"),
+        since_ms: None,
+        under_way: "nothing, since no split can spread the requests for one key".into(),
+        remedy: "if it is slow, let clients spread its value over several keys, or watch it instead of polling".into(),
+    }
+}

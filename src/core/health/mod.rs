@@ -1,0 +1,615 @@
+//! Diagnoses a cluster for administrators: what is wrong, the most urgent first, since when, what is being done about
+//! it, and what they must do.
+//!
+//! The node that is asked calls all others ([`RollCall`]), since heartbeats are too old to say that a node may stop.
+//! `ctl status`, `ctl settled`, the console and the metrics all show that diagnosis.
+
+mod diagnosis;
+mod nodes;
+mod roll_call;
+mod shards;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+pub use self::{
+    diagnosis::Diagnosis,
+    roll_call::{Answer, MemberAnswer, RollCall},
+};
+use crate::{
+    types::{Peer, Shard, ShardId, StoreId},
+    wire::{Health, Problem, Severity, StoreInfo, StoreState},
+};
+
+/// A list names at most this many nodes.
+const NAMES_MAX: usize = 5;
+
+/// A group with fewer voters cannot lose one.
+pub const REDUNDANT: usize = 3;
+
+/// The state of a repair without a leader of Prophet that could begin it.
+const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
+
+/// Whether a node answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Contact {
+    /// It does.
+    Answers,
+    /// It does not, and for how long, if that is known.
+    Silent(Option<Duration>),
+}
+
+/// A store that was not removed.
+pub struct ObservedStore {
+    /// Its last report, with the decision about it.
+    pub info: StoreInfo,
+    /// Whether it answers.
+    pub contact: Contact,
+    /// Replicas that belong there.
+    pub replicas: u64,
+    /// Replicas that are quarantined there.
+    pub quarantined: usize,
+}
+
+/// Prophet's leader.
+#[derive(Clone)]
+pub enum Leader {
+    /// It repairs shards.
+    Acts {
+        /// Repairs under way.
+        repairs: u64,
+        /// The first shard that cannot be repaired now, with the reason.
+        blocked: Option<(ShardId, String)>,
+    },
+    /// It is new, and waits for heartbeats.
+    Waits,
+    /// No leader answers.
+    Silent(Option<Duration>),
+}
+
+/// A cluster as one of its nodes sees it.
+pub struct Observed {
+    /// Prophet's leader.
+    pub leader: Leader,
+    /// The stores.
+    pub stores: BTreeMap<StoreId, ObservedStore>,
+    /// The voters of Prophet's group by name.
+    pub members: Vec<(String, Contact)>,
+    /// The shards.
+    pub shards: ShardCounts,
+    /// `max-container-down-time`: after this silence the replicas of a store are replaced.
+    pub down_time: Duration,
+}
+
+/// The further findings of a [`RollCall`].
+#[derive(Default)]
+struct Findings {
+    /// The reason why a store does not answer.
+    causes: BTreeMap<StoreId, String>,
+    /// The reason why Prophet does not answer.
+    prophet_cause: Option<String>,
+    problems: Vec<Problem>,
+}
+
+/// Shards with the same trouble.
+#[derive(Default)]
+struct Troubled {
+    count: usize,
+    first: Option<ShardId>,
+    /// The stores of the missing replicas.
+    missing: BTreeSet<StoreId>,
+}
+
+/// The shards, counted by what they lack.
+#[derive(Default)]
+pub struct ShardCounts {
+    /// Replicas that each shard should have; zero if that is not known.
+    wanted: usize,
+    all: usize,
+    /// Too few replicas are in service.
+    unavailable: Troubled,
+    leaderless: Troubled,
+    /// Fewer replicas than wanted are in service.
+    short: Troubled,
+}
+
+impl ShardCounts {
+    /// No shard yet. Each should have `wanted` replicas.
+    pub fn new(wanted: usize) -> ShardCounts {
+        ShardCounts { wanted, ..ShardCounts::default() }
+    }
+
+    /// Counts a shard; `serves` tells whether a replica is in service.
+    pub fn add(&mut self, shard: &Shard, has_leader: bool, serves: impl Fn(&Peer) -> bool) {
+        self.add_with_laggards(shard, has_leader, serves, |_| true);
+    }
+
+    /// As [`Self::add`]. A replica that `runs` keeps its shard available, but it is in service only if it is also known
+    /// that it `follows` its leader.
+    pub fn add_with_laggards(
+        &mut self,
+        shard: &Shard,
+        has_leader: bool,
+        runs: impl Fn(&Peer) -> bool,
+        follows: impl Fn(&Peer) -> bool,
+    ) {
+        self.all += 1;
+        let voters = shard.voters().count();
+        let is_unavailable = 2 * shard.voters().filter(|peer| runs(peer)).count() <= voters;
+        let missing = shard.voters().filter(|peer| !(runs(peer) && (is_unavailable || follows(peer))));
+        let missing: Vec<StoreId> = missing.map(|peer| peer.store).collect();
+        let serving = voters - missing.len();
+        // Three of four voters are as many as wanted, and can spare none.
+        let is_fragile = self.wanted >= REDUNDANT && 2 * serving <= voters + 2;
+        let troubled = if is_unavailable {
+            &mut self.unavailable
+        } else if !has_leader {
+            &mut self.leaderless
+        } else if serving < self.wanted || is_fragile {
+            &mut self.short
+        } else {
+            return;
+        };
+        troubled.count += 1;
+        troubled.first.get_or_insert(shard.id);
+        troubled.missing.extend(missing);
+    }
+}
+
+impl Observed {
+    /// The diagnosis.
+    pub fn health(&self) -> Health {
+        self.health_with(Findings::default())
+    }
+
+    fn health_with(&self, Findings { causes, prophet_cause, problems: more }: Findings) -> Health {
+        let shards = [self.unavailable(), self.leaderless(), self.prophet(prophet_cause), self.short()];
+        let shards = shards.into_iter().flatten();
+        let members = self.members.iter().filter_map(|(name, contact)| self.member(name, *contact));
+        let stores = self.stores.values().flat_map(|store| {
+            [self.silent(store, causes.get(&store.info.id)), full(store), quarantined(store), draining(store)]
+                .into_iter()
+                .flatten()
+        });
+        let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(more).chain(self.mixed()).collect();
+        problems.sort_by_key(|problem| problem.severity);
+        let ShardCounts { wanted, all, unavailable, leaderless, short } = &self.shards;
+        Health {
+            stores: self.usable().count(),
+            stores_silent: self.stores.values().filter(|store| store.contact != Contact::Answers).count(),
+            shards: *all,
+            shards_unavailable: unavailable.count,
+            shards_leaderless: leaderless.count,
+            shards_short: short.count,
+            replicas: *wanted,
+            problems,
+        }
+    }
+
+    /// Stores in use that answer.
+    fn usable(&self) -> impl Iterator<Item = &ObservedStore> {
+        self.stores.values().filter(|store| store.contact == Contact::Answers && store.info.state == StoreState::Up)
+    }
+
+    /// The store that runs in place of a silent one: its node has another data folder.
+    fn successor(&self, store: StoreId) -> Option<&ObservedStore> {
+        let old = self.stores.get(&store).filter(|old| old.contact != Contact::Answers)?;
+        self.usable().find(|new| new.info.seat() == old.info.seat())
+    }
+
+    fn unavailable(&self) -> Option<Problem> {
+        let Troubled { count, missing, .. } = &self.shards.unavailable;
+        let what = format!(
+            "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
+             on {}",
+            self.shards.all,
+            self.names(missing)
+        );
+        // Without Prophet a node may not have heard of a store that is new.
+        let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
+        let recover;
+        let (under_way, remedy) = if missing.iter().any(is_given_up) {
+            (
+                "Prophet lets them go on without the stores that were given up, once it has heard from all others",
+                "never start a store that was given up; start each other node, and if it lasts, `matrixkv ctl operators` \
+                 names the shards that wait",
+            )
+        } else if missing.iter().all(|store| self.successor(*store).is_some()) {
+            let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
+            recover = format!(
+                "start these nodes with their old data folders; if those are lost, `matrixkv ctl recover {numbers}`, \
+                 as in docs/disasters.md"
+            );
+            ("nothing, since their nodes run with other data folders", recover.as_str())
+        } else {
+            (
+                "they are served again as soon as most of their replicas are back",
+                "start these nodes again, or repair their connections; if they run, ask one of them, since this node may \
+                 be cut off. docs/disasters.md has what to do if their disks are lost",
+            )
+        };
+        (*count > 0).then(|| Problem {
+            severity: Severity::Outage,
+            what,
+            // The last store that went took the majority along.
+            since_ms: self.silences(missing).min(),
+            under_way: under_way.into(),
+            remedy: remedy.into(),
+        })
+    }
+
+    fn leaderless(&self) -> Option<Problem> {
+        let Troubled { count, first, .. } = &self.shards.leaderless;
+        first.map(|first| Problem {
+            severity: Severity::Outage,
+            what: format!("{count} of {} shards have no leader", self.shards.all),
+            since_ms: None,
+            under_way: "their replicas elect one, which takes seconds".into(),
+            remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", first.0),
+        })
+    }
+
+    fn prophet(&self, cause: Option<String>) -> Option<Problem> {
+        let silence = match self.leader {
+            Leader::Acts { .. } => return None,
+            Leader::Waits => {
+                return Some(Problem {
+                    severity: Severity::Notice,
+                    what: "Prophet's leader is new, and still lacks heartbeats of some stores and shards".into(),
+                    since_ms: None,
+                    under_way: "until then it repairs and moves nothing".into(),
+                    remedy: String::new(),
+                });
+            }
+            Leader::Silent(silence) => silence,
+        };
+        let silent = self.members.iter().filter(|(_, contact)| *contact != Contact::Answers);
+        let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).collect();
+        let (what, remedy) = if self.members.is_empty() {
+            (cause.map_or_else(String::new, |why| format!(": {why}")), "look into the log of this node")
+        } else if 2 * silent.len() >= self.members.len() {
+            let (lost, all) = (silent.len(), self.members.len());
+            (format!(": {lost} of its {all} members do not answer: {}", list(&silent)), "start these nodes again")
+        } else {
+            (", although most of its members do".into(), "if it lasts, look into the logs of its members")
+        };
+        Some(Problem {
+            severity: Severity::Risk,
+            what: format!("Prophet does not answer{what}"),
+            since_ms: silence.map(millis),
+            under_way: "shards that have their majority are served, but none is repaired, moved or split".into(),
+            remedy: remedy.into(),
+        })
+    }
+
+    fn short(&self) -> Option<Problem> {
+        let Troubled { count, missing, .. } = &self.shards.short;
+        let wanted = self.shards.wanted;
+        let usable = self.usable().count();
+        let answers = |store: &StoreId| self.stores.get(store).is_some_and(|store| store.contact == Contact::Answers);
+        let is_awaited =
+            |store: &StoreId| self.stores.get(store).is_some_and(|store| store.info.state == StoreState::Up);
+        let under_way = match &self.leader {
+            Leader::Acts { repairs: 1.., .. } => "Prophet is making new ones".into(),
+            Leader::Acts { blocked: Some((shard, why)), .. } => format!("Prophet cannot repair {shard}: {why}"),
+            Leader::Acts { .. } if !missing.is_empty() && missing.iter().all(answers) => {
+                "they catch up with their leaders, if they hear them".into()
+            }
+            Leader::Acts { .. } if usable < wanted => "too few stores are in use for new ones".into(),
+            Leader::Acts { .. } if missing.iter().any(is_awaited) => {
+                format!("Prophet makes new ones once a store has been silent for {:.0?}", self.down_time)
+            }
+            Leader::Acts { .. } => "Prophet is making new ones".into(),
+            Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
+        };
+        let remedy = if usable < wanted && !missing.is_empty() {
+            format!("start or add {} nodes", wanted - usable)
+        } else if usable < wanted {
+            format!("start or add {} nodes, or `matrixkv ctl config set max-replicas {usable}`", wanted - usable)
+        } else {
+            String::new()
+        };
+        let on =
+            if missing.is_empty() { String::new() } else { format!(": missing are those on {}", self.names(missing)) };
+        (*count > 0).then(|| Problem {
+            severity: Severity::Risk,
+            what: format!("{count} of {} shards have fewer than {wanted} replicas in service{on}", self.shards.all),
+            since_ms: self.silences(missing).max(),
+            under_way,
+            remedy,
+        })
+    }
+
+    fn silent(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
+        let Contact::Silent(silence) = store.contact else { return None };
+        let (id, replicas, name) = (store.info.id.0, store.replicas, store.info.full_name());
+        let replaced = match self.leader {
+            Leader::Waits | Leader::Silent(_) => UNREPAIRED.into(),
+            _ if self.shards.unavailable.missing.contains(&store.info.id) => {
+                format!("its replicas are replaced only in shards that have a majority; {replicas} are left")
+            }
+            _ => format!("its replicas are being replaced; {replicas} are left"),
+        };
+        if let Some(new) = self.successor(store.info.id) {
+            return (replicas > 0).then(|| Problem {
+                severity: Severity::Risk,
+                what: format!("{name} is gone: its node runs with another data folder, as {}", new.info.id),
+                since_ms: None,
+                under_way: replaced,
+                remedy: String::new(),
+            });
+        }
+        let (severity, under_way) = match (&self.leader, store.info.state) {
+            _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
+            (Leader::Waits | Leader::Silent(_), _) | (_, StoreState::Down) => (Severity::Risk, replaced),
+            _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.down_time)),
+        };
+        Some(Problem {
+            severity,
+            what: format!("{name} does not answer{}", cause.map_or_else(String::new, |why| format!(" at {why}"))),
+            since_ms: silence.map(millis),
+            under_way,
+            remedy: format!(
+                "start it again, or repair its connections; if it is not to come back, `matrixkv ctl remove-store {id}` \
+                 once it is empty"
+            ),
+        })
+    }
+
+    fn member(&self, name: &str, contact: Contact) -> Option<Problem> {
+        let Contact::Silent(silence) = contact else { return None };
+        // The problem of a silent leader names the silent members.
+        if matches!(self.leader, Leader::Silent(_)) {
+            return None;
+        }
+        let answering = self.members.iter().filter(|(_, contact)| *contact == Contact::Answers).count();
+        let (all, needed) = (self.members.len(), self.members.len() / 2 + 1);
+        if answering < needed {
+            return Some(Problem {
+                severity: Severity::Risk,
+                what: format!("{name}, a member of Prophet, does not answer this node"),
+                since_ms: None,
+                under_way: "Prophet still has a leader".into(),
+                remedy: "ask another node, since this one may be cut off".into(),
+            });
+        }
+        Some(Problem {
+            severity: Severity::Risk,
+            what: format!("{name}, a member of Prophet, does not answer"),
+            since_ms: silence.map(millis),
+            under_way: format!("Prophet works with {answering} of its {all} members, and needs {needed}"),
+            remedy: format!(
+                "start it again, with an empty folder if its disk is lost, or repair its connections; if it is not to \
+                 come back, `matrixkv ctl prophet remove {name}`"
+            ),
+        })
+    }
+
+    /// Nodes with an older build than the others.
+    fn mixed(&self) -> Option<Problem> {
+        let newest = self.stores.values().map(|store| store.info.build).max()?;
+        // A node that fell silent right after its upgrade has not written the new version down.
+        let is_behind = |store: &&ObservedStore| {
+            // A store reports its folder's version with its first heartbeat, and not when it registers.
+            let has_old_folder = store.info.folder < newest && store.info.capacity > 0;
+            store.info.build < newest || store.contact != Contact::Answers && has_old_folder
+        };
+        let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
+        let behind = self.names(&older);
+        (!older.is_empty()).then(|| Problem {
+            severity: Severity::Notice,
+            what: format!("the upgrade to a newer build waits for {behind}"),
+            since_ms: None,
+            under_way: "all requests are served, but the newer build's features are off".into(),
+            remedy: "start these nodes with the newer build, or `matrixkv ctl remove-store` those that are gone".into(),
+        })
+    }
+
+    fn names(&self, stores: &BTreeSet<StoreId>) -> String {
+        let name = |id: &StoreId| self.stores.get(id).map_or_else(|| id.to_string(), |store| store.info.full_name());
+        list(&stores.iter().map(name).collect::<Vec<_>>())
+    }
+
+    fn silences(&self, stores: &BTreeSet<StoreId>) -> impl Iterator<Item = u64> {
+        stores.iter().filter_map(|id| match self.stores.get(id)?.contact {
+            Contact::Silent(silence) => silence.map(millis),
+            Contact::Answers => None,
+        })
+    }
+}
+
+fn full(ObservedStore { info, contact, .. }: &ObservedStore) -> Option<Problem> {
+    let is_full = *contact == Contact::Answers && info.capacity > 0 && info.available == 0;
+    is_full.then(|| Problem {
+        severity: Severity::Risk,
+        what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
+        since_ms: None,
+        under_way: "stores with free space lead its shards; it serves reads, and keys can be deleted".into(),
+        remedy: format!("give its disk more space, delete keys, or `matrixkv ctl drain {}`", info.id.0),
+    })
+}
+
+fn quarantined(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Option<Problem> {
+    (*quarantined > 0).then(|| Problem {
+        severity: Severity::Risk,
+        what: format!("replicas on {} are quarantined: {quarantined}", info.full_name()),
+        since_ms: None,
+        under_way: "Prophet replaces them".into(),
+        remedy: "the log of that node has the reason; its disk may be failing".into(),
+    })
+}
+
+fn draining(ObservedStore { info, replicas, .. }: &ObservedStore) -> Option<Problem> {
+    let (under_way, remedy) = match replicas {
+        0 => {
+            ("it is empty".into(), format!("`matrixkv ctl remove-store {0}`, or `matrixkv ctl undrain {0}`", info.id.0))
+        }
+        left => (format!("{left} replicas are left"), String::new()),
+    };
+    (info.state == StoreState::Draining).then(|| Problem {
+        severity: Severity::Notice,
+        what: format!("{} is being drained", info.full_name()),
+        since_ms: None,
+        under_way,
+        remedy,
+    })
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis() as u64
+}
+
+/// "a, b and c"; of many, the first ones and the number of the others.
+fn list<T: AsRef<str>>(names: &[T]) -> String {
+    let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(AsRef::as_ref).collect();
+    match (shown.split_last(), names.len() - shown.len()) {
+        (None, _) => "none".into(),
+        (Some(_), others @ 1..) => format!("{} and {others} others", shown.join(", ")),
+        (Some((last, [])), _) => (*last).into(),
+        (Some((last, first)), _) => format!("{} and {last}", first.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, NodeToken, PeerRole, ReplicaId};
+
+    const SILENT: fn(u64) -> Contact = |seconds| Contact::Silent(Some(Duration::from_secs(seconds)));
+
+    /// Four stores; node0 to node2 are members of Prophet and have the replicas of two shards.
+    fn observed(contacts: [Contact; 4], leader: Leader) -> Observed {
+        let stores: BTreeMap<_, _> =
+            (0..4).map(|node| (StoreId(node + 1), store(node, contacts[node as usize]))).collect();
+        let members = (0..3).map(|node| (format!("node{node}"), contacts[node])).collect();
+        let mut shards = ShardCounts::new(3);
+        for id in [5, 6] {
+            let peers = (1..4).map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
+            let shard = Shard {
+                id: ShardId(id),
+                range: KeyRange::all(),
+                epoch: Epoch { conf_ver: 1, version: 1 },
+                peers: peers.collect(),
+            };
+            shards.add(&shard, true, |peer| stores[&peer.store].contact == Contact::Answers);
+        }
+        Observed { leader, stores, members, shards, down_time: Duration::from_secs(60) }
+    }
+
+    pub(super) fn store(node: u64, contact: Contact) -> ObservedStore {
+        let info = StoreInfo {
+            id: StoreId(node + 1),
+            node: NodeToken(node),
+            incarnation: Incarnation(1),
+            name: format!("node{node}"),
+            raft_address: String::new(),
+            client_address: String::new(),
+            build: ClusterVersion::BUILD,
+            folder: ClusterVersion::BUILD,
+            labels: Vec::new(),
+            capacity: 100,
+            available: 50,
+            shard_count: 2,
+            leader_count: 0,
+            heartbeat_ms: 1000,
+            state: StoreState::Up,
+            heard_ms_ago: None,
+        };
+        ObservedStore { info, contact, replicas: if node < 3 { 2 } else { 0 }, quarantined: 0 }
+    }
+
+    fn acts() -> Leader {
+        Leader::Acts { repairs: 0, blocked: None }
+    }
+
+    fn findings(health: &Health) -> Vec<(Severity, &str)> {
+        health.problems.iter().map(|problem| (problem.severity, problem.what.as_str())).collect()
+    }
+
+    #[test]
+    fn a_cluster_without_trouble_is_healthy() {
+        let health = observed([Contact::Answers; 4], acts()).health();
+        assert_eq!((health.stores, health.shards, health.replicas, findings(&health)), (4, 2, 3, vec![]));
+    }
+
+    #[test]
+    fn one_silent_node_is_a_risk() {
+        let health = observed([Contact::Answers, SILENT(9), Contact::Answers, Contact::Answers], acts()).health();
+        let expected = [
+            "2 of 2 shards have fewer than 3 replicas in service: missing are those on node1 (store-2)",
+            "node1 (store-2) does not answer",
+            "node1, a member of Prophet, does not answer",
+        ];
+        assert_eq!(findings(&health), expected.map(|what| (Severity::Risk, what)));
+        assert!(health.problems.iter().all(|problem| problem.since_ms == Some(9000)), "{health:?}");
+        assert!(!health.is_healthy());
+    }
+
+    #[test]
+    fn a_lost_majority_comes_first() {
+        let leader = Leader::Silent(Some(Duration::from_secs(3)));
+        let health = observed([SILENT(9), SILENT(3), Contact::Answers, Contact::Answers], leader).health();
+        let what = "2 of 2 shards can be neither read nor written: too few replicas are in service. Missing are those on \
+                    node0 (store-1) and node1 (store-2)";
+        assert_eq!(findings(&health)[0], (Severity::Outage, what));
+        assert_eq!(health.problems[0].since_ms, Some(3000));
+        let what = "Prophet does not answer: 2 of its 3 members do not answer: node0 and node1";
+        assert_eq!(findings(&health)[1], (Severity::Risk, what));
+    }
+
+    #[test]
+    fn stores_that_were_given_up_are_not_to_be_started() {
+        let mut cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], acts());
+        assert!(cluster.health().problems[0].remedy.starts_with("start these nodes again"));
+        cluster.stores.retain(|_, store| store.contact == Contact::Answers);
+        assert!(cluster.health().problems[0].remedy.starts_with("never start a store that was given up"));
+    }
+
+    #[test]
+    fn a_majority_on_replaced_disks_needs_a_recovery() {
+        let mut cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], acts());
+        for node in [0, 1] {
+            let mut new = store(node, Contact::Answers);
+            new.info.id = StoreId(node + 11);
+            cluster.stores.insert(new.info.id, new);
+        }
+        let problems = cluster.health().problems;
+        assert!(problems[0].remedy.contains("`matrixkv ctl recover 1 2`"), "{problems:?}");
+        assert!(problems.iter().all(|problem| !problem.under_way.contains("being replaced")), "{problems:?}");
+    }
+
+    #[test]
+    fn a_silent_store_without_replicas_is_only_noticed() {
+        let health = observed([Contact::Answers, Contact::Answers, Contact::Answers, SILENT(99)], acts()).health();
+        assert_eq!(findings(&health), [(Severity::Notice, "node3 (store-4) does not answer")]);
+        assert!(health.is_healthy());
+    }
+
+    #[test]
+    fn a_full_disk_is_named() {
+        let mut cluster = observed([Contact::Answers; 4], acts());
+        cluster.stores.get_mut(&StoreId(2)).unwrap().info.available = 0;
+        let what = "node1 (store-2) takes no writes: only the reserve of its disk is left";
+        assert_eq!(findings(&cluster.health()), [(Severity::Risk, what)]);
+    }
+
+    #[test]
+    fn nodes_with_an_older_build_are_named() {
+        let mut cluster = observed([Contact::Answers; 4], acts());
+        cluster.stores.get_mut(&StoreId(2)).unwrap().info.build = ClusterVersion(ClusterVersion::BUILD.0 + 1);
+        let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";
+        assert_eq!(findings(&cluster.health()), [(Severity::Notice, what)]);
+    }
+
+    #[test]
+    fn long_lists_are_cut() {
+        let names = ["a", "b", "c", "d", "e", "f", "g"];
+        assert_eq!(
+            ["none", "a", "a and b", "a, b and c"],
+            [0, 1, 2, 3].map(|count| list(&names[..count])).each_ref().map(String::as_str)
+        );
+        assert_eq!(list(&names), "a, b, c, d, e and 2 others");
+    }
+}

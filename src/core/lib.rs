@@ -1,0 +1,14 @@
+//! The state machines of MatrixKV and their storage. They are plain values: time is an argument, and this crate has
+//! no runtime and no network to call.
+//!
+//! Programs depend on the crate `matrixkv`, which exports the items that later releases keep.
+
+pub mod engine;
+pub mod health;
+pub mod prophet;
+pub mod raft;
+pub mod shard;
+pub mod store;
+
+// A disk is all that the state machines see of the world.
+pub use matrixkv_base::{config, disk as env, log, planted, probe, text, types, wire};

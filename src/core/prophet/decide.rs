@@ -1,0 +1,252 @@
+//! Decisions. Each heartbeat of a shard advances its operator, or lets the checkers look at the shard. Each tick lets
+//! the schedulers look at the balance.
+
+use std::time::Duration;
+
+use super::{
+    Command, HEARTBEATS_PER_SAVE, Prophet, Waiting,
+    checker::{OperatorDraft, Verdict, location, replicas},
+    cluster::Cluster,
+    operator::{Kind, Operator},
+    scheduler::{self, Scheduler},
+};
+use crate::{
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
+    wire::{ShardOrder, ShardStep, StoreInfo, StoreState},
+};
+
+/// A new leader waits for heartbeats of this part of the stores and shards before it moves anything.
+const HEARD_ENOUGH: f64 = 0.8;
+/// The least time that a new replica has for its snapshot: enough for a large shard over a slow link.
+const CATCH_UP_DEADLINE: Duration = Duration::from_secs(600);
+/// Shards that the patrol checks in one turn.
+const PATROLLED_AT_ONCE: usize = 4096;
+/// Operators that a scheduler starts in one turn.
+const STARTED_AT_ONCE: usize = 64;
+/// Decisions about stores that are remembered.
+const DECISIONS_MAX: usize = 64;
+
+impl Prophet {
+    pub(super) fn look(&self) -> Option<Cluster<'_>> {
+        let meta = self.meta()?;
+        let (settings, stores, places) = (meta.settings(), meta.stores(), meta.places());
+        Some(Cluster { settings, stores, places, view: &self.view, now: self.now })
+    }
+
+    /// Whether this leader has most heartbeats. It waits for them only for a limited time.
+    pub(super) fn has_heard_enough(&self) -> bool {
+        let Some(meta) = self.meta() else { return false };
+        let is_expected = |store: &&StoreInfo| !store.state.is_gone() && store.state != StoreState::Down;
+        let stores = || meta.stores().values().filter(is_expected).count();
+        let most = |heard: usize, all: usize| heard as f64 >= all as f64 * HEARD_ENOUGH;
+        // Each heartbeat of a shard asks, so the stores are counted last.
+        self.now.since(self.view.since) > self.patience()
+            || most(self.view.shards.len(), meta.shards().len()) && most(self.view.stores.len(), stores())
+    }
+
+    /// Advances the shard's operator, or lets the checkers find a new one. Gives the order for the shard's leader.
+    pub(super) fn consider(&mut self, shard: ShardId) -> Option<ShardOrder> {
+        let heartbeat = self.view.shards.get(&shard)?;
+        if let Some(outcome) = self.view.operators.observe(heartbeat, self.now) {
+            self.log_decision(format!("{shard}: operator {outcome}"));
+        }
+        if self.has_heard_enough() {
+            self.check(shard);
+        }
+        self.unsent.remove(&shard);
+        self.order(shard)
+    }
+
+    /// The next order of the shard's operator. A voter on a store that is gone could cost the shard its majority, and
+    /// such an operator ends only at the next tick.
+    fn order(&self, shard: ShardId) -> Option<ShardOrder> {
+        let operator = self.view.operators.get(shard)?;
+        operator.puts().is_none_or(|peer| !self.is_gone(peer.store)).then(|| operator.order(shard))
+    }
+
+    /// Lets the checkers look at a shard without an operator.
+    fn check(&mut self, shard: ShardId) {
+        if self.view.operators.get(shard).is_some() {
+            return;
+        }
+        let (Some(cluster), Some(heartbeat)) = (self.look(), self.view.shards.get(&shard)) else { return };
+        if self.search.is_some() && !self.keeps_majority(&heartbeat.route.shard) {
+            // It has no leader that could follow an operator.
+            return;
+        }
+        let verdict = match replicas::check(&cluster, heartbeat) {
+            Verdict::Fine => location::check(&cluster, heartbeat),
+            trouble => trouble,
+        };
+        let blocked = match verdict {
+            Verdict::Fine => None,
+            Verdict::Blocked(why) => Some(why),
+            Verdict::Do(draft) => match cluster.limited(draft.kind, &draft.reason) {
+                Some(why) => Some(why),
+                None => self.start(shard, draft).err(),
+            },
+        };
+        match blocked {
+            Some(why) => drop(self.view.blocked.insert(shard, why)),
+            None => drop(self.view.blocked.remove(&shard)),
+        }
+    }
+
+    /// Checks every shard, in several calls if there are many. A store may have been lost or have come back, which no
+    /// heartbeat of the shard shows. (PD's patrol.)
+    fn patrol(&mut self) {
+        let from = match self.patrolled.take() {
+            Some(shard) => shard,
+            None if self.now < self.next_patrol => return,
+            None => {
+                self.next_patrol = self.now + self.shard_heartbeat_interval();
+                ShardId(0)
+            }
+        };
+        let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);
+        let part: Vec<_> = shards.by_ref().take(PATROLLED_AT_ONCE).collect();
+        self.patrolled = shards.next();
+        part.into_iter().for_each(|shard| self.check(shard));
+    }
+
+    /// Starts an operator, if the shard is known and there are ids for its replicas.
+    pub(super) fn start(&mut self, shard: ShardId, draft: OperatorDraft) -> Result<(), String> {
+        let heartbeat = self.view.shards.get(&shard).ok_or_else(|| format!("{shard} has sent no heartbeat yet"))?;
+        let known = heartbeat.route.shard.clone();
+        let reason = draft.reason.clone();
+        let new = match draft.add {
+            Some(store) => {
+                let replica = ReplicaId(self.ids.next().ok_or("Prophet is allocating ids")?);
+                Some(Peer { replica, store, role: PeerRole::Learner })
+            }
+            None => None,
+        };
+        let peer = |replica: Option<ReplicaId>| replica.and_then(|replica| known.peer(replica)).copied();
+        let voter = |peer: Peer| ShardStep::Put(Peer { role: PeerRole::Voter, ..peer });
+        let mut steps = Vec::new();
+        steps.extend(new.map(ShardStep::Put));
+        steps.extend(new.map(voter));
+        steps.extend(peer(draft.promote).map(voter));
+        steps.extend(peer(draft.lead).map(ShardStep::Lead));
+        steps.extend(peer(draft.remove).map(ShardStep::Remove));
+        if steps.is_empty() {
+            return Err("nothing is to be done".into());
+        }
+        let (conf_ver, since) = (known.epoch.conf_ver, self.now);
+        self.log_decision(format!("{shard}: {}: {reason}", draft.kind));
+        let operator = Operator { kind: draft.kind, steps, done: 0, reason, since, step_since: since, conf_ver };
+        self.view.blocked.remove(&shard);
+        self.view.operators.start(shard, operator, self.now);
+        self.unsent.insert(shard);
+        Ok(())
+    }
+
+    /// Logs a decision about a store, and remembers it for administrators.
+    pub(super) fn decide(&mut self, decision: String) {
+        log::info!("Prophet: {decision}");
+        self.view.decisions.push_front((self.now, decision.clone()));
+        self.view.decisions.truncate(DECISIONS_MAX);
+        self.log_decision(decision);
+    }
+
+    /// A store for decisions: with its node's name, if that is known.
+    pub(super) fn name_of(&self, store: StoreId) -> String {
+        let known = self.meta().and_then(|meta| meta.stores().get(&store));
+        known.map_or_else(|| store.to_string(), StoreInfo::full_name)
+    }
+
+    pub(super) fn log_decision(&mut self, decision: String) {
+        log::debug!(decision);
+        self.next_ready.facts.push(Fact::Decision(decision));
+    }
+
+    /// New orders for shards that `store` leads.
+    pub(super) fn unsent_orders(&mut self, store: StoreId) -> Vec<ShardOrder> {
+        let leads = |shard: &ShardId| {
+            let leader = self.view.shards.get(shard).and_then(|heartbeat| heartbeat.route.leader);
+            leader.is_some_and(|leader| leader.store == store)
+        };
+        let fetched: Vec<_> = self.unsent.iter().copied().filter(leads).collect();
+        self.unsent.retain(|shard| fetched.binary_search(shard).is_err());
+        fetched.into_iter().filter_map(|shard| self.order(shard)).collect()
+    }
+
+    /// Ends operators that take too long, and starts those that balance the cluster.
+    pub(super) fn schedule(&mut self) {
+        let Some(meta) = self.group.machine() else { return };
+        let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
+        let mut operators = std::mem::take(&mut self.view.operators);
+        let catch_up = CATCH_UP_DEADLINE.max(self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE);
+        operators.expire(self.now, catch_up, |shard, peer| match peer {
+            peer if !in_use(peer.store) => Some("cancelled: the target store is not in use any more"),
+            // The store cannot tell the quarantined replica from the new one until the old one is gone.
+            peer if self.view.is_quarantined_known(shard, peer) => Some("cancelled: its new replica is quarantined"),
+            // The new replica carries nothing yet. Another store is quicker than waiting for this one.
+            peer if !self.view.is_alive(peer.store, self.now) => Some("cancelled: the target store is silent"),
+            // A checker may remove it then, and the shard is free for another operator.
+            peer if self.is_silent(shard, peer.replica) => Some("cancelled: its new replica is silent"),
+            _ => None,
+        });
+        self.view.operators = operators;
+        if !self.has_heard_enough() {
+            return;
+        }
+        self.patrol();
+        self.balance(Kind::BalanceLeaders, scheduler::leaders::schedule);
+        self.balance(Kind::BalanceShards, scheduler::shards::schedule);
+    }
+
+    /// Starts operators of `kind` as long as the scheduler finds one.
+    fn balance(&mut self, kind: Kind, schedule: Scheduler) {
+        let mut search = self.searches.remove(&kind).unwrap_or_default();
+        search.begin();
+        for _ in 0..STARTED_AT_ONCE {
+            let cluster = self.look().filter(|cluster| cluster.limit_reached(kind).is_none());
+            let found = cluster.and_then(|cluster| schedule(&cluster, &mut search));
+            if found.is_none_or(|(shard, draft)| self.start(shard, draft).is_err()) {
+                break;
+            }
+        }
+        self.searches.insert(kind, search);
+    }
+
+    /// Whether the shard's leader misses the replica for longer than `max-peer-down-time`.
+    fn is_silent(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        let silent = self.view.shards.get(&shard).and_then(|heartbeat| heartbeat.silence(replica));
+        let away_max = self.meta().map(|meta| meta.settings().max_peer_down_time);
+        silent.zip(away_max).is_some_and(|(silent, away_max)| silent >= away_max)
+    }
+
+    /// Proposes that a store which was silent for too long is Down, and that one which is back is Up.
+    pub(super) fn judge_stores(&mut self) {
+        let successors = self.successors();
+        successors.iter().for_each(|(old, new)| self.retire(*old, *new));
+        let Some(meta) = self.meta() else { return };
+        let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
+            let silence = self.view.silence(store.id, self.now);
+            let unheard = planted(Bug::DownFromSaved) && !self.view.stores.contains_key(&store.id);
+            let is_down = silence > self.store_down_time(meta, store) || unheard;
+            match store.state {
+                StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
+                StoreState::Down if self.view.stores.contains_key(&store.id) && !is_down => {
+                    Some((store.id, StoreState::Up, silence))
+                }
+                _ => None,
+            }
+        });
+        for (store, state, silence) in judged.collect::<Vec<_>>() {
+            probe!(state == StoreState::Up, "a store that was down is back");
+            if self.propose(Waiting::NoRequest, &Command::SetStoreState { store, state }) {
+                if state == StoreState::Down {
+                    probe!("Prophet holds a store for down");
+                    let led_for = self.now.since(self.view.since);
+                    self.next_ready.facts.push(Fact::HeldDown { store, led_for });
+                }
+                self.decide(format!("{} is {}: silent for {silence:.1?}", self.name_of(store), state.name()));
+            }
+        }
+    }
+}

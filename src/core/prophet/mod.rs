@@ -1,0 +1,450 @@
+//! Prophet places replicas and gives out ids, like TiKV's PD. A small raft group holds the metadata: ids, stores,
+//! shards, members, settings. Its leader also has a view of the running cluster, from heartbeats, and decides on
+//! changes.
+//!
+//! Prophet is a value like the store, with `step`, `ready` and `advance`. The two exchange messages only.
+//!
+//! Invariants:
+//! - an id is given once, and later ids are greater. They come from a replicated counter, and a leader gives only ids
+//!   that it took from there itself;
+//! - each order names the epoch on which it was decided, so that a late order or one of an old leader is void;
+//! - nothing is destroyed because Prophet does not know it;
+//! - decisions follow the settings of the cluster and never the leader's own file;
+//! - the view starts empty with each leader, and nothing is moved before most stores have reported.
+
+mod activity;
+mod addresses;
+mod admin;
+mod by_store;
+pub mod checker;
+pub mod cluster;
+mod decide;
+mod health;
+mod invariants;
+mod io;
+mod load;
+mod members;
+mod merges;
+mod meta;
+pub mod operator;
+mod places;
+mod policy;
+mod recovery;
+mod removal;
+mod requests;
+pub mod scheduler;
+mod settings;
+mod successors;
+mod survivor;
+mod version;
+mod view;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+pub use io::{Ended, Input, ProphetConfig, ProphetReady, ProphetStatus, Send, Ticket};
+pub use meta::{Command, MetaMachine, Reply};
+pub use view::{ClusterView, HeardStore, Load};
+
+use crate::{
+    config::ClusterSettings,
+    engine::{Batch, EngineError, View},
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    raft::{Group, Outcome, Outgoing},
+    types::{ClusterId, ClusterVersion, Fact, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
+    wire::{JoinReply, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
+};
+
+/// Ids that a leader takes from the counter at once. It never uses those that are left when it loses the leadership.
+const IDS_AT_ONCE: u64 = 1024;
+/// Heartbeats of a store between two writes of all last heartbeats.
+const HEARTBEATS_PER_SAVE: u32 = 6;
+/// The interval at which the schedulers run and silent stores are looked for.
+const SCHEDULE_EVERY: Duration = Duration::from_millis(100);
+
+/// A request that waits for a proposal, or for a round that confirms the leader.
+enum Waiting {
+    Register(Ticket),
+    Unknown(Ticket, NodeToken, StoreHeartbeat),
+    Question(Ticket, policy::Question),
+    Join(Ticket, MemberInfo),
+    Ids,
+    Admin(Ticket),
+    /// The removal of a member, and the administrator who asked for it, if one did.
+    Removal(Option<Ticket>, MemberInfo),
+    /// Prophet proposed it by itself.
+    NoRequest,
+}
+
+/// A member of Prophet's group.
+pub struct Prophet {
+    group: Group<MetaMachine>,
+    incarnation: Incarnation,
+    config: ProphetConfig,
+    rng: Rng,
+    heard: addresses::Heard,
+    view: ClusterView,
+    /// Operators with an order that no heartbeat has fetched yet.
+    unsent: BTreeSet<ShardId>,
+    ids: Range<u64>,
+    asked_ids: bool,
+    waiting: BTreeMap<u64, Waiting>,
+    next_token: u64,
+    now: Instant,
+    ticks: u64,
+    next_save: Instant,
+    next_schedule: Instant,
+    next_patrol: Instant,
+    /// The search for shards without a majority, while some stores are lost.
+    search: Option<recovery::Search>,
+    /// The shard at which the patrol goes on.
+    patrolled: Option<ShardId>,
+    /// How far the schedulers have come.
+    searches: BTreeMap<operator::Kind, scheduler::Search>,
+    led: bool,
+    /// Whether this member is to go on without the others.
+    survivor: Option<survivor::Survivor>,
+    callers: survivor::Callers,
+    ended: Option<Ended>,
+    next_ready: ProphetReady,
+    turned: bool,
+}
+
+impl Prophet {
+    /// Writes the first member of a new cluster, with the first settings.
+    pub fn write_founding(
+        cluster: ClusterId,
+        founder: &MemberInfo,
+        version: ClusterVersion,
+        settings: ClusterSettings,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let machine = MetaMachine::found(cluster, founder, version, settings, batch);
+        let peers = [meta::peer_of(founder)];
+        Group::write_first(ShardId::METADATA, founder.id, &peers, &machine, batch)
+    }
+
+    /// Writes a member that was taken in and waits for its snapshot.
+    pub fn write_joined(id: ReplicaId, batch: &mut Batch) {
+        Group::<MetaMachine>::write_uninitialised(ShardId::METADATA, id, 0, batch);
+    }
+
+    /// Opens the member from `view`.
+    pub fn open(
+        now: Instant,
+        incarnation: Incarnation,
+        config: ProphetConfig,
+        mut rng: Rng,
+        view: &View,
+    ) -> Result<Prophet, EngineError> {
+        let mut group = Group::open(ShardId::METADATA, incarnation, config.group.clone(), rng.fork(), 0, view)?;
+        group.campaign_alone();
+        Ok(Prophet {
+            group,
+            incarnation,
+            config,
+            rng,
+            heard: addresses::Heard::default(),
+            view: ClusterView::default(),
+            unsent: BTreeSet::new(),
+            ids: 0..0,
+            asked_ids: false,
+            waiting: BTreeMap::new(),
+            next_token: 1,
+            now,
+            ticks: 0,
+            next_save: Instant::default(),
+            next_schedule: Instant::default(),
+            next_patrol: Instant::default(),
+            search: None,
+            patrolled: None,
+            searches: BTreeMap::new(),
+            led: false,
+            survivor: None,
+            callers: survivor::Callers::new(now),
+            ended: None,
+            next_ready: ProphetReady::default(),
+            turned: false,
+        })
+    }
+
+    /// Takes an input. It never blocks and never reads the disk.
+    pub fn step(&mut self, now: Instant, input: Input) {
+        self.now = self.now.max(now);
+        match input {
+            Input::Tick => self.tick(),
+            Input::Raft { cluster, from, message } => self.step_raft(cluster, from, message),
+            Input::Request { ticket, node, request } => self.request(ticket, node, request),
+            Input::Join { ticket, request } => self.join(ticket, request),
+            Input::Called { from, is_passed_on } => self.called(from, is_passed_on),
+            Input::Removed(replica) => self.removed_from_group(replica),
+            Input::CalledFrom(other) => self.called_from(other),
+            Input::HandOver => self.group.hand_over(),
+            Input::KeepHandingOver => _ = self.group.keep_handing_over(),
+        }
+        self.notice_leadership();
+    }
+
+    fn step_raft(&mut self, cluster: ClusterId, from: Option<Box<MemberInfo>>, message: RaftMessage) {
+        let sender = message.from.replica;
+        if let Some(meta) = self.meta() {
+            // The message may be older than this node's own cluster.
+            if !cluster.is_none() && cluster != meta.cluster() {
+                return;
+            }
+            if let Some(removed) = meta.removed_member(sender) {
+                let address = from.map_or_else(|| removed.peer_address.clone(), |from| from.peer_address);
+                return self.next_ready.send_before_commit.push(Send::Removed { address, id: sender });
+            }
+        }
+        if let Some(from) = from.filter(|from| from.id == sender) {
+            self.hear_member(*from);
+        }
+        self.group.step(message);
+    }
+
+    fn tick(&mut self) {
+        self.ticks += 1;
+        self.group.tick(self.now, self.ticks, &BTreeSet::new());
+        self.call_members();
+        if self.group.leads() {
+            self.promote_members();
+            self.refill_ids();
+            self.save_heartbeats();
+            if self.now >= self.next_schedule {
+                self.next_schedule = self.now + SCHEDULE_EVERY;
+                self.save_addresses();
+                self.judge_stores();
+                self.raise_version();
+                self.share_settings();
+                self.recover_shards();
+                self.follow_load();
+                self.schedule();
+            }
+        }
+    }
+
+    /// The view starts empty when this member begins to lead, and is dropped when it stops.
+    fn notice_leadership(&mut self) {
+        if self.led == self.group.leads() {
+            return;
+        }
+        self.led = self.group.leads();
+        log::info!("this node {} Prophet", if self.led { "leads" } else { "no longer leads" });
+        probe!(self.view.operators.running().next().is_some(), "Prophet's leader steps down while operators run");
+        self.view = ClusterView::new(self.now);
+        self.unsent.clear();
+        self.patrolled = None;
+        self.search = None;
+        self.searches.clear();
+        self.ids = self.first_ids();
+        self.asked_ids = false;
+        self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
+        self.refill_ids();
+    }
+
+    /// Ids of an earlier leader are never used.
+    fn first_ids(&self) -> Range<u64> {
+        match self.meta().filter(|_| planted(Bug::GiveIdTwice) && self.group.leads()) {
+            Some(meta) => meta.next_id().saturating_sub(IDS_AT_ONCE).max(1)..meta.next_id(),
+            None => 0..0,
+        }
+    }
+
+    fn refill_ids(&mut self) {
+        let left = self.ids.end - self.ids.start;
+        if self.group.leads() && left < IDS_AT_ONCE / 2 && !self.asked_ids {
+            self.asked_ids = self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE });
+        }
+    }
+
+    /// Writes the last heartbeats of the stores from time to time.
+    fn save_heartbeats(&mut self) {
+        if self.now < self.next_save {
+            return;
+        }
+        self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
+        let heard = self.view.heard_since_save();
+        if !heard.is_empty() {
+            self.propose(Waiting::NoRequest, &Command::PutStores(heard));
+        }
+    }
+
+    fn propose(&mut self, waiting: Waiting, command: &Command) -> bool {
+        self.next_token += 1;
+        let taken = self.group.propose(self.next_token, command).is_ok();
+        if taken {
+            self.waiting.insert(self.next_token, waiting);
+        }
+        taken
+    }
+
+    /// Asks a majority whether this member still leads, as for a read.
+    fn confirm(&mut self, waiting: Waiting) -> bool {
+        self.next_token += 1;
+        let taken = self.group.read(self.next_token, false).is_ok();
+        if taken {
+            self.waiting.insert(self.next_token, waiting);
+        }
+        taken
+    }
+
+    fn meta(&self) -> Option<&MetaMachine> {
+        self.group.machine()
+    }
+
+    /// Whether [`Self::ready`] would have something to do.
+    pub fn has_work(&self) -> bool {
+        self.group.has_work()
+            || self.survivor.is_some()
+            || !self.next_ready.send_before_commit.is_empty()
+            || !self.next_ready.facts.is_empty()
+    }
+
+    /// Fills `batch`, and gives the messages. The batch must be committed and [`Self::advance`] called before the next
+    /// input.
+    pub fn ready(&mut self, batch: &mut Batch) -> Result<ProphetReady, EngineError> {
+        self.open_successor(batch.view())?;
+        let mut out = std::mem::take(&mut self.next_ready);
+        let ready = self.group.ready(batch)?;
+        self.write_successor(batch)?;
+        self.turned = true;
+        out.send_before_commit.extend(ready.send_before_commit.into_iter().filter_map(|message| self.send(message)));
+        out.send_after_commit.extend(ready.send_after_commit.into_iter().filter_map(|message| self.send(message)));
+        for (token, outcome) in ready.outcomes {
+            out.send_after_commit.extend(self.answer(token, outcome));
+        }
+        out.send_after_commit.extend(ready.reads.into_iter().filter_map(|token| self.confirmed(token)));
+        out.send_after_commit.extend(ready.refused_reads.into_iter().filter_map(|token| self.not_confirmed(token)));
+        self.forget_dropped();
+        out.facts.extend(ready.facts);
+        out.facts.append(&mut self.next_ready.facts);
+        out.facts.extend(self.view.operators.take_ended());
+        self.notice_leadership();
+        Ok(out)
+    }
+
+    /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
+    pub fn advance(&mut self) -> Vec<Send> {
+        if !std::mem::take(&mut self.turned) {
+            return Vec::new();
+        }
+        let messages = self.group.advance();
+        self.notice_leadership();
+        self.assert_invariants();
+        messages.into_iter().filter_map(|message| self.send(message)).collect()
+    }
+
+    fn send(&self, outgoing: Outgoing) -> Option<Send> {
+        let to = outgoing.message.to.replica;
+        let address = self.member(to)?.peer_address.clone();
+        let from = self.own_info().map(Box::new);
+        Some(Send::Raft { address, from, message: outgoing.message })
+    }
+
+    fn answer(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
+        let waiting = self.waiting.remove(&token)?;
+        match waiting {
+            Waiting::NoRequest | Waiting::Unknown(..) | Waiting::Question(..) => None,
+            Waiting::Admin(ticket) => {
+                let reply = match outcome {
+                    Outcome::Applied(Reply::Done) => {
+                        let stamp = self.meta()?.next_id();
+                        self.next_ready.facts.push(Fact::PolicyDecided { stamp });
+                        ProphetReply::Accepted
+                    }
+                    Outcome::Applied(Reply::Refused(why)) => ProphetReply::Refused(why),
+                    Outcome::Applied(_) => ProphetReply::Refused("the store's state has changed meanwhile".into()),
+                    Outcome::Refused(why) => ProphetReply::Later(why.to_string()),
+                    Outcome::Unknown => ProphetReply::Unknown("Prophet's leadership changed meanwhile".into()),
+                };
+                Some(Send::Reply { ticket, reply })
+            }
+            Waiting::Ids => {
+                self.asked_ids = false;
+                if let Outcome::Applied(Reply::Ids(ids)) = outcome {
+                    self.ids = ids;
+                }
+                None
+            }
+            Waiting::Register(ticket) => {
+                // The registration took ids after those that are left here. Later ids must be greater, because stores
+                // recognise a late replica by its id.
+                self.ids = 0..0;
+                self.refill_ids();
+                if let Outcome::Applied(Reply::Store(store)) = outcome {
+                    self.view.registered.insert(store, self.now);
+                }
+                Some(Send::Reply { ticket, reply: self.registered(outcome) })
+            }
+            Waiting::Join(ticket, member) => Some(Send::JoinReply { ticket, reply: self.joined(&member, outcome) }),
+            Waiting::Removal(ticket, member) => {
+                let reply = self.member_removed(member, outcome);
+                ticket.map(|ticket| Send::Reply { ticket, reply })
+            }
+        }
+    }
+
+    /// A majority confirmed this leader, so the request that waited for it is answered.
+    fn confirmed(&mut self, token: u64) -> Option<Send> {
+        let (ticket, reply) = match self.waiting.remove(&token)? {
+            Waiting::Unknown(ticket, node, heartbeat) => (ticket, self.judge_unknown(node, heartbeat)),
+            Waiting::Question(ticket, question) => (ticket, self.answer_question(question)),
+            _ => return None,
+        };
+        Some(Send::Reply { ticket, reply })
+    }
+
+    fn not_confirmed(&mut self, token: u64) -> Option<Send> {
+        let (Waiting::Unknown(ticket, ..) | Waiting::Question(ticket, _)) = self.waiting.remove(&token)? else {
+            return None;
+        };
+        Some(Send::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc()) })
+    }
+
+    fn registered(&self, outcome: Outcome<Reply>) -> ProphetReply {
+        match (outcome, self.meta()) {
+            (Outcome::Applied(Reply::Store(store)), Some(meta)) => {
+                ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
+            }
+            (Outcome::Applied(Reply::Refused(why)), _) => ProphetReply::Refused(why),
+            _ => ProphetReply::NotLeader(self.leader_rpc()),
+        }
+    }
+
+    fn joined(&self, member: &MemberInfo, outcome: Outcome<Reply>) -> JoinReply {
+        match (outcome, self.meta()) {
+            (Outcome::Applied(Reply::Member { .. }), Some(meta)) => match meta.member_of(member.node) {
+                Some(member) => self.welcome(meta, member.id),
+                None => JoinReply::Later("another membership change came first".into()),
+            },
+            _ => JoinReply::Later("leadership changed meanwhile".into()),
+        }
+    }
+
+    /// This member.
+    pub fn replica(&self) -> ReplicaId {
+        self.group.replica()
+    }
+
+    /// The reason why this member takes part no more. Then the driver stops.
+    pub fn ended(&self) -> Option<Ended> {
+        let is_removed = self.meta().is_some_and(|meta| meta.removed_member(self.group.replica()).is_some());
+        self.ended.or(is_removed.then_some(Ended::Removed))
+    }
+
+    /// Prophet's state for publication.
+    pub fn status(&self) -> ProphetStatus {
+        let status = self.group.status();
+        ProphetStatus {
+            cluster: self.meta().map(MetaMachine::cluster).unwrap_or_default(),
+            leader: status.leader,
+            members: self.meta().map(MetaMachine::members).unwrap_or_default(),
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! Requests of stores and routers. Only the leader answers; other members name the leader.
+
+use super::{Command, Prophet, Send, Ticket, Waiting, meta::too_old, recovery::given_up};
+use crate::{
+    config::ClusterSettings,
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{ClusterVersion, Epoch, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
+    wire::{
+        Decision, MembershipAsk, ProphetReply, ProphetRequest, Removal, ShardHeartbeat, ShardOrder, StoreHeartbeat,
+        StoreInfo, StoreOrders, StoreState,
+    },
+};
+
+/// Ids for at most this many replicas in one request: far more than `max-replicas` allows.
+const SPLIT_REPLICAS_MAX: u32 = 64;
+/// Stores in use. Any node may register, and Prophet sends all stores to each of them.
+pub(super) const STORES_MAX: usize = 1024;
+
+impl Prophet {
+    pub(super) fn request(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) {
+        let reply = match request {
+            ProphetRequest::LogEnd => Some(self.log_end()),
+            ProphetRequest::GoOnAlone(lost) => self.go_on_alone(ticket, &lost, None),
+            ProphetRequest::CatchUpAndGoOn { lost, knowledge } => self.go_on_alone(ticket, &lost, Some(knowledge)),
+            ProphetRequest::Knowledge => Some(self.knowledge()),
+            request if self.group.leads() && self.meta().is_some() => self.serve(ticket, node, request),
+            request => {
+                self.note_caller(node, request);
+                Some(ProphetReply::NotLeader(self.leader_rpc()))
+            }
+        };
+        self.next_ready.send_before_commit.extend(reply.map(|reply| Send::Reply { ticket, reply }));
+    }
+
+    /// Answers as the leader. `None` if the answer follows when something is decided.
+    fn serve(&mut self, ticket: Ticket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
+        Some(match request {
+            ProphetRequest::Register(info) => return self.register(ticket, node, info),
+            ProphetRequest::StoreHeartbeat(heartbeat) => return self.answer_store_heartbeat(ticket, node, *heartbeat),
+            ProphetRequest::Admin(request) => return self.admin(ticket, request),
+            ProphetRequest::SetSetting { key, value } => return self.set_setting(ticket, key, value),
+            ProphetRequest::ShardHeartbeats { store, .. } if self.is_gone(store) => {
+                ProphetReply::Refused(format!("{store} is not in use any more"))
+            }
+            ProphetRequest::ShardHeartbeats { store, heartbeats } => {
+                let orders = self.shard_heartbeats(store, heartbeats);
+                ProphetReply::Shards { orders, report_all: !self.has_heard_enough() || self.search.is_some() }
+            }
+            ProphetRequest::Activity(activity) => ProphetReply::Borders(self.hear_activity(*activity)),
+            ProphetRequest::MayMerge(key) => self.may_merge(&key),
+            ProphetRequest::HotKeys => ProphetReply::HotKeys(self.view.traffic.hot_keys()),
+            ProphetRequest::Cluster => self.cluster(),
+            ProphetRequest::SplitIds { shard, replicas } => self.split_ids(shard, replicas),
+            ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed(node, &asks)),
+            ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
+                return self.ask_for_policy(ticket, node, &request);
+            }
+            ProphetRequest::Operators => {
+                let (running, recent) = self.view.operators.describe(self.now);
+                let decisions = self.view.decisions.iter();
+                let decisions = decisions
+                    .map(|(at, what)| Decision { what: what.clone(), age_ms: self.now.since(*at).as_millis() as u64 });
+                let (decisions, total) = (decisions.collect(), self.view.operators.begun());
+                ProphetReply::Operators { running, recent, decisions, total }
+            }
+            ProphetRequest::Explain(shard) => match self.explain(shard) {
+                Ok(lines) => ProphetReply::Explained(lines),
+                Err(why) => ProphetReply::Refused(why),
+            },
+            ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
+            ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
+            ProphetRequest::Health => ProphetReply::Health(self.survey().expect("checked by request")),
+            ProphetRequest::Oversight => ProphetReply::Oversight(Box::new(self.oversight())),
+            ProphetRequest::LogEnd
+            | ProphetRequest::GoOnAlone(_)
+            | ProphetRequest::CatchUpAndGoOn { .. }
+            | ProphetRequest::Knowledge => unreachable!("any member answers these"),
+        })
+    }
+
+    /// `None` if the answer follows when the change is decided.
+    fn change_users(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
+        if self.meta()?.version() < ClusterVersion::USERS {
+            return Some(ProphetReply::Refused("some nodes run a build that knows no users".into()));
+        }
+        self.propose_for_admin(ticket, command)
+    }
+
+    /// `None` if the answer follows when the command is decided.
+    pub(super) fn propose_for_admin(&mut self, ticket: Ticket, command: &Command) -> Option<ProphetReply> {
+        let taken = self.propose(Waiting::Admin(ticket), command);
+        (!taken).then(|| ProphetReply::Later("Prophet takes no proposals just now".into()))
+    }
+
+    /// `None` if the answer follows when the registration is decided.
+    fn register(&mut self, ticket: Ticket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
+        let meta = self.meta().expect("checked by request");
+        if info.node != node {
+            return Some(ProphetReply::Refused("a store registers for another data folder".into()));
+        }
+        if let Some(known) = meta.store_of(node) {
+            let (cluster, version) = (meta.cluster(), meta.version());
+            return Some(ProphetReply::Registered { cluster, store: known.id, version });
+        }
+        let clash = meta.stores().values().find(|known| known.raft_address == info.raft_address);
+        if let Some(known) = clash {
+            probe!("a new store registers at the address of an old one");
+            // This is no error: the folder at this address was lost, and the node returns as a new store.
+            log::warn!(old = known.full_name(), address = known.raft_address, "a new data folder at a known address");
+        }
+        if meta.stores().values().filter(|store| !store.state.is_gone()).count() >= STORES_MAX {
+            return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, and takes no more")));
+        }
+        let (info, cuts) = (StoreInfo { state: StoreState::Up, ..info }, self.config.initial_split_keys.clone());
+        let taken = self.propose(Waiting::Register(ticket), &Command::Register { info, cuts });
+        (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
+    }
+
+    /// `None` if the answer follows. A refused store ends, so only a confirmed leader may refuse one as unknown: this
+    /// member may have lost the leadership, or lack commands that an earlier leader has answered.
+    fn answer_store_heartbeat(
+        &mut self,
+        ticket: Ticket,
+        node: NodeToken,
+        heartbeat: StoreHeartbeat,
+    ) -> Option<ProphetReply> {
+        match self.knows(node, &heartbeat.info) {
+            Some(known) => Some(self.hear(known, heartbeat)),
+            None => {
+                let taken = self.confirm(Waiting::Unknown(ticket, node, heartbeat));
+                (!taken).then(|| ProphetReply::NotLeader(self.leader_rpc()))
+            }
+        }
+    }
+
+    /// Answers an unknown store after a majority has confirmed this leader.
+    pub(super) fn judge_unknown(&mut self, node: NodeToken, heartbeat: StoreHeartbeat) -> ProphetReply {
+        match self.knows(node, &heartbeat.info) {
+            Some(known) => self.hear(known, heartbeat),
+            None => ProphetReply::Refused(format!(
+                "{} is not a store of this data folder, or no node knew it when Prophet was recovered. `matrixkv inspect` \
+                 reads out its rows, and with an empty data folder the node returns as a new store",
+                heartbeat.info.id
+            )),
+        }
+    }
+
+    /// The store's metadata, if its data folder is the one that asks.
+    fn knows(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
+        let known = self.meta()?.stores().get(&info.id)?;
+        (known.node == node && info.node == node).then(|| known.clone())
+    }
+
+    fn hear(&mut self, known: StoreInfo, heartbeat: StoreHeartbeat) -> ProphetReply {
+        let info = heartbeat.info.clone();
+        let heard = self
+            .view
+            .stores
+            .get(&info.id)
+            .map_or(known.incarnation, |heard| heard.info.incarnation.max(known.incarnation));
+        if !info.incarnation.may_follow(heard) {
+            return ProphetReply::Refused(format!(
+                "{} has sent heartbeats as {heard}; this is {}, an old copy of its data folder",
+                info.id, info.incarnation
+            ));
+        }
+        match known.state {
+            StoreState::Removed => {
+                return ProphetReply::Refused(format!("{} was removed from the cluster by an administrator", info.id));
+            }
+            StoreState::Lost => return ProphetReply::Refused(given_up(&info)),
+            StoreState::Up | StoreState::Down | StoreState::Draining => {}
+        }
+        let version = self.meta().expect("checked by request").version();
+        if let Some(why) = too_old(info.build, version) {
+            return ProphetReply::Refused(why);
+        }
+        let moved = known.incarnation != info.incarnation
+            || known.name != info.name
+            || known.heartbeat_ms != info.heartbeat_ms
+            || known.raft_address != info.raft_address
+            || known.client_address != info.client_address
+            || (known.build, known.folder) != (info.build, info.folder);
+        let (id, build) = (info.id, info.build);
+        self.hear_leaderless(&heartbeat.leaderless);
+        if self.view.hear_store(self.now, heartbeat) {
+            // Quarantined replicas are replaced at once.
+            self.next_patrol = self.now;
+        }
+        if moved {
+            self.propose(Waiting::NoRequest, &Command::PutStores(vec![info]));
+        }
+        let (stores, members) = (self.stores(), self.members());
+        let (create, recover, seek) = (self.to_create(id), self.to_recover(id), self.sought());
+        // A node that went back to its older build must be able to open its folder again.
+        let (folder, settings) = (self.folder_version().min(build), self.settings());
+        ProphetReply::Store(StoreOrders { stores, members, create, recover, seek, version, folder, settings })
+    }
+
+    /// Shards whose only replica belongs on `store`, and that no store has reported yet.
+    fn to_create(&self, store: StoreId) -> Vec<Shard> {
+        let new = self.meta().into_iter().flat_map(|meta| meta.new_shards(store));
+        new.filter(|shard| !self.view.shards.contains_key(&shard.id)).cloned().collect()
+    }
+
+    fn shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<ShardOrder> {
+        let mut news = Vec::new();
+        let (mut orders, mut ended) = (Vec::new(), Vec::new());
+        for heartbeat in heartbeats {
+            let Shard { id, epoch, .. } = heartbeat.route.shard;
+            if self.has_ended(&heartbeat.route.shard, &mut ended) {
+                continue;
+            }
+            let known = self.meta().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
+            // An unknown shard comes from a split, for which Prophet gave the id. A new leader may not know of that
+            // yet; then it hears of the shard again.
+            let is_wrong = known.map_or(!self.was_given(id.0), |known| epoch.is_older_than(known));
+            if is_wrong || !self.view.hear_shard(heartbeat) {
+                probe!("Prophet gets an outdated heartbeat of a shard");
+                continue;
+            }
+            self.view.shards_heard.insert(id, self.now);
+            if known != Some(epoch) {
+                news.push(self.view.shards[&id].route.shard.clone());
+            }
+            ended.extend(self.ended_by(&self.view.shards[&id].route.shard));
+            orders.extend(self.consider(id));
+        }
+        if !news.is_empty() {
+            self.propose(Waiting::NoRequest, &Command::PutShards(news));
+        }
+        self.drop_shards(ended);
+        orders.extend(self.unsent_orders(store));
+        orders
+    }
+
+    /// Whether `id` was given: the counter is beyond it, and this leader does not keep it for later.
+    pub(super) fn was_given(&self, id: u64) -> bool {
+        let next = self.meta().map_or(0, |meta| meta.next_id());
+        id < if self.ids.is_empty() { next } else { self.ids.start }
+    }
+
+    fn split_ids(&mut self, shard: ShardId, replicas: u32) -> ProphetReply {
+        let wanted = u64::from(replicas) + 1;
+        if replicas == 0 || replicas > SPLIT_REPLICAS_MAX {
+            return ProphetReply::Refused(format!(
+                "{shard} has {replicas} replicas; 1 to {SPLIT_REPLICAS_MAX} are valid"
+            ));
+        }
+        if self.ids.end - self.ids.start < wanted {
+            self.refill_ids();
+            return ProphetReply::Later("Prophet is allocating ids".into());
+        }
+        let first = self.ids.start;
+        self.ids.start += wanted;
+        self.refill_ids();
+        let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
+        ProphetReply::SplitIds { shard: ShardId(first), replicas }
+    }
+
+    /// Those of the asking replicas that a newer membership lacks. Replicas of unknown shards are never removed.
+    fn removed(&self, node: NodeToken, asks: &[MembershipAsk]) -> Vec<Removal> {
+        let judge = |ask: &MembershipAsk| {
+            let MembershipAsk { shard, replica, conf_ver } = *ask;
+            let heard = self.view.shards.get(&shard).map(|heartbeat| &heartbeat.route.shard);
+            if self.is_being_recovered(shard) {
+                // The replica may have the data.
+                return None;
+            }
+            if let Some(start) = self.meta()?.dropped(shard).filter(|_| !planted(Bug::ForgetDropped)) {
+                probe!("a replica of a merged shard asks Prophet");
+                let replica = if replica.is_none() { ReplicaId(self.ids.start.checked_sub(1)?) } else { replica };
+                return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });
+            }
+            if replica.is_none() {
+                return self.removed_all(node, heard?);
+            }
+            let Some(known) = heard.or_else(|| self.meta()?.shards().get(&shard)) else {
+                let epoch = Epoch { conf_ver: 1 << 40, version: 1 << 40 };
+                return planted(Bug::ObeyUnknown).then_some(Removal { shard, replica, epoch });
+            };
+            let is_removed =
+                known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver && !self.may_be_lost(known);
+            probe!(is_removed, "a replica learns of its removal from Prophet");
+            is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
+        };
+        asks.iter().filter_map(judge).collect()
+    }
+
+    /// The store cannot read which replica of the shard it has. If the membership has none there, the replica is one of
+    /// the earlier ones, and the last id that was given is higher than its own. If Prophet has not heard of a replica
+    /// that was just added there, nothing is lost either: it can never serve, and will be replaced.
+    fn removed_all(&self, node: NodeToken, known: &Shard) -> Option<Removal> {
+        let store = self.meta()?.store_of(node)?.id;
+        let last = ReplicaId(self.ids.start.checked_sub(1)?);
+        let epoch = known.epoch;
+        known.peer_on(store).is_none().then_some(Removal { shard: known.id, replica: last, epoch })
+    }
+
+    fn settings(&self) -> Box<ClusterSettings> {
+        Box::new(self.meta().expect("checked by request").settings().clone())
+    }
+
+    fn members(&self) -> Vec<crate::wire::MemberInfo> {
+        self.meta().map(|meta| meta.members()).unwrap_or_default()
+    }
+
+    pub(super) fn stores(&self) -> Vec<StoreInfo> {
+        let known = self.meta().into_iter().flat_map(|meta| meta.stores().values());
+        known
+            .map(|store| match self.view.stores.get(&store.id) {
+                Some(heard) => {
+                    let ago = self.now.since(heard.at).as_millis() as u64;
+                    StoreInfo { heard_ms_ago: Some(ago), state: store.state, ..heard.info.clone() }
+                }
+                None => store.clone(),
+            })
+            .collect()
+    }
+
+    pub(super) fn routes(&self) -> Vec<ShardRoute> {
+        let meta = self.meta().expect("checked by request");
+        // A dead store cannot report that it lost its leaderships.
+        let is_alive = |leader: &Peer| self.view.is_alive(leader.store, self.now);
+        let routes = meta.shards().values().map(|shard| match self.view.shards.get(&shard.id) {
+            Some(heartbeat) => {
+                ShardRoute { leader: heartbeat.route.leader.filter(is_alive), ..heartbeat.route.clone() }
+            }
+            None => ShardRoute { shard: shard.clone(), leader: None, term: 0 },
+        });
+        routes.collect()
+    }
+
+    fn cluster(&self) -> ProphetReply {
+        let meta = self.meta().expect("checked by request");
+        ProphetReply::Cluster {
+            cluster: meta.cluster(),
+            routes: self.routes(),
+            stores: self.stores(),
+            members: meta.members(),
+            leader: self.group.replica(),
+            quarantined: self.quarantined(),
+        }
+    }
+
+    /// Quarantined replicas that are still members.
+    fn quarantined(&self) -> Vec<ReplicaId> {
+        let reasons =
+            self.view.stores.iter().flat_map(|(store, heard)| heard.quarantined.iter().map(|(id, _)| (*store, *id)));
+        let peers = reasons.filter_map(|(store, id)| {
+            let peer = self.view.shards.get(&id)?.route.shard.peer_on(store)?;
+            self.view.is_quarantined(id, peer).then_some(peer.replica)
+        });
+        peers.collect()
+    }
+}

@@ -1,0 +1,28 @@
+//! The memory that a transaction leaves in use. `tests/stories` has its rules.
+
+use super::*;
+use crate::{
+    engine::Engine,
+    env::MemoryDisk,
+    types::{Epoch, KeyRange, Shard, ShardId},
+    wire::{Edit, Sharing, Step, decode, encode},
+};
+
+#[test]
+fn neither_rows_nor_watches_nor_lifetimes_keep_an_entry_in_memory() {
+    let engine = Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap();
+    let shard = Shard { id: ShardId(1), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
+    let (mut machine, mut batch) = (KvMachine::empty(shard), Batch::new(engine.view()));
+    let put = Step::Write("key".into(), Edit::Put("value".into()), Lifetime::Millis(5));
+    let entry = Bytes::from(encode(&TxnOp::Run(Program { then: vec![put], ..Program::default() }, None)));
+    let sharing = Sharing::of(&entry);
+    let op = decode(&entry).unwrap();
+    drop(sharing);
+    assert!(!entry.is_unique());
+
+    let reply = machine.transact(op, Proposal::plain(Epoch::FIRST.version), &mut batch).unwrap();
+    // The group takes these after each command.
+    machine.changes.clear();
+    assert!(matches!(&reply, Reply::Transacted(done) if done.dues.len() == 1) && machine.news.len() == 1);
+    assert!(entry.is_unique());
+}

@@ -1,0 +1,209 @@
+//! Recovery of shards that have lost the majority of their replicas for good. Prophet chooses the replica whose data a
+//! shard goes on with, and repeats the order until it hears of the result.
+//!
+//! The replica takes its whole log for committed and applies it. Then one batch destroys it, and creates a replica with
+//! a new id over its rows, the only one of its shard. The log may lack splits that the lost replicas had applied. Then
+//! the rows of one replica become several shards.
+//!
+//! Invariant: no recovery takes the keys of a shard that this store knows to have a leader.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    engine::{Batch, EngineError, Table},
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    raft::Group,
+    shard::{KvMachine, Sums},
+    store::{Store, lifecycle::replica::State},
+    types::{Epoch, Fact, KeyRange, Shard, ShardId},
+    wire::{Leaderless, RaftMessage, Recovery},
+};
+
+/// A shard counts as living for this many election time-outs after a message of its leader.
+const LIVING_ELECTIONS: u32 = 2;
+/// Living shards that are remembered.
+const LIVING_MAX: usize = 1024;
+
+impl Store {
+    /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
+    pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
+        let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));
+        let is_reported = |shard, group| self.is_leaderless(group) || is_learner(group) && self.sought.contains(&shard);
+        let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
+            let shard = group.machine()?.shard().clone();
+            Some(Leaderless { replica: group.replica(), shard, log_end: group.log_end() })
+        });
+        found.take(Leaderless::MAX).collect()
+    }
+
+    /// Whether the replica of `shard` has data, will have some soon, or cannot be asked.
+    pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
+        match self.replicas.active(shard) {
+            Some(group) => group.machine().is_some() || self.receiving.has(shard),
+            None => self.replicas.get(shard).is_some(),
+        }
+    }
+
+    /// Whether there is no leader, or its store is silent. A learner never looks for another leader.
+    fn is_leaderless(&self, group: &Group<KvMachine>) -> bool {
+        let leader = group.machine().and_then(|machine| machine.shard().peer(group.leadership().0));
+        leader.is_none_or(|leader| self.peers.lost.contains(&leader.store))
+    }
+
+    /// A leader sends a message for a replica that this store lacks.
+    pub(in crate::store) fn hear_of_leader(&mut self, message: &RaftMessage) {
+        let (now, group) = (self.now, &self.config.group);
+        let lately = group.tick * group.election_ticks as u32 * LIVING_ELECTIONS;
+        self.living.retain(|_, (_, until)| now < *until);
+        if let Some(range) = message.range.clone().filter(|_| self.living.len() < LIVING_MAX) {
+            self.living.insert(message.shard, (range, now + lately));
+        }
+    }
+
+    /// A shard that has a leader, and keys of one that is to go on. Keys of this store's own replicas are never taken.
+    fn living_shard(&self, recovery: &Recovery) -> Option<ShardId> {
+        let is_wanted = |range: &KeyRange| recovery.into.iter().any(|target| target.range.overlaps(range));
+        self.living.iter().find(|(_, (range, until))| self.now < *until && is_wanted(range)).map(|(shard, _)| *shard)
+    }
+
+    /// Prophet's order. Repeating it changes nothing.
+    pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
+        let living = self.living_shard(&recovery);
+        let living = living.filter(|_| !planted(Bug::TakeLivingKeys));
+        if let Some(living) = living {
+            log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
+            return;
+        }
+        if recovery.replica.is_none() {
+            let mut holders = recovery.into.iter().flat_map(|target| self.keys.shards_in(&target.range));
+            if let Some(holder) = holders.find(|holder| *holder != recovery.shard) {
+                log::warn!(shard = %recovery.shard, %holder, "a recovery waits: another replica here has its keys");
+            }
+            return recovery.into.into_iter().for_each(|shard| self.create_first(shard));
+        }
+        let mut sources = vec![recovery.shard];
+        sources.extend(recovery.into.iter().map(|shard| shard.id));
+        sources.retain(|shard| self.is_source(*shard, &recovery));
+        sources.dedup();
+        if sources.is_empty() {
+            if self.replicas.active(recovery.shard).is_some_and(|group| group.replica() == recovery.replica) {
+                log::warn!(shard = %recovery.shard, "a recovery is refused: its replica has a leader");
+            }
+            return;
+        }
+        for shard in sources {
+            let recovers = |shard: &Shard| Fact::Recovers { range: shard.range.clone(), epoch: shard.epoch };
+            self.out.facts.extend(self.replicas.descriptor(shard).map(recovers));
+            self.with_group(shard, Group::leave_with_all);
+            self.touch(shard);
+        }
+        self.recoveries.insert(recovery.shard, recovery);
+    }
+
+    /// Whether the replica of `shard` has data for this recovery: it is the one that Prophet chose, or a split in the
+    /// log of that one created it.
+    fn is_source(&self, shard: ShardId, recovery: &Recovery) -> bool {
+        let Some(group) = self.replicas.active(shard) else { return false };
+        let Some(machine) = group.machine() else { return false };
+        let is_older = |target: &Shard| machine.shard().epoch.losses() < target.epoch.losses();
+        let is_chosen = shard != recovery.shard || group.replica() == recovery.replica;
+        let target = recovery.into.iter().find(|target| target.range.overlaps(&machine.shard().range));
+        is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
+    }
+
+    /// Carries out the recoveries whose replicas have applied their logs.
+    pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        for (id, recovery) in self.recoveries.clone() {
+            if self.replicas.quarantined(id).is_some() {
+                // Prophet chooses another replica.
+                self.recoveries.remove(&id);
+                continue;
+            }
+            let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
+                Some(group) => !group.has_applied_all() && !self.ends_before_merge(shard),
+                None => self.replicas.get(shard).is_some(),
+            };
+            // A split in the log may have made shards that Prophet does not know.
+            let is_splitting = !self.replicas.in_state(State::Creating).is_empty();
+            if is_splitting || recovery.into.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
+                continue;
+            }
+            self.recoveries.remove(&id);
+            let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
+            for target in &recovery.into {
+                let holder = self.keys.shards_in(&target.range).first().copied();
+                if let Some(source) = holder.filter(|holder| self.is_source(*holder, &recovery)) {
+                    by_source.entry(source).or_default().push(target.clone());
+                }
+            }
+            for (source, targets) in by_source {
+                self.replace_by_successors(source, targets, batch)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Before `shard` begins empty: destroys a replica of its lost group that never got data.
+    pub(in crate::store) fn make_way_for_empty(&mut self, shard: &Shard, batch: &mut Batch) {
+        let replica = shard.peers[0].replica;
+        let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
+        let is_in_the_way = is_older && self.replicas.is(shard.id, State::AwaitingSnapshot);
+        if is_in_the_way && shard.epoch.losses() > 0 && self.keys.is_free(shard.id, &shard.range) {
+            self.out.facts.push(Fact::Described { replica, shard: shard.clone(), voters: Some(vec![replica]) });
+            let old = self.erase(shard.id, batch).replica();
+            self.write_tombstone(shard.id, old, batch);
+        }
+    }
+
+    /// Destroys the replica of `source`, and creates one of each of `shards` over its rows.
+    fn replace_by_successors(
+        &mut self,
+        source: ShardId,
+        shards: Vec<Shard>,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let old = self.erase(source, batch);
+        let machine = old.machine().expect("a source has data");
+        let held = self.keys.release(source).expect("a replica with data holds its keys");
+        let mut ranges = Vec::new();
+        for Shard { id, range, epoch, peers } in shards {
+            // A split in the log may have taken keys away that Prophet did not know of, or the log lacks a merge.
+            let shared = range.shared_with(&held).expect("the source was found by these keys");
+            let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
+            let sums = match shared == held {
+                true => machine.sums(),
+                false => Sums::count(batch.scan(Table::Data, &shared.start, &shared.end)?)?,
+            };
+            let (peer, shard) = (peers[0], Shard { id, range: shared.clone(), epoch, peers });
+            let voters = Some(vec![peer.replica]);
+            self.out.facts.push(Fact::Described { replica: peer.replica, shard: shard.clone(), voters });
+            // A replica of that shard may be here already, without data.
+            if self.replicas.active(id).is_some() {
+                let replica = self.erase(id, batch).replica();
+                self.write_tombstone(id, replica, batch);
+            }
+            let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
+            let successor = successor.with_tail_of(machine);
+            let successor = if planted(Bug::ReuseVersions) { successor.with_revision_of(machine) } else { successor };
+            old.write_successor(id, peer, &successor, batch);
+            self.create_with_data(shard, None);
+            ranges.push(shared);
+        }
+        match &held.without(ranges)[..] {
+            [] => {}
+            [rest] => self.keys.discard(source, old.replica(), rest.clone(), batch),
+            _ => self.keys.garbage.add_unknown(source, old.replica(), batch),
+        }
+        log::warn!(shard = %source, "its majority is lost: it goes on with the data of this store");
+        probe!("a shard that lost its majority goes on with the data of one replica");
+        self.write_tombstone(source, old.replica(), batch);
+        Ok(())
+    }
+}
+
+/// Whether the replica is no voter. It does not notice that its leader has stepped down, since no candidate asks it.
+fn is_learner(group: &Group<KvMachine>) -> bool {
+    group.machine().is_some_and(|machine| machine.shard().voters().all(|peer| peer.replica != group.replica()))
+}

@@ -1,0 +1,307 @@
+//! All replicas of a node, as one value. [`Store::step`] takes an input, [`Store::ready`] fills one batch for all
+//! shards that have work, [`Store::advance`] confirms that the batch is committed.
+//!
+//! Invariants:
+//! - a shard has one replica on a store ([`lifecycle`]), and each key has one owner ([`keyspace`]);
+//! - a message is for one replica id: another replica of the same shard does not process it, but may learn from it that
+//!   it was removed;
+//! - each admitted request gets one answer, at the latest when role or term of its replica changes.
+
+mod activity;
+mod budget;
+mod by_shard;
+mod change;
+mod confirm;
+mod contained;
+mod disk_space;
+mod heartbeat;
+mod history;
+mod inspect;
+mod invariants;
+mod io;
+mod keyspace;
+mod lifecycle;
+mod lifetimes;
+mod peer_stores;
+mod requests;
+mod rows_needed;
+mod snapshot;
+mod status;
+mod turn;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+pub use disk_space::bytes_held;
+pub use inspect::{
+    Inspection, inspect,
+    rescue::{Rescued, rescue},
+};
+pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
+pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
+
+use self::{
+    change::{absorb::Absorptions, early, merge::Merges, split::Splits},
+    contained::contained,
+    keyspace::{KeySpace, garbage::Garbage},
+    lifecycle::replica::{Replicas, State},
+    requests::{
+        cuts::Cuts, exports, holds::Holds, polls::Polls, ranges::Sweeps, throttle::Throttle, waiting::WaitingRequests,
+    },
+    snapshot::{receive::Receivings, send::Sending},
+};
+use crate::{
+    engine::{EngineError, Table, View},
+    raft::{Group, GroupRow},
+    shard::{Command, KvMachine},
+    types::{
+        ClusterVersion, Fact, Incarnation, Instant, KeyRange, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId,
+    },
+    wire::Recovery,
+};
+
+/// All replicas of a node.
+pub struct Store {
+    id: StoreId,
+    incarnation: Incarnation,
+    config: StoreConfig,
+    rng: Rng,
+    replicas: Replicas,
+    keys: KeySpace,
+    sending: Sending,
+    exports: exports::Exports,
+    holds: Holds,
+    cuts: Cuts,
+    throttle: Throttle,
+    receiving: Receivings,
+    /// By shard: the lowest replica id that may still be created here.
+    tombstones: BTreeMap<ShardId, ReplicaId>,
+    splits: Splits,
+    merges: Merges,
+    absorptions: Absorptions,
+    sweeps: Sweeps,
+    /// Replicas whose leader may have to finish a merge or a deletion.
+    unsettled: BTreeSet<ShardId>,
+    activity: activity::Meter,
+    histories: history::Histories,
+    polls: Polls,
+    lifetimes: lifetimes::Lifetimes,
+    /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
+    recoveries: BTreeMap<ShardId, Recovery>,
+    /// Shards that have lost their majority, and that Prophet seeks data of.
+    sought: Vec<ShardId>,
+    /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
+    living: BTreeMap<ShardId, (KeyRange, Instant)>,
+    /// Orders for replicas, which the next turn writes.
+    creations: Vec<lifecycle::PendingCreation>,
+    early_messages: early::EarlyMessages,
+    /// Shards whose group may have work.
+    dirty: BTreeSet<ShardId>,
+    /// Shards whose group has output in the batch under way.
+    turned: Vec<ShardId>,
+    /// The same of the turn before.
+    last_turned: Vec<ShardId>,
+    /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
+    unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
+    confirmations: confirm::Confirmations,
+    /// See [`Store::pause_copying`].
+    is_copying_paused: bool,
+    /// See [`Store::copies_beside_clients`].
+    last_used: Instant,
+    /// See [`Store::omit_proofs`].
+    has_observer: bool,
+    waiting: WaitingRequests,
+    /// The newest version of the cluster that a request has needed.
+    newest_used: ClusterVersion,
+    /// The version of the cluster, see [`Store::learn_version`].
+    cluster_version: ClusterVersion,
+    /// Bytes that reads have found in this turn.
+    answered_bytes: u64,
+    /// Bytes of old rows that this turn may still read to apply entries.
+    row_bytes_left: u64,
+    /// The shard that used up the last turn's bytes of old rows. The shards after it go first, so that none starves.
+    used_up_by: Option<ShardId>,
+    last_token: u64,
+    /// Messages and facts since the last turn, in the order in which they arose.
+    out: StoreReady,
+    now: Instant,
+    due: heartbeat::Due,
+    disk_space: disk_space::DiskSpace,
+    status: status::Reported,
+    peers: peer_stores::PeerStores,
+}
+
+impl Store {
+    /// Opens all replicas in `view`.
+    pub fn open(
+        id: StoreId,
+        incarnation: Incarnation,
+        config: StoreConfig,
+        mut rng: Rng,
+        view: &View,
+    ) -> Result<Store, EngineError> {
+        assert!(!id.is_none(), "a store is opened under its id");
+        let mut store = Store {
+            id,
+            incarnation,
+            config,
+            rng: rng.fork(),
+            replicas: Replicas::default(),
+            keys: KeySpace::new(Garbage::open(view)?),
+            sending: Sending::default(),
+            exports: exports::Exports::default(),
+            holds: Holds::default(),
+            cuts: Cuts::default(),
+            throttle: Throttle::default(),
+            receiving: Receivings::default(),
+            tombstones: BTreeMap::new(),
+            splits: Splits::default(),
+            merges: Merges::default(),
+            absorptions: Absorptions::default(),
+            sweeps: Sweeps::default(),
+            unsettled: BTreeSet::new(),
+            activity: activity::Meter::default(),
+            histories: history::Histories::default(),
+            polls: Polls::default(),
+            lifetimes: lifetimes::Lifetimes::default(),
+            recoveries: BTreeMap::new(),
+            sought: Vec::new(),
+            living: BTreeMap::new(),
+            creations: Vec::new(),
+            early_messages: early::EarlyMessages::default(),
+            dirty: BTreeSet::new(),
+            turned: Vec::new(),
+            last_turned: Vec::new(),
+            unsynced: VecDeque::new(),
+            confirmations: confirm::Confirmations::default(),
+            is_copying_paused: false,
+            last_used: Instant::default(),
+            has_observer: true,
+            waiting: WaitingRequests::default(),
+            newest_used: ClusterVersion::FIRST,
+            cluster_version: ClusterVersion::FIRST,
+            answered_bytes: 0,
+            row_bytes_left: 0,
+            used_up_by: None,
+            last_token: 1,
+            out: StoreReady::default(),
+            now: Instant::default(),
+            due: heartbeat::Due::default(),
+            disk_space: disk_space::DiskSpace::default(),
+            status: status::Reported::default(),
+            peers: peer_stores::PeerStores::default(),
+        };
+        store.read_tombstones(view)?;
+        for row in view.scan(Table::Group, &[], &[])? {
+            let (key, _) = row?;
+            let id = key.as_slice().try_into().map(u64::from_be_bytes);
+            let id = id.map_err(|_| EngineError::Damaged("a group's key is not eight bytes".into()))?;
+            store.open_replica(ShardId(id), view)?;
+        }
+        let installing = store.read_installing(view)?;
+        store.receiving = Receivings::open(view, &installing)?;
+        Ok(store)
+    }
+
+    /// This store.
+    pub fn id(&self) -> StoreId {
+        self.id
+    }
+
+    /// The cluster has had this version. It never falls, though a new leader of Prophet may name an older one.
+    pub fn learn_version(&mut self, version: ClusterVersion) {
+        self.cluster_version = self.cluster_version.max(version);
+    }
+
+    /// Whether all nodes know pinned borders.
+    fn can_pin(&self) -> bool {
+        self.cluster_version >= ClusterVersion::RANGES
+    }
+
+    /// No simulator checks the facts of this store, so it need not report those of each request.
+    pub fn omit_proofs(&mut self) {
+        self.has_observer = false;
+    }
+
+    fn note_stale(&mut self, shard: ShardId, what: Stale) {
+        self.out.facts.push(Fact::Stale { shard, what });
+    }
+
+    /// Runs `work` on the group of `shard`. `None` if there is none, or if it failed and is quarantined now.
+    fn with_group<T>(&mut self, shard: ShardId, work: impl FnOnce(&mut Group<KvMachine>) -> T) -> Option<T> {
+        let group = self.replicas.group_mut(shard)?;
+        match contained(|| work(group)) {
+            Ok(done) => Some(done),
+            Err(why) => {
+                self.quarantine(shard, why);
+                None
+            }
+        }
+    }
+
+    /// Runs `work` on each active group, and quarantines those that fail. `work` returns whether the group needs a
+    /// turn.
+    fn with_each_active_group(&mut self, mut work: impl FnMut(&mut Group<KvMachine>) -> bool) {
+        let mut broken = Vec::new();
+        for (shard, open) in self.replicas.all_active() {
+            match contained(|| work(&mut open.group)) {
+                Ok(true) => {
+                    self.dirty.insert(shard);
+                    self.status.touch(shard);
+                }
+                Ok(false) => {}
+                Err(why) => broken.push((shard, why)),
+            }
+        }
+        self.quarantine_all(broken);
+    }
+
+    /// Proposes a command of the store's own. Gives the token of its outcome; `None` if it is refused.
+    fn propose(&mut self, shard: ShardId, command: &Command) -> Option<u64> {
+        let token = self.new_token();
+        let proposed = self.with_group(shard, |group| group.propose(token, command));
+        self.touch(shard);
+        proposed?.ok().map(|()| token)
+    }
+
+    fn new_token(&mut self) -> u64 {
+        self.last_token += 1;
+        self.last_token
+    }
+
+    fn touch(&mut self, shard: ShardId) {
+        self.dirty.insert(shard);
+        self.status.touch(shard);
+    }
+
+    /// The status of all replicas, for the router and for administrators.
+    pub fn status(&self) -> StoreStatus {
+        StoreStatus {
+            store: self.id,
+            routes: self.replicas.groups().filter_map(|(_, group)| route(group)).collect(),
+            quarantined: self.quarantine_reasons(),
+        }
+    }
+
+    /// Compares each replica's sums with its rows, and gives the shards where they differ. For tests and the simulator.
+    pub fn recount(&self, view: &View) -> Result<Vec<ShardId>, EngineError> {
+        let mut wrong = Vec::new();
+        for (id, group) in self.replicas.groups().filter(|(id, _)| !self.replicas.is(*id, State::Installing)) {
+            // The machine in memory may be ahead of the view, so its row is read from the same view as the rows.
+            let Some(row) = GroupRow::read(view, id)?.filter(GroupRow::is_initialised) else { continue };
+            let machine: KvMachine = crate::wire::decode(&row.machine)?;
+            debug_assert_eq!(machine.shard().id, id);
+            if group.machine().is_some() && !machine.is_counted_right(view)? {
+                wrong.push(id);
+            }
+        }
+        Ok(wrong)
+    }
+}
+
+/// The shard's route as this replica knows it.
+fn route(group: &Group<KvMachine>) -> Option<ShardRoute> {
+    let shard = group.machine()?.shard().clone();
+    let (leader, term) = group.leadership();
+    let leader = shard.peer(leader).copied();
+    Some(ShardRoute { shard, leader, term })
+}

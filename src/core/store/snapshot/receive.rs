@@ -1,0 +1,329 @@
+//! Incoming snapshots. Chunks are staged under a number ([`Table::Stage`]) until the last one is there. The replica
+//! does not change meanwhile.
+//!
+//! Invariants:
+//! - the keys of a snapshot are reserved from its first chunk on, so that no other replica takes them;
+//! - a chunk is acknowledged when it is durable. Chunks are staged in order, and a limited number of early ones wait;
+//! - after a restart staged rows are useless: they are removed in slices, and the sender begins again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use protobuf::Message as _;
+use raft::eraftpb::Message;
+
+use crate::{
+    engine::{Batch, EngineError, Table, View, stage_key},
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    raft::SnapshotUse,
+    shard::Sums,
+    store::{
+        Send, Store,
+        budget::{Budget, clear},
+        contained::contained,
+        lifecycle::replica::Installing,
+    },
+    types::{Fact, Shard, ShardId},
+    wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
+};
+
+/// Snapshots received at once. More are refused, and sent again later.
+const RECEIVING_MAX: usize = 64;
+/// Chunks ahead of the next one that may wait. Others are dropped, and sent again.
+const WAITING_MAX: u32 = 64;
+/// A snapshot without progress is given up after this many election time-outs. Its sender gives up sooner.
+const PATIENCE_ELECTIONS: u64 = 8;
+
+/// An incoming snapshot.
+pub struct Receiving {
+    /// raft's message. It is given to raft when all rows are in place.
+    pub head: RaftMessage,
+    pub id: SnapshotId,
+    term: u64,
+    /// The number under which its rows are staged.
+    pub stage: u64,
+    next: u32,
+    /// Early chunks by number, from `next` on.
+    waiting: BTreeMap<u32, SnapshotChunk>,
+    /// The sums over all staged rows.
+    pub sums: Sums,
+    silent_ticks: u64,
+}
+
+impl Receiving {
+    fn is_of(&self, chunk: &SnapshotChunk) -> bool {
+        self.id == chunk.id && self.head.from == chunk.head.from
+    }
+
+    /// Whether the chunk belongs to a later snapshot: of a leader in a later term, or a later one of the same leader.
+    fn is_older_than(&self, chunk: &SnapshotChunk) -> bool {
+        (self.term, self.id) < (term(&chunk.head), chunk.id)
+    }
+
+    /// Takes a chunk that is not staged yet. It may be early.
+    fn take(&mut self, chunk: SnapshotChunk) {
+        self.silent_ticks = 0;
+        if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX) {
+            probe!(chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
+            self.waiting.insert(chunk.number, chunk);
+        }
+    }
+
+    fn has_next(&self) -> bool {
+        self.waiting.contains_key(&self.next)
+    }
+}
+
+fn term(head: &RaftMessage) -> u64 {
+    Message::parse_from_bytes(&head.message).map_or(0, |message| message.term)
+}
+
+pub fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
+    Send::ChunkAck { to: head.from.store, ack: SnapshotAck { shard: head.shard, replica: head.to, id, state } }
+}
+
+/// Incoming snapshots, and stages to be removed.
+#[derive(Default)]
+pub struct Receivings {
+    by_shard: BTreeMap<ShardId, Receiving>,
+    /// Stages whose rows are not needed any more, each with the key from which on they are still there.
+    stale: BTreeMap<u64, Vec<u8>>,
+    last_stage: u64,
+    /// The shards after this one go first, since a sender gives up a snapshot that stands still.
+    last_served: ShardId,
+}
+
+impl Receivings {
+    /// The number of incoming snapshots.
+    pub fn len(&self) -> usize {
+        self.by_shard.len()
+    }
+
+    /// Whether a snapshot for the replica of `shard` arrives.
+    pub fn has(&self, shard: ShardId) -> bool {
+        self.by_shard.contains_key(&shard)
+    }
+
+    /// The shards whose snapshots bring keys of `right`, and are not newer than it.
+    pub fn older_in(&self, right: &Shard) -> Vec<ShardId> {
+        let is_older = |head: &RaftMessage| {
+            let is_within = head.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
+            is_within && head.epoch.version <= right.epoch.version
+        };
+        self.by_shard.iter().filter(|(_, receiving)| is_older(&receiving.head)).map(|(shard, _)| *shard).collect()
+    }
+
+    /// Finds the stages on disk. All but those in `installing` are to be removed.
+    pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<Receivings, EngineError> {
+        let mut receivings = Receivings::default();
+        while let Some(row) = view.scan(Table::Stage, &stage_key(receivings.last_stage + 1, &[]), &[])?.next() {
+            let (key, _) = row?;
+            let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
+            receivings.last_stage =
+                number.ok_or_else(|| EngineError::Damaged(format!("the row {key:?} of the stages")))?;
+            if !installing.contains(&receivings.last_stage) {
+                probe!("a start finds rows of a snapshot that was arriving");
+                receivings.discard(receivings.last_stage);
+            }
+        }
+        receivings.last_stage = receivings.last_stage.max(installing.last().copied().unwrap_or(0));
+        Ok(receivings)
+    }
+
+    /// Whether there are rows to stage or to remove.
+    pub fn has_work(&self) -> bool {
+        !self.stale.is_empty() || self.by_shard.values().any(Receiving::has_next)
+    }
+
+    /// The rows of this stage are not needed any more.
+    pub fn discard(&mut self, stage: u64) {
+        self.stale.insert(stage, stage_key(stage, &[]));
+    }
+}
+
+impl Store {
+    /// A chunk has arrived.
+    pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
+        if !self.has_no_space_for_entries() && self.admit_message(&chunk.head) {
+            self.take_chunk(chunk);
+        } else if self.has_no_space_for_entries() || self.replicas.quarantined(chunk.head.shard).is_some() {
+            // Without a refusal the sender would wait for its time-out.
+            self.answer_chunk(&chunk, SnapshotState::Refused);
+        }
+    }
+
+    /// A chunk for a replica that is here.
+    fn take_chunk(&mut self, chunk: SnapshotChunk) {
+        let shard = chunk.head.shard;
+        if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
+            // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
+            if (*id, head.from) == (chunk.id, chunk.head.from) && !planted(Bug::InstallSilently) {
+                probe!("the sender of a snapshot hears that its installation goes on");
+                self.answer_chunk(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)));
+            }
+            return;
+        }
+        match self.with_group(shard, |group| group.judge_snapshot(&chunk.head)) {
+            Some(SnapshotUse::Needed) => {}
+            Some(SnapshotUse::Useless) => return self.answer_chunk(&chunk, SnapshotState::Done),
+            Some(SnapshotUse::Outdated) | None => return self.answer_chunk(&chunk, SnapshotState::Refused),
+        }
+        match self.receiving.by_shard.get_mut(&shard) {
+            Some(current) if current.is_of(&chunk) => {
+                let (again, has) = (chunk.number < current.next, SnapshotState::Has(current.next));
+                if again {
+                    probe!("a chunk of a snapshot arrives again");
+                    self.out.send_before_commit.push(ack(&current.head, current.id, has));
+                }
+                current.take(chunk);
+            }
+            Some(current) if !current.is_older_than(&chunk) => {}
+            _ if chunk.number == 0 => self.begin_to_receive(chunk),
+            _ => self.answer_chunk(&chunk, SnapshotState::Refused),
+        }
+    }
+
+    fn begin_to_receive(&mut self, chunk: SnapshotChunk) {
+        probe!(self.receiving.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
+        let shard = chunk.head.shard;
+        self.stop_receiving(shard);
+        let Some(range) = chunk.head.range.clone() else { return };
+        if !self.keys.is_free(shard, &range) || self.receiving.by_shard.len() >= RECEIVING_MAX {
+            probe!("a snapshot is refused since another replica still has its keys");
+            self.ask_membership_soon();
+            return self.answer_chunk(&chunk, SnapshotState::Refused);
+        }
+        self.keys.reserve(shard, range);
+        self.receiving.last_stage += 1;
+        let receiving = Receiving {
+            head: chunk.head.clone(),
+            id: chunk.id,
+            term: term(&chunk.head),
+            stage: self.receiving.last_stage,
+            next: 0,
+            waiting: BTreeMap::from([(0, chunk)]),
+            sums: Sums::default(),
+            silent_ticks: 0,
+        };
+        self.receiving.by_shard.insert(shard, receiving);
+    }
+
+    /// Gives up the incoming snapshot of `shard`, if there is one.
+    pub(in crate::store) fn stop_receiving(&mut self, shard: ShardId) {
+        if let Some(receiving) = self.receiving.by_shard.remove(&shard) {
+            self.receiving.discard(receiving.stage);
+            if planted(Bug::KeepReservation) {
+                return;
+            }
+            self.keys.end_reservation(shard);
+        }
+    }
+
+    fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
+        self.out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
+    }
+
+    pub(in crate::store) fn tick_receiving(&mut self) {
+        let patience = PATIENCE_ELECTIONS * self.config.group.election_ticks as u64;
+        let mut silent = Vec::new();
+        for (shard, receiving) in &mut self.receiving.by_shard {
+            receiving.silent_ticks += 1;
+            if receiving.silent_ticks > patience {
+                silent.push(*shard);
+            }
+        }
+        silent.into_iter().for_each(|shard| self.stop_receiving(shard));
+    }
+
+    /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
+    pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
+        let have_chunks = self.receiving.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
+        let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
+        shards.sort_by_key(|shard| *shard <= self.receiving.last_served);
+        for shard in shards {
+            while !budget.is_over() {
+                self.receiving.last_served = shard;
+                let receiving = self.receiving.by_shard.get_mut(&shard).expect("listed just now");
+                let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
+                let staged = match contained(|| stage(receiving, &chunk, batch, &mut budget)) {
+                    Ok(staged) => staged,
+                    Err(why) => {
+                        self.quarantine(shard, why);
+                        break;
+                    }
+                };
+                if let Err(error) = staged {
+                    log::warn!(%shard, %error, "a snapshot is given up");
+                    self.stop_receiving(shard);
+                    self.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
+                    break;
+                }
+                let replica = chunk.head.to.replica;
+                self.out.facts.push(Fact::Staged { shard, replica, chunk: chunk.number });
+                self.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Has(chunk.number + 1)));
+                if chunk.is_last {
+                    let receiving = self.receiving.by_shard.remove(&shard).expect("listed just now");
+                    self.check_and_install(receiving, batch)?;
+                    break;
+                }
+            }
+        }
+        self.sweep_stages(batch, &mut budget)
+    }
+
+    /// Removes a slice of stages that are not needed any more.
+    fn sweep_stages(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
+        while let Some(mut stage) = self.receiving.stale.first_entry().filter(|_| !budget.is_over()) {
+            match clear(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
+                Some(next) => drop(stage.insert(next)),
+                None => drop(stage.remove()),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn stage(
+    receiving: &mut Receiving,
+    chunk: &SnapshotChunk,
+    batch: &mut Batch,
+    budget: &mut Budget,
+) -> Result<(), EngineError> {
+    for (key, value) in chunk.rows()? {
+        receiving.sums = receiving.sums.plus(Sums::of(&key, &value));
+        budget.take(key.len() + value.len());
+        batch.put(Table::Stage, stage_key(receiving.stage, &key), value);
+    }
+    receiving.next = chunk.number + 1;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Epoch, Incarnation, Peer, PeerRole, ReplicaId, StoreId};
+
+    const ID: SnapshotId = SnapshotId { incarnation: Incarnation(1), number: 1 };
+
+    fn head() -> RaftMessage {
+        let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
+        let (shard, epoch) = (ShardId(7), Epoch::NONE);
+        RaftMessage { shard, from: peer(1), to: peer(2), epoch, range: None, quiet: None, message: Default::default() }
+    }
+
+    #[test]
+    fn chunks_wait_in_whatever_order_they_come_and_memory_is_bounded() {
+        let (waiting, sums) = (BTreeMap::new(), Sums::default());
+        let mut receiving =
+            Receiving { head: head(), id: ID, term: 5, stage: 1, next: 10, waiting, sums, silent_ticks: 3 };
+        for number in (11..4 * WAITING_MAX).rev().chain(0..10) {
+            receiving.take(SnapshotChunk::new(ID, number, false, head(), &[]));
+        }
+        assert!(receiving.waiting.keys().copied().eq(11..10 + WAITING_MAX));
+        assert!(!receiving.has_next() && receiving.silent_ticks == 0);
+        receiving.take(SnapshotChunk::new(ID, 10, false, head(), &[]));
+        assert!(receiving.has_next() && receiving.waiting.len() == WAITING_MAX as usize);
+    }
+}

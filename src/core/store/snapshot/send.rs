@@ -1,0 +1,266 @@
+//! Outgoing snapshots. A leader announces one, and its rows are read from the view of that turn, chunk by chunk, as the
+//! receiver acknowledges them.
+//!
+//! Invariants:
+//! - all chunks of a snapshot come from one view, that of its index;
+//! - at most `max-concurrency-snap-chunks` chunks of all snapshots are on their way;
+//! - a snapshot ends when its receiver makes no progress, or after a fixed time, since its view costs disk space. Then
+//!   raft begins another one.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    engine::{EngineError, Table, View},
+    probe::probe,
+    raft::Outgoing,
+    store::{Send, Store, contained::contained_rows},
+    types::{KeyRange, ReplicaId, ShardId},
+    wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
+};
+
+/// Ticks for which a snapshot or an export may hold its view, half an hour by default. A view keeps the data file from
+/// reusing pages.
+pub const VIEW_TICKS_MAX: u64 = 18_000;
+
+/// The driver has so many ticks to read ahead. Its answer may be lost.
+const READ_AHEAD_TICKS: u64 = 3;
+
+/// An outgoing snapshot.
+struct Job {
+    id: SnapshotId,
+    head: RaftMessage,
+    view: View,
+    end: Vec<u8>,
+    /// By number: the first key of each chunk, from the first unacknowledged one to the next.
+    starts: BTreeMap<u32, Vec<u8>>,
+    acknowledged: u32,
+    next: u32,
+    /// The number of chunks, once the last one was read.
+    total: Option<u32>,
+    ticks: u64,
+    /// Ticks since the receiver made progress, or since chunks were sent again.
+    silent_ticks: u64,
+    is_stalled: bool,
+    /// While the driver reads the rows of the next chunk: the ticks until the store reads them itself.
+    read_ahead_ticks: u64,
+}
+
+impl Job {
+    fn under_way(&self) -> u32 {
+        self.next - self.acknowledged
+    }
+
+    /// Whether another chunk may be on its way. Until the first one is acknowledged, and while the receiver is silent,
+    /// there is only one: a receiver refuses a snapshot whose first chunk it lacks.
+    fn may_send(&self, most: u32) -> bool {
+        let window = if self.is_stalled || self.acknowledged == 0 { 1 } else { most.div_ceil(2) };
+        self.total.is_none_or(|total| self.next < total) && self.under_way() < window && self.read_ahead_ticks == 0
+    }
+
+    /// Sends again from the first unacknowledged chunk on. If all were acknowledged, but not the end of the
+    /// installation, the last chunk goes again.
+    fn resend(&mut self) {
+        (self.is_stalled, self.silent_ticks) = (true, 0);
+        self.next = self.acknowledged;
+        if Some(self.next) == self.total {
+            probe!("the last chunk of a snapshot is sent again");
+            self.next -= 1;
+            self.acknowledged -= 1;
+        }
+    }
+
+    /// Whether all chunks before `number` were sent at some time.
+    fn has_sent(&self, number: u32) -> bool {
+        self.starts.contains_key(&number) || self.total == Some(number)
+    }
+
+    /// The receiver has all chunks before `number`. The last one stays, since it may have to be sent again.
+    fn acknowledge(&mut self, number: u32) {
+        let last = self.total.map_or(number, |total| total - 1);
+        self.starts.retain(|start, _| *start >= number.min(last));
+        (self.acknowledged, self.silent_ticks, self.is_stalled) = (number, 0, false);
+        // Chunks that were sent before a repetition may have arrived after all.
+        self.next = self.next.max(number);
+    }
+
+    /// Asks for the rows of the next chunk, if there is one, and waits for them.
+    fn read_ahead(&mut self, bytes: u64) -> Option<Send> {
+        let range = KeyRange { start: self.starts.get(&self.next)?.clone(), end: self.end.clone() };
+        self.read_ahead_ticks = READ_AHEAD_TICKS;
+        Some(Send::ReadAhead { id: self.id, range, bytes })
+    }
+
+    /// Reads the next chunk.
+    fn read(&mut self, bytes_max: u64) -> Result<SnapshotChunk, EngineError> {
+        let start = self.starts[&self.next].clone();
+        let (rows, rest) = read(&self.view, &KeyRange { start, end: self.end.clone() }, bytes_max)?;
+        let chunk = SnapshotChunk::new(self.id, self.next, rest.is_none(), self.head.clone(), &rows);
+        self.next += 1;
+        match rest {
+            Some(start) => drop(self.starts.insert(self.next, start)),
+            None => self.total = Some(self.next),
+        }
+        Ok(chunk)
+    }
+}
+
+/// Rows of about `bytes_max` bytes, at least one, and the first key of the next chunk.
+fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRow>, Option<Vec<u8>>), EngineError> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    for row in view.scan(Table::Data, &range.start, &range.end)? {
+        let (key, value) = row?;
+        if bytes >= bytes_max {
+            return Ok((rows, Some(key)));
+        }
+        bytes += (key.len() + value.len()) as u64;
+        rows.push((key, value));
+    }
+    Ok((rows, None))
+}
+
+/// The outgoing snapshots.
+#[derive(Default)]
+pub struct Sending {
+    jobs: BTreeMap<(ShardId, ReplicaId), Job>,
+    begun: u64,
+    /// Whether the driver answers [`Send::ReadAhead`].
+    reads_ahead: bool,
+}
+
+impl Sending {
+    /// The driver has read ahead for this snapshot.
+    pub fn has_read_ahead(&mut self, id: SnapshotId) {
+        self.jobs.values_mut().filter(|job| job.id == id).for_each(|job| job.read_ahead_ticks = 0);
+    }
+
+    /// The number of outgoing snapshots.
+    pub fn len(&self) -> usize {
+        self.jobs.len()
+    }
+
+    fn window_left(&self, most: u32) -> u32 {
+        most.saturating_sub(self.jobs.values().map(Job::under_way).sum())
+    }
+
+    /// Whether a chunk may leave now.
+    pub fn has_work(&self, chunks_max: u32) -> bool {
+        self.jobs.values().any(|job| job.may_send(chunks_max)) && self.window_left(chunks_max) > 0
+    }
+}
+
+impl Store {
+    /// The driver answers [`Send::ReadAhead`], so that no turn waits for the disk to read a chunk.
+    pub fn let_driver_read_ahead(&mut self) {
+        self.sending.reads_ahead = true;
+    }
+
+    /// A leader announced a snapshot as of `view`. It replaces an earlier one to the same replica.
+    pub(in crate::store) fn send_snapshot(&mut self, placeholder: Outgoing, view: &View) {
+        let head = placeholder.message;
+        let to = (head.shard, head.to.replica);
+        let Some(range) = head.range.clone() else { return };
+        if self.sending.jobs.len() >= self.config.snapshots_max && !self.sending.jobs.contains_key(&to) {
+            return self.end_snapshot(to, false);
+        }
+        self.sending.begun += 1;
+        let id = SnapshotId { incarnation: self.incarnation, number: self.sending.begun };
+        let mut job = Job {
+            id,
+            head,
+            view: view.clone(),
+            end: range.end,
+            starts: BTreeMap::from([(0, range.start)]),
+            acknowledged: 0,
+            next: 0,
+            total: None,
+            ticks: 0,
+            silent_ticks: 0,
+            is_stalled: false,
+            read_ahead_ticks: 0,
+        };
+        if self.sending.reads_ahead {
+            self.out.send_before_commit.extend(job.read_ahead(self.config.snapshot_chunk_bytes));
+        }
+        self.sending.jobs.insert(to, job);
+    }
+
+    /// Reads and sends chunks: about the bytes of one in a turn.
+    pub(in crate::store) fn work_on_sending(&mut self) -> Result<(), EngineError> {
+        let (most, chunk_bytes) = (self.config.snapshot_chunks_max, self.config.snapshot_chunk_bytes);
+        let mut left = self.sending.window_left(most);
+        let (mut bytes, mut broken) = (0, Vec::new());
+        // A snapshot without a place in the window is given up, and the youngest loses least by that.
+        let mut oldest_first: Vec<_> = self.sending.jobs.iter_mut().collect();
+        oldest_first.sort_by_key(|(_, job)| job.id);
+        for ((shard, _), job) in oldest_first {
+            if left == 0 || bytes >= chunk_bytes {
+                break;
+            }
+            if !job.may_send(most) {
+                continue;
+            }
+            match contained_rows(|| job.read(chunk_bytes))? {
+                Ok(chunk) => {
+                    bytes += chunk.bytes();
+                    left -= 1;
+                    self.out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
+                    if self.sending.reads_ahead {
+                        self.out.send_before_commit.extend(job.read_ahead(chunk_bytes));
+                    }
+                }
+                Err(why) => broken.push((*shard, why)),
+            }
+        }
+        self.quarantine_all(broken);
+        Ok(())
+    }
+
+    /// The replica of `shard` here leads no more.
+    pub(in crate::store) fn stop_sending(&mut self, shard: ShardId) {
+        self.sending.jobs.retain(|(other, _), _| *other != shard);
+    }
+
+    /// The receiver answered a chunk.
+    pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
+        let to = (ack.shard, ack.replica.replica);
+        let Some(job) = self.sending.jobs.get_mut(&to).filter(|job| job.id == ack.id) else { return };
+        match ack.state {
+            SnapshotState::Has(number) if number > job.acknowledged && job.has_sent(number) => {
+                job.acknowledge(number);
+                self.with_group(ack.shard, |group| group.snapshot_moves(ack.replica.replica));
+            }
+            SnapshotState::Has(_) => {}
+            SnapshotState::Done => self.end_snapshot(to, true),
+            SnapshotState::Refused => self.end_snapshot(to, false),
+        }
+    }
+
+    fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
+        self.sending.jobs.remove(&(shard, replica));
+        self.with_group(shard, |group| group.snapshot_ended(replica, has_arrived));
+        self.touch(shard);
+    }
+
+    /// Ends snapshots that raft does not wait for any more, and sends chunks again that were not acknowledged for an
+    /// election time-out.
+    pub(in crate::store) fn tick_sending(&mut self) {
+        let resend_after = self.config.group.election_ticks as u64;
+        let replicas = &self.replicas;
+        self.sending.jobs.retain(|(shard, replica), _| {
+            replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
+        });
+        let mut late = Vec::new();
+        for (to, job) in &mut self.sending.jobs {
+            job.ticks += 1;
+            job.read_ahead_ticks = job.read_ahead_ticks.saturating_sub(1);
+            job.silent_ticks += 1;
+            if job.silent_ticks >= resend_after {
+                job.resend();
+            }
+            if job.ticks > VIEW_TICKS_MAX {
+                late.push(*to);
+            }
+        }
+        late.into_iter().for_each(|to| self.end_snapshot(to, false));
+    }
+}

@@ -1,0 +1,377 @@
+//! The three verbs of a store: step, ready and advance. A turn fills one batch for all shards that have work.
+
+use std::time::Duration;
+
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+
+use super::{Input, Send, Store, StoreReady, contained::contained_rows, disk_space, lifecycle::replica::State};
+use crate::{
+    engine::{Batch, EngineError, View},
+    planted::{Bug, planted},
+    probe::probe,
+    raft::{Group, GroupReady, Outgoing},
+    shard::{Event, Reply, ShardView},
+    types::{Fact, Instant, ShardId},
+    wire::RaftMessage,
+};
+
+/// Bytes of old log entries that a turn reads for followers that lag, in all shards together.
+const LOG_BYTES_READ: u64 = 2 << 20;
+/// Bytes of old rows that a turn reads to apply entries, in all shards together. The batch may get a copy of each.
+const ROW_BYTES_READ: u64 = 2 << 20;
+/// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
+const ROW_BYTES_ENTRIES: u64 = 64;
+/// A store counts as used by clients for this time after a request, or after a write that it has applied.
+const IN_USE_FOR: Duration = Duration::from_secs(1);
+
+impl Store {
+    /// Takes an input. It never blocks and never reads the disk.
+    pub fn step(&mut self, now: Instant, input: Input) {
+        self.now = now;
+        match input {
+            Input::Tick => self.tick(now),
+            Input::Raft(message) => self.step_raft(message),
+            Input::Rafts(messages) => messages.into_iter().for_each(|message| self.step_raft(message)),
+            Input::Chunk(chunk) => self.step_chunk(*chunk),
+            Input::ChunkAck(ack) => self.chunk_ack(ack),
+            Input::Request { ticket, request, .. } => self.request(ticket, request),
+            Input::StoreOrders(orders) => {
+                self.learn_names(&orders.stores);
+                self.learn_version(orders.version);
+                self.apply_settings(*orders.settings);
+                orders.create.into_iter().for_each(|shard| self.create_first(shard));
+                self.sought = orders.seek;
+                orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
+            }
+            Input::ShardOrders(orders) => self.follow_orders(orders),
+            Input::SplitIds { shard, ids } => self.split_ids(shard, ids),
+            Input::Removed(removal) => self.hear_removal(removal),
+            Input::Alive { store, without } => self.hear_alive(store, without),
+            Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
+            Input::ReadAhead(id) => self.sending.has_read_ahead(id),
+            Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
+            Input::CutTime { cut, is_over } => self.time_cut(cut, is_over),
+            Input::Poll(ticket, poll) => self.poll(ticket, *poll),
+            Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
+            Input::Absorbed { shard, answer } => self.hear_absorbed(shard, answer.map(|answer| *answer)),
+            Input::Checkup(ticket) => self.check_up(ticket),
+            Input::ReportAll => self.report_all(),
+            Input::Unreachable(store) => self.unreachable(store),
+            Input::Gone(store) => self.gone(store),
+            Input::Space { capacity, available } => self.set_disk_space(capacity, available),
+            Input::HandOver => {
+                self.write_times();
+                self.with_each_active_group(|group| {
+                    group.hand_over();
+                    true
+                });
+            }
+            Input::KeepHandingOver if planted(Bug::KeepLeaderships) => {}
+            Input::KeepHandingOver => self.with_each_active_group(|group| group.keep_handing_over()),
+        }
+    }
+
+    /// Passes a message to its replica. A message for another replica id may create or remove one instead.
+    fn step_raft(&mut self, message: RaftMessage) {
+        let shard = message.shard;
+        let Ok(mut inner) = Message::parse_from_carllerche_bytes(&message.message) else { return };
+        // raft's snapshot message travels as the head of each chunk, and the group gets it when all rows are in place.
+        let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
+        if !self.admit_message(&message) || self.replicas.is(shard, State::Installing) || is_snapshot {
+            return;
+        }
+        // The leader sends it again.
+        if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
+            probe!("a follower on a full disk drops entries");
+            return;
+        }
+        self.absorptions.hear(&message);
+        self.pass_time(shard, &mut inner);
+        let now = self.now;
+        let has_work = self.with_group(shard, |group| {
+            group.note_arrival(&inner, now);
+            group.step_decoded(&message, inner);
+            group.has_work()
+        });
+        // A turn also looks for keys that have expired.
+        if has_work == Some(true) || self.lifetimes.has_clock(shard) {
+            self.dirty.insert(shard);
+        }
+    }
+
+    /// Whether [`Self::ready`] would have something to do.
+    pub fn has_work(&self) -> bool {
+        !self.dirty.is_empty()
+            || !self.confirmations.is_empty()
+            || !self.creations.is_empty()
+            || !self.replicas.in_state(State::Creating).is_empty()
+            || self.replicas.removed().next().is_some()
+            || !self.is_copying_paused && self.has_rows_to_copy()
+            || self.splits.has_work()
+            || self.has_work_on_merges()
+            || self.has_work_on_claims()
+            || self.polls.has_work()
+            || self.lifetimes.has_work()
+            || self.sending.has_work(self.config.snapshot_chunks_max)
+            || self.exports.has_work()
+            || self.holds.has_work() && !self.cuts.is_paused()
+            || self.has_work_on_cuts()
+            || !self.out.send_before_commit.is_empty()
+            || !self.out.send_after_commit.is_empty()
+            || !self.out.facts.is_empty()
+    }
+
+    fn has_rows_to_copy(&self) -> bool {
+        self.may_sweep() || self.receiving.has_work() || !self.replicas.in_state(State::Installing).is_empty()
+    }
+
+    /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.
+    pub fn pause_copying(&mut self, is_paused: bool) -> bool {
+        self.is_copying_paused = is_paused;
+        is_paused && self.has_rows_to_copy()
+    }
+
+    /// Whether the next turn does a slice of that work, and clients use this store.
+    pub fn copies_beside_clients(&self) -> bool {
+        !self.is_copying_paused && self.now.since(self.last_used) < IN_USE_FOR && self.has_rows_to_copy()
+    }
+
+    /// Runs `work`, unless copying is paused. The store may go on while its rows are synced, unless an installation
+    /// begins: its acknowledgements wait, and after a crash the work is done again.
+    fn copy<T: Default>(
+        &mut self,
+        batch: &mut Batch,
+        work: impl FnOnce(&mut Store, &mut Batch) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        if self.is_copying_paused {
+            return Ok(T::default());
+        }
+        let (must_wait, facts) = (batch.must_wait(), self.out.facts.len());
+        let done = work(self, batch)?;
+        let installs = self.out.facts[facts..].iter().any(|fact| matches!(fact, Fact::Installing { .. }));
+        if batch.must_wait() && !must_wait && !installs {
+            batch.defer_sync();
+        }
+        Ok(done)
+    }
+
+    /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
+    pub fn awaits_followers(&self) -> bool {
+        self.last_turned.iter().filter_map(|shard| self.replicas.group(*shard)).any(|group| group.awaits_followers())
+    }
+
+    /// Fills `batch`, and gives the messages. The batch must be committed and [`Self::advance`] called before the next
+    /// input.
+    pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
+        assert!(self.turned.is_empty(), "ready before advance");
+        self.answered_bytes = 0;
+        self.open_created(batch.view())?;
+        let view = batch.view().clone();
+        self.write_creations(batch)?;
+        self.work_on_cuts(&view)?;
+        if !self.cuts.is_paused() {
+            self.work_on_holds(&view)?;
+        }
+        self.work_on_splits(&view)?;
+        self.work_on_merges(&view)?;
+        self.work_on_lifetimes(&view)?;
+        self.confirm();
+        self.copy(batch, Store::work_on_receiving)?;
+        let installed = self.copy(batch, Store::work_on_installing)?;
+        self.work_on_claims(batch)?;
+        let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
+        self.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
+        if let Some(last) = self.used_up_by.take() {
+            for shard in self.dirty.split_off(&ShardId(last.0 + 1)) {
+                self.turn(shard, read_bytes_max, batch)?;
+            }
+        }
+        while let Some(shard) = self.dirty.pop_first() {
+            self.turn(shard, read_bytes_max, batch)?;
+        }
+        self.work_on_sending()?;
+        self.work_on_exports(&view)?;
+        self.acknowledge_installed(installed, batch);
+        self.work_on_recoveries(batch)?;
+        self.destroy_removed(batch)?;
+        self.copy(batch, Store::sweep_garbage)?;
+        self.work_on_polls();
+        self.send_confirmations();
+        self.report_status();
+        Ok(std::mem::take(&mut self.out))
+    }
+
+    fn turn(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(group) = self.replicas.active_mut(shard) else { return Ok(()) };
+        group.ask_directly(|store, question| self.confirmations.outgoing.entry(store).or_default().push(question));
+        if let Some(reads) = group.take_reads_alone() {
+            if let Some(why) = self.answer_reads(shard, reads, batch.view(), true)? {
+                self.quarantine(shard, why);
+            }
+            return Ok(());
+        }
+        group.limit_log_reads(read_bytes_max);
+        group.limit_row_reads(self.row_bytes_left);
+        group.set_has_observer(self.has_observer);
+        // The changes of a group that fails are left out.
+        batch.begin_part();
+        let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
+        batch.end_part(ready.is_ok());
+        match ready {
+            Ok(None) => {}
+            Ok(Some(ready)) => {
+                if group.row_bytes_left() == 0 && self.row_bytes_left > 0 {
+                    self.used_up_by = Some(shard);
+                }
+                self.row_bytes_left = group.row_bytes_left();
+                if group.take_has_news() {
+                    self.status.touch(shard);
+                }
+                self.turned.push(shard);
+                let has_claim = group.claim().is_some();
+                if let Some(machine) = group.machine_mut() {
+                    self.unsettled.extend(machine.is_unsettled().then_some(shard));
+                    let news = machine.take_news();
+                    if news.len() > 0 {
+                        self.last_used = self.now;
+                    }
+                    self.histories.record(shard, news, self.config.history_bytes_max);
+                }
+                if has_claim {
+                    self.note_claim(shard);
+                }
+                self.polls.stir(shard);
+                self.collect(shard, ready, batch)?;
+            }
+            Err(why) => self.quarantine(shard, why),
+        }
+        Ok(())
+    }
+
+    fn collect(
+        &mut self,
+        shard: ShardId,
+        ready: GroupReady<Reply, Event>,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
+        let mut snapshots = Vec::new();
+        for outgoing in ready.send_before_commit {
+            match outgoing.is_snapshot {
+                true => snapshots.push(outgoing),
+                false => self.out.send_before_commit.push(send(outgoing)),
+            }
+        }
+        self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
+        ready.timed.into_iter().for_each(|entry| self.set_clock(shard, entry));
+        let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
+        for token in ready.refused_reads {
+            let answer = self.answer_refused_read(token);
+            self.out.send_before_commit.extend(answer);
+        }
+        // A majority has these entries on disk, so the answers may leave before this node has saved the applied rows.
+        // If the shard itself changes, the answers wait: the next request may depend on the new replicas.
+        for (token, outcome) in ready.outcomes {
+            let answer = self.answer_outcome(token, outcome);
+            match ready.events.is_empty() {
+                true => self.out.send_before_commit.extend(answer),
+                false => self.out.send_after_commit.extend(answer),
+            }
+        }
+        self.out.facts.extend(ready.facts);
+        self.look_for_lifetimes(shard);
+        self.check_lines(shard);
+        ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
+        // These may quarantine the replica. The output of its turn is in the batch and stays valid.
+        snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot, batch.view()));
+        damage.into_iter().for_each(|why| self.quarantine(shard, why));
+        Ok(())
+    }
+
+    /// Answers confirmed reads. Gives the reason if a row is damaged. If the replica `is_as_in_view`, having applied
+    /// nothing in this batch, its row need not be decoded.
+    fn answer_reads(
+        &mut self,
+        shard: ShardId,
+        reads: Vec<u64>,
+        view: &View,
+        is_as_in_view: bool,
+    ) -> Result<Option<String>, EngineError> {
+        let (rows, mut damage) = (ShardView::new(view, shard), None);
+        for token in reads {
+            match self.answer_read(token, &rows, is_as_in_view) {
+                Ok(answer) => self.out.send_before_commit.extend(answer),
+                Err(EngineError::Damaged(why)) => damage = Some(why),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(damage)
+    }
+
+    /// An applied command concerns the store itself. The change goes into the same batch.
+    fn event(&mut self, id: ShardId, event: Event, batch: &mut Batch) -> Result<(), EngineError> {
+        match event {
+            Event::DescriptorChanged { shard, removed } => {
+                self.keys.hold(id, &shard.range);
+                let group = self.replicas.group(id).expect("it has just applied something");
+                let is_newest = group.machine().is_some_and(|machine| machine.shard().epoch == shard.epoch);
+                let (replica, voters) = (group.replica(), is_newest.then(|| group.voters()));
+                self.out.facts.push(Fact::Described { replica, shard, voters });
+                removed.into_iter().for_each(|peer| self.applied_removal(id, peer));
+                Ok(())
+            }
+            Event::Split { left, right } => self.split_off(left, *right, batch),
+            Event::Frozen(shard) => {
+                let replica = self.replicas.group(id).expect("it has just applied something").replica();
+                self.out.facts.push(Fact::Frozen { replica, shard });
+                Ok(())
+            }
+            Event::Absorbed { left, right, revision } => {
+                self.grow(left, right, revision);
+                Ok(())
+            }
+        }
+    }
+
+    /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
+    pub fn advance(&mut self) -> Vec<Send> {
+        let mut sends = Vec::new();
+        let turned = std::mem::take(&mut self.turned);
+        for &shard in &turned {
+            let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
+                continue;
+            };
+            sends.extend(released.into_iter().map(send));
+            if has_work {
+                self.dirty.insert(shard);
+            }
+        }
+        self.assert_invariants(&turned);
+        self.go_on_sweeping();
+        self.last_turned = turned;
+        sends
+    }
+
+    /// As [`Self::advance`], for a batch that [need not be waited for](Batch::must_wait), and that has this number.
+    /// Views show it, but it is not durable before [`Self::synced`]. Until then the messages wait that must follow it.
+    pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
+        for &shard in &self.turned {
+            let own_entries = self.replicas.group_mut(shard).and_then(Group::stage);
+            self.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
+        }
+        self.advance()
+    }
+
+    /// All batches up to this one are durable.
+    pub fn synced(&mut self, batch: u64) {
+        while let Some((_, shard, last)) = self.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
+            if self.with_group(shard, |group| group.synced(last)) == Some(true) {
+                self.dirty.insert(shard);
+            }
+        }
+    }
+}
+
+fn send(outgoing: Outgoing) -> Send {
+    Send::Raft { to: outgoing.message.to.store, bulk: outgoing.bulk, message: outgoing.message }
+}

@@ -1,0 +1,33 @@
+//! The JSON bodies of the HTTP API, for the server, the client and `ctl`.
+//!
+//! Invariants:
+//! - these types need no other module, so the client builds without the server;
+//! - none of them travels between nodes, where a type may not get a field;
+//! - fields are written in the order in which they stand here;
+//! - a field that a release lacks has a default, so that a newer program reads the answers of older nodes.
+
+pub mod cluster;
+pub mod export;
+pub mod keys;
+pub mod operators;
+pub mod recovery;
+#[cfg(test)]
+mod reference;
+pub mod settings;
+pub mod status;
+pub mod txn;
+pub mod users;
+pub mod watch;
+
+use serde::{Deserialize, Serialize};
+
+/// The OpenAPI description of a node's HTTP address. A test generates it from these types and their comments.
+pub const OPENAPI: &str = include_str!("openapi.json");
+
+/// The answer to a command. The body of every error has this field too.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Outcome {
+    /// The reason why the request has failed; empty if it has not.
+    pub error: String,
+}

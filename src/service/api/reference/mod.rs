@@ -1,0 +1,20 @@
+//! Generates `openapi.json` and `docs/admin-api.md` from the types of the API. Only tests compile this module, so the
+//! server carries the description and no generator. `BLESS=1 cargo test --lib reference` rewrites the files.
+
+#[path = "../../../../tests/support/generated.rs"]
+mod generated;
+mod openapi;
+mod page;
+mod routes;
+
+use generated::{cell, keep_current};
+
+#[test]
+fn the_description_is_current() {
+    keep_current("src/service/api/openapi.json", &format!("{:#}\n", routes::describe()));
+}
+
+#[test]
+fn the_page_of_the_admin_api_is_current() {
+    keep_current("docs/admin-api.md", &page::page(&routes::describe()));
+}

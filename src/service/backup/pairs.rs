@@ -1,0 +1,83 @@
+//! Text with keys and values: one pair in a line, with a TAB between them. The files of a backup and of `inspect
+//! --rows` have escapes and comments too.
+
+use std::{collections::BTreeMap, path::Path};
+
+use crate::{http::rows, text::MARK};
+
+/// Bytes of a key at the most, as nodes have it by default.
+pub const KEY_BYTES_MAX: usize = 4096;
+
+/// The rows behind this line have no escapes, so that the outputs of several scans can be joined.
+pub const END_OF_ESCAPES: &str = "# end of escaped rows";
+
+/// A comment that begins with this has the lifetime of the key in the next line.
+pub(super) const TTL: &str = "# ttl ";
+
+/// The content of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The value.
+    pub value: Vec<u8>,
+    /// The milliseconds of its lifetime, if it has one.
+    pub millis: Option<u64>,
+}
+
+/// Keys with their content.
+pub type Pairs = BTreeMap<Vec<u8>, Entry>;
+
+/// The pairs in the `text` of `file`. If a key comes twice, its last value counts. An error names the line.
+pub fn parse_pairs(text: &str, file: &Path) -> Result<Pairs, String> {
+    let mut reader = PairReader::default();
+    for (number, line) in text.strip_prefix(MARK).unwrap_or(text).lines().enumerate() {
+        let read = reader.row(line).and_then(|row| row.map_or(Ok(()), |(key, value)| reader.insert(key, value)));
+        read.map_err(|why| format!("{}:{}: {why}", file.display(), number + 1))?;
+    }
+    Ok(reader.pairs)
+}
+
+/// Collects pairs line by line.
+#[derive(Default)]
+pub struct PairReader {
+    /// The pairs of the lines so far.
+    pub pairs: Pairs,
+    /// Whether the lines have escapes and comments.
+    pub is_escaped: bool,
+    /// The lifetime of the next key.
+    millis: Option<u64>,
+}
+
+impl PairReader {
+    /// Whether this line, as the first one of a file, says that the rows have escapes.
+    pub fn is_header(line: &str) -> bool {
+        line.starts_with(rows::FIRST_LINE)
+    }
+
+    /// The key and the value of a line as they are written; `None` for a comment or a blank line.
+    pub fn row<'a>(&mut self, line: &'a str) -> Result<Option<(&'a str, &'a str)>, String> {
+        let row = line.split_once('\t');
+        self.is_escaped |= Self::is_header(line) && (self.pairs.is_empty() || row.is_none());
+        if self.is_escaped && line.starts_with('#') {
+            let number = |ttl: &str| ttl.strip_suffix("ms").and_then(|digits| digits.parse().ok());
+            let ttl = line.strip_prefix(TTL).map(|ttl| number(ttl.trim_end()).ok_or("a ttl such as 5000ms is valid"));
+            self.millis = ttl.transpose()?;
+            self.is_escaped = line.trim_end() != END_OF_ESCAPES;
+            return Ok(None);
+        }
+        // A key may consist of spaces.
+        let is_blank = line.trim().is_empty() && row.is_none_or(|(key, _)| key.is_empty());
+        Ok(if is_blank { None } else { Some(row.ok_or("no TAB between key and value")?) })
+    }
+
+    /// Adds a row, in place of an earlier one with its key.
+    pub fn insert(&mut self, key: &str, value: &str) -> Result<(), String> {
+        let plain = |text: &str| if self.is_escaped { rows::unescape(text) } else { Some(text.into()) };
+        let (key, value) = plain(key).zip(plain(value)).ok_or("an unknown escape")?;
+        // The rows of a cluster may have longer keys than nodes take by default.
+        if key.is_empty() || key.len() > KEY_BYTES_MAX && !self.is_escaped {
+            return Err(format!("a key of {} bytes; 1 to {KEY_BYTES_MAX} are valid", key.len()));
+        }
+        self.pairs.insert(key, Entry { value, millis: self.millis.take() });
+        Ok(())
+    }
+}

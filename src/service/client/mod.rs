@@ -1,0 +1,31 @@
+//! The client for programs in Rust, [`Client`], and the HTTP connection below it.
+
+mod failure;
+pub mod http;
+mod keys;
+mod nodes;
+mod program;
+mod retries;
+mod transact;
+mod txn;
+mod watch;
+
+pub use failure::Failure;
+pub use keys::Keys;
+#[doc(hidden)]
+pub use program::page;
+pub use program::{Client, KEY_PATH, Page, key_path};
+pub use transact::Transaction;
+#[doc(hidden)]
+pub use txn::txn_result;
+pub use txn::{Step, StepResult, Txn, TxnResult};
+pub use watch::{Event, Start, Watch};
+
+// Programs that name the router's items by these paths keep compiling.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use crate::router::{
+    AddressBook, Answer, CallError, Check, ClusterStatus, Discovery, Fate, LocalCall, Preview, ProphetClient,
+    RouteCache, Router, Rpc,
+};
+pub use crate::wire::{Versioned, When};

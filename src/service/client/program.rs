@@ -1,0 +1,268 @@
+//! The client for programs in Rust. It runs inside of a tokio runtime, and speaks the HTTP API:
+//!
+//! ```no_run
+//! # use matrixkv_service as matrixkv;
+//! use matrixkv::client::{Client, Failure, When};
+//!
+//! async fn count_visit() -> Result<(), Failure> {
+//!     let client = Client::new(["10.0.0.1:8080", "10.0.0.2:8080"]);
+//!     loop {
+//!         let (count, when) = match client.get("visits").await? {
+//!             Some(found) => {
+//!                 let count = String::from_utf8_lossy(&found.value).parse().unwrap_or(0);
+//!                 (count, When::Version(found.version))
+//!             }
+//!             None => (0, When::Absent),
+//!         };
+//!         // Another program may have written meanwhile. Then nothing is changed, and the loop begins again.
+//!         if client.set_if("visits", (count + 1).to_string(), when).await? {
+//!             return Ok(());
+//!         }
+//!     }
+//! }
+//! ```
+//!
+//! Invariant: a write is sent again only if it has not left, or if it has an `Idempotency-Key`. Reads are repeated.
+
+use std::time::Duration;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
+
+use super::{
+    Failure,
+    http::{Answer, RequestError, reason},
+    keys::Keys,
+    nodes::{Nodes, Request},
+    retries::Retries,
+};
+use crate::{
+    api::keys::{Row, Scanned},
+    env::{Env, real::RealEnv},
+    wire::{Versioned, When},
+};
+
+/// The start of the path of a key.
+pub const KEY_PATH: &str = "/kv/";
+
+/// The path of `key`, which may have any bytes.
+pub fn key_path(key: &[u8]) -> String {
+    format!("{KEY_PATH}{}", percent_encode(key, NON_ALPHANUMERIC))
+}
+
+/// A client of a cluster. It keeps its connections, and any number of tasks may use it at once.
+pub struct Client<E: Env = RealEnv> {
+    pub(super) nodes: Nodes<E>,
+    pub(super) retries: Option<Retries>,
+}
+
+/// Rows of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    /// Keys with their values, ascending by key.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The start of the next page; `None` after the last key.
+    pub next: Option<Bytes>,
+}
+
+impl Client {
+    /// A client of the cluster to which these nodes belong (`host:port` or `http://host:port` of their HTTP
+    /// addresses). It asks the first one that serves, and leaves a node that has not answered for a second.
+    pub fn new<N: Into<String>>(nodes: impl IntoIterator<Item = N>) -> Client {
+        Client::with_env(RealEnv::new(), nodes)
+    }
+}
+
+impl<E: Env> Client<E> {
+    /// As [`Client::new`], in another world.
+    pub fn with_env<N: Into<String>>(env: E, nodes: impl IntoIterator<Item = N>) -> Client<E> {
+        let bare = |node: String| node.trim_start_matches("http://").trim_end_matches('/').to_owned();
+        Client { nodes: Nodes::new(env, nodes.into_iter().map(Into::into).map(bare)), retries: None }
+    }
+
+    /// Waits this long for one node, instead of 8 seconds. It should be above the nodes' `[limits] request-deadline`,
+    /// or a write that a node would have refused ends as [`Failure::Unknown`].
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.nodes.timeout = timeout;
+        self
+    }
+
+    /// Sends each write with an `Idempotency-Key`, and repeats reads and writes that end as [`Failure::NotNow`] or
+    /// [`Failure::Unknown`]. No try begins later than `period` after the first, so it should be several time-outs. A
+    /// period above five minutes counts as five minutes, since a key remembers a write for ten.
+    ///
+    /// In ten minutes a key takes 256 such writes, and refuses more.
+    #[must_use]
+    pub fn with_retries(mut self, period: Duration) -> Self {
+        self.retries = Some(Retries::new(period, self.nodes.env.rng()));
+        self
+    }
+
+    /// The value of `key` with its version; `None` if the key is missing.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Failure> {
+        let answer = self.read(&key_path(key.as_ref())).await?;
+        match (answer.status, answer.version()) {
+            (200, Some(version)) => Ok(Some(Versioned { version, value: answer.body })),
+            (404, _) => Ok(None),
+            _ => Err(failure(&answer)),
+        }
+    }
+
+    /// Writes `value`, and removes the lifetime that the key may have had.
+    pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Failure> {
+        self.write("PUT", &key_path(key.as_ref()), When::Always, value.as_ref()).await.map(drop)
+    }
+
+    /// Writes `value` for a limited time.
+    pub async fn set_for(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        lifetime: Duration,
+    ) -> Result<(), Failure> {
+        let path = format!("{}?ttl={}ms", key_path(key.as_ref()), lifetime.as_millis());
+        self.write("PUT", &path, When::Always, value.as_ref()).await.map(drop)
+    }
+
+    /// Writes `value` if the condition holds. Whether it held.
+    pub async fn set_if(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
+        self.write("PUT", &key_path(key.as_ref()), when, value.as_ref()).await
+    }
+
+    /// Removes `key`.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Failure> {
+        self.write("DELETE", &key_path(key.as_ref()), When::Always, &[]).await.map(drop)
+    }
+
+    /// Removes `key` if the condition holds. Whether it held.
+    pub async fn delete_if(&self, key: impl AsRef<[u8]>, when: When) -> Result<bool, Failure> {
+        self.write("DELETE", &key_path(key.as_ref()), when, &[]).await
+    }
+
+    /// Removes all `keys`, with one command for each of their shards. That is not atomic: after [`Failure::Unknown`]
+    /// some of them may be gone. Such a request is not repeated even [with retries](Self::with_retries), since a copy
+    /// would remove a key that was written after its removal. The program may call this again if it wants that.
+    pub async fn delete_range(&self, keys: Keys) -> Result<(), Failure> {
+        let body = keys.deletion();
+        let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body };
+        let try_once = || async {
+            match self.try_to_write(request).await {
+                Err(refusal @ Failure::NotNow(_)) => Err(refusal),
+                last => Ok(last.map(drop)),
+            }
+        };
+        self.retrying(try_once).await?
+    }
+
+    /// As [`Self::delete_range`], for the keys that begin with `prefix`. An empty one is refused.
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<(), Failure> {
+        if prefix.as_ref().is_empty() {
+            return Err(Failure::Invalid("an empty prefix would delete all keys; that takes Keys::all()".into()));
+        }
+        self.delete_range(Keys::prefix(prefix)).await
+    }
+
+    /// Up to `rows_max` rows from the key `start` on. Each shard shows one moment, another one may show a later one.
+    pub async fn scan(&self, start: impl AsRef<[u8]>, rows_max: usize) -> Result<Page, Failure> {
+        let start = BASE64_STANDARD.encode(start);
+        let start = utf8_percent_encode(&start, NON_ALPHANUMERIC);
+        let answer = self.read(&format!("/scan?start-base64={start}&limit={rows_max}")).await?;
+        if answer.status != 200 {
+            return Err(failure(&answer));
+        }
+        page(&answer.body).ok_or_else(|| Failure::NotNow("a scan got a reply of an unexpected type".into()))
+    }
+
+    /// Sends a request to the first node that can be reached: for paths that have no function here. A `GET` or `HEAD`
+    /// without an answer goes on to the next node. [`Self::with_retries`] has no effect on it.
+    pub async fn request(
+        &self,
+        method: &str,
+        path: &str,
+        header: Option<(&str, &str)>,
+        body: &[u8],
+    ) -> Result<Answer, RequestError> {
+        self.nodes.ask(Request { method, path, headers: header.as_slice(), body }).await
+    }
+
+    async fn read(&self, path: &str) -> Result<Answer, Failure> {
+        self.retrying(|| self.try_to_read(Request::get(path))).await
+    }
+
+    /// A read whose connection broke is repeated once, since there may be no other node.
+    async fn try_to_read(&self, request: Request<'_>) -> Result<Answer, Failure> {
+        let timed_out = self.nodes.env.now() + self.nodes.timeout;
+        let answer = match self.nodes.ask(request).await {
+            Err(RequestError::Lost(_)) if self.nodes.env.now() < timed_out => self.nodes.ask(request).await,
+            answer => answer,
+        };
+        match answer {
+            Ok(answer @ Answer { status: 200 | 404, .. }) => Ok(answer),
+            Ok(answer) => Err(failure(&answer)),
+            Err(error) => Err(Failure::NotNow(error.to_string())),
+        }
+    }
+
+    async fn write(&self, method: &str, path: &str, when: When, value: &[u8]) -> Result<bool, Failure> {
+        let tag = if let When::Version(version) = when { format!("\"{version}\"") } else { "*".into() };
+        let condition = match when {
+            When::Always => None,
+            When::Absent => Some(("if-none-match", "*")),
+            When::Present | When::Version(_) => Some(("if-match", &*tag)),
+        };
+        let key = self.retries.as_ref().map(Retries::new_key);
+        let headers: Vec<_> = condition.into_iter().chain(key.as_deref().map(|key| ("idempotency-key", key))).collect();
+        self.retrying(|| self.try_to_write(Request { method, path, headers: &headers, body: value })).await
+    }
+
+    async fn try_to_write(&self, request: Request<'_>) -> Result<bool, Failure> {
+        match self.nodes.ask(request).await {
+            Ok(Answer { status: 200, .. }) => Ok(true),
+            Ok(Answer { status: 412, .. }) => Ok(false),
+            Ok(answer) => Err(failure(&answer)),
+            Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
+            Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
+        }
+    }
+
+    pub(super) async fn retrying<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        match &self.retries {
+            Some(retries) => retries.run(&self.nodes.env, try_once).await,
+            None => try_once().await,
+        }
+    }
+}
+
+/// An answer that says why a request was not done, or may not have been.
+pub(super) fn failure(answer: &Answer) -> Failure {
+    let why = reason(answer.status, &answer.body);
+    match answer.status {
+        401 => Failure::Unauthenticated(why),
+        403 => Failure::Denied(why),
+        400..=499 if answer.status != 408 => Failure::Invalid(why),
+        408 | 503 => Failure::NotNow(why),
+        _ => Failure::Unknown(why),
+    }
+}
+
+/// The page in an answer to `GET /scan`.
+pub fn page(body: &[u8]) -> Option<Page> {
+    let Scanned { rows, next, next_base64, .. } = serde_json::from_slice(body).ok()?;
+    let row = |row: Row| Some((exact(row.key, row.key_base64)?, exact(row.value, row.value_base64)?));
+    let has_more = next.is_some() || next_base64.is_some();
+    let next = if has_more { Some(exact(next.unwrap_or_default(), next_base64)?) } else { None };
+    Some(Page { rows: rows.into_iter().map(row).collect::<Option<_>>()?, next })
+}
+
+/// The bytes of a field that may come in base64.
+pub(super) fn exact(text: String, base64: Option<String>) -> Option<Bytes> {
+    match base64 {
+        Some(base64) => BASE64_STANDARD.decode(base64).ok().map(Bytes::from),
+        None => Some(text.into()),
+    }
+}

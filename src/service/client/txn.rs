@@ -1,0 +1,226 @@
+//! A transaction that is sent as one request: conditions, and the steps of two branches.
+
+use std::time::Duration;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+
+use super::{
+    Failure,
+    http::{Answer, RequestError},
+    nodes::Request,
+    program::{Client, exact, failure},
+    retries::Retries,
+};
+use crate::{
+    api::txn::{self, Branch, Condition, StepKind, Transacted},
+    env::Env,
+    wire::When,
+};
+
+/// Conditions and steps on up to 1,024 keys, for [`Client::txn`]. They take effect at one moment, wholly or not at all.
+///
+/// ```
+/// # use matrixkv_service as matrixkv;
+/// use matrixkv::client::{Step, Txn, When};
+///
+/// let order = Txn::new()
+///     .when("order/7", When::Absent)
+///     .then(Step::set("order/7", "paid"))
+///     .then(Step::add("stock/tea", -1))
+///     .otherwise(Step::get("order/7"));
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct Txn(txn::Transaction);
+
+/// A step of a [`Txn`]. It sees the writes of the steps before it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct Step(txn::Step);
+
+/// The result of a [`Txn`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TxnResult {
+    /// Whether all conditions held.
+    pub is_then: bool,
+    /// One for each step of that branch. `None` if a try without an answer has done them, see [`Client::with_retries`].
+    pub results: Option<Vec<StepResult>>,
+}
+
+/// The result of a [`Step`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StepResult {
+    /// Whether the key was there before the step; for a copy, whether its source was.
+    pub found: bool,
+    /// The version of the key after the step, if it is there.
+    pub version: Option<u64>,
+    /// The value that a get has found.
+    pub value: Option<Bytes>,
+    /// The rest of the lifetime that a get has found.
+    pub lifetime: Option<Duration>,
+    /// The sum after [`Step::add`], or the length of the value after [`Step::append`].
+    pub number: Option<i64>,
+}
+
+impl Txn {
+    /// A transaction without conditions or steps.
+    pub fn new() -> Txn {
+        Txn::default()
+    }
+
+    /// Adds a condition on the presence or the version of `key`.
+    pub fn when(self, key: impl AsRef<[u8]>, when: When) -> Txn {
+        let (exists, version) = match when {
+            When::Always => return self,
+            When::Absent | When::Present => (Some(when == When::Present), None),
+            When::Version(version) => (None, Some(version.to_string())),
+        };
+        self.with_condition(key.as_ref(), Condition { exists, version, ..Condition::default() })
+    }
+
+    /// Adds the condition that `key` has this value.
+    pub fn when_value(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
+        let (value, value_base64) = forms(value.as_ref());
+        self.with_condition(key.as_ref(), Condition { value, value_base64, ..Condition::default() })
+    }
+
+    /// Adds a step for the case that all conditions hold.
+    pub fn then(mut self, step: Step) -> Txn {
+        self.0.then.push(step.0);
+        self
+    }
+
+    /// Adds a step for the case that a condition does not hold.
+    pub fn otherwise(mut self, step: Step) -> Txn {
+        self.0.otherwise.push(step.0);
+        self
+    }
+
+    fn with_condition(mut self, key: &[u8], condition: Condition) -> Txn {
+        let (key, key_base64) = forms(key);
+        self.0.conditions.push(Condition { key, key_base64, ..condition });
+        self
+    }
+
+    fn may_write(&self) -> bool {
+        self.0.then.iter().chain(&self.0.otherwise).any(|step| step.op != StepKind::Get)
+    }
+}
+
+impl Step {
+    /// Reads `key`.
+    pub fn get(key: impl AsRef<[u8]>) -> Step {
+        Step::new(StepKind::Get, key.as_ref())
+    }
+
+    /// Writes `value`, and removes the lifetime that the key may have had.
+    pub fn set(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Step {
+        Step::new(StepKind::Set, key.as_ref()).with_value(value.as_ref())
+    }
+
+    /// Removes `key`.
+    pub fn delete(key: impl AsRef<[u8]>) -> Step {
+        Step::new(StepKind::Delete, key.as_ref())
+    }
+
+    /// Adds `by` to the value, which must be a decimal integer. A missing key counts as zero.
+    pub fn add(key: impl AsRef<[u8]>, by: i64) -> Step {
+        Step(txn::Step { by: Some(by), ..Step::new(StepKind::Add, key.as_ref()).0 })
+    }
+
+    /// Adds `tail` at the end of the value. A missing key counts as empty.
+    pub fn append(key: impl AsRef<[u8]>, tail: impl AsRef<[u8]>) -> Step {
+        Step::new(StepKind::Append, key.as_ref()).with_value(tail.as_ref())
+    }
+
+    /// Gives `key` a lifetime, or none, if it is there.
+    pub fn expire(key: impl AsRef<[u8]>, lifetime: Option<Duration>) -> Step {
+        Step::new(StepKind::Expire, key.as_ref()).with_ttl(lifetime)
+    }
+
+    /// Gives `to` the value and the lifetime of `from`, if that is there.
+    pub fn copy(from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Step {
+        let (from, from_base64) = forms(from.as_ref());
+        Step(txn::Step { from, from_base64, ..Step::new(StepKind::Copy, to.as_ref()).0 })
+    }
+
+    /// Lets a set, an add or an append give its key this lifetime. Other steps are refused with it.
+    pub fn with_lifetime(self, lifetime: Duration) -> Step {
+        self.with_ttl(Some(lifetime))
+    }
+
+    fn new(op: StepKind, key: &[u8]) -> Step {
+        let (key, key_base64) = forms(key);
+        Step(txn::Step { key, key_base64, ..txn::Step::new(op) })
+    }
+
+    fn with_value(self, value: &[u8]) -> Step {
+        let (value, value_base64) = forms(value);
+        Step(txn::Step { value, value_base64, ..self.0 })
+    }
+
+    fn with_ttl(self, lifetime: Option<Duration>) -> Step {
+        // A node cannot parse the longest lifetimes as milliseconds alone.
+        let ttl = lifetime.map_or("none".into(), |time| format!("{}s{}ms", time.as_secs(), time.subsec_millis()));
+        Step(txn::Step { ttl: Some(ttl), ..self.0 })
+    }
+}
+
+impl<E: Env> Client<E> {
+    /// Sends one transaction. It waits for other transactions on its keys, so contention does not make it fail.
+    pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Failure> {
+        let body = serde_json::to_vec(&txn.0).expect("a transaction is JSON");
+        let may_write = txn.may_write();
+        let name = self.retries.as_ref().filter(|_| may_write).map(Retries::new_key);
+        let header = name.as_deref().map(|name| ("idempotency-key", name));
+        let request = Request { method: "POST", path: "/txn", headers: header.as_slice(), body: &body };
+        self.retrying(|| self.try_txn(request, may_write)).await
+    }
+
+    async fn try_txn(&self, request: Request<'_>, may_write: bool) -> Result<TxnResult, Failure> {
+        let unexpected = || Failure::Unknown("a transaction got a reply of an unexpected type".into());
+        let result = match self.nodes.ask(request).await {
+            Ok(Answer { status: 200, body, .. }) => txn_result(&body).ok_or_else(unexpected),
+            Ok(answer) => Err(failure(&answer)),
+            Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
+            Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
+        };
+        match result {
+            Err(Failure::Unknown(why)) if !may_write => Err(Failure::NotNow(why)),
+            result => result,
+        }
+    }
+}
+
+/// The bytes as text, or else in base64. The escape of a control character would take six bytes.
+fn forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => (Some(text.to_owned()), None),
+        _ => (None, Some(BASE64_STANDARD.encode(bytes))),
+    }
+}
+
+/// The result in an answer to `POST /txn`.
+pub fn txn_result(body: &[u8]) -> Option<TxnResult> {
+    let Transacted { branch, results, .. } = serde_json::from_slice(body).ok()?;
+    let results = match results {
+        Some(results) => Some(results.into_iter().map(step_result).collect::<Option<_>>()?),
+        None => None,
+    };
+    Some(TxnResult { is_then: branch == Branch::Then, results })
+}
+
+fn step_result(
+    txn::StepResult { found, version, value, value_base64, ttl, number }: txn::StepResult,
+) -> Option<StepResult> {
+    let version = version.map(|digits| digits.parse()).transpose().ok()?;
+    let millis = ttl.map(|ttl| ttl.trim_end_matches("ms").parse()).transpose().ok()?;
+    let value = match value {
+        Some(text) => Some(exact(text, value_base64)?),
+        None => None,
+    };
+    Some(StepResult { found, version, value, lifetime: millis.map(Duration::from_millis), number })
+}

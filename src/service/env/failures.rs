@@ -1,0 +1,148 @@
+//! The addresses that a network cannot reach, with the causes. Each network keeps such a table, and the table logs when
+//! a failure begins, changes its cause and ends. A host that fails for one cause on several channels gets one line.
+
+use std::{collections::BTreeMap, io, time::Duration};
+
+use super::{Channel, LinkFailure, PeerVerdict, names::host};
+use crate::{
+    log,
+    types::{Instant, NodeToken},
+};
+
+/// The cause when nothing answers.
+pub const TIMED_OUT: &str = "timed out";
+/// The cause when the name of an address is still being looked up.
+pub const SLOW_NAME: &str = "the name does not resolve in time: a name server is slow or dead";
+
+/// A failure is listed for this time after its last try. While messages keep coming, the next try fails sooner.
+const LISTED_FOR: Duration = Duration::from_secs(5);
+/// A failure is remembered for this time after its last try, so that rare messages do not log it again and again.
+const REMEMBERED_FOR: Duration = Duration::from_secs(120);
+
+/// The failures of a network.
+#[derive(Debug, Default)]
+pub struct Failures(BTreeMap<(Channel, String), Failure>);
+
+#[derive(Debug)]
+struct Failure {
+    why: String,
+    first: Instant,
+    last: Instant,
+    /// The node that answered in the place of another one. A new connection to it does not end the failure.
+    wrong_node: Option<NodeToken>,
+    /// Whether the log has a line about this address and this cause.
+    is_logged: bool,
+}
+
+/// The cause of a failed connect to `address`, in words for administrators.
+pub fn cause(address: &str, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => "connection refused".into(),
+        io::ErrorKind::TimedOut => TIMED_OUT.into(),
+        _ => error.to_string().trim_start_matches(&format!("cannot connect to {address}: ")).into(),
+    }
+}
+
+impl Failures {
+    /// A message waited for a connection, and none could be opened.
+    pub fn failed(&mut self, now: Instant, channel: Channel, address: &str, why: String) {
+        self.note(now, channel, address, why, None);
+    }
+
+    /// A connection to `node` is open.
+    pub fn connected(&mut self, channel: Channel, address: &str, node: NodeToken) {
+        self.end_if(channel, address, |failure| failure.wrong_node != Some(node));
+    }
+
+    /// Takes the verdict on `node`, which answers at `address`. True if the connection has to be closed.
+    pub fn judge(&mut self, now: Instant, channel: Channel, address: &str, node: NodeToken, is: PeerVerdict) -> bool {
+        let must_close = is != PeerVerdict::Expected;
+        match is {
+            PeerVerdict::Wrong(why) => self.note(now, channel, address, why, Some(node)),
+            _ => self.end_if(channel, address, |failure| failure.wrong_node == Some(node)),
+        }
+        must_close
+    }
+
+    /// The recent failures, ordered by channel and address.
+    pub fn list(&mut self, now: Instant) -> Vec<LinkFailure> {
+        self.forget_old(now);
+        let recent = self.0.iter().filter(|(_, failure)| now.since(failure.last) < LISTED_FOR);
+        let listed = recent.map(|((channel, address), failure)| LinkFailure {
+            channel: *channel,
+            address: address.clone(),
+            why: failure.why.clone(),
+            lasted: now.since(failure.first),
+        });
+        listed.collect()
+    }
+
+    fn note(&mut self, now: Instant, channel: Channel, address: &str, why: String, wrong_node: Option<NodeToken>) {
+        self.forget_old(now);
+        let key = (channel, address.to_owned());
+        let before = self.0.get(&key);
+        let names_cause = |failure: &Failure| failure.is_logged && words(&failure.why).eq(words(&why));
+        let is_covered = self.0.iter().any(|((on, at), other)| {
+            *on != channel && host(at) == host(address) && now.since(other.last) < LISTED_FOR && names_cause(other)
+        });
+        let was_logged = before.is_some_and(names_cause);
+        if !was_logged && !is_covered {
+            log::warn!(?channel, address, why, "an address cannot be reached");
+        }
+        // The link may have worked during a long pause between two tries.
+        let first = before.filter(|before| now.since(before.last) < LISTED_FOR).map_or(now, |before| before.first);
+        self.0.insert(key, Failure { why, first, last: now, wrong_node, is_logged: was_logged || !is_covered });
+    }
+
+    fn end_if(&mut self, channel: Channel, address: &str, is_over: impl Fn(&Failure) -> bool) {
+        let key = (channel, address.to_owned());
+        if self.0.get(&key).is_some_and(is_over) && self.0.remove(&key).is_some_and(|failure| failure.is_logged) {
+            log::info!(?channel, address, "an address is reached again");
+        }
+    }
+
+    fn forget_old(&mut self, now: Instant) {
+        let old = self.0.extract_if(.., |_, failure| now.since(failure.last) > REMEMBERED_FOR);
+        for ((channel, address), _) in old.filter(|(_, failure)| failure.is_logged) {
+            log::info!(?channel, address, "an address that could not be reached is no longer needed");
+        }
+    }
+}
+
+/// A cause without its numbers: that of an expired certificate has the present time.
+fn words(why: &str) -> impl Iterator<Item = char> {
+    why.chars().filter(|letter| !letter.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::default() + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_failure_is_listed_until_the_link_works_or_is_not_tried_any_more() {
+        let mut failures = Failures::default();
+        failures.failed(at(1), Channel::Raft, "a:1", TIMED_OUT.into());
+        failures.failed(at(4), Channel::Raft, "a:1", SLOW_NAME.into());
+        let (address, why, lasted) = ("a:1".into(), SLOW_NAME.into(), Duration::from_secs(7));
+        assert_eq!(failures.list(at(8)), [LinkFailure { channel: Channel::Raft, address, why, lasted }]);
+        assert_eq!(failures.list(at(9)), []);
+        failures.failed(at(20), Channel::Raft, "a:1", TIMED_OUT.into());
+        assert_eq!(failures.list(at(20))[0].lasted, Duration::ZERO);
+        failures.connected(Channel::Raft, "a:1", NodeToken(1));
+        assert_eq!(failures.list(at(20)), []);
+    }
+
+    #[test]
+    fn a_connection_to_the_wrong_node_ends_no_failure() {
+        let mut failures = Failures::default();
+        assert!(failures.judge(at(1), Channel::Raft, "a:1", NodeToken(2), PeerVerdict::Wrong("b".into())));
+        failures.connected(Channel::Raft, "a:1", NodeToken(2));
+        assert_eq!(failures.list(at(2)).len(), 1);
+        assert!(!failures.judge(at(2), Channel::Raft, "a:1", NodeToken(2), PeerVerdict::Expected));
+        assert_eq!(failures.list(at(2)), []);
+    }
+}

@@ -1,0 +1,133 @@
+//! The interface between a node and the world: network, clock, disk, tasks and random numbers. [`real`] implements
+//! [`Env`] with tokio; the simulator implements it with madsim. No other module knows which one is in use.
+//!
+//! Invariants:
+//! - an envelope may be lost, late, duplicated or reordered; [`NetworkEvent`] reports what the network knows;
+//! - time is monotonic within an incarnation, and no replicated value depends on it;
+//! - written data are durable after `sync`, names of files after `sync_dir`.
+
+pub mod failures;
+pub mod link;
+mod names;
+mod network;
+pub mod real;
+mod signal;
+pub mod stream_network;
+mod within;
+
+use std::{future::Future, io, time::Duration};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::mpsc,
+};
+
+pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
+pub use names::Names;
+pub use network::{
+    Channel, Identity, LinkFailure, Listen, Network, NetworkEvent, NetworkLimits, NetworkSetup, PeerVerdict, Sender,
+    SharedIdentity, Via,
+};
+
+pub use signal::{Raise, Signal};
+pub use within::within;
+
+use crate::types::{Fact, Instant, Rng};
+
+/// The world of a node.
+pub trait Env: Clone + Send + Sync + 'static {
+    /// Envelopes between nodes.
+    type Network: Network;
+    /// Folders and files.
+    type Disk: Disk;
+    /// A byte stream, for HTTP and for the link.
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+    /// Accepts byte streams.
+    type Listener: Listener<Stream = Self::Stream>;
+
+    /// Whether [`Self::observe`] has a use for the facts of each request.
+    const OBSERVES: bool = true;
+
+    /// Lets the other tasks run that are ready, so that the caller finds all their output at once. The simulator needs
+    /// nothing for that, since it picks tasks at random.
+    fn let_others_run(&self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
+    /// The monotonic clock of this node.
+    fn now(&self) -> Instant;
+
+    /// The time since 1970 by the wall clock. Clients give times by it; nothing else may depend on it.
+    fn unix_time(&self) -> Duration;
+
+    /// Resolves after `duration`.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static;
+
+    /// Runs `task` until it ends or the node dies. `name` is for logs.
+    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static);
+
+    /// As [`Self::spawn`], for a task that runs on although all others hang in a system call.
+    fn spawn_apart(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(name, task);
+    }
+
+    /// A new generator of random numbers.
+    fn rng(&self) -> Rng;
+
+    /// The disk of this node.
+    fn disk(&self) -> &Self::Disk;
+
+    /// Accepts byte streams at `address` (`host:port`).
+    fn listen(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send;
+
+    /// As [`Self::listen`], for other nodes alone where the world can tell them from clients.
+    fn listen_to_nodes(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
+        self.listen(address)
+    }
+
+    /// As [`Self::listen`], for clients of Redis. A caller that the world refuses gets the reason in their protocol.
+    fn listen_to_redis(&self, address: &str) -> impl Future<Output = io::Result<Self::Listener>> + Send {
+        self.listen(address)
+    }
+
+    /// Whether all ports refuse callers from public addresses.
+    fn is_protected(&self) -> bool {
+        false
+    }
+
+    /// Opens a byte stream to `address` (`host:port`). The name is resolved each time, since containers move.
+    fn connect(&self, address: &str) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+
+    /// Whether a connect to `address` still waits for a name server.
+    fn awaits_name(&self, _address: &str) -> bool {
+        false
+    }
+
+    /// Starts the network of a node. Fails if an address of `setup` cannot be bound, and names it.
+    fn network(
+        &self,
+        setup: NetworkSetup,
+    ) -> impl Future<Output = io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)>> + Send;
+
+    /// Bytes of this process in RAM; zero if that is not known.
+    fn memory(&self) -> u64 {
+        0
+    }
+
+    /// The earliest end of a certificate in this node's chain, as time since 1970. `None` without TLS.
+    fn certificate_end(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Takes a fact of a state machine. Only the simulator uses it.
+    fn observe(&self, _fact: &Fact) {}
+}
+
+/// Accepts byte streams.
+pub trait Listener: Send + 'static {
+    /// An accepted stream.
+    type Stream;
+
+    /// The next stream, and its sender's host for logs.
+    fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Stream, String)>> + Send;
+}

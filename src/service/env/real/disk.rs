@@ -1,0 +1,349 @@
+//! The real disk, by std's files. Errors name the path.
+
+use std::{
+    fs::{self, OpenOptions, TryLockError},
+    future::Future,
+    io,
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
+
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    task::JoinHandle,
+};
+
+use crate::{
+    env::{Disk, File, Lock, Space},
+    log,
+};
+
+/// Bytes of one system call. Linux caches a file in units as large as its first write, up to 2 MB, and each later sync
+/// walks through all blocks of every unit that changed.
+const WRITE_BYTES_MAX: usize = 64 << 10;
+
+/// The bits of a mode that give rights to other users than the owner.
+const RIGHTS_OF_OTHERS: u32 = 0o077;
+
+/// Threads for short reads. The allocator keeps megabytes for each thread, and under many reads tokio's own pool grows
+/// to hundreds. A limit on that pool would let reads, scripts and lookups of names hold up a sync.
+const READERS_MAX: usize = 16;
+static READERS: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread().max_blocking_threads(READERS_MAX).build().expect("it needs nothing of the system")
+});
+
+/// The disks of this machine. Files that are opened for writing become private to their owner.
+#[derive(Clone, Debug)]
+pub struct RealDisk {
+    runtime: Handle,
+}
+
+impl RealDisk {
+    pub(super) fn new(runtime: Handle) -> Self {
+        Self { runtime }
+    }
+
+    /// A file of an older build, or of a copy, may still be open to others.
+    fn open_private(&self, options: &mut OpenOptions, path: &Path) -> io::Result<RealFile> {
+        let file = open(options.read(true).write(true).mode(0o600), path)?;
+        self.make_private(path);
+        Ok(file)
+    }
+}
+
+/// An open file.
+#[derive(Debug)]
+pub struct RealFile {
+    file: fs::File,
+    path: PathBuf,
+}
+
+/// The operating system frees the lock when the file is closed, or when the process dies.
+struct RealLock {
+    _file: fs::File,
+}
+
+impl Lock for RealLock {}
+
+impl Disk for RealDisk {
+    type File = RealFile;
+
+    fn create_dir(&self, folder: &Path) -> io::Result<()> {
+        let new = folder.ancestors().take_while(|folder| !folder.exists()).count();
+        fs::create_dir_all(folder).map_err(|error| named("create", folder, error))?;
+        // The folder above holds the name of a new folder. If that is not synced, a power cut can lose all the data in
+        // it.
+        let above = folder.ancestors().skip(1).take(new);
+        above.map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above }).try_for_each(|above| {
+            match self.sync_dir(above) {
+                // A user who may not read that folder cannot sync it.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+                synced => synced,
+            }
+        })
+    }
+
+    fn make_private(&self, path: &Path) {
+        let made = fs::metadata(path).and_then(|found| match found.mode() & RIGHTS_OF_OTHERS {
+            0 => Ok(()),
+            _ => fs::set_permissions(path, fs::Permissions::from_mode(found.mode() & !RIGHTS_OF_OTHERS)),
+        });
+        // A volume may belong to another user, or have no modes. It is usable all the same.
+        if let Err(error) = made {
+            log::warn!("other users may be able to read {}: cannot change its mode: {error}", path.display());
+        }
+    }
+
+    fn open(&self, path: &Path) -> io::Result<RealFile> {
+        self.open_private(&mut OpenOptions::new(), path)
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path).map_err(|error| named("read", path, error))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<RealFile> {
+        self.open_private(OpenOptions::new().create(true).truncate(true), path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to).map_err(|error| named("rename", from, error))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path).map_err(|error| named("remove", path, error))
+    }
+
+    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+        let mut names = fs::read_dir(folder)
+            .and_then(|entries| entries.map(|entry| name(&entry?)).collect::<io::Result<Vec<_>>>())
+            .map_err(|error| named("list", folder, error))?;
+        names.sort();
+        Ok(names)
+    }
+
+    fn sync_dir(&self, folder: &Path) -> io::Result<()> {
+        fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| named("sync", folder, error))
+    }
+
+    fn space(&self, folder: &Path) -> io::Result<Space> {
+        let found = rustix::fs::statvfs(folder).map_err(|error| named("measure", folder, error.into()))?;
+        // As in `df`, free blocks that are reserved for others do not count. Otherwise a disk that is half empty could
+        // look too full to take a replica.
+        let usable = found.f_blocks.saturating_sub(found.f_bfree.saturating_sub(found.f_bavail));
+        Ok(Space { capacity: usable * found.f_frsize, available: found.f_bavail * found.f_frsize })
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
+        let RealFile { file, .. } = self.open_private(OpenOptions::new().create(true).truncate(false), path)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Box::new(RealLock { _file: file })),
+            Err(TryLockError::WouldBlock) => {
+                Err(named("lock", path, io::Error::new(io::ErrorKind::WouldBlock, "another process holds it")))
+            }
+            Err(TryLockError::Error(error)) => Err(named("lock", path, error)),
+        }
+    }
+
+    async fn run_briefly<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        // Messages that are queued leave first.
+        tokio::task::yield_now().await;
+        work()
+    }
+
+    fn offload<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send + 'static {
+        result_of(self.runtime.spawn_blocking(work))
+    }
+
+    fn offload_read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send + 'static {
+        result_of(READERS.spawn_blocking(work))
+    }
+}
+
+async fn result_of<T>(work: JoinHandle<T>) -> T {
+    match work.await {
+        Ok(value) => value,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down, and the caller with it.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+impl File for RealFile {
+    fn len(&self) -> io::Result<u64> {
+        self.file.metadata().map(|found| found.len()).map_err(|error| named("measure", &self.path, error))
+    }
+
+    fn occupied(&self) -> io::Result<u64> {
+        self.file.metadata().map(|found| found.blocks() * 512).map_err(|error| named("measure", &self.path, error))
+    }
+
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(out, offset).map_err(|error| named("read", &self.path, error))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
+        use rustix::io::{Errno, ReadWriteFlags, preadv2};
+        match preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) => Ok(read == out.len()),
+            Err(Errno::AGAIN) => Ok(false),
+            // Some file systems cannot tell.
+            Err(_) => self.read_at(offset, out).map(|()| true),
+        }
+    }
+
+    /// Linux caches what it reads ahead in large units, with the cost that [`WRITE_BYTES_MAX`] avoids.
+    #[cfg(target_os = "linux")]
+    fn expect_scattered_use(&self) {
+        // It is only advice.
+        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+    }
+
+    #[cfg(target_os = "linux")]
+    fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        use rustix::{
+            fs::{FallocateFlags, fallocate},
+            io::Errno,
+        };
+        match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes) {
+            // A hole needs space for its record, and not all file systems have holes.
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => Ok(()),
+            Err(error) => Err(named("free a part of", &self.path, error.into())),
+        }
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut pieces = bytes.chunks(WRITE_BYTES_MAX).zip((offset..).step_by(WRITE_BYTES_MAX));
+        pieces
+            .try_for_each(|(piece, at)| self.file.write_all_at(piece, at))
+            .map_err(|error| named("write", &self.path, error))
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len).map_err(|error| named("resize", &self.path, error))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        // Syncs the data and the length, but not the time of the change.
+        self.file.sync_data().map_err(|error| named("sync", &self.path, error))
+    }
+}
+
+pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
+    let file = options.open(path).map_err(|error| named("open", path, error))?;
+    Ok(RealFile { file, path: path.to_owned() })
+}
+
+fn name(entry: &fs::DirEntry) -> io::Result<String> {
+    let name = entry.file_name().into_string();
+    name.map_err(|name| io::Error::new(io::ErrorKind::InvalidData, format!("{name:?} is not a name of ours")))
+}
+
+pub(super) fn named(verb: &str, path: &Path, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::{Env, real::RealEnv};
+
+    /// A folder that is removed at the end.
+    struct Folder(PathBuf);
+
+    impl Folder {
+        fn new(name: &str) -> Self {
+            let folder = std::env::temp_dir().join(format!("matrixkv-disk-{}-{name}", std::process::id()));
+            fs::create_dir_all(&folder).unwrap();
+            Self(folder)
+        }
+    }
+
+    impl Drop for Folder {
+        fn drop(&mut self) {
+            let _ = fs::remove_dir_all(&self.0);
+        }
+    }
+
+    #[tokio::test]
+    async fn what_was_written_is_read() {
+        let (env, folder) = (RealEnv::new(), Folder::new("write"));
+        let disk = env.disk();
+        let deep = folder.0.join("a/b");
+        disk.create_dir(&deep).unwrap();
+        let file = disk.create(&deep.join("new")).unwrap();
+        file.write_at(3, b"abc").unwrap();
+        file.set_len(8).unwrap();
+        file.sync().unwrap();
+        disk.rename(&deep.join("new"), &deep.join("name")).unwrap();
+        disk.sync_dir(&deep).unwrap();
+        disk.create(&deep.join("an older name")).unwrap();
+        assert_eq!(disk.list(&deep).unwrap(), ["an older name", "name"]);
+
+        let file = disk.open(&deep.join("name")).unwrap();
+        let mut all = [9; 8];
+        file.read_at(0, &mut all).unwrap();
+        assert_eq!((&all, file.len().unwrap()), (b"\0\0\0abc\0\0", 8));
+        assert_eq!(file.read_at(5, &mut all).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        disk.remove(&deep.join("name")).unwrap();
+        assert_eq!(disk.open(&deep.join("name")).unwrap_err().kind(), io::ErrorKind::NotFound);
+        let Space { capacity, available } = disk.space(&deep).unwrap();
+        assert!(capacity >= available && available > 0);
+    }
+
+    #[tokio::test]
+    async fn only_a_folder_without_files_of_others_becomes_private() {
+        let (env, folder) = (RealEnv::new(), Folder::new("private"));
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        let old = folder.0.join("old");
+        fs::write(&old, "").unwrap();
+        fs::set_permissions(&old, fs::Permissions::from_mode(0o644)).unwrap();
+        fs::set_permissions(&folder.0, fs::Permissions::from_mode(0o755)).unwrap();
+        env.disk().create_private_dir(&folder.0, |_| false).unwrap();
+        assert_eq!(mode(&folder.0), 0o755);
+        env.disk().create_private_dir(&folder.0, |name| name == "old").unwrap();
+        env.disk().open(&old).unwrap();
+        assert_eq!((mode(&folder.0), mode(&old)), (0o700, 0o600));
+    }
+
+    #[tokio::test]
+    async fn a_folder_is_held_by_one() {
+        let (env, folder) = (RealEnv::new(), Folder::new("lock"));
+        let path = folder.0.join("lock");
+        let held = env.disk().lock(&path).unwrap();
+        let error = env.disk().lock(&path).err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        assert!(error.to_string().contains("another process holds it"), "{error}");
+        drop(held);
+        env.disk().lock(&path).unwrap();
+    }
+
+    #[tokio::test]
+    async fn blocking_work_is_done_elsewhere() {
+        let here = std::thread::current().id();
+        let there = RealEnv::new().disk().offload(|| std::thread::current().id()).await;
+        assert_ne!(here, there);
+    }
+
+    #[tokio::test]
+    async fn reads_that_hang_take_few_threads_and_hold_up_no_sync() {
+        static ANSWER: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+        let disk = RealDisk::new(Handle::current());
+        let read = || {
+            ANSWER.wait();
+            std::thread::current().id()
+        };
+        let reads: Vec<_> = (0..8 * READERS_MAX).map(|_| disk.offload_read(read)).collect();
+        disk.offload(|| ANSWER.set(())).await.unwrap();
+        let threads: std::collections::HashSet<_> = futures_util::future::join_all(reads).await.into_iter().collect();
+        assert!(threads.len() <= READERS_MAX, "{} threads", threads.len());
+    }
+}

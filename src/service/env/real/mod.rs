@@ -1,0 +1,255 @@
+//! The real world: tokio's clock, tasks and TCP, and the operating system's files and random numbers. All other modules
+//! get them through an [`Env`].
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the real world")]
+
+mod disk;
+pub mod links;
+mod protected;
+mod read_only;
+mod resolve;
+mod stream;
+mod tcp;
+mod tls;
+
+use std::{
+    future::Future,
+    hash::{BuildHasher, RandomState},
+    io,
+    net::SocketAddr,
+    panic::AssertUnwindSafe,
+    sync::{Arc, OnceLock},
+    time::{Duration, SystemTime},
+};
+
+use futures_util::FutureExt;
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::mpsc,
+};
+
+pub use disk::{RealDisk, RealFile};
+use links::Links;
+pub use read_only::{ReadOnlyDisk, ReadOnlyFile};
+pub use stream::RealStream;
+pub use tcp::RealListener;
+pub use tls::{Authorities, Tls, TlsFiles, names_host};
+
+use protected::Protocol;
+
+use super::{Env, Names, NetworkEvent, NetworkSetup, Raise, stream_network::StreamNetwork};
+use crate::types::{Instant, Rng};
+
+/// The world of a process.
+#[derive(Clone, Debug)]
+pub struct RealEnv {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    start: std::time::Instant,
+    runtime: Handle,
+    disk: RealDisk,
+    names: Names<Vec<SocketAddr>>,
+    links: Option<Links>,
+    tls: Option<Tls>,
+    is_protected: bool,
+    /// The name of the first task that panicked.
+    panicked: OnceLock<&'static str>,
+    has_panicked: Raise,
+}
+
+impl RealEnv {
+    /// The world of the present runtime.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime.
+    pub fn new() -> Self {
+        Self::connected(None, None)
+    }
+
+    /// As [`Self::new`]. Connections go over `links` and have `tls`, if there are any.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime.
+    pub fn connected(links: Option<Links>, tls: Option<Tls>) -> Self {
+        Self::build(links, tls, false)
+    }
+
+    /// As [`Self::connected`], without TLS. Its ports refuse callers from public addresses.
+    #[doc(hidden)]
+    pub fn protected(links: Option<Links>) -> Self {
+        Self::build(links, None, true)
+    }
+
+    fn build(links: Option<Links>, tls: Option<Tls>, is_protected: bool) -> Self {
+        let runtime = Handle::current();
+        let (disk, start) = (RealDisk::new(runtime.clone()), std::time::Instant::now());
+        let (panicked, has_panicked) = (OnceLock::new(), Raise::new());
+        Self {
+            inner: Arc::new(Inner {
+                start,
+                runtime,
+                disk,
+                names: Names::default(),
+                links,
+                tls,
+                is_protected,
+                panicked,
+                has_panicked,
+            }),
+        }
+    }
+
+    async fn bind(&self, address: &str, protocol: Protocol) -> io::Result<RealListener> {
+        RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.is_protected).await
+    }
+
+    /// `task`, whose panic is noticed.
+    fn guarded<F: Future<Output = ()>>(&self, name: &'static str, task: F) -> impl Future<Output = ()> + use<F> {
+        let world = Arc::downgrade(&self.inner);
+        async move {
+            if AssertUnwindSafe(task).catch_unwind().await.is_err()
+                && let Some(world) = world.upgrade()
+            {
+                world.panicked.get_or_init(|| name);
+                world.has_panicked.raise();
+            }
+        }
+    }
+
+    /// Resolves when a task has panicked, with its name.
+    pub async fn panicked(&self) -> &'static str {
+        self.inner.has_panicked.signal().raised().await;
+        self.inner.panicked.get().copied().unwrap_or_default()
+    }
+}
+
+impl Default for RealEnv {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Env for RealEnv {
+    type Network = StreamNetwork<RealEnv>;
+    type Disk = RealDisk;
+    type Stream = RealStream;
+    type Listener = RealListener;
+
+    const OBSERVES: bool = false;
+
+    /// tokio runs a task that was just woken before all others.
+    fn let_others_run(&self) -> impl Future<Output = ()> + Send {
+        tokio::task::yield_now()
+    }
+
+    fn now(&self) -> Instant {
+        Instant::default() + self.inner.start.elapsed()
+    }
+
+    fn unix_time(&self) -> Duration {
+        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
+        tokio::time::sleep(duration)
+    }
+
+    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.inner.runtime.spawn(self.guarded(name, task));
+    }
+
+    fn spawn_apart(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.guarded(name, task);
+        std::thread::spawn(move || {
+            let runtime = Builder::new_current_thread().enable_time().build().expect("the system has threads");
+            runtime.block_on(task);
+        });
+    }
+
+    fn rng(&self) -> Rng {
+        // The keys of the standard hasher come from the operating system and differ each time. Ids of clusters and
+        // folders are drawn from this generator, so it must differ between machines that start together.
+        Rng::new(RandomState::new().hash_one("rng"))
+    }
+
+    fn disk(&self) -> &RealDisk {
+        &self.inner.disk
+    }
+
+    fn memory(&self) -> u64 {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+        kilobytes.unwrap_or_default() << 10
+    }
+
+    fn certificate_end(&self) -> Option<Duration> {
+        self.inner.tls.as_ref()?.end()
+    }
+
+    async fn listen(&self, address: &str) -> io::Result<RealListener> {
+        self.bind(address, Protocol::Http).await
+    }
+
+    async fn listen_to_nodes(&self, address: &str) -> io::Result<RealListener> {
+        self.bind(address, Protocol::Link).await
+    }
+
+    async fn listen_to_redis(&self, address: &str) -> io::Result<RealListener> {
+        self.bind(address, Protocol::Redis).await
+    }
+
+    fn is_protected(&self) -> bool {
+        self.inner.is_protected
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<Self::Stream> {
+        let sockets = resolve::resolve(self, &self.inner.names, address);
+        tcp::connect(address, sockets, self.inner.links.as_ref(), self.inner.tls.as_ref()).await
+    }
+
+    fn awaits_name(&self, address: &str) -> bool {
+        self.inner.names.is_awaited(address)
+    }
+
+    async fn network(&self, setup: NetworkSetup) -> io::Result<(Self::Network, mpsc::Receiver<NetworkEvent>)> {
+        StreamNetwork::start(self.clone(), setup).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn generators_differ_and_time_grows() {
+        let env = RealEnv::new();
+        assert_ne!(env.rng().id(), env.rng().id());
+        let before = env.now();
+        env.sleep(Duration::from_millis(5)).await;
+        assert!(env.now() - before >= Duration::from_millis(5));
+    }
+
+    #[tokio::test]
+    async fn a_task_that_panics_is_reported() {
+        let env = RealEnv::new();
+        env.spawn("sound", async {});
+        env.spawn("unsound", async { panic!("on purpose") });
+        assert_eq!(env.panicked().await, "unsound");
+    }
+
+    #[tokio::test]
+    async fn an_address_that_is_taken_is_named() {
+        let env = RealEnv::new();
+        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = taken.local_addr().unwrap().to_string();
+        let error = env.listen(&address).await.err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+        assert!(error.to_string().starts_with(&format!("cannot listen on {address}: ")), "{error}");
+    }
+}

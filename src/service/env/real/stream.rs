@@ -1,0 +1,272 @@
+//! Byte streams: TCP, over a [link](super::links) if the process has them, and with [TLS](super::tls) if it has
+//! certificates.
+
+use std::{
+    fmt,
+    future::Future,
+    io::{self, IoSlice},
+    mem,
+    pin::Pin,
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf, copy, sink},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::{Accept, TlsStream};
+
+use super::{
+    links::{Attached, Way},
+    tls::cause,
+};
+use crate::log;
+
+/// The time for a caller's handshake.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// The time for a refused caller to read the alert and to close the connection.
+const ALERT_READ_MAX: Duration = Duration::from_secs(1);
+
+/// A byte stream.
+#[derive(Debug)]
+pub struct RealStream {
+    transport: Transport,
+    /// Whether no byte was read yet. The first ones show whether the other side agrees on TLS.
+    is_unread: bool,
+    /// On a stream that was dialled with TLS, until its first write: the task that waits to read.
+    early_reader: Option<Option<Waker>>,
+}
+
+#[derive(Debug)]
+enum Transport {
+    Plain(Tcp),
+    Accepted(Handshake),
+    Encrypted(Box<TlsStream<Tcp>>),
+    /// The handshake failed, and the error was returned.
+    Failed,
+}
+
+/// The handshake with a caller. It goes on when the stream is read or written, so that a slow caller does not hold up
+/// the next one.
+struct Handshake {
+    outcome: Pin<Box<dyn Future<Output = io::Result<TlsStream<Tcp>>> + Send>>,
+    /// The tasks that read and write. TCP wakes only the last one that asked.
+    waiting: Vec<Waker>,
+}
+
+impl fmt::Debug for Handshake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Handshake").finish_non_exhaustive()
+    }
+}
+
+/// Waits for the end of the handshake. After an alert the caller closes the connection: a browser that finds it closed
+/// does not name the reason.
+async fn finish(accept: Accept<Tcp>) -> io::Result<TlsStream<Tcp>> {
+    let from = accept.get_ref().map(Tcp::peer).unwrap_or_default();
+    match accept.into_fallible().await {
+        Ok(stream) => Ok(stream.into()),
+        Err((error, mut tcp)) => {
+            // A caller that only opens and closes the connection is a health check.
+            if let Some(cause) = cause::cause(&error) {
+                log::warn!(from, "the TLS handshake of a caller fails: {cause}");
+            }
+            let _ = timeout(ALERT_READ_MAX, copy(&mut tcp, &mut sink())).await;
+            Err(error)
+        }
+    }
+}
+
+/// Judges the first bytes on a stream without TLS. A caller with TLS begins with a handshake record, and gets the
+/// port's own refusal. A port with TLS answers with an alert record.
+fn check_plain(tcp: &Tcp, first: &[u8]) -> io::Result<()> {
+    const ALERT: u8 = 21;
+    const HANDSHAKE: u8 = 22;
+    match first {
+        [ALERT, 3, 1..=4, ..] => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the other side speaks TLS, and this side does not: `ctl` needs --ca, and a node needs certificates in \
+             [security]",
+        )),
+        [HANDSHAKE, 3, 1..=4, ..] => {
+            log::warn!(from = tcp.peer(), "a caller speaks TLS, and this node has no certificates in [security]");
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
+
+impl RealStream {
+    fn new(transport: Transport) -> Self {
+        Self { transport, is_unread: true, early_reader: None }
+    }
+
+    pub(super) fn plain(tcp: Tcp) -> Self {
+        Self::new(Transport::Plain(tcp))
+    }
+
+    pub(super) fn accepted(accept: Accept<Tcp>) -> Self {
+        let outcome = async move { timeout(HANDSHAKE_MAX, finish(accept)).await? };
+        Self::new(Transport::Accepted(Handshake { outcome: Box::pin(outcome), waiting: Vec::new() }))
+    }
+
+    pub(super) fn dialled(stream: TlsStream<Tcp>) -> Self {
+        Self { early_reader: Some(None), ..Self::new(Transport::Encrypted(Box::new(stream))) }
+    }
+
+    /// The first read. A dialled stream with TLS reads nothing before its first write: hyper would drop a refusal that
+    /// comes before its request, and report only that the connection is closed.
+    fn poll_first_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(reader) = &mut self.early_reader {
+            *reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let read = ready!(ready!(self.poll_open(context))?.poll_read(context, buffer));
+        self.is_unread = false;
+        Poll::Ready(match (read, &self.transport) {
+            (Ok(()), Transport::Plain(tcp)) => check_plain(tcp, &buffer.filled()[before..]),
+            (read, _) => read.map_err(|error| cause::refusal(&error).unwrap_or(error)),
+        })
+    }
+
+    /// As [`Self::poll_open`], for a write.
+    fn poll_writable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+        self.early_reader.take().flatten().into_iter().for_each(Waker::wake);
+        self.poll_open(context)
+    }
+
+    /// The stream, once its handshake is over.
+    fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
+        if let Transport::Accepted(Handshake { outcome, waiting }) = &mut self.transport {
+            if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
+                waiting.push(context.waker().clone());
+            }
+            let outcome = ready!(outcome.as_mut().poll(context));
+            mem::take(waiting).into_iter().for_each(Waker::wake);
+            self.transport = Transport::Failed;
+            self.transport = Transport::Encrypted(Box::new(outcome?));
+        }
+        Poll::Ready(match &mut self.transport {
+            Transport::Plain(tcp) => Ok(Pin::new(tcp)),
+            Transport::Encrypted(stream) => Ok(Pin::new(&mut **stream)),
+            Transport::Accepted(_) | Transport::Failed => Err(io::ErrorKind::NotConnected.into()),
+        })
+    }
+
+    fn is_open(&self) -> bool {
+        matches!(self.transport, Transport::Plain(_) | Transport::Encrypted(_))
+    }
+}
+
+impl AsyncRead for RealStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_unread {
+            return self.poll_first_read(context, buffer);
+        }
+        ready!(self.poll_open(context))?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for RealStream {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_writable(context))?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_writable(context))?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_open() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_open(context))?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_open() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_open(context))?.poll_shutdown(context)
+    }
+}
+
+/// A TCP stream that a [`super::links::Command`] can cut.
+#[derive(Debug)]
+pub(super) struct Tcp {
+    tcp: TcpStream,
+    link: Option<Attached>,
+}
+
+impl Tcp {
+    pub fn new(tcp: TcpStream, link: Option<Attached>) -> Self {
+        Self { tcp, link }
+    }
+
+    /// The host of the other side, for logs.
+    fn peer(&self) -> String {
+        self.tcp.peer_addr().map(|address| address.ip().to_canonical().to_string()).unwrap_or_default()
+    }
+
+    fn pass(&self, context: &Context<'_>, way: Way) -> Poll<io::Result<()>> {
+        self.link.as_ref().map_or(Poll::Ready(Ok(())), |link| link.pass(context, way))
+    }
+}
+
+impl AsyncRead for Tcp {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.pass(context, Way::In))?;
+        Pin::new(&mut self.tcp).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Tcp {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.pass(context, Way::Out))?;
+        Pin::new(&mut self.tcp).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.pass(context, Way::Out))?;
+        Pin::new(&mut self.tcp).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.tcp.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,272 @@
+//! TLS for all connections of a process. Both sides show a certificate of the same authority.
+//!
+//! A node's certificate is valid for both ends of a connection, a client's only for the dialling end. So the ports
+//! between nodes accept only certificates that may serve, and a client cannot pose as a node.
+//!
+//! The files are read again when one of them has changed. Open connections keep the certificates that they began with.
+//! No session is resumed: a resumed one shows no certificate, so it would let in one that has expired since.
+
+pub(super) mod cause;
+mod chain;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, RwLock},
+    time::{Duration, SystemTime},
+};
+
+use rustls::{
+    ClientConfig, Error, ServerConfig,
+    client::Resumption,
+    pki_types::{
+        CertificateDer, PrivateKeyDer, ServerName,
+        pem::{self, PemObject},
+    },
+    server::{NoClientAuth, NoServerSessionStorage, danger::ClientCertVerifier},
+};
+use tokio_rustls::{Accept, TlsAcceptor, TlsConnector, TlsStream};
+
+pub use self::chain::{Authorities, names_host};
+use super::stream::Tcp;
+use crate::log;
+
+/// The interval at which the files are looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// The files, in PEM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TlsFiles {
+    /// The authority's certificate. There may be several, while one replaces another.
+    pub ca: PathBuf,
+    /// The certificate of this process, with intermediate ones, and its private key. A client may have none.
+    pub own: Option<(PathBuf, PathBuf)>,
+}
+
+/// The callers that a port accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Callers {
+    Nodes,
+    Clients,
+}
+
+/// The certificates of a process. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    files: Arc<TlsFiles>,
+    clients_need_certificate: bool,
+    /// On a node: the hosts at which other nodes dial it.
+    hosts: Option<Arc<[String]>>,
+    present: Arc<RwLock<Present>>,
+}
+
+/// As of the last time that the files were read.
+#[derive(Debug)]
+struct Present {
+    changed: Vec<Option<SystemTime>>,
+    dial: Arc<ClientConfig>,
+    serve: Option<Serve>,
+    /// On a node: the earliest end of a certificate of its chain, as time since 1970.
+    end: Option<Duration>,
+    /// On a node: its hosts that the certificate does not name.
+    unnamed: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Serve {
+    for_nodes: Arc<ServerConfig>,
+    for_clients: Arc<ServerConfig>,
+}
+
+impl Tls {
+    /// Reads the files. The error names the one that is wrong. With `clients_need_certificate` every port asks for a
+    /// certificate, otherwise only those between nodes do.
+    pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
+        Tls::with_hosts(files, clients_need_certificate, None)
+    }
+
+    /// As [`Self::read`], for a node that others dial at `addresses`. It fails if they would refuse its chain. A
+    /// missing name is only logged, since no other node may ever dial that address.
+    pub fn read_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, String> {
+        let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
+        hosts.sort();
+        hosts.dedup();
+        let tls = Tls::with_hosts(files, clients_need_certificate, Some(hosts.into()))?;
+        tls.present().unnamed.iter().for_each(|host| log::warn!("{}", tls.lacks(host)));
+        Ok(tls)
+    }
+
+    fn with_hosts(
+        files: TlsFiles,
+        clients_need_certificate: bool,
+        hosts: Option<Arc<[String]>>,
+    ) -> Result<Tls, String> {
+        let present = Present::read(&files, clients_need_certificate, hosts.as_deref())?;
+        Ok(Tls { files: Arc::new(files), clients_need_certificate, hosts, present: Arc::new(RwLock::new(present)) })
+    }
+
+    /// Reads the files again whenever they have changed. Never returns.
+    pub async fn keep_fresh(self) {
+        let mut reported_end = None;
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            if let Some(end) = self.end().filter(|end| *end < now && reported_end != Some(*end)) {
+                reported_end = Some(end);
+                let date = cause::date(end);
+                log::error!("a certificate of this node's chain has expired at {date}: replace its file");
+            }
+            if changed(&self.files) == self.present().changed {
+                continue;
+            }
+            match self.read_again() {
+                Ok(present) => {
+                    *self.present.write().expect("no holder panics") = present;
+                    log::info!(ca = %self.files.ca.display(), "new connections use the new certificate");
+                }
+                // They may be half written, or become valid later. So they are read again at the next look.
+                Err(error) => log::warn!("the old certificate stays in use: {error}"),
+            }
+        }
+    }
+
+    fn read_again(&self) -> Result<Present, String> {
+        let new = Present::read(&self.files, self.clients_need_certificate, self.hosts.as_deref())?;
+        let lost = new.unnamed.iter().find(|host| !self.present().unnamed.contains(host));
+        lost.map(|host| self.lacks(host)).map_or(Ok(new), Err)
+    }
+
+    fn lacks(&self, host: &str) -> String {
+        let path = self.files.own.as_ref().map_or(&self.files.ca, |(cert, _)| cert);
+        named(path, format!("the certificate does not name {host}, so nodes that dial this node there refuse it"))
+    }
+
+    /// On a node: the earliest end of a certificate of the chain in use, as time since 1970.
+    pub(super) fn end(&self) -> Option<Duration> {
+        self.present().end
+    }
+
+    /// Dials: the other side must have a certificate for the host of `address`.
+    pub(super) async fn connect(&self, address: &str, tcp: Tcp) -> io::Result<TlsStream<Tcp>> {
+        let host = host_of(address);
+        let unfit = |_| io::Error::other(format!("{host:?} is no name that a TLS certificate can have"));
+        let name = ServerName::try_from(host.to_owned()).map_err(unfit)?;
+        let connector = TlsConnector::from(self.present().dial.clone());
+        Ok(connector.connect(name, tcp).await.map_err(cause::of_handshake)?.into())
+    }
+
+    /// Whether this process has a certificate, without which it can only dial.
+    pub(super) fn can_serve(&self) -> bool {
+        self.files.own.is_some()
+    }
+
+    /// Begins the handshake with a caller.
+    pub(super) fn accept(&self, callers: Callers, tcp: Tcp) -> Accept<Tcp> {
+        let present = self.present();
+        let serve = present.serve.as_ref().expect("a port is opened with a certificate only");
+        let config = match callers {
+            Callers::Nodes => &serve.for_nodes,
+            Callers::Clients => &serve.for_clients,
+        };
+        TlsAcceptor::from(config.clone()).accept(tcp)
+    }
+
+    fn present(&self) -> std::sync::RwLockReadGuard<'_, Present> {
+        self.present.read().expect("no holder panics")
+    }
+}
+
+fn changed(files: &TlsFiles) -> Vec<Option<SystemTime>> {
+    let own = files.own.iter().flat_map(|(cert, key)| [cert, key]);
+    own.chain([&files.ca]).map(|path| fs::metadata(path).and_then(|data| data.modified()).ok()).collect()
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+impl Present {
+    /// `hosts` are those of a node. A client's chain is not checked, since the nodes may trust other authorities.
+    fn read(files: &TlsFiles, clients_need_certificate: bool, hosts: Option<&[String]>) -> Result<Present, String> {
+        let changed = changed(files);
+        let authorities = Arc::new(Authorities::read(&files.ca)?);
+        let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(|error| named(&files.ca, error))?
+            .with_root_certificates(authorities.roots.clone());
+        let Some((cert, key_path)) = &files.own else {
+            let dial = without_resumption(dial.with_no_client_auth());
+            return Ok(Present { changed, dial, serve: None, end: None, unnamed: Vec::new() });
+        };
+        let (chain, key) = (certificates(cert)?, private_key(key_path)?);
+        let end = hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|why| named(cert, why))?;
+        let unnamed = hosts.into_iter().flatten().filter(|host| !names_host(&chain[0], host)).cloned().collect();
+        let of_pair = |error: Error| match error {
+            Error::InconsistentKeys(_) => named(cert, format!("the key {} does not fit it", key_path.display())),
+            Error::InvalidCertificate(error) => {
+                named(cert, format!("the certificate {}", cause::of_certificate(&error)))
+            }
+            other => named(key_path, other),
+        };
+        let dial = without_resumption(dial.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(of_pair)?);
+        let serve = |verifier: Arc<dyn ClientCertVerifier>| {
+            let mut config = ServerConfig::builder_with_provider(authorities.provider.clone())
+                .with_safe_default_protocol_versions()
+                .map_err(of_pair)?
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(chain.clone(), key.clone_key())
+                .map_err(of_pair)?;
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+            Ok::<_, String>(Arc::new(config))
+        };
+        let clients = if clients_need_certificate { authorities.clients.clone() } else { Arc::new(NoClientAuth) };
+        let serve = Some(Serve { for_nodes: serve(authorities.clone())?, for_clients: serve(clients)? });
+        Ok(Present { changed, dial, serve, end, unnamed })
+    }
+}
+
+/// A node of an older build would resume a session.
+fn without_resumption(mut config: ClientConfig) -> Arc<ClientConfig> {
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+impl Authorities {
+    /// The authorities of a file. The error names it.
+    pub fn read(path: &Path) -> Result<Authorities, String> {
+        Authorities::new(certificates(path)?).map_err(|why| named(path, why))
+    }
+}
+
+/// The text of a file. Editors on Windows begin it with a mark, which would hide the first certificate.
+fn pem_text(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = fs::read(path).map_err(|error| named(path, error))?;
+    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(&pem_text(path)?).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err(named(path, "there is no certificate in it in PEM format")),
+        read => read.map_err(|error| malformed(path, error)),
+    }
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    PrivateKeyDer::from_pem_slice(&pem_text(path)?).map_err(|error| match error {
+        pem::Error::NoItemsFound => named(path, "there is no private key in it in PEM format and without a password"),
+        other => malformed(path, other),
+    })
+}
+
+fn malformed(path: &Path, error: pem::Error) -> String {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => named(path, "it is cut off: an END line is missing"),
+        pem::Error::IllegalSectionStart { .. } => named(path, "it has a BEGIN line that is not valid PEM"),
+        other => named(path, format!("it is not valid PEM: {other}")),
+    }
+}
+
+fn named(path: &Path, error: impl std::fmt::Display) -> String {
+    format!("{}: {error}", path.display())
+}

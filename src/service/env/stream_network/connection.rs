@@ -1,0 +1,266 @@
+//! An open connection between two nodes: hellos, then envelopes in both directions.
+
+use std::{io, pin::pin, sync::Arc, time::Duration};
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+
+use super::{HELLO_MAX, Shared, lock, outbox::Outbox};
+use crate::{
+    env::{
+        Channel, Env, Identity, NetworkEvent, Via,
+        failures::TIMED_OUT,
+        link::{self, Event, Hello, Link, Verdict},
+        within,
+    },
+    log,
+    wire::Body,
+};
+
+/// Bytes of one read.
+const READ_BYTES: usize = 64 << 10;
+
+/// Bytes of frames in one write. A larger frame is written alone.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// After a refusal this side reads on for this time and this many bytes, until the other side closes. Closing a socket
+/// with unread bytes would reset it, and the reset could overtake the reason.
+const FAREWELL_MAX: Duration = Duration::from_secs(1);
+const FAREWELL_BYTES_MAX: u64 = 1 << 20;
+
+/// The end of a connection.
+pub(super) enum End {
+    /// One side refused the other, which had this identity.
+    Verdict(Option<Identity>, Verdict),
+    /// It could not be opened, or it broke.
+    Broken(String),
+}
+
+impl From<io::Error> for End {
+    fn from(error: io::Error) -> Self {
+        End::Broken(error.to_string())
+    }
+}
+
+/// The end of a connection that took too long to open.
+fn too_slow() -> End {
+    End::Broken(TIMED_OUT.into())
+}
+
+/// A connection on which both sides have sent a hello.
+pub(super) struct Connection<E: Env> {
+    reader: ReadHalf<E::Stream>,
+    writer: Writer<E>,
+    link: Link,
+    peer: Identity,
+}
+
+/// The sending half.
+struct Writer<E: Env> {
+    stream: WriteHalf<E::Stream>,
+    /// The last hello that this side sent.
+    hello: Hello,
+    frames: Vec<u8>,
+    /// A write has begun and not ended, so the other side could not read another frame.
+    inside_frame: bool,
+}
+
+impl<E: Env> Connection<E> {
+    /// Sends a hello on a stream that this node dialled for `channel`, and waits for the answer.
+    pub(super) async fn dialled(shared: &Shared<E>, stream: E::Stream, channel: Channel) -> Result<Self, End> {
+        let (mut reader, stream) = tokio::io::split(stream);
+        let mut writer = Writer::new(stream, Hello::new(shared.identity.get(), channel));
+        let mut link = Link::new(&[channel], shared.limits.frame_bytes_max);
+        let hear = async {
+            writer.send_hello().await?;
+            hear_hello(shared, &mut reader, &mut link).await
+        };
+        let heard = within(&shared.env, HELLO_MAX, hear).await.unwrap_or_else(|| Err(too_slow()));
+        Self::stand(shared, reader, writer, link, heard.map(|(peer, _)| peer)).await
+    }
+
+    /// Waits for a hello on an accepted stream, and answers it.
+    pub(super) async fn accepted(shared: &Shared<E>, stream: E::Stream, channels: &[Channel]) -> Result<Self, End> {
+        let (mut reader, stream) = tokio::io::split(stream);
+        // The other side chooses the channel, so this hello is not sent before that.
+        let mut writer = Writer::new(stream, Hello::new(shared.identity.get(), Channel::Raft));
+        let mut link = Link::new(channels, shared.limits.frame_bytes_max);
+        let hear = async {
+            let (peer, channel) = hear_hello(shared, &mut reader, &mut link).await?;
+            writer.hello = Hello::new(shared.identity.get(), channel);
+            writer.send_hello().await?;
+            Ok(peer)
+        };
+        let heard = within(&shared.env, HELLO_MAX, hear).await.unwrap_or_else(|| Err(too_slow()));
+        Self::stand(shared, reader, writer, link, heard).await
+    }
+
+    async fn stand(
+        shared: &Shared<E>,
+        mut reader: ReadHalf<E::Stream>,
+        writer: Writer<E>,
+        link: Link,
+        heard: Result<Identity, End>,
+    ) -> Result<Self, End> {
+        match heard {
+            Ok(peer) => Ok(Self { reader, writer, link, peer }),
+            Err(end) => {
+                writer.send_refusal(shared, &mut reader, &end).await;
+                Err(end)
+            }
+        }
+    }
+
+    /// The other side's identity.
+    pub(super) fn peer(&self) -> Identity {
+        self.peer
+    }
+
+    /// Moves envelopes in both directions until one side ends or refuses. Neither direction waits for the other.
+    pub(super) async fn run(self, shared: &Arc<Shared<E>>, via: &Via, outbox: &Outbox) -> End {
+        let Self { mut reader, mut writer, mut link, peer } = self;
+        let end = {
+            let mut reading = pin!(read(shared, &mut reader, &mut link, via, writer.hello.channel));
+            tokio::select! {
+                biased;
+                // The writer comes first: it pauses when the socket is full, while a busy reader could use all of the
+                // task's time. If it fails, the other side may have sent the reason.
+                end = writer.run(shared, peer, outbox) => {
+                    within(&shared.env, FAREWELL_MAX, reading).await.unwrap_or(end)
+                }
+                end = &mut reading => end,
+            }
+        };
+        writer.send_refusal(shared, &mut reader, &end).await;
+        end
+    }
+}
+
+/// Reads until the first hello.
+async fn hear_hello<E: Env>(
+    shared: &Shared<E>,
+    reader: &mut ReadHalf<E::Stream>,
+    link: &mut Link,
+) -> Result<(Identity, Channel), End> {
+    loop {
+        match shared.next(link)? {
+            Some(Event::Hello(peer, channel)) => return Ok((peer, channel)),
+            Some(Event::Envelope(..)) => unreachable!("a link gives no envelope before the hello"),
+            None => fill(reader, link).await?,
+        }
+    }
+}
+
+/// Reads and reports events until the connection ends.
+async fn read<E: Env>(
+    shared: &Shared<E>,
+    reader: &mut ReadHalf<E::Stream>,
+    link: &mut Link,
+    via: &Via,
+    channel: Channel,
+) -> End {
+    loop {
+        let result = match shared.next(link) {
+            Ok(Some(Event::Envelope(sender, body))) => {
+                shared.report(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
+                Ok(())
+            }
+            Ok(Some(Event::Hello(peer, _))) => {
+                shared.report_contact(peer).await;
+                Ok(())
+            }
+            Ok(None) => fill(reader, link).await,
+            Err(end) => Err(end),
+        };
+        if let Err(end) = result {
+            return end;
+        }
+    }
+}
+
+async fn fill<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) -> Result<(), End> {
+    let input = link.input();
+    input.reserve(READ_BYTES);
+    match reader.read_buf(input).await? {
+        0 => Err(End::Broken("the other side closed".into())),
+        _ => Ok(()),
+    }
+}
+
+impl<E: Env> Shared<E> {
+    /// The next event of `link`, judged with this node's present identity.
+    fn next(&self, link: &mut Link) -> Result<Option<Event>, End> {
+        let event = link.next(&self.identity.get(), &mut lock(&self.incarnations));
+        event.map_err(|verdict| End::Verdict(link.claimed(), verdict))
+    }
+}
+
+impl<E: Env> Writer<E> {
+    fn new(stream: WriteHalf<E::Stream>, hello: Hello) -> Self {
+        Self { stream, hello, frames: Vec::new(), inside_frame: false }
+    }
+
+    async fn send_hello(&mut self) -> io::Result<()> {
+        link::put_hello(&mut self.frames, &self.hello);
+        self.write().await
+    }
+
+    /// Writes queued envelopes until the connection ends.
+    async fn run(&mut self, shared: &Shared<E>, peer: Identity, outbox: &Outbox) -> End {
+        loop {
+            outbox.filled().await;
+            // Otherwise each request that a node passes on would have a system call of its own, on both nodes.
+            shared.env.let_others_run().await;
+            let bodies = outbox.take(WRITE_BYTES as u64);
+            if bodies.is_empty() && outbox.is_hung_up() {
+                // The other side closes too when it reads the end, and so the reader ends.
+                let _ = self.stream.shutdown().await;
+                return End::Broken("this side closed".into());
+            }
+            self.put(shared, peer, bodies);
+            if let Err(error) = self.write().await {
+                return error.into();
+            }
+        }
+    }
+
+    /// Encodes `bodies`, after another hello if this node has learnt its cluster or store.
+    fn put(&mut self, shared: &Shared<E>, peer: Identity, bodies: Vec<Body>) {
+        let (ours, durable) = (shared.identity.get(), shared.identity.durable());
+        if ours != self.hello.identity {
+            self.hello.identity = ours;
+            link::put_hello(&mut self.frames, &self.hello);
+        }
+        for body in bodies {
+            link::put_envelope(&mut self.frames, &shared.stamp.envelope(&ours, durable, peer.incarnation, body));
+        }
+    }
+
+    async fn write(&mut self) -> io::Result<()> {
+        self.inside_frame = true;
+        self.stream.write_all(&self.frames).await?;
+        self.stream.flush().await?;
+        self.inside_frame = false;
+        self.frames.clear();
+        // Returns the memory that a large frame needed.
+        self.frames.shrink_to(2 * WRITE_BYTES);
+        Ok(())
+    }
+
+    /// Sends the reason if this side refuses, and lets the other side read it before the connection closes.
+    async fn send_refusal(mut self, shared: &Shared<E>, reader: &mut ReadHalf<E::Stream>, end: &End) {
+        let End::Verdict(_, Verdict::Refuse(refusal)) = end else { return };
+        if self.inside_frame {
+            return;
+        }
+        let farewell = async {
+            self.frames.clear();
+            link::put_refusal(&mut self.frames, &refusal.to_string());
+            self.write().await?;
+            self.stream.shutdown().await?;
+            tokio::io::copy(&mut reader.take(FAREWELL_BYTES_MAX), &mut tokio::io::sink()).await
+        };
+        if within(&shared.env, FAREWELL_MAX, farewell).await.is_none() {
+            log::debug!(%refusal, "the refused side does not close");
+        }
+    }
+}

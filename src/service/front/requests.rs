@@ -1,0 +1,287 @@
+//! Sends requests to the router, with limits and metrics.
+
+use std::{
+    fmt::Debug,
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+
+use super::{
+    Access, BodyMemory, Caller, Token,
+    clients::{Client, Clients, LOGIN_PERIOD},
+    watch::Watches,
+};
+use crate::{
+    client::Failure,
+    config::Limits,
+    env::{Env, Signal},
+    log,
+    metrics::{Metrics, Scrape},
+    planted::{Bug, planted},
+    probe::probe,
+    router::{Answer, Router},
+    types::{Instant, KeyRange},
+    wire::{Found, Op, Read, Write, Written},
+};
+
+/// Takes the requests of one caller.
+#[derive(Clone)]
+pub struct Front<E: Env> {
+    parts: Arc<Parts<E>>,
+    /// The sender of these requests.
+    pub caller: Caller,
+    pub(super) token: Option<Token>,
+    pub(super) client: Arc<Client>,
+}
+
+impl<E: Env> Deref for Front<E> {
+    type Target = Parts<E>;
+
+    fn deref(&self) -> &Parts<E> {
+        &self.parts
+    }
+}
+
+/// The state that all connections share.
+pub struct Parts<E: Env> {
+    /// Clock, disk, network and tasks of this node.
+    pub env: E,
+    /// The router of this node.
+    pub router: Router<E>,
+    /// `[limits]`.
+    pub limits: Limits,
+    /// Memory for requests and answers.
+    pub memory: BodyMemory,
+    /// The users.
+    pub access: Arc<Access>,
+    /// Raised when the node stops.
+    pub stop: Signal,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) watches: Watches<E>,
+    in_flight: AtomicUsize,
+    clients: Clients,
+}
+
+/// A request in flight, until it is dropped: in the count of the node, and in that of its client.
+pub struct InFlight<'a>([&'a AtomicUsize; 2]);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        for count in self.0 {
+            count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Too many requests are in flight.
+#[derive(Debug, thiserror::Error)]
+pub enum Overloaded {
+    /// On this node.
+    #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
+    Node(usize),
+    /// From the caller's address.
+    #[error("overloaded: {0} requests from this address are in flight (limits.requests-per-client-max)")]
+    Client(usize),
+}
+
+/// Measures a request until it is dropped: that may happen early, because the client has gone.
+struct Timed<'a, E: Env> {
+    front: &'a Front<E>,
+    kind: &'static str,
+    began: Instant,
+    outcome: &'static str,
+}
+
+impl<E: Env> Timed<'_, E> {
+    fn end<T>(mut self, result: &Result<T, Failure>) {
+        self.outcome = match result {
+            Ok(_) => "done",
+            Err(Failure::Invalid(_)) => "invalid",
+            Err(Failure::Unauthenticated(_) | Failure::Denied(_)) => "denied",
+            Err(Failure::NotNow(_)) => "refused",
+            Err(Failure::Unknown(_)) => "unknown",
+        };
+    }
+}
+
+impl<E: Env> Drop for Timed<'_, E> {
+    fn drop(&mut self) {
+        self.front.metrics.request(self.kind, self.outcome, self.front.env.now().since(self.began));
+    }
+}
+
+impl<E: Env> Front<E> {
+    /// Sends requests to `router`.
+    pub fn new(
+        env: E,
+        router: Router<E>,
+        limits: &Limits,
+        access: Arc<Access>,
+        metrics: Arc<Metrics>,
+        stop: Signal,
+    ) -> Front<E> {
+        let (memory, limits, in_flight) = (BodyMemory::new(limits), limits.clone(), AtomicUsize::new(0));
+        let caller = access.caller(None);
+        let watches = Watches::new(router.clone(), &limits);
+        Front {
+            parts: Arc::new(Parts {
+                env,
+                router,
+                limits,
+                memory,
+                access,
+                stop,
+                metrics,
+                watches,
+                in_flight,
+                clients: Clients::default(),
+            }),
+            client: Arc::default(),
+            caller,
+            token: None,
+        }
+    }
+
+    /// Takes the requests of a connection from `address`.
+    pub fn for_client(&self, address: &str) -> Front<E> {
+        // The table of clients has two entries for each connection that the HTTP and the Redis port allow.
+        Front { client: self.clients.at(address, 4 * self.limits.connections_max), ..self.clone() }
+    }
+
+    /// Counts a wrong token, and waits if the client's address has sent too many. Valid tokens never wait, so one
+    /// client cannot lock out the others behind the same proxy.
+    pub async fn fail_login(&self) {
+        let (count, most) = (self.client.fail_login(self.env.now()), self.limits.failed_logins_per_client_max);
+        if count == most + 1 {
+            log::warn!(
+                from = self.client.address,
+                "too many wrong tokens: their answers wait (limits.failed-logins-per-client-max)"
+            );
+        }
+        if count > most {
+            self.env.sleep(LOGIN_PERIOD).await;
+        }
+    }
+
+    /// Takes the requests of the user with this token.
+    pub fn for_token(&self, token: Option<&Token>) -> Front<E> {
+        Front {
+            parts: self.parts.clone(),
+            caller: self.access.caller(token),
+            token: token.cloned(),
+            client: self.client.clone(),
+        }
+    }
+
+    /// As the same caller, who may have been removed meanwhile.
+    pub fn again(&self) -> Front<E> {
+        self.for_token(self.token.as_ref())
+    }
+
+    /// Logs a command that changes the cluster.
+    pub fn audit(&self, command: &dyn Debug) {
+        log::info!(user = self.caller.name(), ?command, "a command of an administrator");
+    }
+
+    /// The rows from `range.start` on that the caller may read, see [`Router::scan`].
+    pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
+        let mut parts = self.caller.readable(range)?.into_iter();
+        probe!(
+            matches!(&self.caller, Caller::User(user) if !user.grants.is_empty()),
+            "a scan is limited to the prefixes of its user"
+        );
+        let Some(first) = parts.next() else { return Ok(Answer::Rows { rows: Vec::new(), next: None }) };
+        match self.measured("scan", self.router.scan(first, rows_max, bytes_max)).await? {
+            Answer::Rows { rows, next: None } => {
+                Ok(Answer::Rows { rows, next: parts.next().map(|part| part.start.into()) })
+            }
+            answer => Ok(answer),
+        }
+    }
+
+    /// Deletes the keys of `range`, if the caller may write them all.
+    pub(crate) async fn delete_range(&self, range: KeyRange) -> Result<(), Failure> {
+        if !range.without(self.caller.writer()?.readable(range.clone())?).is_empty() {
+            let name = self.caller.name();
+            return Err(Failure::Denied(format!("not all keys of this range may be written, by the user {name:?}")));
+        }
+        self.measured("delete_range", self.router.delete_ranges(&[range])).await
+    }
+
+    /// Deletes all keys that the caller may write.
+    pub(crate) async fn delete_all(&self) -> Result<(), Failure> {
+        let ranges = self.caller.writer()?.readable(KeyRange::all())?;
+        self.measured("delete_range", self.router.delete_ranges(&ranges)).await
+    }
+
+    /// Reads a key: `None` where it is missing.
+    pub fn read(&self, read: Read) -> impl Future<Output = Result<Option<Found>, Failure>> {
+        self.execute(Op::Read(read)).map(|result| match result? {
+            Answer::Found(found, _) => Ok(found),
+            _ => Err(Failure::NotNow("a read got a reply of an unexpected type".into())),
+        })
+    }
+
+    /// Changes a key.
+    pub fn write(&self, write: Write) -> impl Future<Output = Result<Written, Failure>> {
+        self.execute(Op::Write(write)).map(|result| match result? {
+            Answer::Written(written) => Ok(written),
+            _ => Err(Failure::Unknown("a write got a reply of an unexpected type".into())),
+        })
+    }
+
+    /// Sends `op` to the shard of its key.
+    pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
+        self.caller.demand_op(&op)?;
+        self.measured(op.name(), self.router.execute(op)).await
+    }
+
+    /// Measures a request of this kind.
+    pub fn measured<T>(
+        &self,
+        kind: &'static str,
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        let timed = Timed { front: self, kind, began: self.env.now(), outcome: "abandoned" };
+        // An `async fn` would have space for the request twice.
+        request.inspect(|result| timed.end(result))
+    }
+
+    /// The metrics of the node as text.
+    pub fn metrics_text(&self) -> String {
+        self.metrics.text(&Scrape {
+            in_flight: self.in_flight.load(Ordering::Relaxed),
+            memory: self.env.memory(),
+            certificate_end: self.env.certificate_end(),
+            memory_limit: self.limits.memory_max.unwrap_or_default(),
+            prophet_silence: self.router.prophet_silence(),
+        })
+    }
+
+    /// Counts a request as in flight, unless too many are.
+    pub fn try_admit(&self) -> Result<InFlight<'_>, Overloaded> {
+        let in_flight = InFlight([&self.in_flight, &self.client.in_flight]);
+        let Limits { requests_in_flight_max, requests_per_client_max, .. } = self.limits;
+        let overloaded = match in_flight.0.map(|count| count.fetch_add(1, Ordering::Relaxed)) {
+            [all, _] if all >= requests_in_flight_max => Overloaded::Node(requests_in_flight_max),
+            [_, own] if own >= requests_per_client_max => Overloaded::Client(requests_per_client_max),
+            _ => return Ok(in_flight),
+        };
+        if planted(Bug::CountRefused) {
+            std::mem::forget(in_flight);
+        }
+        probe!("a node has too many requests in flight");
+        Err(overloaded)
+    }
+
+    /// As [`Self::try_admit`]. A request that is not admitted is refused.
+    pub fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Overloaded> {
+        self.try_admit().inspect_err(|_| self.metrics.request(kind, "refused", Duration::ZERO))
+    }
+}

@@ -1,0 +1,190 @@
+//! Serves HTTP/1.1 over the Env's streams.
+
+mod lent;
+mod metered;
+mod stream;
+
+use std::{
+    convert::Infallible,
+    future::{pending, poll_fn},
+    io,
+    pin::{Pin, pin},
+    sync::OnceLock,
+    task::Poll,
+    time::Duration,
+};
+
+use axum::{
+    Router,
+    body::{Body, HttpBody},
+    extract::Request,
+    http::{HeaderValue, Version, header},
+    response::Response,
+};
+use futures_util::future::{FutureExt, select};
+use hyper::{
+    body::Incoming,
+    server::conn::http1,
+    service::{Service, service_fn},
+};
+use hyper_util::{rt::TokioIo, service::TowerToHyperService};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    sync::mpsc,
+};
+
+pub(super) use self::stream::Events;
+use self::{
+    lent::Lent,
+    metered::{BUFFER_MIN, Buffers, Metered, Progress},
+    stream::Streamed,
+};
+use super::{request::head::is_read, timer::EnvTimer};
+use crate::{
+    config::Limits,
+    env::{Env, Signal, within},
+    front::{Full, accept},
+    log,
+};
+
+/// The time for watchers to take their last events when the server stops.
+const LAST_EVENTS: Duration = Duration::from_millis(500);
+
+/// Answers the requests of a port.
+pub trait Handler: Clone + Send + Sync + 'static {
+    /// The handler for a connection from this address.
+    fn for_client(&self, _address: &str) -> Self {
+        self.clone()
+    }
+
+    /// The answer to `request`.
+    fn answer(&self, request: Request) -> impl Future<Output = Response> + Send;
+}
+
+impl Handler for Router {
+    async fn answer(&self, request: Request) -> Response {
+        let Ok(answer) = TowerToHyperService::new(self.clone()).call(request).await;
+        answer
+    }
+}
+
+/// Serves `app` until `stop` is raised, then answers the requests in flight.
+pub async fn serve<E: Env>(env: E, listener: E::Listener, app: impl Handler, limits: Limits, stop: Signal) {
+    let buffers = Buffers::new(&limits);
+    let (streaming, mut streams) = mpsc::channel(1);
+    let connection = |stream, from: &str| {
+        let app = app.for_client(from);
+        connection(env.clone(), stream, app, buffers.clone(), limits.clone(), stop.clone(), streaming.clone())
+    };
+    accept(env.clone(), listener, limits.clone(), stop.clone(), connection).await;
+    drop(streaming);
+    within(&env, LAST_EVENTS, streams.recv()).await;
+}
+
+/// Serves a connection. A watch goes on in a task of its own, which keeps `streaming` until it ends, and no longer
+/// counts as a connection.
+async fn connection<E: Env>(
+    env: E,
+    mut stream: E::Stream,
+    app: impl Handler,
+    buffers: Buffers,
+    limits: Limits,
+    stop: Signal,
+    streaming: mpsc::Sender<Infallible>,
+) {
+    let progress = Progress::default();
+    let streamed = OnceLock::new();
+    let mut metered = Metered::new(&mut stream, buffers, &progress);
+    let ended = {
+        let service = service_fn(|request| answer(&env, &app, &progress, &streamed, request).map(Ok::<_, Infallible>));
+        let connection = http1::Builder::new()
+            .timer(EnvTimer(env.clone()))
+            .header_read_timeout(limits.header_timeout)
+            .max_headers(limits.headers_max)
+            .max_buf_size(limits.header_bytes_max.max(BUFFER_MIN))
+            // A client may close its side after its last request, and wait for the answer.
+            .half_close(true)
+            // The header `date` would need a wall clock.
+            .auto_date_header(false)
+            .serve_connection(TokioIo::new(&mut metered), service);
+        let mut connection = pin!(connection);
+        tokio::select! {
+            biased;
+            ended = until_set(&streamed, connection.as_mut()) => ended,
+            () = stop.raised() => {
+                connection.as_mut().graceful_shutdown();
+                until_set(&streamed, connection).await
+            }
+        }
+    };
+    if let Err(error) = &ended {
+        log::debug!(%error, "an HTTP connection ended early");
+    }
+    let is_full = metered.is_full;
+    drop(metered);
+    if let Some(streamed) = streamed.into_inner() {
+        return env.spawn("watch", streamed.run(env.clone(), stream).map(move |()| drop(streaming)));
+    }
+    if is_full || progress.is_in_request() || ended.is_err_and(|error| error.is_parse()) {
+        let lingering = within(&env, limits.request_deadline, linger(&mut stream, is_full));
+        select(Box::pin(lingering), pin!(stop.raised())).await;
+    }
+}
+
+/// Runs `connection` until it ends, or until its handler has set `cell`.
+fn until_set<T>(
+    cell: &OnceLock<T>,
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+) -> impl Future<Output = hyper::Result<()>> {
+    poll_fn(move |context| match connection.as_mut().poll(context) {
+        Poll::Pending if cell.get().is_some() => Poll::Ready(Ok(())),
+        polled => polled,
+    })
+}
+
+async fn answer<E: Env>(
+    env: &E,
+    app: &impl Handler,
+    progress: &Progress,
+    streamed: &OnceLock<Streamed<E>>,
+    request: Request<Incoming>,
+) -> Response {
+    progress.begin_request();
+    let (head, body) = request.into_parts();
+    let is_read = is_read(&head.method);
+    let knows_chunks = head.version != Version::HTTP_10;
+    // A read of the body would ask such a client to send it.
+    let awaits_leave = head.headers.contains_key(header::EXPECT);
+    let lent = (!body.is_end_stream()).then(|| Lent::new(body));
+    let mut answer = app.answer(Request::from_parts(head, lent.clone().map_or_else(Body::empty, Body::new))).await;
+    let has_ended = match lent.filter(|body| !body.is_end_stream()) {
+        Some(rest) => !awaits_leave && Box::pin(rest.discard(env)).await,
+        None => true,
+    };
+    if has_ended {
+        progress.end_request();
+    } else {
+        answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    if is_read {
+        // An answer from a cache would not be linearizable.
+        answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    }
+    if let Some(rest) = Streamed::of(&mut answer, knows_chunks) {
+        streamed.get_or_init(|| rest);
+        return pending().await;
+    }
+    answer
+}
+
+/// Drops the rest of a refused request. The kernel resets a connection that is closed with unread bytes, and a client
+/// that sends all before it reads would never see its answer.
+async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), is_full: bool) -> io::Result<u64> {
+    if is_full {
+        let body = format!(r#"{{"key":"","error":"{Full}"}}"#);
+        let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
+        stream.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    }
+    stream.shutdown().await?;
+    tokio::io::copy(stream, &mut tokio::io::sink()).await
+}

@@ -1,0 +1,123 @@
+//! Answers that go on for as long as their client stays. hyper gives such a connection up: its buffers would take most
+//! of a watcher's memory, and it notices neither a client that has closed nor one that does not read.
+
+use std::{
+    io::{self, IoSlice},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use axum::response::Response;
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::{
+    env::{Env, within},
+    front::Watcher,
+    log,
+};
+
+/// A connection that takes no byte for this time is closed if the node is short of memory for watchers. Otherwise
+/// the stream's own time-out ends it.
+const STALL: Duration = Duration::from_secs(2);
+
+/// An extension of a response, whose body is then the events of this watcher.
+pub struct Events<E: Env>(Arc<Mutex<Option<Box<Watcher<E>>>>>);
+
+impl<E: Env> Clone for Events<E> {
+    fn clone(&self) -> Self {
+        Events(self.0.clone())
+    }
+}
+
+impl<E: Env> Events<E> {
+    pub fn new(watcher: Watcher<E>) -> Events<E> {
+        Events(Arc::new(Mutex::new(Some(Box::new(watcher)))))
+    }
+}
+
+/// An answer that is still to be written.
+pub struct Streamed<E: Env> {
+    head: Vec<u8>,
+    is_chunked: bool,
+    watcher: Box<Watcher<E>>,
+}
+
+impl<E: Env> Streamed<E> {
+    /// Takes the [`Events`] out of `answer`, if it has them.
+    pub fn of(answer: &mut Response, is_chunked: bool) -> Option<Streamed<E>> {
+        let watcher = answer.extensions_mut().remove::<Events<E>>()?.0.lock().expect("no holder panics").take()?;
+        let mut head = match is_chunked {
+            true => b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n".to_vec(),
+            false => b"HTTP/1.0 200 OK\r\n".to_vec(),
+        };
+        for (name, value) in answer.headers().iter().filter(|(name, _)| *name != "content-length") {
+            head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+        }
+        head.extend(b"\r\n");
+        Some(Streamed { head, is_chunked, watcher })
+    }
+
+    /// Writes the answer until the watch ends or the client is gone.
+    pub async fn run(mut self, env: E, mut stream: E::Stream) {
+        if let Err(error) = self.write_all(&env, &mut stream).await {
+            log::debug!(%error, "a watch ended early");
+            if error.kind() == io::ErrorKind::TimedOut {
+                self.watcher.count_stall();
+            }
+        }
+    }
+
+    async fn write_all(&mut self, env: &E, stream: &mut E::Stream) -> io::Result<()> {
+        let head = std::mem::take(&mut self.head);
+        self.write(env, stream, &mut [IoSlice::new(&head)]).await?;
+        drop(head);
+        loop {
+            let pieces = tokio::select! {
+                biased;
+                pieces = self.watcher.next() => pieces,
+                () = closed(stream) => return Ok(()),
+            };
+            // The last chunk is empty.
+            self.write_chunk(env, stream, pieces.as_deref().unwrap_or_default()).await?;
+            if pieces.is_none() {
+                return within(env, STALL, stream.shutdown()).await.unwrap_or(Ok(()));
+            }
+        }
+    }
+
+    async fn write_chunk(&self, env: &E, stream: &mut E::Stream, pieces: &[Bytes]) -> io::Result<()> {
+        let length = format!("{:x}\r\n", pieces.iter().map(Bytes::len).sum::<usize>());
+        let [before, after] = [&length, "\r\n"].map(|text| self.is_chunked.then_some(text.as_bytes()));
+        let all = before.into_iter().chain(pieces.iter().map(|piece| &piece[..])).chain(after);
+        let mut slices: Vec<_> = all.filter(|bytes| !bytes.is_empty()).map(IoSlice::new).collect();
+        if !stream.is_write_vectored() {
+            let whole = slices.iter().map(|slice| &slice[..]).collect::<Vec<_>>().concat();
+            return self.write(env, stream, &mut [IoSlice::new(&whole)]).await;
+        }
+        self.write(env, stream, &mut slices).await
+    }
+
+    async fn write(&self, env: &E, stream: &mut E::Stream, mut rest: &mut [IoSlice<'_>]) -> io::Result<()> {
+        IoSlice::advance_slices(&mut rest, 0);
+        loop {
+            match within(env, STALL, write_some(stream, rest)).await.transpose()? {
+                Some(None) => return Ok(()),
+                Some(Some(0)) => return Err(io::ErrorKind::WriteZero.into()),
+                Some(Some(written)) => IoSlice::advance_slices(&mut rest, written),
+                None if self.watcher.is_in_the_way() => return Err(io::ErrorKind::TimedOut.into()),
+                None => {}
+            }
+        }
+    }
+}
+
+/// The bytes that were written; `None` once all are flushed, which TLS needs.
+async fn write_some(stream: &mut (impl AsyncWrite + Unpin), rest: &[IoSlice<'_>]) -> io::Result<Option<usize>> {
+    if rest.is_empty() { stream.flush().await.map(|()| None) } else { stream.write_vectored(rest).await.map(Some) }
+}
+
+/// Resolves when the client has closed its side. Nothing that it sends has a meaning.
+async fn closed(stream: &mut (impl AsyncRead + Unpin)) {
+    while stream.read(&mut [0; 64]).await.is_ok_and(|bytes| bytes > 0) {}
+}

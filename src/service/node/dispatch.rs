@@ -1,0 +1,341 @@
+//! Passes network events to the store, to Prophet, or to a waiting call.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+
+use super::{
+    cold::Cold,
+    dedup::{Dedup, Origin},
+    forward::Forwarder,
+    parts::Parts,
+    ranges,
+    tickets::ReplyTo,
+    transactions,
+};
+use crate::{
+    env::{Channel, Env, Identity, Network, NetworkEvent, Sender, Via},
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    prophet,
+    router::LocalCall,
+    store,
+    types::{CallId, Fact, NodeToken, Stale, StoreId},
+    wire::{
+        Body, DataReply, DataRequest, JoinReply, ProphetReply, ProphetRequest, Refusal, Request, Response, StoreInfo,
+    },
+};
+
+/// Whether a node that belongs to no cluster yet may send this.
+fn may_newcomer_send(body: &Body) -> bool {
+    let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
+    matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_)))
+}
+
+/// The receiver of all network events.
+pub(super) struct Dispatcher<E: Env> {
+    pub parts: Arc<Parts<E>>,
+    pub contact: watch::Sender<Option<Identity>>,
+    /// The data requests that came from other nodes, and the requests to forward.
+    pub dedup: Dedup,
+    pub forwarder: Forwarder<E>,
+    pub cold: Cold,
+}
+
+impl<E: Env> Dispatcher<E> {
+    pub async fn run(mut self, mut events: mpsc::Receiver<NetworkEvent>, mut local: mpsc::Receiver<LocalCall>) {
+        loop {
+            tokio::select! {
+                biased;
+                event = events.recv() => match event {
+                    Some(event) => self.event(event),
+                    None => return,
+                },
+                call = local.recv() => match call {
+                    Some(call) => self.local(call),
+                    None => return,
+                },
+            }
+            // A task that waits is woken for each single request.
+            if events.is_empty() && local.is_empty() {
+                self.parts.env.let_others_run().await;
+            }
+        }
+    }
+
+    fn event(&mut self, event: NetworkEvent) {
+        match event {
+            NetworkEvent::Message { channel, sender, via, body } => self.message(channel, sender, via, body),
+            NetworkEvent::PeerUp { channel, address, peer } => {
+                self.parts.peers.up(self.parts.env.now(), channel, address, peer.node);
+            }
+            NetworkEvent::PeerLost { channel, address } => {
+                self.parts.peers.lost(channel, &address);
+                self.parts.rpc.lost(channel, &address);
+                self.report_to_store(channel, &address, store::Input::Unreachable);
+            }
+            NetworkEvent::PeerGone { .. } if planted(Bug::IgnoreGone) => {}
+            NetworkEvent::PeerGone { channel, address } => {
+                self.report_to_store(channel, &address, store::Input::Gone);
+            }
+            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.parts.rpc.dropped(call),
+            NetworkEvent::Dropped { .. } => {}
+            NetworkEvent::Contact { peer } => drop(self.contact.send_replace(Some(peer))),
+            NetworkEvent::Refused { peer, address, channels, why } => {
+                let name = peer.and_then(|peer| self.name_of(peer.node));
+                log::warn!(name, ?peer, address, why, "a connection was refused");
+                if let Some(peer) = peer.filter(|_| channels == [Channel::Member]) {
+                    self.parts.inboxes.to_prophet(prophet::Input::CalledFrom(peer.cluster));
+                }
+            }
+        }
+    }
+
+    /// Reports to the store what happened to a raft connection.
+    fn report_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
+        if channel == Channel::Raft {
+            for store in self.stores_at(address) {
+                self.parts.inboxes.to_store(input(store));
+            }
+        }
+    }
+
+    /// A node that lost its data folder has a new store at the address of its old one.
+    fn stores_at(&self, raft_address: &str) -> Vec<StoreId> {
+        let address_book = self.parts.address_book.lock().expect("no holder panics");
+        address_book.stores.values().filter(|store| store.raft_address == raft_address).map(|store| store.id).collect()
+    }
+
+    /// The name of a node with a store, for logs.
+    fn name_of(&self, node: NodeToken) -> Option<String> {
+        let address_book = self.parts.address_book.lock().expect("no holder panics");
+        address_book.stores.values().find(|store| store.node == node).map(StoreInfo::full_name)
+    }
+
+    /// Whether Prophet said that the node's store may not return.
+    fn is_gone(&self, node: NodeToken) -> bool {
+        let address_book = self.parts.address_book.lock().expect("no holder panics");
+        address_book.stores.values().any(|store| store.node == node && store.state.is_gone())
+    }
+
+    fn message(&mut self, channel: Channel, sender: Sender, via: Via, body: Body) {
+        // A node without a cluster could belong to any cluster. A starting node of ours may ask before it is
+        // registered, and is told to wait.
+        if sender.identity.cluster.is_none() && !may_newcomer_send(&body) {
+            return self.refuse(&via, body, "the asking node is in no cluster yet: it may only join and register");
+        }
+        // A store remembers the requests of a limited number of nodes. Nodes without a store could use that up.
+        let is_remembered =
+            || matches!(body, Body::Request { request: Request::Data(_) | Request::Forward(_) | Request::Cut(..), .. });
+        if sender.identity.store.is_none() && is_remembered() {
+            return self.refuse(&via, body, "the asking node has no store yet");
+        }
+        if !body.is_sound() {
+            let node = sender.identity.node;
+            log::warn!(name = self.name_of(node), peer = %node, ?channel, "a malformed message is refused");
+            return self.refuse(&via, body, "the request is malformed");
+        }
+        self.parts.versions.hear(&sender);
+        match (channel, body) {
+            // A full inbox drops raft messages. raft sends them again.
+            (Channel::Raft | Channel::Bulk, Body::Raft(message)) => {
+                self.cold.read_ahead(&self.parts, &message);
+                self.parts.inboxes.to_store(store::Input::Raft(message));
+            }
+            (Channel::Raft, Body::Rafts(messages)) => {
+                messages.iter().for_each(|message| self.cold.read_ahead(&self.parts, message));
+                self.parts.inboxes.to_store(store::Input::Rafts(messages));
+            }
+            (Channel::Member, Body::Member { from, message }) => {
+                let cluster = sender.identity.cluster;
+                self.parts.inboxes.to_prophet(prophet::Input::Raft { cluster, from, message });
+            }
+            (Channel::Member, Body::MemberCalls { from, is_passed_on }) => {
+                self.parts.inboxes.to_prophet(prophet::Input::Called { from, is_passed_on });
+            }
+            (Channel::Member, Body::MemberRemoved(id)) => {
+                self.parts.inboxes.to_prophet(prophet::Input::Removed(id));
+            }
+            (_, Body::Response { call, response }) => self.parts.rpc.answered(&via, call, response),
+            (channel, Body::Request { call, request }) => self.request(channel, sender, via, call, request),
+            (Channel::Bulk, Body::Chunk(chunk)) => {
+                self.parts.inboxes.to_store(store::Input::Chunk(chunk));
+            }
+            (Channel::Raft, Body::ChunkAck(ack)) => {
+                self.parts.inboxes.to_store(store::Input::ChunkAck(ack));
+            }
+            (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
+                self.parts.inboxes.to_store(store::Input::Removed(removal));
+            }
+            (Channel::Raft | Channel::Bulk, Body::Alive { without }) => {
+                self.parts.inboxes.to_store(store::Input::Alive { store: sender.identity.store, without });
+            }
+            (Channel::Raft, Body::Confirm(confirmations)) => {
+                self.parts.inboxes.to_store(store::Input::Confirm { store: sender.identity.store, confirmations });
+            }
+            (channel, _) => {
+                log::warn!(?channel, "a message of an unexpected type for this channel")
+            }
+        }
+    }
+
+    /// Drops a message. A request gets an answer, so that its sender does not wait.
+    fn refuse(&self, via: &Via, body: Body, why: &str) {
+        let Body::Request { call, request } = body else { return };
+        let response = match request {
+            Request::Data(_) => Response::Data(DataReply::Refused(Refusal::Unavailable(why.into()))),
+            Request::Routes => Response::Routes { routes: Vec::new(), stores: Vec::new() },
+            Request::Prophet(_) | Request::ProphetFor { .. } => Response::Prophet(ProphetReply::Later(why.into())),
+            Request::Forward(_) => Response::NotForwarded,
+            Request::Poll(_) => Response::Polled(Err(why.into())),
+            Request::Join(_) => Response::Join(JoinReply::Later(why.into())),
+            // Only nodes of this cluster may ask this.
+            Request::LastVersion
+            | Request::NewVersion
+            | Request::Checkup
+            | Request::Ping
+            | Request::Inventory
+            | Request::Traffic
+            | Request::Works(_)
+            | Request::LongHolds
+            | Request::Cut(..) => {
+                return;
+            }
+        };
+        self.parts.network.reply(via, Body::Response { call, response });
+    }
+
+    fn request(&mut self, channel: Channel, sender: Sender, via: Via, call: CallId, request: Request) {
+        let reply_to = ReplyTo::Remote(via.clone(), call);
+        match (channel, request) {
+            (Channel::Client, Request::Data(request)) => {
+                if self.is_new(&sender) {
+                    return self.queue_in_store(reply_to, request);
+                }
+                probe!(!request.op.is_read(), "the network delivers a write twice");
+                // The first copy gets the answer. "Refused" would be wrong, since that copy may have been proposed.
+                self.parts.env.observe(&Fact::Stale { shard: request.shard, what: Stale::Duplicate });
+            }
+            (Channel::Client, Request::Forward(forward)) => {
+                // A copy would leave in an envelope of its own, which the receiver could not tell from a new request.
+                if self.is_new(&sender) {
+                    self.forwarder.forward(sender.identity.node, via, call, *forward);
+                }
+            }
+            (Channel::Client | Channel::Prophet, Request::Ping) => {
+                self.parts.network.reply(&via, Body::Response { call, response: Response::Pong });
+            }
+            (Channel::Client, Request::Routes) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
+            }
+            (Channel::Client, Request::Poll(poll)) => ranges::poll(&self.parts, reply_to, poll),
+            (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
+            (Channel::Client, Request::Inventory) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
+            }
+            (Channel::Client, Request::Traffic) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.parts.traffic() });
+            }
+            (Channel::Client, Request::Works(id)) => {
+                let response = Response::Works(self.parts.router.works_on(id));
+                self.parts.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::LongHolds) => {
+                let response = Response::LongHolds(self.parts.router.own_long_holds());
+                self.parts.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::Cut(cut, step)) => {
+                // Late copies of a pause and its end would make pieces of another moment.
+                if self.is_new(&sender) {
+                    transactions::step_cut(&self.parts, reply_to, cut, step);
+                }
+            }
+            (Channel::Client, Request::LastVersion) => {
+                let response = match self.is_gone(sender.identity.node) {
+                    true => Response::GivenUp,
+                    false => Response::LastVersion(self.parts.versions.of(sender.identity.node)),
+                };
+                self.parts.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::NewVersion) => {
+                self.parts.versions.replace(&sender);
+                self.parts.network.reply(&via, Body::Response { call, response: Response::LastVersion(None) });
+            }
+            (Channel::Prophet, Request::Prophet(request)) => {
+                self.queue_in_prophet(reply_to, sender.identity.node, request);
+            }
+            (Channel::Prophet, Request::ProphetFor { node, request }) => self.queue_in_prophet(reply_to, node, request),
+            (Channel::Member, Request::Join(request)) => {
+                let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
+                if !self.parts.inboxes.to_prophet(prophet::Input::Join { ticket, request }) {
+                    let reply = Response::Join(JoinReply::Later("Prophet has not started on this node yet".into()));
+                    self.parts.prophet_tickets.answer(&self.parts.network, ticket.0, reply);
+                }
+            }
+            (channel, request) => {
+                log::warn!(?channel, ?request, "a request of an unexpected type for this channel")
+            }
+        }
+    }
+
+    /// Whether the envelope of `sender` came for the first time.
+    fn is_new(&mut self, sender: &Sender) -> bool {
+        let Identity { node, incarnation, .. } = sender.identity;
+        self.dedup.is_new(Origin { node, incarnation, seq: sender.seq }) || planted(Bug::ProposeDuplicate)
+    }
+
+    fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {
+        let ticket = prophet::Ticket(self.parts.prophet_tickets.issue(reply_to));
+        if !self.parts.inboxes.to_prophet(prophet::Input::Request { ticket, node, request }) {
+            let reply = Response::Prophet(ProphetReply::NotLeader(None));
+            self.parts.prophet_tickets.answer(&self.parts.network, ticket.0, reply);
+        }
+    }
+
+    fn queue_in_store(&mut self, reply_to: ReplyTo, request: DataRequest) {
+        let ticket = store::Ticket(self.parts.store_tickets.issue(reply_to));
+        let input = store::Input::Request { ticket, arrived: self.parts.env.now(), request };
+        self.cold.pass(&self.parts, input, |parts, input| {
+            let store::Input::Request { ticket, .. } = input else { unreachable!("it was made so") };
+            if !parts.inboxes.to_store(input) {
+                let refusal = if parts.inboxes.store.get().is_some() {
+                    Refusal::Overloaded("the store's inbox is full".into())
+                } else {
+                    Refusal::Unavailable("the store is not registered with Prophet yet".into())
+                };
+                parts.store_tickets.answer(&parts.network, ticket.0, Response::Data(DataReply::Refused(refusal)));
+            }
+        });
+    }
+
+    fn routes(&self) -> Response {
+        let (routes, stores) = self.parts.router.known();
+        Response::Routes { routes, stores }
+    }
+
+    fn inventory(&self) -> Response {
+        Response::Inventory(Box::new(self.parts.router.inventory(self.parts.policy())))
+    }
+
+    fn local(&mut self, LocalCall { request, reply }: LocalCall) {
+        match request {
+            Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
+            Request::Poll(poll) => ranges::poll(&self.parts, ReplyTo::Local(reply), poll),
+            Request::Routes => drop(reply.send(self.routes())),
+            Request::Checkup => self.parts.check_up(ReplyTo::Local(reply)),
+            Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {
+                unreachable!("requests for Prophet go to Prophet's addresses")
+            }
+            // Another node may ask this one to forward to itself, where a name leads to the wrong node.
+            Request::Ping => drop(reply.send(Response::Pong)),
+            Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
+            Request::Inventory => drop(reply.send(self.inventory())),
+            Request::Traffic => drop(reply.send(self.parts.traffic())),
+            Request::Works(id) => drop(reply.send(Response::Works(self.parts.router.works_on(id)))),
+            Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.router.own_long_holds()))),
+            Request::Cut(cut, step) => transactions::step_cut(&self.parts, ReplyTo::Local(reply), cut, step),
+            Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! A node's data folder: its lock, its engine and the node's record.
+
+use std::{path::Path, sync::atomic::Ordering};
+
+use serde::{Deserialize, Serialize};
+
+use super::{NodeError, ballast, versions::VERSIONS_MAX};
+use crate::{
+    config::Config,
+    engine::{
+        Batch, Compaction, Engine, EngineError, Sizes, Table, View,
+        format6::{self, Content, Part},
+    },
+    env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
+    log,
+    planted::{Bug, planted},
+    router::AddressBook,
+    store,
+    types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
+    wire::{Policy, decode, encode},
+};
+
+const RECORD: &[u8] = b"node";
+const ADDRESS_BOOK: &[u8] = b"book";
+const USERS: &[u8] = b"users";
+const POLICY: &[u8] = b"policy";
+
+pub(super) const STORE_FILE: &str = "store.redb";
+pub(super) const PROPHET_FILE: &str = "prophet.redb";
+
+/// Bytes of page cache for `prophet.redb`.
+const PROPHET_CACHE_BYTES: usize = 4 << 20;
+/// Bytes of a segment of its journal, at most.
+const PROPHET_ROUND_BYTES: usize = 1 << 20;
+
+/// The node's record.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub node: NodeToken,
+    pub incarnation: Incarnation,
+    /// The latest versions of this folder, the present one last.
+    pub versions: Vec<FolderVersion>,
+    pub cluster: ClusterId,
+    pub store: StoreId,
+    /// The configured name; `None` for the host's.
+    pub name: Option<String>,
+    pub membership: Membership,
+    /// Batches of Prophet's file when it was opened last, or when this node left Prophet. After that the file may be
+    /// deleted.
+    pub prophet_batches: u64,
+    /// No build opens the folder that does not know this version.
+    pub version: ClusterVersion,
+}
+
+/// The folder's part in Prophet's group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Membership {
+    /// Not a member, or not yet.
+    None,
+    /// A member.
+    Member(ReplicaId),
+    /// A former member. It takes part no more.
+    Removed(ReplicaId),
+    /// It founded a second cluster although it belongs to this one.
+    SecondCluster(ClusterId),
+}
+
+/// An open data folder. Its engines hold its lock.
+pub(super) struct Folder {
+    pub engine: Engine,
+    /// Prophet's file, on a Prophet node or a former one.
+    pub prophet: Option<Engine>,
+    pub record: Record,
+    pub address_book: AddressBook,
+    pub policy: Option<Policy>,
+    users: Option<Vec<User>>,
+}
+
+impl Folder {
+    /// Opens the folder, or creates it, and begins a new incarnation.
+    pub async fn open<E: Env>(env: &E, config: &Config, build: ClusterVersion) -> Result<Folder, NodeError> {
+        let disk = env.disk().clone();
+        let folder = config.dir_data.clone();
+        let lock = SharedLock::new(lock(&disk, &folder)?);
+        ballast::give_up(&disk, &folder, config.limits.disk_reserve)
+            .map_err(|error| NodeError::Disk(error.to_string()))?;
+        let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
+        let names = disk.list(&folder).map_err(|error| NodeError::Disk(error.to_string()))?;
+        let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
+            true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
+            false => None,
+        };
+        let (record, address_book, users, policy) = read(&engine)?;
+        let mut record = admit(env, config, build, record)?;
+        let found = prophet.as_ref().map_or(0, Engine::found);
+        let is_member = matches!(record.membership, Membership::Member(_));
+        let of_prophet = if is_member { found } else { found.max(record.prophet_batches) };
+        record.versions.push(FolderVersion { incarnation: record.incarnation, batch: engine.found() + of_prophet });
+        record.versions.drain(..record.versions.len().saturating_sub(VERSIONS_MAX));
+        let mut folder = Folder { engine, prophet, record, address_book, policy, users };
+        folder.save(env).await?;
+        Ok(folder)
+    }
+
+    /// Makes the record durable.
+    pub async fn save<E: Env>(&mut self, env: &E) -> Result<(), EngineError> {
+        let batches = self.prophet.as_ref().map_or(0, |prophet| prophet.durable().load(Ordering::Acquire));
+        self.record.prophet_batches = self.record.prophet_batches.max(batches);
+        put(env, &self.engine, RECORD, encode(&self.record)).await
+    }
+
+    /// The users of the cluster, as Prophet sent them last. A cluster of an older version has none.
+    pub fn known_users(&self) -> Option<Vec<User>> {
+        if planted(Bug::ForgetUsers) {
+            return Some(Vec::new());
+        }
+        let had_none = !self.record.store.is_none() && self.address_book.version < ClusterVersion::USERS;
+        self.users.clone().or(had_none.then(Vec::new))
+    }
+
+    pub fn identity(&self) -> SharedIdentity {
+        let Record { node, incarnation, cluster, store, .. } = self.record;
+        let engines = [Some(&self.engine), self.prophet.as_ref()];
+        let durable = engines.into_iter().flatten().map(Engine::durable).collect();
+        SharedIdentity::with_durable(Identity { cluster, node, store, incarnation }, durable)
+    }
+}
+
+/// Opens an engine of the folder, or creates it. Migrates the folder first if the file has format 6.
+async fn open_engine<E: Env>(
+    env: &E,
+    config: &Config,
+    name: &'static str,
+    lock: SharedLock,
+) -> Result<Engine, EngineError> {
+    match open_current(env, config, name, lock.clone()).await {
+        Err(EngineError::Format { found: format6::FORMAT, .. }) => migrate(env, config, lock.clone()).await?,
+        opened => return opened,
+    }
+    open_current(env, config, name, lock).await
+}
+
+async fn migrate<E: Env>(env: &E, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
+    let parts = [
+        (PROPHET_FILE, Content::Prophet(config.cluster.known_in(ClusterVersion::FIRST))),
+        (STORE_FILE, Content::Store),
+    ];
+    let parts = parts.map(|(name, content)| Part { name, content, segment_bytes: segment_bytes(config, name) });
+    let (disk, folder, began) = (env.disk().clone(), config.dir_data.clone(), env.now());
+    log::info!("the data folder has format 6: migrating it, which copies all rows");
+    let migrate = move || {
+        // The work may outlast a node that is stopped.
+        let _lock = lock;
+        format6::migrate(&disk, &folder, &parts)
+    };
+    env.disk().offload(migrate).await?;
+    log::info!(took = ?env.now().since(began), "migrated the data folder; no build of format 6 opens it any more");
+    Ok(())
+}
+
+/// Bytes of a segment of the journal of the file `name`.
+fn segment_bytes(config: &Config, name: &str) -> usize {
+    let bytes = config.limits.segment_bytes();
+    if name == STORE_FILE { bytes } else { bytes.min(PROPHET_ROUND_BYTES) }
+}
+
+/// Opens an engine of today's format, or creates it. Compacts it first if most of the file is free.
+async fn open_current<E: Env>(
+    env: &E,
+    config: &Config,
+    name: &'static str,
+    lock: SharedLock,
+) -> Result<Engine, EngineError> {
+    let (opener, path, slack_max) = (env.disk().clone(), config.dir_data.join(name), config.limits.file_slack_max);
+    let limits = &config.limits;
+    let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
+    // The space that the ballast has freed for this start may be gone by the next flush.
+    let is_disk_short = space.available <= 2 * limits.disk_reserve;
+    let sizes = match name {
+        STORE_FILE => Sizes {
+            cache_bytes: limits.cache_bytes(),
+            segment_bytes: segment_bytes(config, name),
+            segment_rows: ballast::segment_rows(limits.disk_reserve),
+            must_checkpoint: is_disk_short,
+        },
+        // Prophet's file is small.
+        _ => Sizes {
+            cache_bytes: PROPHET_CACHE_BYTES,
+            segment_bytes: segment_bytes(config, name),
+            must_checkpoint: is_disk_short,
+            ..Sizes::default()
+        },
+    };
+    let began = env.now();
+    // On a disk that is nearly full the store has to know how much of the file is free.
+    let may_skip_count = name == STORE_FILE && !is_disk_short;
+    let used_min = move |view: &View| if may_skip_count { store::bytes_held(view) } else { Ok(0) };
+    let open = move || {
+        let opened = Engine::open_compact(&opener, &path, slack_max, &sizes, used_min);
+        opened.map(|(engine, compaction)| (engine.with_lock(lock), compaction))
+    };
+    let (engine, compaction) = env.disk().offload(open).await?;
+    if let Some(Compaction { before, after }) = compaction {
+        log::info!(name, before, after, took = ?env.now().since(began), "compacted a file that was mostly free");
+    }
+    Ok(engine)
+}
+
+/// Makes the address book durable.
+pub(super) async fn save_address_book<E: Env>(
+    env: &E,
+    engine: &Engine,
+    address_book: &AddressBook,
+) -> Result<(), EngineError> {
+    put(env, engine, ADDRESS_BOOK, encode(address_book)).await
+}
+
+/// Makes the users durable.
+pub(super) async fn save_users<E: Env>(env: &E, engine: &Engine, users: &[User]) -> Result<(), EngineError> {
+    put(env, engine, USERS, encode(&users)).await
+}
+
+/// Makes the policy durable, and its users in the same batch.
+pub(super) async fn save_policy<E: Env>(env: &E, engine: &Engine, policy: &Policy) -> Result<(), EngineError> {
+    put_all(env, engine, vec![(POLICY, encode(policy)), (USERS, encode(&policy.users))]).await
+}
+
+async fn put<E: Env>(env: &E, engine: &Engine, key: &[u8], value: Vec<u8>) -> Result<(), EngineError> {
+    put_all(env, engine, vec![(key, value)]).await
+}
+
+async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) -> Result<(), EngineError> {
+    let mut batch = Batch::new(engine.view());
+    rows.into_iter().for_each(|(key, value)| batch.put(Table::Meta, key.to_vec(), value.into()));
+    let engine = engine.clone();
+    env.disk().offload(move || engine.commit(batch)).await
+}
+
+/// Whether a file of this name in a data folder is a node's.
+pub fn is_own_file(name: &str) -> bool {
+    ["LOCK", "ballast", ".gitkeep", "store.", "prophet."].iter().any(|own| name.starts_with(own))
+}
+
+/// Whether a node with `config` would take the folder. `disk` must keep its writes to itself.
+pub fn check_folder<E: Env>(env: &E, disk: &impl Disk, config: &Config) -> Result<(), NodeError> {
+    let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
+        // A start migrates such a file.
+        Err(EngineError::Format { found: format6::FORMAT, .. }) => Ok(None),
+        opened => opened.map(Some),
+    };
+    let Some(engine) = open(STORE_FILE)? else { return Ok(()) };
+    config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
+    admit(env, config, ClusterVersion::BUILD, read(&engine)?.0).map(drop)
+}
+
+fn lock<D: Disk>(disk: &D, folder: &Path) -> Result<Box<dyn Lock>, NodeError> {
+    let start = |what: &str, error: std::io::Error| {
+        NodeError::Start(format!("dir-data = {:?}: {what}: {error}", folder.display().to_string()))
+    };
+    disk.create_private_dir(folder, is_own_file).map_err(|error| start("cannot be made", error))?;
+    disk.lock(&folder.join("LOCK")).map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => NodeError::Start(format!(
+            "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",
+            folder.display().to_string()
+        )),
+        _ => start("cannot be locked", error),
+    })
+}
+
+type Known = (Option<Record>, AddressBook, Option<Vec<User>>, Option<Policy>);
+
+fn read(engine: &Engine) -> Result<Known, EngineError> {
+    let view = engine.view();
+    let record = view.get(Table::Meta, RECORD)?.map(|row| decode(&row)).transpose()?;
+    // Losing the address book costs time only.
+    let address_book = view.get(Table::Meta, ADDRESS_BOOK)?.and_then(|row| decode(&row).ok()).unwrap_or_default();
+    let users = view.get(Table::Meta, USERS)?.map(|row| decode(&row)).transpose()?;
+    let policy = view.get(Table::Meta, POLICY)?.map(|row| decode(&row)).transpose()?;
+    Ok((record, address_book, users, policy))
+}
+
+/// The record for this start, if the folder fits the configuration.
+fn admit<E: Env>(env: &E, config: &Config, build: ClusterVersion, found: Option<Record>) -> Result<Record, NodeError> {
+    let name = Some(config.prophet.name.clone()).filter(|name| *name != Config::default().prophet.name);
+    let random = env.rng().id();
+    let Some(mut record) = found else {
+        // Exact as a JSON number, for readers that have only doubles.
+        let node = NodeToken(random >> 11);
+        let incarnation = Incarnation::NONE.next(env.rng().id());
+        return Ok(Record {
+            node,
+            incarnation,
+            versions: Vec::new(),
+            cluster: ClusterId::NONE,
+            store: StoreId::NONE,
+            name,
+            membership: Membership::None,
+            prophet_batches: 0,
+            version: ClusterVersion::FIRST,
+        });
+    };
+    if build < record.version {
+        return Err(NodeError::Start(format!(
+            "dir-data = {:?} has {}, and this build knows {} at most: all nodes of the cluster ran a newer build; start \
+             that one",
+            config.dir_data.display().to_string(),
+            record.version,
+            build.0
+        )));
+    }
+    if let (Some(ours), Some(theirs)) = (&name, &record.name)
+        && ours != theirs
+    {
+        return Err(NodeError::Start(format!(
+            "dir-data = {:?} belongs to the node {theirs:?}, and prophet.name says {ours:?}; one of the two is wrong",
+            config.dir_data.display().to_string()
+        )));
+    }
+    if let Membership::SecondCluster(first) = record.membership {
+        return Err(second_cluster(config, first));
+    }
+    if matches!(record.membership, Membership::Member(_)) && !config.prophet.prophet_node {
+        return Err(NodeError::Start(
+            "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently"
+                .into(),
+        ));
+    }
+    record.name = record.name.or(name);
+    record.incarnation = record.incarnation.next(random);
+    Ok(record)
+}
+
+/// The error that ends a founder whose node belongs to the cluster `first`.
+pub(super) fn second_cluster(config: &Config, first: ClusterId) -> NodeError {
+    NodeError::Identity(format!(
+        "dir-data = {:?} holds a second cluster: this node founded it with an empty folder, although it is a member of the \
+         running {first}. The writes to this node since then are in no other place; move the folder away, and the \
+         node returns to its cluster",
+        config.dir_data.display().to_string()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::real::RealEnv;
+
+    /// A node that left Prophet may lose Prophet's file, and is no old copy.
+    #[tokio::test]
+    async fn a_former_member_needs_no_file_of_prophet() {
+        let env = RealEnv::new();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-former-{}", std::process::id()));
+        let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        config.prophet.prophet_node = true;
+        let mut folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        let prophet = folder.prophet.clone().unwrap();
+        put(&env, &prophet, b"key", Vec::new()).await.unwrap();
+        folder.record.membership = Membership::Removed(ReplicaId(1));
+        folder.save(&env).await.unwrap();
+        let heard = folder.identity().durable();
+        drop((folder, prophet));
+        config.prophet.prophet_node = false;
+        for name in ["prophet.redb", "prophet.journal"] {
+            env.disk().remove(&dir_data.join(name)).unwrap();
+        }
+        let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        assert!(folder.record.versions.last().unwrap().batch >= heard);
+        drop(folder);
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+
+    /// A flush runs on a thread of its own, and may outlast the node's tasks.
+    #[tokio::test]
+    async fn the_folder_is_locked_until_its_engine_is_closed() {
+        let env = RealEnv::new();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-locked-{}", std::process::id()));
+        let config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        let engine = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap().engine;
+        assert!(lock(env.disk(), &dir_data).is_err(), "a second node could write the same files");
+        drop(engine);
+        assert!(lock(env.disk(), &dir_data).is_ok());
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+
+    /// Otherwise an old copy of a member of Prophet could vote again.
+    #[tokio::test]
+    async fn a_version_counts_the_batches_of_both_files() {
+        let env = RealEnv::new();
+        let dir_data = std::env::temp_dir().join(format!("matrixkv-folder-{}", std::process::id()));
+        let mut config = Config { dir_data: dir_data.clone(), ..Config::default() };
+        config.prophet.prophet_node = true;
+        let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        let (identity, prophet) = (folder.identity(), folder.prophet.clone().unwrap());
+        let before = identity.durable();
+        put(&env, &prophet, b"key", Vec::new()).await.unwrap();
+        assert_eq!(identity.durable(), before + 1);
+        drop((folder, prophet));
+        let folder = Folder::open(&env, &config, ClusterVersion::BUILD).await.unwrap();
+        assert!(folder.record.versions.last().unwrap().batch > before);
+        drop(folder);
+        let files = env.disk().list(&dir_data).unwrap();
+        files.iter().for_each(|file| env.disk().remove(&dir_data.join(file)).unwrap());
+    }
+}

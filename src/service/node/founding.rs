@@ -1,0 +1,201 @@
+//! How a Prophet node becomes a member: it joins the configured members, founds a cluster, or returns to the cluster
+//! that calls it.
+//!
+//! A cluster calls all its members all the time. So an empty data folder belongs to a new node if no member calls, and
+//! was lost if one does.
+
+use std::time::Duration;
+
+use super::{
+    NodeError,
+    folder::Membership,
+    inboxes::Inbox,
+    prophet::{ProphetTask, check_cluster},
+};
+use crate::{
+    engine::{Batch, Engine, EngineError},
+    env::{Channel, Disk, Env, Identity, within},
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    prophet::{Input, Prophet},
+    router::{CallError, Rpc},
+    types::{ClusterId, Fact, ReplicaId},
+    wire::{JoinReply, JoinRequest, MemberInfo, ProphetReply, Request, Response},
+};
+
+/// The time for one member to answer a join request.
+const JOIN_PATIENCE: Duration = Duration::from_secs(2);
+/// The pause between two rounds of join requests.
+const JOIN_PAUSE: Duration = Duration::from_millis(300);
+/// The members of a running cluster call within this time after the first contact: twice the longest pause between two
+/// connects.
+const CALL_MARGIN: Duration = Duration::from_secs(2);
+
+impl<E: Env> ProphetTask<E> {
+    /// Joins a cluster or founds one.
+    pub(super) async fn enter(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
+        let members = self.parts.config.join_addresses();
+        if !members.is_empty() {
+            return self.join(engine, inbox, members).await;
+        }
+        match self.listen(inbox).await? {
+            Some(member) => {
+                probe!("a founder with an empty folder returns to the cluster that calls it");
+                log::info!(member, "a running cluster counts this node as a member: it joins instead of founding");
+                self.join(engine, inbox, vec![member]).await
+            }
+            None => self.found(engine).await,
+        }
+    }
+
+    fn own_info(&self) -> MemberInfo {
+        let config = &self.parts.config;
+        MemberInfo {
+            id: ReplicaId::NONE,
+            node: self.parts.identity.get().node,
+            name: config.prophet.name.clone(),
+            peer_address: config.peer_address(),
+            client_url: config.prophet.embed_etcd.advertise_client_urls.clone(),
+            rpc_address: config.prophet.rpc_advertise_addr.clone(),
+            voter: false,
+        }
+    }
+
+    /// Waits for a call from a running cluster, and gives the caller's address. `None` if this node must found a
+    /// cluster.
+    async fn listen(&self, inbox: &mut Inbox<Input>) -> Result<Option<String>, NodeError> {
+        let may_found = self.parts.config.prophet.embed_etcd.initial_cluster_state != "existing";
+        let mut wait = self.parts.config.prophet.founding_wait;
+        if !may_found {
+            log::warn!(
+                "prophet.embed-etcd.initial-cluster-state = \"existing\": this node founds no cluster, and waits for its \
+                 old one to call"
+            );
+        }
+        let mut is_contacted = false;
+        loop {
+            if let Some(member) = self.next_caller(inbox, wait).await? {
+                return Ok(Some(member));
+            }
+            let contact = *self.contact.borrow();
+            let contact = if planted(Bug::FoundTwice) { None } else { contact };
+            match contact {
+                _ if !may_found => {}
+                None => return Ok(None),
+                Some(_) if !is_contacted => {
+                    is_contacted = true;
+                    wait = wait.max(CALL_MARGIN);
+                }
+                Some(peer) => return Err(refuse_to_found(&peer)),
+            }
+        }
+    }
+
+    /// The address of the first member of a running cluster that calls within `wait`.
+    async fn next_caller(&self, inbox: &mut Inbox<Input>, wait: Duration) -> Result<Option<String>, NodeError> {
+        let until = self.parts.env.now() + wait;
+        while let Some(input) = within(&self.parts.env, until.since(self.parts.env.now()), inbox.recv()).await {
+            let Some((input, _)) = input else { return Err(NodeError::Start("the node is stopping".into())) };
+            if let Some(member) = self.caller(input) {
+                return Ok(Some(member));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The sender of a raft message counts this node among its members. All other requests hear that Prophet is not
+    /// running here yet.
+    fn caller(&self, input: Input) -> Option<String> {
+        let (ticket, reply) = match input {
+            Input::Raft { .. } if planted(Bug::FoundTwice) => return None,
+            Input::Raft { from, .. } => return from.map(|member| member.peer_address),
+            Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),
+            Input::Join { ticket, .. } => {
+                (ticket, Response::Join(JoinReply::Later("Prophet has not started on this node yet".into())))
+            }
+            _ => return None,
+        };
+        self.parts.prophet_tickets.answer(&self.parts.network, ticket.0, reply);
+        None
+    }
+
+    async fn found(&self, engine: &Engine) -> Result<(), NodeError> {
+        // Exact as a JSON number, for readers that have only doubles.
+        let cluster = ClusterId(self.parts.env.rng().id() >> 11);
+        let founder = MemberInfo { id: ReplicaId(1), voter: true, ..self.own_info() };
+        let mut batch = Batch::new(engine.view());
+        let (version, settings) = (self.parts.build, self.parts.config.cluster.known_in(self.parts.build));
+        Prophet::write_founding(cluster, &founder, version, settings, &mut batch)?;
+        self.commit(engine, batch).await?;
+        self.parts.env.observe(&Fact::Decision(format!("{} founds {cluster}", founder.node)));
+        log::info!(%cluster, "a new cluster is founded");
+        self.become_member(cluster, founder.id).await
+    }
+
+    /// Asks `members`, and all that call meanwhile, until one takes this node in.
+    async fn join(&self, engine: &Engine, inbox: &mut Inbox<Input>, mut members: Vec<String>) -> Result<(), NodeError> {
+        let request = JoinRequest { member: self.own_info(), build: self.parts.build };
+        let mut logged = String::new();
+        loop {
+            for address in members.clone() {
+                match ask(&self.parts.rpc, &address, &request).await {
+                    Some(JoinReply::Joined { cluster, id }) => {
+                        let mut batch = Batch::new(engine.view());
+                        Prophet::write_joined(id, &mut batch);
+                        self.commit(engine, batch).await?;
+                        log::info!(%cluster, %id, "joined Prophet");
+                        return self.become_member(cluster, id).await;
+                    }
+                    Some(JoinReply::Refused(why)) => {
+                        return Err(NodeError::Identity(format!("Prophet at {address} refuses this node: {why}")));
+                    }
+                    Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
+                    Some(JoinReply::Later(why)) if why != logged => {
+                        log::info!(address, why, "not a member of Prophet yet");
+                        logged = why;
+                    }
+                    Some(JoinReply::NotLeader(_) | JoinReply::Later(_)) | None => {}
+                }
+            }
+            let until = self.parts.env.now() + self.parts.env.rng().jitter(JOIN_PAUSE);
+            while let Some(member) = self.next_caller(inbox, until.since(self.parts.env.now())).await? {
+                if !members.contains(&member) {
+                    members.push(member);
+                }
+            }
+        }
+    }
+
+    async fn commit(&self, engine: &Engine, batch: Batch) -> Result<(), EngineError> {
+        let engine = engine.clone();
+        self.parts.env.disk().offload(move || engine.commit(batch)).await
+    }
+
+    /// The group's rows are durable already. After a crash in between, the node founds or joins again and overwrites
+    /// them.
+    async fn become_member(&self, cluster: ClusterId, id: ReplicaId) -> Result<(), NodeError> {
+        let mut folder = self.parts.folder.lock().await;
+        check_cluster(folder.record.cluster, cluster)?;
+        folder.record.cluster = cluster;
+        folder.record.membership = Membership::Member(id);
+        folder.save(&self.parts.env).await?;
+        self.parts.identity.set_cluster(cluster);
+        Ok(())
+    }
+}
+
+fn refuse_to_found(peer: &Identity) -> NodeError {
+    NodeError::Identity(format!(
+        "this data folder is empty and `join` is empty, but {} of the running {} knows this address: founding a second cluster \
+         beside it is refused. Name a member of that cluster in `join`; if a new cluster is wanted, give it other addresses",
+        peer.node, peer.cluster
+    ))
+}
+
+async fn ask<E: Env>(rpc: &Rpc<E>, address: &str, request: &JoinRequest) -> Option<JoinReply> {
+    match rpc.call(Channel::Member, address, Request::Join(request.clone()), JOIN_PATIENCE).await {
+        Ok(Response::Join(reply)) => Some(reply),
+        Ok(_) | Err(CallError::NotSent | CallError::Lost) => None,
+    }
+}

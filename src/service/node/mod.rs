@@ -1,0 +1,81 @@
+//! A running node: the drivers of Store and Prophet, and the tasks around them. Time, disk and network meet here.
+//!
+//! Invariants:
+//! - the new incarnation is durable before the node sends the first byte;
+//! - a node that was called by a running cluster never founds another one;
+//! - a disk that fails or hangs ends the node.
+
+mod ballast;
+mod checkup;
+mod cold;
+mod copies;
+mod dedup;
+mod discovery;
+mod dispatch;
+mod drive;
+mod elections;
+mod flusher;
+mod folder;
+mod forward;
+mod founding;
+mod heartbeat;
+mod inboxes;
+mod outbox;
+mod pace;
+mod parts;
+mod peers;
+mod prophet;
+mod ranges;
+mod start;
+mod store;
+mod syncs;
+mod tickets;
+mod transactions;
+mod users;
+mod versions;
+mod watchdog;
+
+pub use folder::{check_folder, is_own_file};
+pub use start::run;
+
+use crate::{config::Config, types::ClusterVersion};
+
+/// The options of a node.
+#[derive(Clone, Debug)]
+pub struct NodeOptions {
+    /// Its configuration.
+    pub config: Config,
+    /// `--addr`: the address of the HTTP API.
+    pub http_address: String,
+    /// The newest version of a cluster that it knows: [`ClusterVersion::BUILD`], or an older one in a simulation.
+    pub build: ClusterVersion,
+}
+
+/// The reason why a node ended by itself.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum NodeError {
+    /// It cannot start with this configuration. The text has the remedy.
+    #[error("{0}")]
+    Start(String),
+    /// The disk failed.
+    #[error("disk: {0}")]
+    Disk(String),
+    /// The disk hangs: a turn did not end.
+    #[error("disk: a turn has not ended for {0:?} (limits.disk-stall-max)")]
+    DiskStalled(std::time::Duration),
+    /// This node may not take part with this data folder.
+    #[error("{0}")]
+    Identity(String),
+}
+
+impl From<crate::engine::EngineError> for NodeError {
+    fn from(error: crate::engine::EngineError) -> Self {
+        match error {
+            crate::engine::EngineError::Format { .. } => NodeError::Start(error.to_string()),
+            _ => NodeError::Disk(error.to_string()),
+        }
+    }
+}
+
+/// Stops a node when it is raised.
+pub type Stop = crate::env::Signal;

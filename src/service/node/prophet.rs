@@ -1,0 +1,162 @@
+//! Prophet on this node, from its membership ([`super::founding`]) to its removal.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::{
+    NodeError,
+    discovery::publish,
+    drive::{Driven, DriverSetup, Turn, drive},
+    flusher::Flusher,
+    folder::{Membership, PROPHET_FILE, second_cluster},
+    inboxes::Inbox,
+    parts::Parts,
+    tickets::Tickets,
+    watchdog::Watch,
+};
+use crate::{
+    engine::{Batch, EngineError},
+    env::{Channel, Env, Identity, Network},
+    log,
+    prophet::{Ended, Input, Prophet, ProphetConfig, ProphetStatus, Send, Ticket},
+    router::Discovery,
+    types::{ClusterId, Instant, ReplicaId},
+    wire::{Body, Response},
+};
+
+impl Driven for Prophet {
+    type Input = Input;
+    type Send = Send;
+
+    fn tick() -> Input {
+        Input::Tick
+    }
+
+    fn is_over(&self) -> bool {
+        self.ended().is_some()
+    }
+
+    fn step(&mut self, now: Instant, input: Input) {
+        Prophet::step(self, now, input);
+    }
+
+    fn has_work(&self) -> bool {
+        Prophet::has_work(self)
+    }
+
+    fn ready(&mut self, batch: &mut Batch) -> Result<Turn<Send>, EngineError> {
+        let ready = Prophet::ready(self, batch)?;
+        Ok(Turn {
+            send_before_commit: ready.send_before_commit,
+            send_after_commit: ready.send_after_commit,
+            facts: ready.facts,
+        })
+    }
+
+    fn advance(&mut self) -> Vec<Send> {
+        Prophet::advance(self)
+    }
+}
+
+/// The parts of a Prophet node.
+pub(super) struct ProphetTask<E: Env> {
+    pub parts: Arc<Parts<E>>,
+    /// The first hello of a running cluster, while this node had none.
+    pub contact: watch::Receiver<Option<Identity>>,
+    pub discovery: watch::Sender<Discovery>,
+    pub watch: Watch,
+}
+
+impl<E: Env> ProphetTask<E> {
+    /// Makes this node a member if it is none, then drives Prophet until the inbox closes or the member is removed.
+    pub async fn run(self, mut inbox: Inbox<Input>) -> Result<(), NodeError> {
+        self.parts.may_start.raised().await;
+        let (membership, engine) = {
+            let folder = self.parts.folder.lock().await;
+            (folder.record.membership, folder.prophet.clone().expect("it is opened on each Prophet node"))
+        };
+        if membership == Membership::None {
+            self.enter(&engine, &mut inbox).await?;
+        }
+        let incarnation = self.parts.identity.get().incarnation;
+        let config = ProphetConfig::new(&self.parts.config);
+        let prophet = Prophet::open(self.parts.env.now(), incarnation, config, self.parts.env.rng(), &engine.view())?;
+        if let Membership::Removed(id) = membership {
+            log::info!(%id, "this node was removed from Prophet: it is a store only");
+            self.publish_others(&prophet);
+            return Ok(());
+        }
+        let setup = DriverSetup {
+            tick_interval: self.parts.config.raft.tick_interval,
+            watch: self.watch.clone(),
+            folder: self.parts.config.dir_data.clone(),
+            disk_reserve: self.parts.config.limits.disk_reserve,
+            file_slack_max: self.parts.config.limits.file_slack_max,
+            flush: Flusher::new(&self.parts.config.dir_data, PROPHET_FILE, &engine),
+            metrics: self.parts.metrics.clone(),
+        };
+        let mut status = Default::default();
+        let deliver = |prophet: &Prophet, sends: Vec<Send>| {
+            sends.into_iter().for_each(|send| carry_out(&self.parts.network, &self.parts.prophet_tickets, send));
+            publish(prophet, &mut status, &self.discovery);
+        };
+        let prophet = drive(self.parts.env.clone(), engine, prophet, inbox, setup, deliver).await?;
+        match prophet.ended() {
+            Some(ended) => self.leave(prophet, ended).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Records that the member takes part no more, so that the next start does not bring it back.
+    async fn leave(&self, prophet: Prophet, ended: Ended) -> Result<(), NodeError> {
+        self.parts.metrics.cluster(None);
+        let mut folder = self.parts.folder.lock().await;
+        match ended {
+            Ended::Removed => {
+                folder.record.membership = Membership::Removed(prophet.replica());
+                folder.save(&self.parts.env).await?;
+                self.publish_others(&prophet);
+                log::warn!("this node was removed from Prophet and takes part in it no more; its store goes on");
+                Ok(())
+            }
+            Ended::SecondCluster(first) => {
+                folder.record.membership = Membership::SecondCluster(first);
+                folder.save(&self.parts.env).await?;
+                Err(second_cluster(&self.parts.config, first))
+            }
+        }
+    }
+
+    /// Publishes the other members as a removed member knew them last. This node's own store may know no other.
+    fn publish_others(&self, prophet: &Prophet) {
+        let ProphetStatus { cluster, mut members, .. } = prophet.status();
+        members.retain(|member| member.id != prophet.replica());
+        self.discovery.send_replace(Discovery { cluster, leader: ReplicaId::NONE, members });
+    }
+}
+
+/// A data folder never changes its cluster.
+pub(super) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
+    if ours.is_none() || ours == theirs {
+        return Ok(());
+    }
+    Err(NodeError::Identity(format!(
+        "this data folder belongs to {ours}, and the configured Prophet is of {theirs}; use the right addresses or an \
+         empty folder"
+    )))
+}
+
+fn carry_out<N: Network>(network: &N, tickets: &Tickets, send: Send) {
+    match send {
+        Send::Raft { address, from, message } => {
+            network.send(Channel::Member, &address, Body::Member { from, message });
+        }
+        Send::Call { address, from, is_passed_on } => {
+            network.send(Channel::Member, &address, Body::MemberCalls { from, is_passed_on });
+        }
+        Send::Removed { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
+        Send::Reply { ticket: Ticket(ticket), reply } => tickets.answer(network, ticket, Response::Prophet(reply)),
+        Send::JoinReply { ticket: Ticket(ticket), reply } => tickets.answer(network, ticket, Response::Join(reply)),
+    }
+}

@@ -1,0 +1,235 @@
+//! Starts the parts of a node in order, and stops them.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::join;
+use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
+
+use super::{
+    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder,
+    forward::Forwarder, inboxes::Inboxes, parts::Parts, peers::Peers, prophet::ProphetTask, store::run_store,
+    tickets::Tickets, versions::LastVersions,
+};
+use crate::{
+    config::Config,
+    env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, SharedIdentity, within},
+    front::{Access, Front},
+    http, log,
+    probe::probe,
+    prophet, redis,
+    router::{Discovery, ProphetClient, Router, Rpc},
+    store,
+    types::{Fact, User},
+};
+
+/// Requests of this node to itself that may wait.
+const LOCAL_CALLS: usize = 16_384;
+/// The time for leaderships to move when the node stops.
+const HAND_OVER: Duration = Duration::from_secs(2);
+/// The time for requests in flight when the node stops.
+const DRAIN: Duration = Duration::from_secs(5);
+/// The interval at which a starting node is checked for readiness.
+const LOOK_WHETHER_READY: Duration = Duration::from_millis(100);
+/// The interval at which a stopping node is checked.
+const POLL: Duration = Duration::from_millis(20);
+
+/// Runs a node until `stop` is raised, or until it must end.
+pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
+    let (fatal, mut failed) = mpsc::channel(16);
+    let mut node = Node::start(env, options, stop.clone(), fatal).await?;
+    tokio::select! {
+        biased;
+        Some(error) = failed.recv() => Err(error),
+        () = stop.raised() => {
+            node.wind_down().await;
+            Ok(())
+        }
+    }
+}
+
+struct Node<E: Env> {
+    parts: Arc<Parts<E>>,
+    /// Gets a message when the API has answered its last request.
+    served: mpsc::Receiver<()>,
+    /// Prophet's members and their leader, if this node is one of them.
+    discovered: watch::Receiver<Discovery>,
+}
+
+impl<E: Env> Node<E> {
+    async fn start(
+        env: E,
+        options: NodeOptions,
+        stop: Stop,
+        fatal: mpsc::Sender<NodeError>,
+    ) -> Result<Node<E>, NodeError> {
+        let NodeOptions { config, http_address, build } = options;
+        let folder = Folder::open(&env, &config, build).await?;
+        let identity = folder.identity();
+        log::info!(name = config.prophet.name, identity = ?identity.get(), "starting");
+        let api_listener = listen(&env, &http_address).await?;
+        let redis_listener = match &config.redis_addr {
+            Some(address) => Some(env.listen_to_redis(address).await.map_err(|e| NodeError::Start(e.to_string()))?),
+            None => None,
+        };
+        let (network, events) =
+            env.network(network_setup(&config, &identity)).await.map_err(|e| NodeError::Start(e.to_string()))?;
+        let (local, local_calls) = mpsc::channel(LOCAL_CALLS);
+        let rpc = Rpc::new(env.clone(), network.clone(), config.addr_advertise_client.clone(), local);
+        let address_book = Arc::new(Mutex::new(folder.address_book.clone()));
+        let prophet = ProphetClient::new(
+            env.clone(),
+            rpc.clone(),
+            address_book.clone(),
+            identity.clone(),
+            discovery_urls(&config),
+        );
+        let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
+        let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
+        let parts = Arc::new(Parts {
+            access: Arc::new(Access::new(&config.security, folder.known_users())),
+            policy: Mutex::new(folder.policy.clone()),
+            versions: LastVersions::new(folder.address_book.versions.clone()),
+            may_start: asked.signal(),
+            engine: folder.engine.clone(),
+            folder: AsyncMutex::new(folder),
+            inboxes: Inboxes::default(),
+            peers: Peers::default(),
+            metrics: Arc::default(),
+            store_tickets: Tickets::default(),
+            prophet_tickets: Tickets::default(),
+            env,
+            config,
+            build,
+            identity,
+            network,
+            rpc,
+            prophet,
+            router,
+            address_book,
+            fatal,
+        });
+        if let Some(users) = parts.access.users() {
+            parts.env.observe(&Fact::UsersKnown { hash: User::hash_all(&users) });
+        }
+        let (contact, contacted) = watch::channel(None);
+        let forwarder = Forwarder::new(parts.clone());
+        let dispatcher =
+            Dispatcher { parts: parts.clone(), contact, dedup: Dedup::default(), forwarder, cold: Cold::new(&parts) };
+        parts.env.spawn("dispatch", dispatcher.run(events, local_calls));
+        let watch = parts.peers.clone().watch(parts.env.clone(), parts.network.clone(), parts.address_book.clone());
+        parts.env.spawn("judge peers", watch);
+        let ask = copies::ask(parts.clone(), own_versions, asked);
+        parts.spawn("ask whether this is an old copy", ask);
+        let (discovery, discovered) = watch::channel(Discovery::default());
+        if parts.config.prophet.prophet_node {
+            start_prophet(&parts, contacted, discovery, stop.clone()).await?;
+        }
+        parts.spawn("store", run_store(parts.clone()));
+        let (done, served) = mpsc::channel(1);
+        let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
+        let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
+        let front = Front::new(env.clone(), parts.router.clone(), &limits, access, metrics, stop.clone());
+        let (redis_addr, for_nodes) = (parts.config.redis_addr.clone(), parts.config.addr_advertise_client.clone());
+        parts.env.spawn("clients", async move {
+            let redis = async {
+                if let Some((listener, bound)) = redis_listener.zip(redis_addr) {
+                    redis::serve(front.clone(), listener, &bound, &for_nodes).await;
+                }
+            };
+            join(http::serve(env, api_listener, http::Api::new(front.clone()), limits, stop), redis).await;
+            // The task that stops the node may have given up.
+            let _ = done.send(()).await;
+        });
+        parts.env.spawn("first ready", log_when_ready(parts.env.clone(), parts.router.clone(), http_address));
+        Ok(Node { parts, served, discovered })
+    }
+
+    /// Transfers leaderships and answers the requests in flight. Data need no flush: all that was answered is durable.
+    async fn wind_down(&mut self) {
+        log::info!("stopping");
+        probe!(self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
+        let handed_over = async {
+            // The order is repeated: a leader may find no follower that has answered lately, a transfer may fail, and
+            // Prophet may give this node another leadership.
+            while self.leads_prophet_with_others() || self.parts.router.leads_with_others().await {
+                self.parts.inboxes.to_prophet(prophet::Input::KeepHandingOver);
+                self.parts.inboxes.to_store(store::Input::KeepHandingOver);
+                self.parts.env.sleep(POLL).await;
+            }
+        };
+        within(&self.parts.env, HAND_OVER, handed_over).await;
+        within(&self.parts.env, DRAIN, self.served.recv()).await;
+    }
+
+    /// Whether this node leads Prophet, and another member could.
+    fn leads_prophet_with_others(&self) -> bool {
+        let known = self.discovered.borrow();
+        let has_successor = known.members.iter().any(|member| member.voter && member.id != known.leader);
+        has_successor && known.is_led_by(self.parts.identity.get().node)
+    }
+}
+
+/// Starts Prophet's client URL, and this node's part in Prophet.
+async fn start_prophet<E: Env>(
+    parts: &Arc<Parts<E>>,
+    contact: watch::Receiver<Option<Identity>>,
+    discovery: watch::Sender<Discovery>,
+    stop: Stop,
+) -> Result<(), NodeError> {
+    let discovered = discovery.subscribe();
+    parts.env.spawn("survey", checkup::survey(parts.clone(), discovery.subscribe()));
+    let listener = listen(&parts.env, &parts.config.client_url_bind_address()).await?;
+    let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
+    parts.env.spawn("discovery", async move {
+        http::serve(env, listener, http::discovery(discovered), limits, stop).await;
+    });
+    let (sender, inbox) = parts.new_inbox();
+    assert!(parts.inboxes.prophet.set(sender).is_ok(), "Prophet is started once");
+    let task = ProphetTask { parts: parts.clone(), contact, discovery, watch: parts.watched("Prophet's disk") };
+    parts.spawn("prophet", task.run(inbox));
+    Ok(())
+}
+
+/// Logs that the node is ready.
+async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
+    let began = env.now();
+    while router.ready().is_err() {
+        env.sleep(LOOK_WHETHER_READY).await;
+    }
+    log::info!(console = format!("http://{http_address}/ui/"), "ready after {:.1?}", env.now().since(began));
+}
+
+async fn listen<E: Env>(env: &E, address: &str) -> Result<E::Listener, NodeError> {
+    env.listen(address).await.map_err(|error| NodeError::Start(error.to_string()))
+}
+
+/// The URLs at which members of Prophet are looked for: on a member, its own.
+fn discovery_urls(config: &Config) -> Vec<String> {
+    if config.prophet.prophet_node {
+        vec![config.prophet.embed_etcd.advertise_client_urls.clone()]
+    } else {
+        config.prophet.external_etcd.clone()
+    }
+}
+
+fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
+    let mut listen = vec![
+        Listen { address: config.addr_raft.clone(), channels: vec![Channel::Raft, Channel::Bulk] },
+        Listen { address: config.addr_client.clone(), channels: vec![Channel::Client] },
+    ];
+    if config.prophet.prophet_node {
+        listen.push(Listen { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
+        listen.push(Listen { address: config.peer_bind_address(), channels: vec![Channel::Member] });
+    }
+    let limits = NetworkLimits {
+        queue_messages_max: config.limits.peer_queue_messages_max,
+        queue_bytes_max: config.limits.queue_bytes_max(),
+        frame_bytes_max: config.limits.frame_bytes_max,
+        events_max: config.limits.inbox_messages_max,
+        connections_max: config.limits.connections_max,
+    };
+    NetworkSetup { identity: identity.clone(), listen, limits }
+}

@@ -1,0 +1,215 @@
+//! A connection: requests arrive, alone or many at once, and are answered in their order.
+
+use std::{
+    io,
+    sync::{Arc, Mutex, atomic::Ordering},
+};
+
+use super::{
+    batch::{Batch, FREE_BYTES},
+    cursors::Cursors,
+    draft::KeyCommand,
+    info::Stats,
+    parse::{Command, parse},
+    resp::{Allowed, Malformed, Reader, Reply, Request},
+    script::Scripts,
+    sentinel::Address,
+    session::{Session, Shared},
+    socket::{SILENCE_MAX, Socket},
+    together::Together,
+};
+use crate::{
+    client::Failure,
+    env::{Env, within},
+    front::{Caller, Front, Full, Pool, Tally, accept},
+    log,
+    probe::probe,
+    types::Role,
+};
+
+/// Requests that are taken at once.
+const PIPELINE_MAX: usize = 1024;
+/// Memory of requests up to which more of them are read, to be taken at once.
+const PIPELINE_BYTES: usize = 1 << 20;
+/// Arguments of one request.
+const ARGS_MAX: usize = 65_536;
+/// A client that is not known may not fill the memory.
+const STRANGER: Allowed = Allowed { bytes: 16 << 10, args: 64 };
+
+/// Serves the Redis protocol until the node stops. `bound` is the address of `listener`, and `for_nodes` one at which
+/// other nodes reach this one.
+pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener, bound: &str, for_nodes: &str) {
+    let (env, stop) = (front.env.clone(), front.stop.clone());
+    let limits = front.limits.clone();
+    let cursors = Mutex::new(Cursors::new(&mut env.rng()));
+    let address = Address::new(bound, for_nodes);
+    let stats = Stats { began: env.now(), port: address.port, ..Stats::default() };
+    let shared = Arc::new(Shared { cursors, scripts: Scripts::default(), address, stats });
+    accept(env, listener, limits, stop, |stream, from| run(shared.clone(), front.for_client(from), stream)).await;
+}
+
+/// The reason why a connection ends early.
+#[derive(Debug, thiserror::Error)]
+enum Ended {
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error("a long request or transaction was not continued for {SILENCE_MAX:?}")]
+    Silent,
+    #[error("{0}")]
+    Stream(#[from] io::Error),
+}
+
+async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E::Stream) {
+    let mut session = Session::new(shared, front.clone());
+    let mut socket = Socket::new(front, stream);
+    if let Err(why) = serve_requests(&mut session, &mut socket).await {
+        if !matches!(why, Ended::Stream(_)) {
+            socket.put(Reply::Error(format!("ERR {why}")).into(), 2);
+            let _ = socket.flush().await;
+        }
+        log::debug!(%why, "a Redis connection ended early");
+    }
+    socket.close().await;
+}
+
+/// The requests that have arrived and are not answered.
+#[derive(Default)]
+struct Arrived {
+    reader: Reader,
+    requests: Vec<Request>,
+    /// The memory of `requests`, and of the commands and keys that wait for `EXEC`.
+    bytes: usize,
+    /// That and the reader's, as far as they are counted.
+    memory: Tally,
+}
+
+impl Arrived {
+    /// Whether there is memory for all.
+    fn count<E: Env>(&mut self, front: &Front<E>) -> bool {
+        let bytes = (self.bytes + self.reader.memory()).saturating_sub(FREE_BYTES);
+        front.memory.resize(Pool::Requests, &mut self.memory, bytes.next_multiple_of(FREE_BYTES)).is_ok()
+    }
+
+    /// Takes the requests that are there, as many as run together.
+    fn take<E: Env>(&mut self, front: &Front<E>, socket: &mut Socket<E>) -> Result<(), Malformed> {
+        let is_known = front.caller.demand(Role::Client).is_ok();
+        let allowed = if is_known { Allowed { bytes: front.limits.body_bytes_max, args: ARGS_MAX } } else { STRANGER };
+        // The request after `AUTH` has the limits of the user.
+        let requests_max = if is_known { PIPELINE_MAX } else { 1 };
+        while self.requests.len() < requests_max {
+            let request = self.reader.next(&mut socket.input, allowed)?;
+            let bytes = request.as_ref().map_or(0, Request::memory);
+            self.bytes += bytes;
+            let fits = self.count(front);
+            match request {
+                Some(_) if !fits && bytes > FREE_BYTES => self.requests.push(Request::NoMemory),
+                Some(request) => self.requests.push(request),
+                None if self.requests.is_empty() => {
+                    if !fits && self.reader.memory() > FREE_BYTES {
+                        self.reader.skip(Request::NoMemory);
+                        self.count(front);
+                    }
+                    break;
+                }
+                None => {
+                    let is_short = self.bytes + self.reader.memory() < PIPELINE_BYTES;
+                    if !(fits && is_short && front.memory.can_spare(Pool::Requests, 0) && socket.read_now()) {
+                        break;
+                    }
+                }
+            }
+            if !fits {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>) -> Result<(), Ended> {
+    let mut arrived = Arrived::default();
+    let mut is_pipeline = false;
+    while !session.is_over() {
+        let front = session.front();
+        probe!(
+            session.has_token() && matches!(front.caller, Caller::Stranger(_)),
+            "the user of an open Redis connection is removed"
+        );
+        arrived.bytes = session.queued_memory();
+        let taken = arrived.take(&front, socket);
+        let requests = std::mem::take(&mut arrived.requests);
+        if requests.is_empty() && taken.is_ok() {
+            probe!(arrived.reader.is_waiting(), "a Redis request arrives in parts");
+            let is_open = match arrived.memory.bytes() {
+                0 => socket.read().await?,
+                _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
+            };
+            if !is_open {
+                return Ok(());
+            }
+            continue;
+        }
+        let is_last = !socket.has_input() && !arrived.reader.is_waiting();
+        let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
+        batch.is_uncounted = !arrived.count(&batch.front);
+        session.stats().commands.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        answer(session, requests, &mut batch, socket).await?;
+        session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
+        session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
+        socket.flush().await?;
+        taken?;
+        // The client did not wait for the answer.
+        is_pipeline = socket.has_input() || arrived.reader.is_waiting();
+    }
+    Ok(())
+}
+
+/// Answers requests that arrived together. Commands run at once, except for those on the key of an earlier one.
+async fn answer<E: Env>(
+    session: &mut Session<E>,
+    requests: Vec<Request>,
+    batch: &mut Batch<E>,
+    socket: &mut Socket<E>,
+) -> io::Result<()> {
+    let mut together = Together::default();
+    for request in requests {
+        match command_of(request, batch) {
+            Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
+                if !together.may_take(&on_keys) {
+                    std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
+                }
+                together.add(name, on_keys);
+            }
+            other => {
+                std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
+                let held = match other {
+                    Ok(command) => session.run(command, batch).await,
+                    Err(error) => Some(session.refuse(error).into()),
+                };
+                if let Some(held) = held {
+                    socket.put(held, session.protocol());
+                }
+                if session.is_over() {
+                    return Ok(());
+                }
+                socket.go_on(batch).await?;
+            }
+        }
+    }
+    together.run(batch, session.protocol(), socket).await
+}
+
+/// The command of a request, or the error that answers it.
+fn command_of<E: Env>(request: Request, batch: &Batch<E>) -> Result<Command, Reply> {
+    let max = batch.front.limits.body_bytes_max;
+    let failure = match request {
+        Request::Args(args) => {
+            return parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error);
+        }
+        Request::TooLong => Failure::Invalid(format!(
+            "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
+        )),
+        Request::NoMemory => Failure::NotNow(Full.to_string()),
+    };
+    Err(batch.error(&batch.front.caller.demand(Role::Client).err().unwrap_or(failure)))
+}

@@ -1,0 +1,275 @@
+//! Runs one script in a Lua state of its own. `prelude.lua` builds its libraries on the functions of the host here.
+
+use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use mlua::{
+    ChunkMode, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState,
+};
+
+use super::{
+    budget::Budget,
+    convert::{Replier, sha1_hex, to_lua},
+    json,
+    pattern::{Capture, Search, Stop},
+};
+use crate::{
+    client::Failure,
+    log,
+    redis::{
+        draft::{Draft, KeyCommand},
+        empty_key,
+        name::Name,
+        parse::{Command, parse, shown},
+        resp::Reply,
+        server,
+    },
+    types::Rng,
+};
+
+/// Instructions between two looks at the budget. A comparison of two long strings may take a tenth of a second.
+const HOOK_STEPS: u32 = 20;
+/// Bytes of a script's text that an error or a line of the log shows.
+const SHOWN_BYTES_MAX: usize = 256;
+/// The name of a script in Lua's messages.
+const CHUNK: &str = "@user_script";
+
+/// A script with its arguments.
+#[derive(Clone)]
+pub struct Script {
+    pub sha: String,
+    pub source: Bytes,
+    pub keys: Vec<Bytes>,
+    pub args: Vec<Bytes>,
+    pub may_write: bool,
+}
+
+/// Whether `source` is a script. The error is the reply.
+pub(super) fn compile(source: &[u8], budget: &Budget) -> Result<(), String> {
+    let compiled = new_state(StdLib::NONE, budget).and_then(|lua| function_of(&lua, source).map(drop));
+    compiled.map_err(|error| {
+        let why = if let mlua::Error::SyntaxError { message, .. } = error { message } else { error.to_string() };
+        format!("ERR Error compiling script (new function): {}", shown(why.as_bytes(), SHOWN_BYTES_MAX))
+    })
+}
+
+/// Runs a script on the keys of `draft`. As in Redis, its writes stay if it raises an error. After a failure the whole
+/// transaction must be given up.
+pub fn run(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> Result<Reply, Failure> {
+    let result = evaluate(script, draft, budget);
+    if matches!(result, Err(mlua::Error::MemoryError(_))) {
+        budget.lacks_memory();
+    }
+    let result = budget.end().map_or_else(|| result.map_err(|error| error.to_string()), Err);
+    result.map_err(|why| Failure::Invalid(format!("nothing is done: {}", shown(why.as_bytes(), 2 * SHOWN_BYTES_MAX))))
+}
+
+fn new_state(libraries: StdLib, budget: &Budget) -> mlua::Result<Lua> {
+    let lua = Lua::new_with(libraries, LuaOptions::new())?;
+    lua.set_memory_limit(budget.memory_max)?;
+    Ok(lua)
+}
+
+fn function_of(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
+    // Lua does not verify bytecode, which can reach any memory of the process.
+    lua.load(source).set_name(CHUNK).set_mode(ChunkMode::Text).into_function()
+}
+
+fn evaluate(script: &Script, draft: &mut Draft, budget: &Rc<Budget>) -> mlua::Result<Reply> {
+    let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
+    let mut replier = Replier { budget, bytes_left: draft.limits.body_bytes_max };
+    let commands = RefCell::new(Commands { script, declared: script.keys.iter().collect(), draft, budget });
+    let host = host(&lua, script, budget)?;
+    let (is_done, result): (bool, Value) = lua.scope(|scope| {
+        let command =
+            |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run(&words, must_be_known)?);
+        host.raw_set("command", scope.create_function(command)?)?;
+        let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
+        let counted = budget.clone();
+        let count = move |_: &Lua, _: &mlua::Debug| counted.spend(HOOK_STEPS.into()).map(|()| VmState::Continue);
+        lua.set_hook(HookTriggers::new().every_nth_instruction(HOOK_STEPS), count)?;
+        runner.call(function_of(&lua, &script.source)?)
+    })?;
+    // The hook misses a short script, of which a transaction may have thousands.
+    budget.spend(0)?;
+    let (false, Value::Table(error)) = (is_done, &result) else { return replier.reply(&result, 0) };
+    let why = replier.field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());
+    let in_text = || why.split_once("user_script:")?.1.split_once(':')?.0.parse().ok();
+    let line = error.raw_get::<u32>("line").ok().or_else(in_text);
+    let place = line.map(|line| format!(", on {CHUNK}:{line}.")).unwrap_or_default();
+    Ok(Reply::Error(format!("{why} script: {}{place}", script.sha)))
+}
+
+/// The table of functions for the prelude. An error of one of them ends the script; a mistake that the script may
+/// catch is a result.
+fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> {
+    let host = lua.create_table()?;
+    let keys = script.keys.iter().cloned().map(empty_key::named).collect();
+    for (name, texts) in [("keys", &keys), ("args", &script.args)] {
+        host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
+    }
+    host.raw_set("null", Value::NULL)?;
+    let functions = Functions { lua, host: &host, budget };
+    functions.add("spend", |_, budget, steps: f64| budget.spend(steps as u64))?;
+    functions
+        .add("check", |_, budget, is_fatal| if is_fatal { Err(budget.lacks_memory()) } else { budget.spend(0) })?;
+    functions.add("search", search)?;
+    functions.add("random", |_, budget, ()| Ok(budget.rng.borrow_mut().below(1 << 53) as f64 / 2f64.powi(53)))?;
+    functions.add("seed", |_, budget, seed| {
+        *budget.rng.borrow_mut() = Rng::new(seed);
+        Ok(())
+    })?;
+    functions.add("sha1", |_, _, text: mlua::String| Ok(sha1_hex(&text.as_bytes())))?;
+    functions.add("line", |lua, _, ()| Ok(script_line(lua)))?;
+    functions.add("quote", quote)?;
+    functions.add("decode", |lua, budget, text: mlua::String| match json::decode(lua, budget, &text.as_bytes()) {
+        Ok(value) => (true, value).into_lua_multi(lua),
+        Err(error) if error.is_data() => Err(budget.lacks_memory()),
+        Err(error) => (false, format!("cjson.decode: {error}")).into_lua_multi(lua),
+    })?;
+    functions.add("log", |_, _, text: mlua::String| {
+        // At a higher level any client could fill the log.
+        log::debug!(text = shown(&text.as_bytes(), SHOWN_BYTES_MAX), "a script logs");
+        Ok(())
+    })?;
+    Ok(host)
+}
+
+struct Functions<'a> {
+    lua: &'a Lua,
+    host: &'a Table,
+    budget: &'a Rc<Budget>,
+}
+
+impl Functions<'_> {
+    fn add<A: mlua::FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
+        &self,
+        name: &str,
+        function: fn(&Lua, &Budget, A) -> mlua::Result<R>,
+    ) -> mlua::Result<()> {
+        let budget = self.budget.clone();
+        self.host.raw_set(name, self.lua.create_function(move |lua, args| function(lua, &budget, args))?)
+    }
+}
+
+/// The line of the script that has called the library.
+fn script_line(lua: &Lua) -> Option<usize> {
+    let line = |frame: &mlua::Debug| frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK));
+    (1..5).find_map(|level| lua.inspect_stack(level, line).flatten())
+}
+
+/// Searches from a place that counts from zero. Gives true, and the first and last place of the match with its
+/// captures, or nil. In the `mode` of `gmatch`, which is `each`, a `^` is no anchor. In that of `find` a lone `)`
+/// is a letter.
+fn search(
+    lua: &Lua,
+    budget: &Budget,
+    (text, pattern, from, mode): (mlua::String, mlua::String, usize, mlua::String),
+) -> mlua::Result<MultiValue> {
+    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
+    let pay = |steps| budget.spend(steps).is_ok();
+    let mut search = Search::new(&text, &pay);
+    let from = from.min(text.len());
+    let found = match (&mode.as_bytes()[..], &pattern[..]) {
+        (b"plain", wanted) => search.find_plain(wanted, from),
+        (b"find", wanted) if !wanted.iter().any(|letter| b"^$*+?.([%-".contains(letter)) => {
+            search.find_plain(wanted, from)
+        }
+        (b"find" | b"first", [b'^', pattern @ ..]) => search.find(pattern, from, true),
+        (_, pattern) => search.find(pattern, from, false),
+    };
+    budget.spend(search.owed)?;
+    let range = match found {
+        Ok(Some(range)) => range,
+        Err(Stop::Wrong(why)) => return (false, why).into_lua_multi(lua),
+        Ok(None) | Err(Stop::OutOfSteps) => return (true, Value::Nil).into_lua_multi(lua),
+    };
+    let mut values = (true, range.start + 1, range.end).into_lua_multi(lua)?;
+    for capture in search.captures {
+        values.push_back(match capture {
+            Capture::Text(range) => Value::String(lua.create_string(&text[range])?),
+            Capture::Open(at) | Capture::Place(at) => Value::Number((at + 1) as f64),
+        });
+    }
+    Ok(values)
+}
+
+/// A string as `cjson.encode` writes it, which leaves bytes beyond ASCII as they are.
+fn quote(lua: &Lua, budget: &Budget, text: mlua::String) -> mlua::Result<(bool, mlua::String)> {
+    budget.spend(text.as_bytes().len() as u64)?;
+    let mut quoted = vec![b'"'];
+    for letter in text.as_bytes().iter().copied() {
+        match letter {
+            b'"' | b'\\' | b'/' => quoted.extend([b'\\', letter]),
+            8..=10 | 12 | 13 => quoted.extend([b'\\', b"btn fr"[usize::from(letter - 8)]]),
+            ..32 | 127 => quoted.extend(format!("\\u{letter:04x}").bytes()),
+            _ => quoted.push(letter),
+        }
+        if quoted.len() + lua.used_memory() > budget.memory_max {
+            return Err(budget.lacks_memory());
+        }
+    }
+    quoted.push(b'"');
+    Ok((true, lua.create_string(quoted)?))
+}
+
+/// Runs the commands of a script.
+struct Commands<'a> {
+    script: &'a Script,
+    declared: BTreeSet<&'a Bytes>,
+    draft: &'a mut Draft,
+    budget: &'a Budget,
+}
+
+impl Commands<'_> {
+    /// A script for Redis does not expect that a command is missing. So a command that `must_be_known` ends the
+    /// transaction then, and leaves no half of it.
+    fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
+        let request = self.request(words)?;
+        let error = |why: &str| Ok(Reply::Error(why.into()));
+        match parse(&request, self.draft.clock.unix) {
+            Ok(Command::OnKeys(_, command)) => self.on_keys(&command),
+            Ok(Command::Invalid(why)) => error(&why),
+            Ok(Command::Other(name, args)) => {
+                match server::plain(name, &args, Duration::from_millis(self.draft.clock.unix)) {
+                    Some(reply) => Ok(reply),
+                    None if must_be_known => Err(self
+                        .budget
+                        .give_up(format!("scripts have no command '{}'", shown(&request[0], SHOWN_BYTES_MAX)))),
+                    None if name == Name::Unknown => error("ERR Unknown Redis command called from script"),
+                    None => error("ERR This Redis command is not allowed from script"),
+                }
+            }
+            Err(_) => error("ERR Wrong number of args calling Redis command from script"),
+        }
+    }
+
+    fn request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
+        let (mut request, mut bytes) = (Vec::new(), 0);
+        for word in words.sequence_values::<mlua::String>() {
+            let word = word?;
+            bytes += word.as_bytes().len();
+            if bytes > self.draft.limits.body_bytes_max {
+                return Err(self.budget.give_up("a command of the script is too long (limits.body-bytes-max)".into()));
+            }
+            request.push(Bytes::copy_from_slice(&word.as_bytes()));
+        }
+        Ok(request)
+    }
+
+    fn on_keys(&mut self, command: &KeyCommand) -> mlua::Result<Reply> {
+        if !self.script.may_write && command.uses().any(|(_, key_use)| key_use.may_write) {
+            return Ok(Reply::Error("ERR Write commands are not allowed from read-only scripts.".into()));
+        }
+        if let Some((key, _)) = command.uses().find(|(key, _)| !self.declared.contains(key)) {
+            let key = shown(&empty_key::named(key.clone()), SHOWN_BYTES_MAX);
+            return Err(self.budget.give_up(format!("the script uses the key '{key}', which is not among its KEYS")));
+        }
+        let reply = self.draft.run(command).map_err(|failure| self.budget.give_up(failure.to_string()))?;
+        // Lua copies each value of the reply, also if it is the same one thousands of times.
+        if reply.bytes() > self.budget.memory_max {
+            return Err(self.budget.lacks_memory());
+        }
+        Ok(reply)
+    }
+}

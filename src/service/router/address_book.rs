@@ -1,0 +1,90 @@
+//! The node's memory of the cluster: addresses, Prophet's members, the last routes, settings. It is on disk, so
+//! that a restarted node can serve without Prophet.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    config::ClusterSettings,
+    env::Channel,
+    log,
+    types::{ClusterVersion, FolderVersion, NodeToken, ShardRoute, StoreId},
+    wire::{MemberInfo, StoreInfo, StoreOrders},
+};
+
+/// Addresses and last routes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct AddressBook {
+    /// Stores by id.
+    pub stores: BTreeMap<StoreId, StoreInfo>,
+    /// Prophet's members.
+    pub members: Vec<MemberInfo>,
+    /// Last routes.
+    pub routes: Vec<ShardRoute>,
+    /// The settings of the cluster, as Prophet sent them last.
+    pub settings: Option<ClusterSettings>,
+    /// The version of the cluster, as Prophet sent it last.
+    pub version: ClusterVersion,
+    /// The last version of other nodes' data folders.
+    pub versions: BTreeMap<NodeToken, FolderVersion>,
+}
+
+impl AddressBook {
+    /// Takes over what Prophet answered to a heartbeat.
+    pub fn follow(&mut self, StoreOrders { stores, members, settings, .. }: &StoreOrders) {
+        self.learn(stores.clone(), members.clone());
+        self.settings = Some(ClusterSettings::clone(settings));
+    }
+
+    /// Takes over stores and members from Prophet.
+    pub fn learn(&mut self, stores: Vec<StoreInfo>, members: Vec<MemberInfo>) {
+        for store in stores {
+            let known = self.stores.get(&store.id);
+            // Another node may not have heard yet that the store was given up.
+            if known.is_some_and(|known| known.state.is_gone() && !store.state.is_gone()) {
+                continue;
+            }
+            // The report of the later incarnation counts, since addresses may have changed.
+            if known.is_none_or(|known| known.incarnation <= store.incarnation) {
+                if known.is_none_or(|known| (&known.name, &known.raft_address) != (&store.name, &store.raft_address)) {
+                    log::info!(store = store.full_name(), address = store.raft_address, "a store is known");
+                }
+                self.stores.insert(store.id, store);
+            }
+        }
+        if !members.is_empty() {
+            self.members = members;
+        }
+    }
+
+    /// The nodes that have `address` for `channel`. There are several if a node lost its data folder.
+    pub fn nodes_at(&self, channel: Channel, address: &str) -> impl Iterator<Item = NodeToken> {
+        let stores = self.stores.values().filter(move |store| match channel {
+            Channel::Raft | Channel::Bulk => store.raft_address == address,
+            Channel::Client => store.client_address == address,
+            Channel::Prophet | Channel::Member => false,
+        });
+        let members = self.members.iter().filter(move |member| match channel {
+            Channel::Prophet => member.rpc_address == address,
+            Channel::Member => member.peer_address == address,
+            Channel::Raft | Channel::Bulk | Channel::Client => false,
+        });
+        stores.map(|store| store.node).chain(members.map(|member| member.node))
+    }
+
+    /// A store for logs: with its node's name, if that is known.
+    pub fn name_of(&self, store: StoreId) -> String {
+        self.stores.get(&store).map_or_else(|| store.to_string(), StoreInfo::full_name)
+    }
+
+    /// The part that is worth a write: addresses, not the numbers of heartbeats.
+    pub fn essence(&self) -> AddressBook {
+        let mut address_book = self.clone();
+        for store in address_book.stores.values_mut() {
+            store.heard_ms_ago = None;
+            (store.available, store.shard_count, store.leader_count) = (0, 0, 0);
+        }
+        address_book
+    }
+}

@@ -1,0 +1,195 @@
+//! Calls that go through a third node while the direct link is cut.
+//!
+//! After a call got no answer, a search pings its address directly and through other stores. Calls take the way of the
+//! last ping that was answered, so a write is not entrusted to a node that is gone. The search ends when the address
+//! answers directly, or when there is no way to it and no caller needs one.
+//!
+//! Invariants:
+//! - a call takes one way, and is sent once on each part of it;
+//! - a forwarded call ends as [`CallError::NotSent`] only if this node or the third one knows that it never left.
+
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures_util::future::{Either, select, select_ok};
+
+use super::{AddressBook, CallError, Rpc};
+use crate::{
+    env::{Channel, Env},
+    log,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{ClusterVersion, Instant},
+    wire::{Forward, Forwarded, Request, Response},
+};
+
+/// The head start of the direct ping.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// The time for a ping through another store.
+const PING_PATIENCE: Duration = Duration::from_secs(1);
+/// The pause between two rounds of pings.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Stores that a round tries, beside the one in use.
+const TRIED_PER_ROUND: usize = 3;
+/// A search that finds no way ends this long after the last failed call.
+const NEEDED_FOR: Duration = Duration::from_secs(2);
+/// A detour is logged in this round. Shorter ones are usual while a node that has restarted is dialled again.
+const LOGGED_IN_ROUND: u32 = 4;
+
+/// Makes the calls of one channel. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Detours<E: Env>(Arc<Shared<E>>);
+
+struct Shared<E: Env> {
+    env: E,
+    rpc: Rpc<E>,
+    channel: Channel,
+    address_book: Arc<Mutex<AddressBook>>,
+    /// By the address that does not answer.
+    searches: Mutex<BTreeMap<String, Search>>,
+}
+
+#[derive(Default)]
+struct Search {
+    /// The client address of the store that forwards.
+    via: Option<String>,
+    /// The rounds that have found a way.
+    found: u32,
+    last_failure: Instant,
+}
+
+impl<E: Env> Detours<E> {
+    pub fn new(env: E, rpc: Rpc<E>, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
+        Detours(Arc::new(Shared { env, rpc, channel, address_book, searches: Mutex::default() }))
+    }
+
+    /// As [`Rpc::call`], directly or through another store.
+    pub async fn call(&self, address: &str, request: Forwarded, patience: Duration) -> Result<Response, CallError> {
+        let via = self.searches().get(address).and_then(|search| search.via.clone());
+        let answer = match via {
+            None => self.0.rpc.call(self.0.channel, address, request.into(), patience).await,
+            // Boxed, so that the future of each direct call stays small.
+            Some(via) => Box::pin(self.call_via(&via, address, request, patience)).await,
+        };
+        if answer.is_err() {
+            self.begin_search(address);
+        }
+        answer
+    }
+
+    async fn call_via(
+        &self,
+        via: &str,
+        address: &str,
+        request: Forwarded,
+        patience: Duration,
+    ) -> Result<Response, CallError> {
+        probe!(matches!(&request, Forwarded::Data(data) if !data.op.is_read()), "a write goes through a third node");
+        probe!(matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
+        // The third node gives up first, so that there is time for its report that the request never left.
+        let forward = Forward { address: address.to_owned(), patience: patience - patience / 8, request };
+        match self.0.rpc.call(Channel::Client, via, Request::Forward(Box::new(forward)), patience).await? {
+            Response::NotForwarded => Err(CallError::NotSent),
+            Response::Unanswered => Err(CallError::Lost),
+            response => Ok(response),
+        }
+    }
+
+    fn begin_search(&self, address: &str) {
+        let may_forward = self.address_book().version >= ClusterVersion::REPORTS;
+        if !may_forward || self.0.rpc.is_own(address) || planted(Bug::NeverForward) {
+            return;
+        }
+        let mut searches = self.searches();
+        let is_new = !searches.contains_key(address);
+        searches.entry(address.to_owned()).or_default().last_failure = self.0.env.now();
+        drop(searches);
+        if is_new {
+            self.0.env.spawn("search a detour", self.clone().search(address.to_owned()));
+        }
+    }
+
+    async fn search(self, address: String) {
+        let mut turn = self.0.env.rng().below(u16::MAX.into()) as usize;
+        while self.round(&address, turn).await {
+            turn += TRIED_PER_ROUND;
+        }
+        if self
+            .searches()
+            .remove(&address)
+            .is_some_and(|search| search.via.is_some() && search.found >= LOGGED_IN_ROUND)
+        {
+            log::info!(address, "requests take the direct way again");
+        }
+    }
+
+    /// Pings `address` in all ways. Whether the search goes on.
+    async fn round(&self, address: &str, turn: usize) -> bool {
+        let Shared { env, rpc, channel, .. } = &*self.0;
+        let direct = async {
+            if rpc.call(*channel, address, Request::Ping, HEAD_START + PING_PATIENCE + PAUSE).await.is_err() {
+                pending().await
+            }
+        };
+        let indirect = async {
+            env.sleep(HEAD_START).await;
+            let via = self.find_way(address, turn).await;
+            self.take_way(address, via);
+            env.sleep(PAUSE).await;
+        };
+        let is_needed = |search: &Search| search.via.is_some() || env.now().since(search.last_failure) < NEEDED_FOR;
+        match select(pin!(direct), pin!(indirect)).await {
+            Either::Left(_) => false,
+            Either::Right(_) => self.searches().get(address).is_some_and(is_needed),
+        }
+    }
+
+    /// The first store that brings an answer of `address`.
+    async fn find_way(&self, address: &str, turn: usize) -> Option<String> {
+        let stores = self.candidates(address, turn);
+        let pings = stores.iter().map(|via| {
+            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, PING_PATIENCE).await.map(|_| via) })
+        });
+        let pings = Some(pings).filter(|_| !stores.is_empty())?;
+        select_ok(pings).await.ok().map(|(via, _)| via.clone())
+    }
+
+    /// The store in use, and the next few of the others.
+    fn candidates(&self, address: &str, turn: usize) -> Vec<String> {
+        let in_use = self.searches().get(address).and_then(|search| search.via.clone());
+        let address_book = self.address_book();
+        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        let is_other = |via: &&String| *via != address && !self.0.rpc.is_own(via) && Some(*via) != in_use.as_ref();
+        let others: Vec<_> = stores.map(|store| &store.client_address).filter(is_other).collect();
+        let next = (0..others.len().min(TRIED_PER_ROUND)).map(|nth| others[(turn + nth) % others.len()].clone());
+        in_use.iter().cloned().chain(next).collect()
+    }
+
+    fn take_way(&self, address: &str, via: Option<String>) {
+        let mut searches = self.searches();
+        let search = searches.get_mut(address).expect("only its own task ends a search");
+        let is_new = search.via.is_none() && via.is_some();
+        search.found += u32::from(via.is_some());
+        if via.is_some() && search.found == LOGGED_IN_ROUND {
+            log::warn!(address, via, "an address does not answer directly: requests go through another node");
+        }
+        search.via = via;
+        drop(searches);
+        if is_new {
+            self.0.rpc.recall(self.0.channel, address);
+        }
+    }
+
+    fn searches(&self) -> MutexGuard<'_, BTreeMap<String, Search>> {
+        self.0.searches.lock().expect("no holder panics")
+    }
+
+    fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        self.0.address_book.lock().expect("no holder panics")
+    }
+}

@@ -1,0 +1,166 @@
+//! Sends requests to Prophet's leader.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use super::{
+    AddressBook, CallError, Rpc,
+    detours::Detours,
+    discovery::{Discovery, fetch_members},
+};
+use crate::{
+    env::{Channel, Env, SharedIdentity},
+    log,
+    probe::probe,
+    wire::{Forwarded, MemberInfo, ProphetReply, ProphetRequest, Response},
+};
+
+/// The time for one member to answer.
+const PATIENCE: Duration = Duration::from_millis(800);
+/// Members that one request may try.
+const HOPS: usize = 6;
+
+/// A client of Prophet. Cheap to clone.
+#[derive(Clone)]
+pub struct ProphetClient<E: Env> {
+    env: E,
+    rpc: Rpc<E>,
+    detours: Detours<E>,
+    address_book: Arc<Mutex<AddressBook>>,
+    identity: SharedIdentity,
+    /// The configured client URLs of Prophet's members.
+    discovery: Arc<Vec<String>>,
+    leader: Arc<Mutex<Option<String>>>,
+}
+
+impl<E: Env> ProphetClient<E> {
+    /// `discovery` are client URLs, used while no member is known.
+    pub fn new(
+        env: E,
+        rpc: Rpc<E>,
+        address_book: Arc<Mutex<AddressBook>>,
+        identity: SharedIdentity,
+        discovery: Vec<String>,
+    ) -> ProphetClient<E> {
+        let detours = Detours::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
+        ProphetClient {
+            env,
+            rpc,
+            detours,
+            address_book,
+            identity,
+            discovery: Arc::new(discovery),
+            leader: Arc::default(),
+        }
+    }
+
+    /// Asks the leader, and follows redirections. `Err` has the reason why there is no answer. A request is repeated
+    /// only if that is harmless. An administrator's command is not: it may have been decided, and another administrator
+    /// may have decided otherwise since.
+    pub async fn ask(&self, request: ProphetRequest) -> Result<ProphetReply, String> {
+        let mut why = "no Prophet member is known".to_owned();
+        let mut candidates = self.candidates();
+        if candidates.is_empty() {
+            candidates = self.discover().await?;
+        }
+        let mut hops = 0;
+        let led = self.leader.lock().expect("no holder panics").clone();
+        while let Some(address) = candidates.first().cloned() {
+            candidates.remove(0);
+            hops += 1;
+            if hops > HOPS {
+                break;
+            }
+            match self.detours.call(&address, Forwarded::Prophet(request.clone()), PATIENCE).await {
+                Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
+                    why = format!("{address} does not lead Prophet");
+                    candidates.retain(|candidate| Some(candidate) != leader.as_ref());
+                    if let Some(leader) = leader.filter(|leader| *leader != address) {
+                        candidates.insert(0, leader);
+                    }
+                }
+                Ok(Response::Prophet(reply)) => {
+                    self.remember(Some(address));
+                    return Ok(reply);
+                }
+                Ok(_) => why = format!("{address} answered something else"),
+                Err(error) => {
+                    // The next request should not wait for a silent member again.
+                    if led.as_ref() == Some(&address) {
+                        self.remember(None);
+                    }
+                    why = match error {
+                        CallError::NotSent => format!("Prophet at {address} cannot be reached"),
+                        CallError::Lost => format!("Prophet at {address} does not answer"),
+                    };
+                    why.extend(self.rpc.why_unreachable(Channel::Prophet, &address).map(|cause| format!(": {cause}")));
+                    if request.changes_cluster() && matches!(error, CallError::Lost) {
+                        probe!("an administrator's command gets no answer from Prophet");
+                        return Ok(ProphetReply::Unknown(why));
+                    }
+                }
+            }
+        }
+        self.remember(None);
+        // Members may have moved since the address book was written.
+        let _ = self.discover().await;
+        Err(why)
+    }
+
+    fn remember(&self, leader: Option<String>) {
+        *self.leader.lock().expect("no holder panics") = leader;
+    }
+
+    /// The last known leader, then all other members.
+    fn candidates(&self) -> Vec<String> {
+        let leader = self.leader.lock().expect("no holder panics").clone();
+        let address_book = self.address_book.lock().expect("no holder panics");
+        let members = address_book.members.iter().map(|member| member.rpc_address.clone());
+        let others: Vec<String> = members.filter(|address| Some(address) != leader.as_ref()).collect();
+        leader.into_iter().chain(others).collect()
+    }
+
+    /// Asks the configured URLs for the members. Members of another cluster are ignored. A node without a cluster
+    /// believes neither if two clusters answer.
+    async fn discover(&self) -> Result<Vec<String>, String> {
+        let mut why = "no client URL of a Prophet member is configured".to_owned();
+        let mut cluster = self.identity.get().cluster;
+        let is_ours = !cluster.is_none();
+        let mut first = None;
+        for url in self.discovery.iter() {
+            match fetch_members(&self.env, url, PATIENCE).await {
+                Ok(found) if found.members.is_empty() => why = format!("{url} is not a member yet"),
+                Ok(found) if cluster.is_none() || found.cluster == cluster => {
+                    cluster = found.cluster;
+                    first.get_or_insert(found);
+                    if is_ours {
+                        break;
+                    }
+                }
+                Ok(found) => {
+                    why = format!("{url} is of another cluster: {} instead of {cluster}", found.cluster);
+                    log::warn!(why, "the answer of a configured client URL is ignored");
+                    if !is_ours {
+                        return Err(why);
+                    }
+                }
+                Err(error) => why = format!("{url}: {error}"),
+            }
+        }
+        first.map(|found| self.learn(found)).ok_or(why)
+    }
+
+    /// Remembers the members. Gives their addresses, the leader's first.
+    fn learn(&self, Discovery { leader, members, .. }: Discovery) -> Vec<String> {
+        let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
+        let known = &mut self.address_book.lock().expect("no holder panics").members;
+        // A removed member names the others as it knew them last. Later members have higher ids.
+        let newest = |members: &[MemberInfo]| members.iter().map(|member| member.id).max();
+        if !leader.is_none() || newest(&members) >= newest(known) {
+            *known = members;
+        }
+        first.into_iter().chain(others).map(|member| member.rpc_address).collect()
+    }
+}

@@ -1,0 +1,11 @@
+//! Tests of the engine, Prophet and the configuration, which need no node.
+
+mod config;
+mod engine;
+#[path = "../support/garble.rs"]
+mod garble;
+mod instructions;
+mod prophet;
+mod schedule;
+#[path = "../support/skipped.rs"]
+mod skipped;

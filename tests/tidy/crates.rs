@@ -1,0 +1,50 @@
+//! The boundaries between the crates.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use super::{ROOT, comment, wrong_lines};
+
+/// All crates that a package or its tests need, with any feature.
+fn dependencies(package: &str) -> BTreeSet<String> {
+    let lock: toml::Table = fs::read_to_string(Path::new(ROOT).join("Cargo.lock")).unwrap().parse().unwrap();
+    let locked = lock["package"].as_array().unwrap();
+    let mut found = BTreeSet::new();
+    let mut pending = vec![package];
+    while let Some(name) = pending.pop() {
+        if !found.insert(name.to_owned()) {
+            continue;
+        }
+        let versions = locked.iter().filter(|entry| entry["name"].as_str() == Some(name));
+        for dependency in versions.filter_map(|entry| entry.get("dependencies")?.as_array()).flatten() {
+            // A crate that is locked in several versions has its version behind its name.
+            pending.extend(dependency.as_str().unwrap().split(' ').next());
+        }
+    }
+    found
+}
+
+#[test]
+fn the_core_depends_on_no_runtime() {
+    for package in ["matrixkv-core", "matrixkv-story"] {
+        let found = dependencies(package);
+        assert!(found.contains("redb"));
+        for banned in ["tokio", "hyper", "rustls", "mlua", "madsim"] {
+            assert!(!found.contains(banned), "{package} depends on {banned}");
+        }
+    }
+}
+
+#[test]
+fn the_server_depends_on_no_simulator() {
+    assert!(dependencies("matrixkv-sim").contains("madsim"));
+    assert!(!dependencies("matrixkv").contains("madsim"));
+}
+
+/// The macros of `tracing` would name the inner crate, which no filter in `MATRIXKV_LOG` does.
+#[test]
+fn inner_crates_log_under_their_public_paths() {
+    let wrong = wrong_lines(&["src/core", "src/service"], |line| {
+        comment(line).is_none() && line.replace("tracing::field", "").contains("tracing::")
+    });
+    assert!(wrong.is_empty(), "use the macros of `crate::log`:\n{}", wrong.join("\n"));
+}

@@ -1,0 +1,391 @@
+//! Rules for the source text that neither the compiler nor clippy checks.
+
+#![allow(clippy::disallowed_methods, reason = "a test reads the sources")]
+
+mod crates;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+/// The folder of each package, and its files and folders with code.
+const PACKAGES: [(&str, &[&str]); 8] = [
+    ("", &["src/lib.rs", "src/main.rs", "src/cli", "tests/cluster"]),
+    ("src/base", &["src/base"]),
+    ("src/core", &["src/core"]),
+    ("src/service", &["src/service"]),
+    ("sim", &["sim/src", "sim/tests"]),
+    ("sim/checker", &["sim/checker"]),
+    ("sim/env", &["sim/env"]),
+    ("sim/story", &["sim/story", "tests/core", "tests/stories", "tests/tidy"]),
+];
+
+/// Columns of a comment. rustfmt keeps code within them.
+const COLUMNS: usize = 120;
+
+/// A sentence of a comment does not begin with these: its subject is a thing in the code.
+const RIDDLES: [&str; 8] = ["Whoever", "Whatever", "What ", "Who ", "Nobody", "Somebody", "Everybody", "One that"];
+
+/// The field has other words for these, see docs/glossary.md.
+const BANNED: [&str; 9] = ["tomb", "tombs", "bury", "entomb", "heir", "heirs", "untimely", "dice", "births"];
+
+/// Comments, names and messages name the client, node or replica that acts.
+const VAGUE: [&str; 5] = ["whoever", "nobody", "somebody", "anybody", "everybody"];
+
+/// These are plain English in a sentence, but no part of a name.
+const BANNED_NAMES: [&str; 14] = [
+    "wish", "tell", "told", "say", "said", "life", "death", "dying", "born", "unborn", "strike", "struck", "room",
+    "ground",
+];
+
+/// The modules of the product and of the simulator. Each imports only modules before it.
+const LAYERS: [(&str, &[&str]); 6] = [
+    (
+        "sim/checker/src",
+        &[
+            "text",
+            "junit",
+            "events",
+            "history",
+            "edn",
+            "source",
+            "timeline",
+            "linear",
+            "transactions",
+            "models",
+            "card",
+            "judge",
+        ],
+    ),
+    ("src/base", &["log", "planted", "probe", "types", "text", "config", "wire", "disk"]),
+    ("src/core", &["health", "env", "engine", "raft", "shard", "store", "prophet"]),
+    // With the modules of the crates below, since `api` and `env` may not import all of those.
+    (
+        "src/service",
+        &[
+            "api", "planted", "probe", "types", "text", "config", "wire", "health", "metrics", "env", "engine", "raft",
+            "shard", "store", "prophet", "client", "router", "front", "http", "redis", "backup", "node",
+        ],
+    ),
+    ("sim/story/src", &["show", "span", "invariant", "check", "panic", "story"]),
+    (
+        "sim/src",
+        &[
+            "env",
+            "prophet",
+            "junit",
+            "history",
+            "linear",
+            "transactions",
+            "show",
+            "span",
+            "foreign",
+            "invariant",
+            "knobs",
+            "target",
+            "script",
+            "check",
+            "record",
+            "world",
+            "cluster",
+            "fault",
+            "plan",
+            "workload",
+            "nemesis",
+            "run",
+            "shrink",
+            "sweep",
+            "steer",
+            "story",
+            "explore",
+            "mutants",
+            "replay",
+            "chaos",
+            "twice",
+            "cli",
+        ],
+    ),
+];
+
+/// All files below `folder` with this extension, ascending.
+fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut paths = vec![Path::new(ROOT).join(folder)];
+    while let Some(path) = paths.pop() {
+        if fs::metadata(&path).unwrap().is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|found| found == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// The lines of all these files for which `is_wrong`, with their places.
+fn wrong_lines(folders: &[&str], is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut wrong = Vec::new();
+    // This file lists the wrong words.
+    for path in folders.iter().flat_map(|folder| files(folder, "rs")).filter(|path| !path.ends_with("tidy/main.rs")) {
+        let text = fs::read_to_string(&path).unwrap();
+        let lines = text.lines().enumerate().filter(|(_, line)| is_wrong(line));
+        let name = path.strip_prefix(ROOT).unwrap().display();
+        wrong.extend(lines.map(|(number, line)| format!("{name}:{}: {}", number + 1, line.trim())));
+    }
+    wrong
+}
+
+/// The text of a comment that fills its line.
+fn comment(line: &str) -> Option<&str> {
+    line.trim_start().strip_prefix("//").map(|text| text.trim_start_matches(['/', '!', ' ']))
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_')
+}
+
+#[test]
+fn comments_fit_into_their_columns() {
+    let wrong = wrong_lines(&["src", "sim", "tests"], |line| comment(line).is_some() && line.chars().count() > COLUMNS);
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn comments_name_what_they_speak_of() {
+    let begins = |text: &str| RIDDLES.iter().any(|riddle| text.starts_with(riddle));
+    let wrong = wrong_lines(&["src", "sim", "tests"], |line| {
+        comment(line).is_some_and(|text| begins(text) || text.split(". ").skip(1).any(begins))
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_words_are_those_of_the_field() {
+    let has = |text: &str, banned: &[&str]| words(text).flat_map(parts).any(|part| banned.contains(&part.as_str()));
+    let wrong = wrong_lines(&["src", "sim", "tests"], |line| {
+        // The name of a test is a sentence.
+        let is_prose = comment(line).is_some() || line.contains('"') || line.ends_with("() {");
+        // An old file keeps the names of its tables.
+        let is_banned = has(line, &BANNED) && !line.contains("TableDefinition::new(");
+        is_banned || has(line, &VAGUE) || !is_prose && !line.contains("rustix::") && has(line, &BANNED_NAMES)
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The words of a name in snake_case or CamelCase, in lower case.
+fn parts(name: &str) -> Vec<String> {
+    let mut snake = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && snake.ends_with(char::is_lowercase) {
+            snake.push('_');
+        }
+        snake.push(letter);
+    }
+    snake.split('_').map(str::to_lowercase).collect()
+}
+
+/// The code of a file, without its comments and its tests.
+fn code(path: &Path) -> String {
+    let text = fs::read_to_string(path).unwrap();
+    let product = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+    product.lines().filter(|line| comment(line).is_none()).collect()
+}
+
+/// The paths at the start of `text`: `a::{b, c::d}` has `a/b` and `a/c/d`.
+fn paths(text: &str) -> Vec<PathBuf> {
+    let text = text.trim_start();
+    let Some(group) = text.strip_prefix('{') else {
+        let (name, rest) = text.split_at(words(text).next().unwrap().len());
+        return match rest.strip_prefix("::") {
+            _ if name.is_empty() => Vec::new(),
+            Some(rest) if !rest.starts_with(['<', '*']) => {
+                paths(rest).iter().map(|path| Path::new(name).join(path)).collect()
+            }
+            _ => vec![name.into()],
+        };
+    };
+    let (mut found, mut depth) = (paths(group), 0);
+    for (at, letter) in group.char_indices() {
+        match letter {
+            '{' => depth += 1,
+            '}' if depth == 0 => break,
+            '}' => depth -= 1,
+            ',' if depth == 0 => found.extend(paths(&group[at + 1..])),
+            _ => {}
+        }
+    }
+    found
+}
+
+/// The paths that follow `prefix` in a text.
+fn paths_after(text: &str, prefix: &str) -> Vec<PathBuf> {
+    text.match_indices(prefix).flat_map(|(at, _)| paths(&text[at + prefix.len()..])).collect()
+}
+
+#[test]
+fn modules_import_only_those_below_them() {
+    for (root, layers) in LAYERS {
+        let height = |module: &str| layers.iter().position(|layer| *layer == module);
+        for path in files(root, "rs") {
+            let name = path.strip_prefix(Path::new(ROOT).join(root)).unwrap();
+            if name.iter().any(|part| part == "tests.rs" || part == "tests") {
+                continue;
+            }
+            let module = name.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
+            if matches!(module, "lib" | "main") {
+                continue;
+            }
+            let own = height(module).unwrap_or_else(|| panic!("{root}/{module} has no place in LAYERS"));
+            // A hidden re-export keeps the old path of an item that has moved up, and is no use of it.
+            let code = code(&path).replace("#[doc(hidden)]pub use crate::", "");
+            for other in paths_after(&code, "crate::") {
+                let other = other.iter().next().unwrap().to_str().unwrap();
+                let is_below = height(other).is_none_or(|height| height <= own);
+                assert!(is_below, "{root}/{}: {module} imports {other}, which is above it", name.display());
+            }
+        }
+    }
+}
+
+/// The module that declares an item, also where another module exports it.
+fn home(item: &Path, modules: &BTreeMap<PathBuf, String>) -> Option<PathBuf> {
+    let (module, code) = item.ancestors().find_map(|module| modules.get_key_value(module))?;
+    let name = item.strip_prefix(module).unwrap().iter().next();
+    let is_export = |export: &PathBuf| name.is_some() && export.file_name() == name;
+    let export = paths_after(&code.replace("self::", ""), "pub use ").into_iter().find(is_export);
+    export.map_or(Some(module.clone()), |export| home(&module.join(export), modules))
+}
+
+/// The modules that each one imports, without those that it is a part of.
+fn imports(root: &str) -> BTreeMap<PathBuf, BTreeSet<PathBuf>> {
+    let module =
+        |path: &Path| if path.ends_with("mod.rs") { path.parent().unwrap().into() } else { path.with_extension("") };
+    let sources = files(root, "rs").into_iter().filter(|path| !path.ends_with("tests.rs"));
+    let modules: BTreeMap<PathBuf, String> = sources.map(|path| (module(&path), code(&path))).collect();
+    let imports = modules.iter().map(|(module, code)| {
+        let near = paths_after(code, "super::").into_iter().map(|item| module.with_file_name(item));
+        let far = paths_after(code, "crate::").into_iter().map(|item| Path::new(ROOT).join(root).join(item));
+        let homes = near.chain(far).filter_map(|item| home(&item, &modules));
+        (module.clone(), homes.filter(|home| !module.starts_with(home)).collect())
+    });
+    imports.collect()
+}
+
+/// Files that import each other want another one below them. The simulator may have pairs.
+#[test]
+fn files_import_each_other_in_no_circle() {
+    let product = ["src", "src/base", "src/core", "src/service"].map(|root| (root, 1));
+    let simulator = ["sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"].map(|root| (root, 2));
+    for (root, files_max) in product.into_iter().chain(simulator) {
+        let mut reached = imports(root);
+        for via in reached.keys().cloned().collect::<Vec<_>>() {
+            let further = reached[&via].clone();
+            reached
+                .values_mut()
+                .filter(|others| others.contains(&via))
+                .for_each(|others| others.extend(further.clone()));
+        }
+        for (file, others) in &reached {
+            let leads_back = |other: &&PathBuf| reached.get(*other).is_some_and(|back| back.contains(file));
+            let circle: Vec<_> = others.iter().filter(leads_back).collect();
+            assert!(circle.len() <= files_max, "these import each other: {circle:#?}");
+        }
+    }
+}
+
+/// A test that `cargo test` skips names the command that runs it. `.ci/longer.sh` looks for that mark in two places,
+/// on the line above the function; `just soak` runs all.
+#[test]
+fn each_skipped_test_runs_elsewhere() {
+    for path in files("sim/tests", "rs").into_iter().chain(files("tests", "rs")) {
+        let text = fs::read_to_string(&path).unwrap();
+        let is_searched =
+            ["sim/tests/runs", "tests/cluster"].iter().any(|folder| path.starts_with(Path::new(ROOT).join(folder)));
+        for rest in text.split("\n#[ignore").skip(1) {
+            let (reason, code) = rest.split_once('\n').unwrap();
+            let head = code.lines().next().unwrap();
+            let is_picked = reason.ends_with("run by `.ci/run`\"]") && is_searched && head.contains("fn ");
+            assert!(is_picked || reason.contains("run by `just soak`"), "nothing runs `{head}` of {}", path.display());
+        }
+    }
+}
+
+#[test]
+fn each_dependency_is_used() {
+    for (package, sources) in PACKAGES {
+        let manifest = fs::read_to_string(Path::new(ROOT).join(package).join("Cargo.toml")).unwrap();
+        let manifest: toml::Table = manifest.parse().unwrap();
+        let text: String = sources
+            .iter()
+            .flat_map(|folder| files(folder, "rs"))
+            .map(|path| fs::read_to_string(path).unwrap())
+            .collect();
+        for section in ["dependencies", "dev-dependencies"] {
+            for name in manifest.get(section).and_then(toml::Value::as_table).into_iter().flat_map(toml::Table::keys) {
+                let name = name.replace('-', "_");
+                let is_used = words(&text).any(|word| word == name);
+                assert!(is_used, "{package}/Cargo.toml: no file of the package uses {name}");
+            }
+        }
+    }
+}
+
+/// `cargo install` of a package has the package's folder alone.
+#[test]
+fn packages_include_only_their_own_files() {
+    for source in
+        ["src", "src/base", "src/core", "src/service", "sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"]
+    {
+        // Only tests compile the generators of the reference.
+        let is_generator = |path: &PathBuf| path.ends_with("ctl/reference.rs") || path.ends_with("reference/mod.rs");
+        for path in files(source, "rs").into_iter().filter(|path| !is_generator(path)) {
+            let depth = path.strip_prefix(Path::new(ROOT).join(source)).unwrap().components().count();
+            // The server's packages leave out the folders beside their code.
+            let outside = "../".repeat(if source.starts_with("src") { depth } else { depth + 1 });
+            let code = code(&path);
+            let leaves = |start: &&str| code.contains(&format!("{start}\"{outside}"));
+            let found = ["include_str!(", "include_bytes!(", "#[path = "].into_iter().find(leaves);
+            assert_eq!(found, None, "{} includes a file from outside its package", path.display());
+        }
+    }
+}
+
+/// A public item that no other line names is dead, and the compiler does not say so.
+#[test]
+fn each_public_item_is_used() {
+    let read = |folders: &[&str]| -> Vec<String> {
+        folders.iter().flat_map(|folder| files(folder, "rs")).map(|path| fs::read_to_string(path).unwrap()).collect()
+    };
+    let (texts, product) =
+        (read(&["src", "sim", "tests"]), read(&["src", "sim/src", "sim/checker/src", "sim/env/src", "sim/story/src"]));
+    let mut counts = BTreeMap::new();
+    texts.iter().flat_map(|text| words(text)).for_each(|word| *counts.entry(word).or_insert(0) += 1);
+    let mut dead = Vec::new();
+    for line in product.iter().flat_map(|text| text.lines()) {
+        let Some((_, item)) = line.split_once("pub ").filter(|(before, _)| before.trim().is_empty()) else { continue };
+        let mut item = item.find("fn ").map_or(item, |at| &item[at..]).split_whitespace();
+        let is_item = matches!(item.next(), Some("fn" | "struct" | "enum" | "trait" | "type" | "static" | "const"));
+        let name = item.next().and_then(|name| words(name).next()).filter(|_| is_item);
+        dead.extend(name.filter(|name| counts[name] == 1));
+    }
+    assert!(dead.is_empty(), "nothing uses {dead:?}");
+}
+
+/// A reader follows a write by that table.
+#[test]
+fn the_functions_that_the_architecture_names_exist() {
+    let text = fs::read_to_string(Path::new(ROOT).join("ARCHITECTURE.md")).unwrap();
+    let rows = text.lines().filter_map(|line| line.strip_prefix("| `")?.split_once(".rs` | `"));
+    let mut count = 0;
+    for (file, rest) in rows {
+        let function = rest.split('`').next().unwrap();
+        let code = fs::read_to_string(Path::new(ROOT).join(format!("src/{file}.rs"))).unwrap_or_default();
+        assert!(code.contains(&format!("fn {function}")), "ARCHITECTURE.md: there is no {function} in src/{file}.rs");
+        count += 1;
+    }
+    assert!(count > 5, "the table is gone");
+}
