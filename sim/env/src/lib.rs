@@ -24,7 +24,7 @@ mod stack;
 mod time;
 mod trace;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use madsim::runtime::{Handle, NodeHandle, Runtime};
 use matrixkv::{
@@ -131,6 +131,8 @@ impl Env for SimEnv {
     }
 
     fn spawn(&self, _name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        // Boxed, since madsim compiles its scheduling again for each type of task.
+        let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
         self.0.machine.spawn(task);
     }
 

@@ -1,11 +1,16 @@
 //! Tables of routes. A request with another method than its path takes, or for an unknown path, is refused here.
 
+use std::sync::Arc;
+
 use axum::{
+    Router,
     body::HttpBody,
-    extract::Request,
+    extract::{Request, State},
     http::{HeaderValue, Method, StatusCode, Uri, header},
     response::{IntoResponse, Response},
+    routing::any,
 };
+use futures_util::future::BoxFuture;
 
 use super::{
     answers::plain_error,
@@ -24,25 +29,48 @@ const EMPTY_BODY_BYTES_MAX: u64 = 4;
 /// `$title`. The handler of GET answers HEAD too, and axum drops the body.
 macro_rules! routes {
     ($title:literal, $state:ty, $($path:literal: $($method:ident $handler:expr),+;)+) => {{
-        use axum::{extract::{Request, State}, handler::Handler, http::Method, routing::any};
-        #[allow(clippy::disallowed_methods, reason = "these routes are declared as probes")]
-        let app = axum::Router::new()$(.route($path, any(|State(state): State<$state>, request: Request| async move {
-            match $crate::http::routing::as_get(request.method()) {
-                $(Method::$method => {
-                    let answer = $crate::http::routing::call(request, |request| Handler::call($handler, request, state)).await;
-                    $crate::probe::probe!(
-                        $crate::http::routing::is_served(&answer),
-                        concat!($title, " ", stringify!($method), " ", $path)
-                    );
-                    answer
-                })+
-                _ => $crate::http::routing::wrong_method(&request, &[$(Method::$method),+]),
-            }
-        })))+;
-        app
+        use axum::{handler::Handler, http::Method};
+        use $crate::http::routing::{Endpoint, is_served, router};
+        router::<$state>(&[$(($path, &[$(Endpoint {
+            method: Method::$method,
+            handler: |request, state| Box::pin(Handler::call($handler, request, state)),
+            probe: |answer| {
+                $crate::probe::probe!(is_served(answer), concat!($title, " ", stringify!($method), " ", $path))
+            },
+        }),+])),+])
     }};
 }
 pub(super) use routes;
+
+/// One method of a path. All endpoints have one type, since axum compiles its layers again for each type of handler.
+#[derive(Clone)]
+pub(super) struct Endpoint<S> {
+    pub method: Method,
+    pub handler: fn(Request, S) -> BoxFuture<'static, Response>,
+    pub probe: fn(&Response),
+}
+
+/// A router for these paths, see [`routes`].
+#[allow(clippy::disallowed_methods, reason = "these routes are declared as probes")]
+pub(super) fn router<S: Clone + Send + Sync + 'static>(paths: &[(&str, &[Endpoint<S>])]) -> Router<S> {
+    let mut router = Router::new();
+    for &(path, endpoints) in paths {
+        let endpoints = Arc::from(endpoints);
+        router = router.route(path, any(move |State(state), request| dispatch(endpoints, state, request)));
+    }
+    router
+}
+
+async fn dispatch<S>(endpoints: Arc<[Endpoint<S>]>, state: S, request: Request) -> Response {
+    let method = as_get(request.method());
+    let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.method == method) else {
+        let methods: Vec<_> = endpoints.iter().map(|endpoint| endpoint.method.clone()).collect();
+        return wrong_method(&request, &methods);
+    };
+    let answer = call(request, |request| (endpoint.handler)(request, state)).await;
+    (endpoint.probe)(&answer);
+    answer
+}
 
 /// GET for HEAD, otherwise the method itself.
 pub(super) fn as_get(method: &Method) -> Method {
@@ -50,10 +78,7 @@ pub(super) fn as_get(method: &Method) -> Method {
 }
 
 /// Calls a handler, and obeys the parts of a read that no handler looks at. None of their answers has an `ETag`.
-pub(super) async fn call<F: Future<Output = Response>>(
-    request: Request,
-    handler: impl FnOnce(Request) -> F,
-) -> Response {
+async fn call<F: Future<Output = Response>>(request: Request, handler: impl FnOnce(Request) -> F) -> Response {
     if !is_read(request.method()) {
         return handler(request).await;
     }

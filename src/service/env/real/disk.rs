@@ -156,15 +156,20 @@ impl Disk for RealDisk {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static {
-        result_of(self.runtime.spawn_blocking(work))
+        result_of(self.runtime.spawn_blocking(boxed(work)))
     }
 
     fn offload_read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send + 'static {
-        result_of(READERS.spawn_blocking(work))
+        result_of(READERS.spawn_blocking(boxed(work)))
     }
+}
+
+/// tokio compiles its scheduling again for each type of closure.
+fn boxed<T>(work: impl FnOnce() -> T + Send + 'static) -> Box<dyn FnOnce() -> T + Send> {
+    Box::new(work)
 }
 
 async fn result_of<T>(work: JoinHandle<T>) -> T {

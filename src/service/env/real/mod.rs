@@ -22,7 +22,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::{
     runtime::{Builder, Handle},
     sync::mpsc,
@@ -108,8 +108,8 @@ impl RealEnv {
         RealListener::bind(address, protocol, self.inner.tls.clone(), self.inner.is_protected).await
     }
 
-    /// `task`, whose panic is noticed.
-    fn guarded<F: Future<Output = ()>>(&self, name: &'static str, task: F) -> impl Future<Output = ()> + use<F> {
+    /// `task`, whose panic is noticed. It is boxed, since tokio compiles its scheduling again for each type of task.
+    fn guarded(&self, name: &'static str, task: BoxFuture<'static, ()>) -> impl Future<Output = ()> + use<> {
         let world = Arc::downgrade(&self.inner);
         async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err()
@@ -160,11 +160,11 @@ impl Env for RealEnv {
     }
 
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.runtime.spawn(self.guarded(name, task));
+        self.inner.runtime.spawn(self.guarded(name, Box::pin(task)));
     }
 
     fn spawn_apart(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.guarded(name, task);
+        let task = self.guarded(name, Box::pin(task));
         std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_time().build().expect("the system has threads");
             runtime.block_on(task);
