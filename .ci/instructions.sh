@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Counts the instructions of an operation in the centre, see tests/instructions.rs, and fails if they are over 5 % more than
+# Counts the instructions of an operation in the centre, see tests/core/instructions.rs, and fails if they are over 5 % more than
 # .ci/instructions has. Other work on the machine does not change the count; another compiler or build profile does. Status 77
 # where valgrind cannot run.
 #   .ci/instructions.sh [BINARY]
@@ -9,15 +9,13 @@ cd "$(dirname "$0")/.."
 valgrind --tool=none true >/dev/null 2>&1 || { echo "valgrind cannot run here"; exit 77; }
 binary=${1:-}
 if [ -z "$binary" ]; then
-    # The profile of steps.sh, which has built it already when `run` calls.
     unset RUSTFLAGS
-    export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_LTO=off CARGO_PROFILE_DEV_DEBUG=0 RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/rustc.sh
-    built=$(cargo test --no-run --test instructions 2>&1) || { echo "$built"; exit 1; }
+    built=$(cargo test --no-run --test core 2>&1) || { echo "$built"; exit 1; }
     binary=$(sed -n 's/^ *Executable .*(\(.*\))$/\1/p' <<<"$built")
 fi
 
 count=(valgrind --tool=callgrind --callgrind-out-file=/dev/null --toggle-collect='*instructions*counted*')
-said=$("${count[@]}" "$binary" --nocapture 2>&1) || { echo "$said"; exit 1; }
+said=$("${count[@]}" "$binary" --nocapture instructions:: 2>&1) || { echo "$said"; exit 1; }
 total=$(sed -n 's/^.* Collected : //p' <<<"$said")
 [ "$total" -gt 0 ] || { echo "valgrind does not find the function \`counted\`"; exit 1; }
 operations=$(grep -oE '[0-9]+ operations' <<<"$said" | cut -d ' ' -f 1)

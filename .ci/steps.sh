@@ -5,11 +5,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # An exported RUSTFLAGS would replace the workspace's own, see .cargo/config.toml.
 unset RUSTFLAGS
 export CARGO_TERM_COLOR=never
-# Each crate is built once: what an incremental build keeps is of no use, and neither is the slow optimization across its parts
-# that comes with the other kind.
-# A panic names its line without debug information.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_LTO=off CARGO_PROFILE_DEV_DEBUG=0
-export RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/rustc.sh
 # Histories of other stores, where they lie beside this clone; the tests say aloud when they do not.
 if [ -d ../shared/histories ]; then
     MATRIXKV_HISTORIES=$(realpath ../shared/histories)

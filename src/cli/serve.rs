@@ -13,7 +13,7 @@ use crate::{
         Raise,
         real::{RealEnv, Tls, TlsFiles, links::Links},
     },
-    node::{self, NodeOptions},
+    node::NodeOptions,
     types::ClusterVersion,
 };
 
@@ -178,7 +178,7 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
     }
     // On the main thread, which no system call of the node can hold up.
-    let running = AssertUnwindSafe(node::run(env.clone(), options, stopped)).catch_unwind();
+    let running = AssertUnwindSafe(matrixkv_real::run_node(env.clone(), options, stopped)).catch_unwind();
     let panicked = tokio::select! {
         biased;
         outcome = running => match outcome {
