@@ -5,7 +5,8 @@ cd "$(dirname "$0")/../.."
 awk -F ' *[|] *' '
     NF == 8 { sets[$2, $3] = $4; gets[$2, $3] = $5 }
     NF == 11 && $3 == "matrixkv" { rate[$2, $4] = $5; median[$2, $4] = $6 }
-    sub(/^kill -9 .*: median /, "") { failover = $0 + 0 }
+    $2 ~ /^failover, median/ { failover = $3 }
+    $2 ~ /^failover, maximum/ { longest = $3 }
     function row(name, one, peer,    ours, etcd, grpc) {
         if (!((one, "set") in rate)) return
         ours = one " matrixkv"; etcd = peer " etcd"; grpc = peer " etcd-grpc"
@@ -16,9 +17,9 @@ awk -F ' *[|] *' '
         print " |"
     }
     END {
-        print "| a second (times etcd by gRPC, by HTTP) | writes | linearizable reads |\n|---|---|---|"
+        print "| requests per second (ratio to etcd over gRPC, over HTTP) | writes | linearizable reads |\n|---|---|---|"
         row("20,000 keys", "small", "small")
         row("the same in 1,000 shards", "shards", "")
         row("1,000,000 keys", "million", "million")
-        printf "\nAfter `kill -9` of a leader the next write is done in %.0f ms.\n", failover
+        printf "\nFailover, from `kill -9` of a leader to the next write: median %s, maximum %s.\n", failover, longest
     }' docs/benchmarks.md | bash tests/bench/insert.sh figures README.md

@@ -18,6 +18,6 @@ for round in $(seq "$rounds"); do
     [ -s "$work/$round" ] || { echo "$script has measured nothing" >&2 && exit 1; }
 done
 medians=$(awk -f tests/bench/medians.awk "$work"/*)
-[[ $medians == '|'* ]] || medians=$'```text\n'$medians$'\n```'
+[[ $medians == '|'* ]] || medians=$(awk -f tests/bench/tables.awk <<<"$medians")
 printf '%s\n\n%s\n' "$conditions" "$medians" | bash tests/bench/insert.sh "$name"
 bash tests/bench/readme.sh

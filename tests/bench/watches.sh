@@ -65,6 +65,6 @@ most=$(megabytes VmHWM)
 {
     echo
     echo "With $idle idle watchers a node has at most $most MB of its \`memory-max\` of $MEMORY_MAX_MB MB, and $before MB before them."
-    echo "The three nodes then use $used hundredths of a core."
+    echo "The three nodes then use $used % of one core."
 } | tee -a "${FIGURES:-/dev/null}"
 [ "$most" -le "$MEMORY_MAX_MB" ] || fail "the node exceeds its memory-max"
