@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Hunts planted bugs with seeds, and writes the tables of docs/evidence.md. Takes about half an hour.
+# Hunts planted bugs with seeds, and writes the tables of docs/testing/evidence.md. Takes about half an hour.
 #   tests/bench/evidence.sh [SIMULATOR [TABLE]]   a build with --features planted; `steering` or `unplanned`
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -11,9 +11,7 @@ hunt() {
     { "$sim" mutants --bug "$1" --profile "$2" --seeds "$3..$(($3 + SEEDS))" || [ $? -eq 1 ]; } |
         awk -F ' *[|] *' 'END { print $3 == "never" ? "not in " $5 : $5 " (" $6 ")" }'
 }
-# about BUG: its comment in the list of bugs.
-about() { awk -v name="\"$1\"," '$1 == "///" { $1 = ""; text = text $0; next } $3 == name { print text } { text = "" }' src/planted.rs; }
-write() { tee -a /dev/stderr | bash tests/bench/insert.sh "$1" docs/evidence.md; }
+write() { { bash tests/bench/conditions.sh "just evidence" 1 && echo && cat; } | tee -a /dev/stderr | bash tests/bench/insert.sh "$1" docs/testing/evidence.md; }
 
 steering() {
     echo "| bug | seeds until found (invariant), from seed 10000, 20000 and 30000 |"
@@ -23,11 +21,11 @@ steering() {
     done
 }
 unplanned() {
-    echo "| bug | what it does | seeds until found (invariant) |"
-    echo "|---|---|---|"
+    echo "| bug | seeds until found (invariant) |"
+    echo "|---|---|"
     for bug in scan-ends-at-empty-page replay-empty-as-removed forget-snapshot-term count-split-key-left refresh-for-ever \
         count-refused-requests check-space-once read-index-before-first-commit keep-reserved-keys weigh-removed-replicas; do
-        echo "| \`$bug\` |$(about $bug) | $(hunt $bug all 0) |"
+        echo "| \`$bug\` | $(hunt $bug all 0) |"
     done
 }
 for table in ${2:-steering unplanned}; do "$table" | write "$table"; done
