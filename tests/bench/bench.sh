@@ -7,7 +7,7 @@
 #   CASES=...     some of "small shards million slow" (the default), "txn", and "ten-million", which needs 70 GB of disk
 #   STORES=...    some of "matrixkv etcd etcd-grpc" (the default). `NAME=PATH` is another binary of MatrixKV
 #   TESTS=...     some of the tests that `tests_of` names
-#   WRITE=bench   puts the medians into docs/benchmarks.md, and a plot into docs/bench.svg
+#   WRITE=bench   puts the medians into docs/reference/benchmarks.md, and a plot into docs/reference/bench.svg
 #   WRITE=txn     puts those of CASES=txn into that page's section on transactions
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -145,7 +145,7 @@ echo
     awk -f tests/bench/bench.awk "$table"
 } | tee "$work/medians"
 if [ "${WRITE:-}" = bench ]; then
-    awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/bench.svg
+    awk -v plot=1 -f tests/bench/bench.awk "$table" >docs/reference/bench.svg
     bash tests/bench/insert.sh bench <"$work/medians"
     bash tests/bench/readme.sh
 elif [ "${WRITE:-}" = txn ]; then

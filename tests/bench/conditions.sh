@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Prints the line that stands above a table of docs/benchmarks.md: its command, this machine, and the versions of the stores.
+# Prints the line that stands above a table of docs/reference/benchmarks.md: its command, this machine, and the versions of the stores.
 #   tests/bench/conditions.sh COMMAND ROUNDS [PEER...]   a PEER is `etcd` or `redis`
 set -euo pipefail
 cd "$(dirname "$0")/../.."

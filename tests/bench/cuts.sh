@@ -2,7 +2,7 @@
 # How long writes take on four nodes with a thousand shards: first without cuts, then while one cut follows the other. A store may
 # pause its writes for 50 ms. Needs the release binary, curl, wrk and the package `unicode-data`.
 #   SHARDS=N RATE=N LASTS=N   shards, writes a second at most, and seconds of each measurement (default 1000, 1000 and 30)
-#   WRITE=1                   puts the medians of ROUNDS runs (default 3) into docs/benchmarks.md
+#   WRITE=1                   puts the medians of ROUNDS runs (default 3) into docs/reference/benchmarks.md
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 if [ -n "${WRITE:-}" ]; then

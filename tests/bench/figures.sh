@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures on this machine what docs/benchmarks.md says of many shards, on four nodes of one's own: the pause of writes while a shard
+# Measures on this machine what docs/reference/benchmarks.md says of many shards, on four nodes of one's own: the pause of writes while a shard
 # is split; CPU of an idle cluster and memory of a replica at some thousand shards; how soon every shard answers after a
 # store was killed with -9, and how soon its replicas are rebuilt elsewhere. Needs the release binary, curl and the package
 # `unicode-data`. Whatever else runs on the machine shows in the figures.

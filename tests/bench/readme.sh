@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Copies the headline figures from docs/benchmarks.md into README.md. The scripts that measure them call this.
+# Copies the headline figures from docs/reference/benchmarks.md into README.md. The scripts that measure them call this.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 awk -F ' *[|] *' '
@@ -22,4 +22,4 @@ awk -F ' *[|] *' '
         row("the same in 1,000 shards", "shards", "")
         row("1,000,000 keys", "million", "million")
         printf "\nFailover, from `kill -9` of a leader to the next write: median %s, maximum %s.\n", failover, longest
-    }' docs/benchmarks.md | bash tests/bench/insert.sh figures README.md
+    }' docs/reference/benchmarks.md | bash tests/bench/insert.sh figures README.md

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs NAME.sh of tests/bench or tests/soak several times, and writes the medians of its figures into docs/benchmarks.md at the mark NAME.
+# Runs NAME.sh of tests/bench or tests/soak several times, and writes the medians of its figures into docs/reference/benchmarks.md at the mark NAME.
 # That script appends its figures to the file $FIGURES. If a round fails, nothing is written.
 #   tests/bench/record.sh NAME COMMAND [PEER...]   the page names COMMAND, and the version of each PEER
 #   ROUNDS=N                                       how often it runs (default 3)

@@ -5,7 +5,7 @@
 #   LASTS=N      seconds of each measurement (default 8)
 #   WATCHERS=N   the many watchers (default 1000)
 #   IDLE=N       the idle watchers (default 10000)
-#   WRITE=1      runs it ROUNDS times (default 3), and puts the medians into docs/benchmarks.md
+#   WRITE=1      runs it ROUNDS times (default 3), and puts the medians into docs/reference/benchmarks.md
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 if [ -n "${WRITE:-}" ]; then WRITE='' exec bash tests/bench/record.sh watches "WRITE=1 just watches" etcd; fi

@@ -5,7 +5,7 @@
 # `unicode-data`.
 #   SHARDS=N        the shards of the prefix (default 3000)
 #   MERGE_AFTER=N   `merge-after`, in seconds (default 20)
-#   WRITE=1         runs it ROUNDS times (default 3), and puts the medians into docs/benchmarks.md
+#   WRITE=1         runs it ROUNDS times (default 3), and puts the medians into docs/reference/benchmarks.md
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 if [ -n "${WRITE:-}" ]; then WRITE='' exec bash tests/bench/record.sh merges "WRITE=1 just merges"; fi
