@@ -44,7 +44,7 @@ twice seeds *more:
 mutants *more:
     cargo run --release -p matrixkv-sim --features planted -- mutants {{more}}
 
-# The tables of docs/evidence.md, measured here and written there
+# The tables of docs/testing/evidence.md, measured here and written there
 evidence:
     cargo build -p matrixkv-sim --features planted
     bash tests/bench/evidence.sh target/debug/matrixkv-sim
@@ -72,7 +72,7 @@ merges:
     cargo build --release
     bash tests/soak/merges.sh
 
-# What docs/benchmarks.md says of many shards, measured here and written there
+# What docs/reference/benchmarks.md says of many shards, measured here and written there
 figures:
     cargo build --release
     bash tests/bench/record.sh figures "just figures"
@@ -82,12 +82,12 @@ bench:
     cargo build --release
     bash tests/bench/bench.sh
 
-# The time from a write to its event beside etcd, and the memory of idle watchers; WRITE=1 writes it into docs/benchmarks.md
+# The time from a write to its event beside etcd, and the memory of idle watchers; WRITE=1 writes it into docs/reference/benchmarks.md
 watches:
     cargo build --release
     bash tests/bench/watches.sh
 
-# What docs/benchmarks.md says of failover and of Prophet alone, measured here and written there
+# What docs/reference/benchmarks.md says of failover and of Prophet alone, measured here and written there
 tables:
     cargo build --release --workspace
     bash tests/bench/record.sh failover "just tables"
@@ -113,7 +113,7 @@ backup:
     cargo build --release
     bash tests/bench/record.sh backup "just backup"
 
-# How long writes wait during cuts of a thousand shards; WRITE=1 puts it into docs/benchmarks.md
+# How long writes wait during cuts of a thousand shards; WRITE=1 puts it into docs/reference/benchmarks.md
 cuts:
     cargo build --release
     bash tests/bench/cuts.sh
@@ -144,7 +144,7 @@ down:
 story:
     bash docker/story.sh
 
-# The verdict on this commit, as CI gives it: 25 minutes at the most
+# The verdict on this commit, as CI gives it
 ci:
     bash .ci/run
 

@@ -35,7 +35,7 @@ RUSTFLAGS=$static_flags cargo rustc --release --locked --package matrixkv-sim --
     -C "link-args=-Wl,--wrap=dlsym $PWD/target/$host/static-libc.o -l:libc.a"
 static=target/$host/release/matrixkv-sim
 begin matrixkv-sim
-cp -r docs/testing-your-store.md docs/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
+cp -r docs/testing/testing-your-store.md docs/testing/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
 pack
 cd "$dist"
 sha256sum -- *.tar.gz *.debug >SHA256SUMS

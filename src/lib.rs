@@ -1,7 +1,7 @@
 //! MatrixKV: a distributed, strongly consistent key-value store. `ARCHITECTURE.md` has the map.
 //!
-//! Programs use [`client::Client`]; `docs/api.md` lists the items that later releases keep. The hidden modules are
-//! public only for the simulator, the tests and the binary, and change with any release.
+//! Programs use [`client::Client`]; `docs/reference/rust-client.md` lists the items that later releases keep. The
+//! hidden modules are public only for the simulator, the tests and the binary, and change with any release.
 //!
 //! Modules depend on each other in one direction:
 //! `types <- wire <- raft, engine <- shard <- store <- node`, `raft <- prophet <- node`, `env <- node, client`,

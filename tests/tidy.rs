@@ -16,7 +16,7 @@ const COLUMNS: usize = 120;
 /// A sentence of a comment does not begin with these: its subject is a thing in the code.
 const RIDDLES: [&str; 8] = ["Whoever", "Whatever", "What ", "Who ", "Nobody", "Somebody", "Everybody", "One that"];
 
-/// The field has other words for these, see docs/glossary.md.
+/// The field has other words for these, see docs/reference/glossary.md.
 const BANNED: [&str; 9] = ["tomb", "tombs", "bury", "entomb", "heir", "heirs", "untimely", "dice", "births"];
 
 /// Comments, names and messages name the client, node or replica that acts.

@@ -86,7 +86,7 @@ impl Invariant {
         }
     }
 
-    /// Its letter in docs/simulation.md, in plans and in tables; what has none there has a word.
+    /// Its letter in docs/testing/invariants.md, in plans and in tables; what has none there has a word.
     pub fn letter(self) -> &'static str {
         match self {
             Invariant::Linearizable => "L",

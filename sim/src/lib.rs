@@ -1,9 +1,9 @@
 //! The seeded simulator of MatrixKV: whole clusters (Prophet, stores, clients) from one seed, with the server's own
-//! code. `docs/simulation.md` describes its use, and how to read a failure.
+//! code. `docs/testing/simulation.md` describes its use, and how to read a failure.
 //!
-//! [`linear`], [`transactions`] and [`history`] are those of the crate `matrixkv-checker`; `docs/api.md` lists the
-//! items that later releases keep. The hidden modules are public only for the binary and the tests, and change with any
-//! release.
+//! [`linear`], [`transactions`] and [`history`] are those of the crate `matrixkv-checker`;
+//! `docs/reference/rust-client.md` lists the items that later releases keep. The hidden modules are public only for the
+//! binary and the tests, and change with any release.
 
 #[doc(hidden)]
 pub mod chaos;

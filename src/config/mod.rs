@@ -4,8 +4,8 @@
 //! it with the defaults, and [`check`] compares keys that must fit together. The node opens nothing before all three
 //! have passed.
 //!
-//! - [`KEYS`] is the only place with defaults and ranges. Tests compare `docs/configuration.md` and [`default_toml()`]
-//!   with it.
+//! - [`KEYS`] is the only place with defaults and ranges. Tests compare `docs/reference/configuration.md` and
+//!   [`default_toml()`] with it.
 //! - [`ClusterSettings`] belong to the cluster. A node's file only has the values with which it would found one.
 //! - Old words of existing files (container, resource, etcd) are known to this module alone.
 //! - An unknown key, or one without effect, is a [`Warning`]. A bad value is a [`ConfigError`].

@@ -18,7 +18,7 @@ use matrixkv::types::{Cause, Epoch, Fact, KeyRange, ReplicaId, RowChange, RowSta
 use super::{Found, Invariant};
 use crate::show;
 
-/// For so many milliseconds docs/api.md promises that a key remembers a write.
+/// For so many milliseconds docs/reference/limits.md promises that a key remembers a write.
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
 /// The key of a transaction's anchor has these bytes before its id.

@@ -3,7 +3,7 @@
 //! stopping at the first, since the second often explains it.
 //!
 //! Invariants of the checks themselves:
-//! - a violation names its invariant in words, and by the letter in docs/simulation.md;
+//! - a violation names its invariant in words, and by the letter in docs/testing/invariants.md;
 //! - the same facts give the same violations, in the same order.
 
 pub mod backup;

@@ -1,6 +1,6 @@
 //! Stories: stores that are turned by hand, without network or runtime. A story has a command on each line, and
-//! `docs/explorer.md` lists the commands. The files in `tests/stories` and the schedules of [`crate::explore`] are both
-//! run by [`Cluster::command`].
+//! `docs/testing/stories.md` lists the commands. The files in `tests/stories` and the schedules of [`crate::explore`]
+//! are both run by [`Cluster::command`].
 //!
 //! Invariants:
 //! - the same commands give the same output;

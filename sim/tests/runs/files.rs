@@ -27,7 +27,7 @@ fn saved(name: &str, text: &str) -> [PathBuf; 4] {
 
 #[test]
 fn the_plan_of_the_manual_runs() {
-    let page = include_str!("../../../docs/simulation.md");
+    let page = include_str!("../../../docs/testing/simulation.md");
     let text = page.split("```toml\n").find(|block| block.starts_with("[[fault]]")).unwrap().split("```").next();
     let [file, others @ ..] = saved("plan", text.unwrap()).map(|path| PlanFile::read(&path).unwrap());
     assert!(others.iter().all(|other| *other == file));

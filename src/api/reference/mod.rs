@@ -1,5 +1,6 @@
-//! Generates `openapi.json` and `docs/admin-api.md` from the types of the API. Only tests compile this module, so the
-//! server carries the description and no generator. `BLESS=1 cargo test --lib reference` rewrites the files.
+//! Generates `openapi.json` and `docs/reference/admin-api.md` from the types of the API. Only tests compile this
+//! module, so the server carries the description and no generator. `BLESS=1 cargo test --lib reference` rewrites the
+//! files.
 
 #![allow(clippy::disallowed_methods, reason = "a test reads and writes generated files")]
 
@@ -32,5 +33,5 @@ fn the_description_is_current() {
 
 #[test]
 fn the_page_of_the_admin_api_is_current() {
-    keep_current("docs/admin-api.md", &page::page(&routes::describe()));
+    keep_current("docs/reference/admin-api.md", &page::page(&routes::describe()));
 }
