@@ -1,7 +1,7 @@
 //! MatrixKV: a distributed, strongly consistent key-value store. `ARCHITECTURE.md` has the map.
 //!
-//! Programs use [`client::Client`]; `docs/api.md` lists the items that later releases keep. The hidden modules are
-//! public only for the simulator, the tests and the binary, and change with any release.
+//! Programs use [`client::Client`]; `docs/reference/rust-client.md` lists the items that later releases keep. The
+//! hidden modules are public only for the simulator, the tests and the binary, and change with any release.
 //!
 //! This crate has the command line. It exports the other modules from `matrixkv-service`, which builds on
 //! `matrixkv-core` and `matrixkv-base`. Without the default feature `server` it has only the client and the modules

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs NAME.sh of tests/bench or tests/soak several times, and writes the medians of its figures into docs/benchmarks.md at the mark NAME.
+# Runs NAME.sh of tests/bench or tests/soak several times, and writes the medians of its figures into docs/reference/benchmarks.md at the mark NAME.
 # That script appends its figures to the file $FIGURES. If a round fails, nothing is written.
 #   tests/bench/record.sh NAME COMMAND [PEER...]   the page names COMMAND, and the version of each PEER
 #   ROUNDS=N                                       how often it runs (default 3)
@@ -18,6 +18,6 @@ for round in $(seq "$rounds"); do
     [ -s "$work/$round" ] || { echo "$script has measured nothing" >&2 && exit 1; }
 done
 medians=$(awk -f tests/bench/medians.awk "$work"/*)
-[[ $medians == '|'* ]] || medians=$'```text\n'$medians$'\n```'
+[[ $medians == '|'* ]] || medians=$(awk -f tests/bench/tables.awk <<<"$medians")
 printf '%s\n\n%s\n' "$conditions" "$medians" | bash tests/bench/insert.sh "$name"
 bash tests/bench/readme.sh
