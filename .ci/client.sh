@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 crates=$(cargo tree --locked --package matrixkv --no-default-features --edges normal,build --prefix none | cut -d' ' -f1,2 | sort -u)
-if grep -E '^(raft|redb|axum|clap|mimalloc|madsim) ' <<<"$crates"; then
+if grep -E '^(matrixkv-core|mlua|raft|redb|axum|clap|mimalloc|madsim) ' <<<"$crates"; then
     echo "the client depends on these crates; only the feature \"server\" may" >&2
     exit 1
 fi

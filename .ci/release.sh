@@ -3,6 +3,7 @@
 # the simulator, with the guide for testing other stores. They are in target/dist, with their checksums and the files for
 # debuggers. The same commit gives the same archives. Needs binutils.
 #   SKIP_BUILD=1   take the static binary that is there
+#   CARGO_PROFILE=release   a quicker build than that of `dist`
 set -euo pipefail
 cd "$(dirname "$0")/.."
 dist=$PWD/target/dist
@@ -25,15 +26,16 @@ pack() {
         -C "$dist" -c "$name" | gzip -n9 >"$dist/$name.tar.gz"
     rm -r "${dist:?}/$name"
 }
+profile=${CARGO_PROFILE:-dist}
 . .ci/static.sh
 begin matrixkv
 "$static" config default | sed 's|^dir-data = .*|dir-data = "/var/lib/matrixkv"|' >"$dist/$name/matrixkv.toml"
 cp cfg/matrixkv.service "$dist/$name/"
 pack
-cc -O2 -fPIE -c -o "target/$host/static-libc.o" .ci/static-libc.c
-RUSTFLAGS=$static_flags cargo rustc --release --locked --package matrixkv-sim --bin matrixkv-sim --target "$host" -- \
-    -C "link-args=-Wl,--wrap=dlsym $PWD/target/$host/static-libc.o -l:libc.a"
-static=target/$host/release/matrixkv-sim
+cc -O2 -fPIE -c -o "target/static/static-libc.o" .ci/static-libc.c
+RUSTFLAGS=$static_flags cargo rustc "${static_build[@]}" --package matrixkv-sim --bin matrixkv-sim -- \
+    -C "link-args=-Wl,--wrap=dlsym $PWD/target/static/static-libc.o -l:libc.a"
+static=$static-sim
 begin matrixkv-sim
 cp -r docs/testing/testing-your-store.md docs/testing/card.svg sim/tests/targets/store.{py,toml} cfg/targets cfg/profiles "$dist/$name/"
 pack

@@ -1,12 +1,15 @@
 # Sourced by the scripts that pack the server: builds it as one file that needs nothing else on the machine.
+#   profile        cargo's profile, which the caller sets
 #   SKIP_BUILD=1   take the one that is there
 host=$(rustc -vV | sed -n 's/^host: //p')
-static=target/$host/release/matrixkv
+# In target/ itself, the profile `dist` would share its folder with the archives.
+static_build=(--profile "$profile" --locked --target "$host" --target-dir target/static)
+static=target/static/$host/$profile/matrixkv
 # The workspace's own flags are replaced, so the simulator's cfg is said again. The target is named, so that the flags do not
 # hold for build scripts and macros, which cannot be static.
 static_flags="--cfg madsim -C target-feature=+crt-static"
 [ -n "${SKIP_BUILD:-}" ] || RUSTFLAGS=$static_flags \
-    cargo build --release --locked --package matrixkv --bin matrixkv --target "$host"
+    cargo build "${static_build[@]}" --package matrixkv --bin matrixkv
 # stripped FILE: a copy without what only a debugger wants, which goes into $static.debug.
 stripped() {
     objcopy --only-keep-debug "$static" "$static.debug"

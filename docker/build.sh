@@ -21,6 +21,7 @@ if [ -z "${PREBUILT:-}" ] && is_to_be_had "$runtime_image" && is_to_be_had "$bui
 fi
 
 echo "docker: building a static binary here, and $image around it without a base image"
+profile=release
 . .ci/static.sh
 trap 'rm -f docker/prebuilt/matrixkv' EXIT
 stripped docker/prebuilt/matrixkv

@@ -10,9 +10,8 @@ function indent(text) {
     return RLENGTH
 }
 
-# Marks the lines of the file that only a planted bug runs: the block behind its condition, its arm of a match, and a
-# function that is there for it alone.
-function find_planted(path,    text, number, depth, is_announced) {
+# Marks the lines of the file that only a planted bug runs: the block behind its condition.
+function find_planted(path,    text, number, depth) {
     split("", planted)
     depth = -1
     while ((getline text <path) > 0) {
@@ -23,12 +22,9 @@ function find_planted(path,    text, number, depth, is_announced) {
         }
         if (depth >= 0 && text ~ /^ *}$/) planted[number] = 1
         depth = -1
-        if (text ~ /\/\/\/ For a planted bug/) {
-            is_announced = 1
-        } else if (is_announced && text ~ /fn / || text ~ /if (.* && )?planted\(.*(\{$|=>)/ && text !~ /\|\|/) {
+        if (text ~ /if planted\(.*\{$/) {
             planted[number] = 1
             depth = indent(text)
-            is_announced = 0
         }
     }
     close(path)
@@ -42,7 +38,7 @@ function end_range() {
 /^SF:/ {
     path = substr($0, 4)
     file = substr(path, length(root) + 1)
-    is_counted = index(path, root "src/") == 1 && file !~ /^src\/(cli\/|env\/real\/|planted\.rs)/
+    is_counted = index(path, root "src/") == 1 && file !~ /^src\/(cli\/|service\/env\/real\/|base\/(planted|log|disk\/memory)\.rs)/
     if (is_counted) find_planted(path)
     lines = missed = 0
     ranges = ""

@@ -9,8 +9,8 @@ set -euo pipefail
 
 # Cargo runs this file in place of rustc for the crates of the workspace alone, so no dependency is built again or slowed.
 if [ -n "${COVERAGE_WRAPS_RUSTC:-}" ]; then
-    # The linker drops a unit that the simulator does not use, and its lines would not count. So the product is one unit.
-    [ "${CARGO_CRATE_NAME:-}" != matrixkv ] || set -- "$@" -C codegen-units=1
+    # The linker drops a unit that the simulator does not use, and its lines would not count. So each crate is one unit.
+    [[ ! ${CARGO_CRATE_NAME:-} =~ ^matrixkv_(base|core|service)$ ]] || set -- "$@" -C codegen-units=1
     exec "$@" -C instrument-coverage
 fi
 

@@ -35,7 +35,7 @@ fn the_described_routes_are_the_served_ones() {
     let served: BTreeSet<String> = probe::declared().into_iter().filter_map(route).collect();
     let described: BTreeSet<_> = routes(&description()).map(|(method, path, _)| format!("{method} {path}")).collect();
     let different: Vec<_> = served.symmetric_difference(&described).collect();
-    assert!(different.is_empty(), "the node and src/api/reference/routes.rs differ in {different:?}");
+    assert!(different.is_empty(), "the node and src/service/api/reference/routes.rs differ in {different:?}");
 }
 
 /// A node, and its description.

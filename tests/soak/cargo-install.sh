@@ -50,17 +50,16 @@ demo_serves from-git
 simulator_works from-git
 
 (cd source && cargo package --quiet --locked --workspace --no-verify --target-dir "$work/packed")
-for package in matrixkv matrixkv-checker matrixkv-sim matrixkv-sim-env; do
+patches=()
+for package in matrixkv matrixkv-{base,core,service,real,checker,story,sim-env,sim}; do
     mkdir "$package"
     tar -xzf packed/package/"$package"-[0-9]*.crate --strip-components=1 -C "$package"
+    # The packages are in no registry, so cargo is told where they find each other.
+    patches+=(--config "patch.crates-io.$package.path='$work/$package'")
 done
-# The packages are in no registry, so cargo is told where they find each other.
-RUSTFLAGS=$flag "${install[@]}" --root from-packages --path matrixkv-sim \
-    --config "patch.crates-io.matrixkv.path='$work/matrixkv'" \
-    --config "patch.crates-io.matrixkv-checker.path='$work/matrixkv-checker'" \
-    --config "patch.crates-io.matrixkv-sim-env.path='$work/matrixkv-sim-env'"
+RUSTFLAGS=$flag "${install[@]}" --root from-packages --path matrixkv-sim "${patches[@]}"
 # The server needs no flag.
-"${install[@]}" --root from-packages --path matrixkv
+"${install[@]}" --root from-packages --path matrixkv "${patches[@]}"
 demo_serves from-packages
 simulator_works from-packages
 

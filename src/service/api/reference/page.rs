@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{cell, routes::KEYS};
 
 const HEAD: &str = "\
-<!-- Generated from src/api by `BLESS=1 cargo test --lib reference`. -->
+<!-- Generated from src/service/api by `BLESS=1 cargo test --lib reference`. -->
 
 # Admin API
 
