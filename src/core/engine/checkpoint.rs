@@ -37,10 +37,13 @@ impl Engine {
         let (layers, mark) = (self.memory().layers(), journal.next_mark());
         let layers = layers.iter().map(|layer| &**layer).chain(later.into_iter().map(|layer| -> &Layer { layer }));
         let mut flush = self.begin_flush(&mut tree, layers, Some(mark));
-        match occasion {
-            Occasion::Start { tree_rows_max } => flush.tree_rows_max = tree_rows_max,
-            Occasion::Commit if planted(Bug::CheckpointKeepsGarbage) => {}
-            Occasion::Commit => flush.collect_garbage(&tree),
+        if let Occasion::Start { tree_rows_max } = occasion {
+            flush.tree_rows_max = tree_rows_max;
+        }
+        let must_collect = matches!(occasion, Occasion::Commit);
+        let must_collect = if planted(Bug::CheckpointKeepsGarbage) { false } else { must_collect };
+        if must_collect {
+            flush.collect_garbage(&tree);
         }
         let tables = flush.at_once(&mut tree);
         let tables = tables.and_then(|tables| journal.begin(mark).map(|()| tables).map_err(EngineError::disk));

@@ -61,7 +61,7 @@ impl Engine {
         let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
         self.check()?;
         let unwritten = self.journal().as_mut().expect("only a failed commit keeps it").take_unwritten();
-        let must_sync = must_sync && !planted(Bug::SkipSync);
+        let must_sync = if planted(Bug::SkipSync) { false } else { must_sync };
         unwritten.write(must_sync).map_err(EngineError::disk).inspect_err(|error| self.fail(error))?;
         if must_sync {
             self.0.durable.store(unwritten.last, Ordering::Release);
@@ -110,12 +110,14 @@ impl Engine {
 
     /// Whether this batch is durable now, and with it all earlier ones.
     fn write(&self, journal: &mut Journal, batch: Batch) -> Result<bool, EngineError> {
-        let must_sync = batch.must_sync() && !planted(Bug::SkipSync);
+        let must_sync = batch.must_sync();
+        let must_sync = if planted(Bug::SkipSync) { false } else { must_sync };
         let fits = self.fits(journal, &batch);
         let (changes, hints) = batch.into_changes();
         if !fits {
             let is_other_free = !self.must_flush();
-            let may_switch = is_other_free || planted(Bug::ReuseSegment);
+            let may_switch = is_other_free;
+            let may_switch = if planted(Bug::ReuseSegment) { true } else { may_switch };
             let is_too_long = record::length(&changes) > journal.limit();
             if !may_switch || is_too_long || self.memory().rows_of(&changes) > self.0.sizes.segment_rows {
                 probe!(!is_other_free, "a commit overtakes a flush, since both segments are full");

@@ -124,7 +124,8 @@ impl Engine {
         // A flush with few keys has a short slice, however long its values are.
         let kept = before.deferred.oldest.map_or(0, |oldest| tree.extents.bytes_since(oldest));
         let kept_max = KEPT_SEGMENTS * segment_bytes as u64 + tree.extents.bytes().1 / 2;
-        let must_hurry = kept > kept_max && !planted(Bug::DeferForLong);
+        let must_hurry = kept > kept_max;
+        let must_hurry = if planted(Bug::DeferForLong) { false } else { must_hurry };
         let mut flush = Flush {
             number,
             before,
@@ -257,7 +258,8 @@ impl Flush {
             let Some(place) = place.filter(|place| place.offset == record.offset) else { return Ok(()) };
             values.check(&key, record.value, &place)?;
             let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
-            if !is_replaced || planted(Bug::CollectReplaced) {
+            let is_replaced = if planted(Bug::CollectReplaced) { false } else { is_replaced };
+            if !is_replaced {
                 live.push((table, key, Some(Bytes::copy_from_slice(record.value))));
             }
             Ok(())
@@ -287,7 +289,10 @@ impl Flush {
                 records.clear();
             }
         }
-        if end > offset && !planted(Bug::PlaceBeforeValue) {
+        if planted(Bug::PlaceBeforeValue) {
+            return Ok(end);
+        }
+        if end > offset {
             values.file.sync()?;
         }
         Ok(end)
@@ -335,7 +340,8 @@ impl Flush {
             rows.filter_map(|(row, sign)| Some((row?, sign)))
                 .try_for_each(|(row, sign)| tree.extents.count(key, row, sign))
         })?;
-        let raises_mark = is_last || planted(Bug::MarkTooSoon);
+        let raises_mark = is_last;
+        let raises_mark = if planted(Bug::MarkTooSoon) { true } else { raises_mark };
         if let Some(mark) = self.mark.filter(|_| raises_mark) {
             put_mark(&transaction, mark)?;
         }
@@ -343,9 +349,11 @@ impl Flush {
         if has_places && is_last {
             let oldest = left.oldest.unwrap_or(u64::MAX);
             runs::save(self.number, run, (left.round, spans), &transaction).map_err(EngineError::disk)?;
-            let needed = if planted(Bug::ForgetRuns) { oldest.max(self.number) } else { oldest };
+            let needed = oldest;
+            let needed = if planted(Bug::ForgetRuns) { needed.max(self.number) } else { needed };
             runs::remove_before(needed, &transaction).map_err(EngineError::disk)?;
-            free = tree.extents.free_empty(if planted(Bug::FreeDeferred) { u64::MAX } else { oldest });
+            let oldest = if planted(Bug::FreeDeferred) { u64::MAX } else { oldest };
+            free = tree.extents.free_empty(oldest);
             self.sparse.iter().for_each(|(offset, _)| tree.extents.set_collected(*offset, self.number));
         }
         if has_places {

@@ -269,7 +269,9 @@ impl Journal {
     /// Goes on in the other segment, whose batches redb holds. All records of this one are durable afterwards.
     pub fn switch_segment(&mut self) -> io::Result<()> {
         probe!(!self.is_synced, "a segment ends with batches that are not synced");
-        self.write(!self.is_synced && !planted(Bug::FlushTooSoon))?;
+        let must_sync = !self.is_synced;
+        let must_sync = if planted(Bug::FlushTooSoon) { false } else { must_sync };
+        self.write(must_sync)?;
         (self.segment, self.at) = (1 - self.segment, 0);
         Ok(())
     }

@@ -37,7 +37,9 @@ pub(super) fn join(layer: &mut Layer, changes: AllChanges) -> usize {
             let (place, replaced) = rows.insert(key, value);
             let (key, value) = rows.at(place).expect("inserted just now");
             gone += replaced.as_ref().map_or(0, |replaced| row_bytes(key, replaced));
-            if value.is_none() && (key.is_new || replaced.is_some() && planted(Bug::ForgetRemoval)) {
+            let is_new = key.is_new;
+            let is_new = if planted(Bug::ForgetRemoval) { is_new || replaced.is_some() } else { is_new };
+            if value.is_none() && is_new {
                 gone += row_bytes(key, &None);
                 rows.restore(place, None);
             }
@@ -49,7 +51,10 @@ pub(super) fn join(layer: &mut Layer, changes: AllChanges) -> usize {
 /// The layer as a start has it. A flush may have written some of it before, so no row is new any more.
 pub(super) fn aged(layer: Layer) -> Layer {
     let age = |(mut key, value): (Key, _)| {
-        key.is_new &= planted(Bug::NewAfterStart);
+        if planted(Bug::NewAfterStart) {
+            return (key, value);
+        }
+        key.is_new = false;
         (key, value)
     };
     layer.into_iter().map(|(table, rows)| (table, rows.into_iter().map(age).collect())).collect()

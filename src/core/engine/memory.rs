@@ -93,7 +93,8 @@ impl Memory {
 
     /// The quotes for the next batch of the segment in use.
     pub fn quotes(&self, hints: Quotes, changes: &AllChanges) -> Quotes {
-        let layers = if planted(Bug::QuoteOtherSegment) { &self.layers } else { self.unfrozen() };
+        let layers = self.unfrozen();
+        let layers = if planted(Bug::QuoteOtherSegment) { &self.layers } else { layers };
         quotes::find(hints, changes, |key| layers::find(layers, Table::Log, key))
     }
 

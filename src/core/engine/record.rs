@@ -167,7 +167,7 @@ impl Record<'_> {
                     continue;
                 }
                 let is_removed = value == REMOVED;
-                let is_removed = is_removed || planted(Bug::ReplayEmptyAsRemoved) && value == 0;
+                let is_removed = if planted(Bug::ReplayEmptyAsRemoved) { is_removed || value == 0 } else { is_removed };
                 let value = if is_removed { None } else { Some(Bytes::copy_from_slice(take(&mut bytes, value)?)) };
                 rows.insert(key, value);
             }

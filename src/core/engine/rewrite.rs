@@ -45,7 +45,10 @@ impl Rewrite {
 
     /// A flush has written these rows to the old file.
     pub fn follow(&self, rows: &[Row]) -> Result<(), EngineError> {
-        if planted(Bug::RewriteWithoutFlushes) { Ok(()) } else { self.write(rows) }
+        if planted(Bug::RewriteWithoutFlushes) {
+            return Ok(());
+        }
+        self.write(rows)
     }
 
     fn write(&self, rows: &[Row]) -> Result<(), EngineError> {

@@ -24,8 +24,12 @@ pub(super) fn write_rows(
         for (table, key, new) in rows {
             let old = match new {
                 Some(new) => open.insert(&key[..], &new[..]),
-                None if planted(Bug::FlushNoRemovals) => continue,
-                None => open.remove(&key[..]),
+                None => {
+                    if planted(Bug::FlushNoRemovals) {
+                        continue;
+                    }
+                    open.remove(&key[..])
+                }
             };
             let old = old.map_err(EngineError::disk)?;
             on_change(*table, key, old.as_ref().map(|old| old.value()), new.as_deref())?;

@@ -33,7 +33,11 @@ pub(super) fn open(transaction: &ReadTransaction) -> Result<(Deferred, u64), red
     for piece in transaction.open_table(RUNS)?.iter()? {
         let (key, piece) = piece?;
         let (flush, nth) = key.value();
-        sliced.extend((nth == LAST_PIECE && !planted(Bug::ForgetSlices)).then_some(flush));
+        let is_sliced = nth == LAST_PIECE;
+        let is_sliced = if planted(Bug::ForgetSlices) { false } else { is_sliced };
+        if is_sliced {
+            sliced.push(flush);
+        }
         bytes.extend_from_slice(piece.value());
         last = flush;
     }
@@ -64,7 +68,10 @@ fn moved(transaction: &ReadTransaction, rows: &[Row], flushes: &[u64]) -> Result
         round = after;
         for (first, last) in spans {
             for nth in rows.partition_point(|row| row.key < first)..rows.partition_point(|row| row.key <= last) {
-                are_moved[nth] |= rows[nth].flush <= flush || planted(Bug::SliceCoversLater);
+                are_moved[nth] |= rows[nth].flush <= flush;
+                if planted(Bug::SliceCoversLater) {
+                    are_moved[nth] = true;
+                }
             }
         }
     }

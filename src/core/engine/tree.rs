@@ -80,7 +80,8 @@ impl Tree {
 
     /// `tables` are replaced. The extents and the file stay until no view has these tables or older ones.
     pub fn retire(&mut self, tables: &Arc<Tables>, extents: Vec<u64>, database: Option<Database>) {
-        let tables = if planted(Bug::ReleaseUnderView) { Weak::new() } else { Arc::downgrade(tables) };
+        let tables = Arc::downgrade(tables);
+        let tables = if planted(Bug::ReleaseUnderView) { Weak::new() } else { tables };
         self.retired.push_back(Retired { tables, extents, database });
     }
 

@@ -227,8 +227,12 @@ impl Prophet {
         let Some(meta) = self.meta() else { return };
         let judged = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.view.silence(store.id, self.now);
-            let unheard = planted(Bug::DownFromSaved) && !self.view.stores.contains_key(&store.id);
-            let is_down = silence > self.store_down_time(meta, store) || unheard;
+            let is_down = silence > self.store_down_time(meta, store);
+            let is_down = if planted(Bug::DownFromSaved) {
+                is_down || !self.view.stores.contains_key(&store.id)
+            } else {
+                is_down
+            };
             match store.state {
                 StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),
                 StoreState::Down if self.view.stores.contains_key(&store.id) && !is_down => {

@@ -25,11 +25,12 @@ const HEARTBEATS_OF_PATIENCE: u32 = 3;
 type Ended = (ShardId, Vec<u8>);
 
 fn ends(newer: &Shard, older: &Shard) -> bool {
-    let is_newer = newer.epoch.version > older.epoch.version || planted(Bug::DropAnyVersion);
+    let is_newer = newer.epoch.version > older.epoch.version;
+    let is_newer = if planted(Bug::DropAnyVersion) { true } else { is_newer };
     let is_within = newer.range.contains(&older.range.start);
-    newer.id != older.id
-        && is_newer
-        && (is_within || planted(Bug::DropOverlapped) && newer.range.overlaps(&older.range))
+    let is_within =
+        if planted(Bug::DropOverlapped) { is_within || newer.range.overlaps(&older.range) } else { is_within };
+    newer.id != older.id && is_newer && is_within
 }
 
 impl Prophet {
@@ -40,9 +41,12 @@ impl Prophet {
     /// The known shards whose end this descriptor proves.
     pub(super) fn ended_by(&self, shard: &Shard) -> Vec<Ended> {
         let Some(meta) = self.meta().filter(|_| self.knows_merges()) else { return Vec::new() };
-        let before = meta.before(&shard.range.start).filter(|_| planted(Bug::DropOverlapped));
-        let ended = meta.beginning_in(&shard.range).chain(before).filter(|other| ends(shard, other));
-        ended.map(|other| (other.id, other.range.start.clone())).collect()
+        let ended = |other: &Shard| ends(shard, other).then(|| (other.id, other.range.start.clone()));
+        let within = meta.beginning_in(&shard.range);
+        if planted(Bug::DropOverlapped) {
+            return within.chain(meta.before(&shard.range.start)).filter_map(ended).collect();
+        }
+        within.filter_map(ended).collect()
     }
 
     /// Whether a shard that a store reports has ended. If that is news, it is added to `ended`.
@@ -181,13 +185,15 @@ impl Prophet {
         let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
         // Shards that an older build has created do not know that their border is to stay.
         let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
-        if ordered.len() >= MERGING_MAX || settings.merge_after.is_zero() || is_initial && !planted(Bug::MergePinned) {
+        let is_initial = if planted(Bug::MergePinned) { false } else { is_initial };
+        if ordered.len() >= MERGING_MAX || settings.merge_after.is_zero() || is_initial {
             return None;
         }
         let (left, right) = self.pair(known).ok()?;
         let is_free = |shard: ShardId| {
             let calm = self.view.traffic.calm_for(shard, self.now);
-            !ordered.contains_key(&shard) && (calm >= settings.merge_after.max(patience) || planted(Bug::MergeBusy))
+            let calm = if planted(Bug::MergeBusy) { Duration::MAX } else { calm };
+            !ordered.contains_key(&shard) && calm >= settings.merge_after.max(patience)
         };
         let fits = right.size == 0 || left.size + right.size <= settings.shard_capacity / 2;
         let is_led = right.route.leader.is_some_and(|leader| leader.store == store);

@@ -242,18 +242,15 @@ impl Prophet {
         self.patrolled = None;
         self.search = None;
         self.searches.clear();
-        self.ids = self.first_ids();
+        // Ids of an earlier leader are never used.
+        self.ids = 0..0;
+        if planted(Bug::GiveIdTwice) {
+            let next = self.meta().filter(|_| self.group.leads()).map(|meta| meta.next_id());
+            self.ids = next.map_or(0..0, |next| next.saturating_sub(IDS_AT_ONCE).max(1)..next);
+        }
         self.asked_ids = false;
         self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
         self.refill_ids();
-    }
-
-    /// Ids of an earlier leader are never used.
-    fn first_ids(&self) -> Range<u64> {
-        match self.meta().filter(|_| planted(Bug::GiveIdTwice) && self.group.leads()) {
-            Some(meta) => meta.next_id().saturating_sub(IDS_AT_ONCE).max(1)..meta.next_id(),
-            None => 0..0,
-        }
     }
 
     fn refill_ids(&mut self) {

@@ -269,7 +269,9 @@ impl Prophet {
                 // The replica may have the data.
                 return None;
             }
-            if let Some(start) = self.meta()?.dropped(shard).filter(|_| !planted(Bug::ForgetDropped)) {
+            let dropped = self.meta()?.dropped(shard);
+            let dropped = if planted(Bug::ForgetDropped) { None } else { dropped };
+            if let Some(start) = dropped {
                 probe!("a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { ReplicaId(self.ids.start.checked_sub(1)?) } else { replica };
                 return self.is_served(start).then_some(Removal { shard, replica, epoch: Epoch::ENDED });
@@ -278,8 +280,10 @@ impl Prophet {
                 return self.removed_all(node, heard?);
             }
             let Some(known) = heard.or_else(|| self.meta()?.shards().get(&shard)) else {
-                let epoch = Epoch { conf_ver: 1 << 40, version: 1 << 40 };
-                return planted(Bug::ObeyUnknown).then_some(Removal { shard, replica, epoch });
+                if planted(Bug::ObeyUnknown) {
+                    return Some(Removal { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
+                }
+                return None;
             };
             let is_removed =
                 known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver && !self.may_be_lost(known);

@@ -129,7 +129,7 @@ impl Prophet {
         let (Some(machine), Some(own)) = (self.group.machine(), self.own_info()) else { return Ok(()) };
         let own = MemberInfo { voter: true, ..own };
         let mut machine = machine.clone();
-        let knowledge = knowledge.filter(|_| !planted(Bug::RecoverAlone));
+        let knowledge = if planted(Bug::RecoverAlone) { None } else { knowledge };
         if let Some(knowledge) = knowledge {
             machine.catch_up(*knowledge, batch)?;
         }

@@ -113,8 +113,9 @@ impl Log {
     /// Writes the hard state of a new group, see [`super::FIRST_INDEX`]. A replica without data may have voted before:
     /// its term and vote stay.
     pub fn write_first(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
-        let before = match batch.get(Table::Hard, &group_key(shard))? {
-            _ if planted(Bug::LoseVoteOnSplit) => HardState::default(),
+        let stored = batch.get(Table::Hard, &group_key(shard))?;
+        let stored = if planted(Bug::LoseVoteOnSplit) { None } else { stored };
+        let before = match stored {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
             None => HardState::default(),
         };
@@ -262,12 +263,11 @@ impl Log {
     }
 
     pub fn write_hard(&self, batch: &mut Batch) {
-        let mut hard = self.hard.clone();
-        if planted(Bug::ForgetVote) && hard.term > super::FIRST_INDEX {
-            hard.term = super::FIRST_INDEX;
-            hard.vote = 0;
+        if planted(Bug::ForgetVote) {
+            let first = HardState { term: super::FIRST_INDEX, vote: 0, ..self.hard.clone() };
+            return write_hard(self.shard, if self.hard.term > first.term { &first } else { &self.hard }, batch);
         }
-        write_hard(self.shard, &hard, batch);
+        write_hard(self.shard, &self.hard, batch);
     }
 
     pub fn set_conf(&mut self, conf: ConfState) {

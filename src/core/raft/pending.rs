@@ -80,7 +80,7 @@ pub(super) struct Reads {
     /// Reads without a round of heartbeats.
     pub queued: Vec<Token>,
     /// By context, the oldest first: when the round began, and its reads.
-    asked: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
+    pub asked: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
     /// By read index: when the oldest round began, and reads that a quorum has confirmed, until that index is applied.
     confirmed: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// The oldest first.
@@ -89,7 +89,8 @@ pub(super) struct Reads {
     pub may_be_direct: bool,
     /// Whether such a round has failed for some of the queued reads.
     has_fallen_back: bool,
-    counter: u64,
+    /// The number of the last round.
+    pub counter: u64,
 }
 
 impl Reads {
@@ -103,11 +104,6 @@ impl Reads {
         self.counter += 1;
         let tokens = std::mem::take(&mut self.queued);
         self.direct.push(Direct { number: self.counter, tick, tokens, agreed: SmallVec::new() });
-        self.counter
-    }
-
-    /// The number of the last round.
-    pub fn last_round(&self) -> u64 {
         self.counter
     }
 
@@ -157,13 +153,6 @@ impl Reads {
         let context = [replica, incarnation, self.counter, now.0].map(u64::to_be_bytes).concat();
         self.asked.insert(context.clone(), (now, std::mem::take(&mut self.queued)));
         context
-    }
-
-    /// For a planted bug: the queued reads join the round that is under way, if there is one.
-    pub fn join_last_round(&mut self) {
-        if let Some((_, tokens)) = self.asked.values_mut().next_back() {
-            tokens.append(&mut self.queued);
-        }
     }
 
     /// The context of the round that a leader starts for a follower's context. The network may duplicate the follower's

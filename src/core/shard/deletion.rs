@@ -29,7 +29,10 @@ impl KvMachine {
     #[inline]
     fn deleted_up_to(&self, key: &[u8]) -> Option<u64> {
         let deleted = self.tail.as_ref()?.deleted.iter().rev().find(|deleted| deleted.range.contains(key))?;
-        Some(if planted(Bug::SweepNewer) { u64::MAX } else { deleted.revision })
+        if planted(Bug::SweepNewer) {
+            return Some(u64::MAX);
+        }
+        Some(deleted.revision)
     }
 
     /// Whether this row of `key` has a value that no request may find.
@@ -47,7 +50,10 @@ impl KvMachine {
     /// Before a command reads the row of `key`.
     #[inline]
     pub(super) fn sweep_key(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
-        if self.deleted_up_to(key).is_none() || planted(Bug::WriteOverDeleted) {
+        if planted(Bug::WriteOverDeleted) {
+            return Ok(());
+        }
+        if self.deleted_up_to(key).is_none() {
             return Ok(());
         }
         probe!("a command meets a key of a deleted range that is not swept yet");

@@ -157,7 +157,10 @@ impl KvMachine {
 
     /// `key` was not removed after this revision.
     pub(super) fn last_removal(&self, key: &[u8]) -> u64 {
-        if planted(Bug::IgnoreRemovals) { 0 } else { self.removals.latest(key) }
+        if planted(Bug::IgnoreRemovals) {
+            return 0;
+        }
+        self.removals.latest(key)
     }
 
     /// This machine, refusing the anchors that `other` refuses.
@@ -230,7 +233,11 @@ impl KvMachine {
     /// Whether the proposer knew the present range, the key is in it, and the shard still takes writes.
     pub(super) fn is_current(&self, epoch_version: u64, key: &[u8]) -> bool {
         let is_current = epoch_version == self.shard.epoch.version && self.shard.range.contains(key);
-        (is_current || planted(Bug::DropEpochCheck)) && (!self.is_frozen() || planted(Bug::FrozenWrites))
+        let is_current = if planted(Bug::DropEpochCheck) { true } else { is_current };
+        if planted(Bug::FrozenWrites) {
+            return is_current;
+        }
+        is_current && !self.is_frozen()
     }
 
     /// The bytes of the row of `key`, for a command.
@@ -296,18 +303,20 @@ impl KvMachine {
                 version: *version,
                 millis_left: expiry.map(|expiry| expiry.saturating_sub(self.time).max(1)),
             },
-            None if cause == Cause::Expiry && planted(Bug::SilentExpiry) => return,
             None if cause == Cause::Expiry => Happened::Expire,
             None => Happened::Delete,
         };
         self.news.push(Changed { revision: self.revision, key: Bytes::copy_from_slice(key), happened });
+        if planted(Bug::SilentExpiry) {
+            self.news.pop_if(|changed| matches!(changed.happened, Happened::Expire));
+        }
     }
 
     fn count(&mut self, key: &[u8], change: impl Fn(Sums) -> Sums) {
         self.sums = change(self.sums);
         let Some(preparation) = &mut self.preparation else { return };
         let is_left = key < &preparation.key[..];
-        let is_left = is_left || planted(Bug::CountSplitKey) && key == &preparation.key[..];
+        let is_left = if planted(Bug::CountSplitKey) { key <= &preparation.key[..] } else { is_left };
         probe!(is_left, "a key left of a prepared split is written");
         probe!(key == &preparation.key[..], "the key of a prepared split is written");
         if is_left {

@@ -53,7 +53,10 @@ impl Machine for KvMachine {
         }
         let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
         let right = decode::<KvMachine>(&right.machine).ok()?.shard;
-        (self.may_absorb(&right) || planted(Bug::VoidAbsorbEvicts)).then_some(right)
+        if planted(Bug::VoidAbsorbEvicts) {
+            return Some(right);
+        }
+        self.may_absorb(&right).then_some(right)
     }
 
     fn apply_format6(&mut self, command: &[u8], batch: &mut Batch) -> Result<Reply, EngineError> {

@@ -27,7 +27,8 @@ impl KvMachine {
 
     /// Void unless the rows are those that the proposer has measured: they must fit into one entry.
     pub(super) fn freeze(&mut self, epoch_version: u64, sums: Sums) -> Reply {
-        let is_same = sums == self.sums || planted(Bug::FreezeAnyRows);
+        let is_same = sums == self.sums;
+        let is_same = if planted(Bug::FreezeAnyRows) { true } else { is_same };
         if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
         }
@@ -40,9 +41,9 @@ impl KvMachine {
     /// Whether this state shows that `right` has ended. The state of any replica may, however old it is.
     pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
         // A shard that begins there and has a later id was split off after the merge.
-        let is_split_again = self.shard.range.end == right.range.start
-            && self.tail.as_ref().is_some_and(|tail| tail.next > right.id)
-            && !planted(Bug::IgnoreNext);
+        let is_split_again =
+            self.shard.range.end == right.range.start && self.tail.as_ref().is_some_and(|tail| tail.next > right.id);
+        let is_split_again = if planted(Bug::IgnoreNext) { false } else { is_split_again };
         self.shard.epoch.version > right.epoch.version
             && (self.shard.range.contains(&right.range.start) || is_split_again)
     }
@@ -54,7 +55,8 @@ impl KvMachine {
 
     /// Whether `Absorb` would take effect now.
     pub(super) fn may_absorb(&self, right: &Shard) -> bool {
-        let is_frozen = self.is_frozen() && !planted(Bug::FrozenAbsorbs);
+        let is_frozen = self.is_frozen();
+        let is_frozen = if planted(Bug::FrozenAbsorbs) { false } else { is_frozen };
         let is_next = self.shard.range.end == right.range.start && !right.range.start.is_empty();
         is_next && !is_frozen && !self.has_absorbed(right)
     }
@@ -69,21 +71,27 @@ impl KvMachine {
             return Ok(if is_done { Reply::Range(self.absorbed()) } else { Reply::StaleEpoch(self.shard.clone()) });
         }
         probe!(right.time > 0 && !frozen.rows.is_empty(), "a shard with rows and a time is merged");
-        self.learn_time(if planted(Bug::AbsorbWithoutTime) { 0 } else { time });
+        let time = if planted(Bug::AbsorbWithoutTime) { 0 } else { time };
+        self.learn_time(time);
         let (own, other) = (self.shard.epoch, right.shard.epoch);
-        let version = if planted(Bug::MergeLowVersion) { own.version } else { own.version.max(other.version) };
+        let version = own.version.max(other.version);
+        let version = if planted(Bug::MergeLowVersion) { own.version } else { version };
         self.shard.epoch = Epoch { conf_ver: own.conf_ver.max(other.conf_ver), version: version + 1 };
         self.shard.range.end.clone_from(&right.shard.range.end);
-        self.revision = self.revision.max(if planted(Bug::MergeLosesRevision) { 0 } else { right.revision });
-        self.fence = self.fence.max(if planted(Bug::MergeLosesFence) { 0 } else { right.fence });
+        let revision = self.revision.max(right.revision);
+        let revision = if planted(Bug::MergeLosesRevision) { self.revision } else { revision };
+        let fence = self.fence.max(right.fence);
+        let fence = if planted(Bug::MergeLosesFence) { self.fence } else { fence };
+        (self.revision, self.fence) = (revision, fence);
         (self.removals, self.preparation) = (Removals::since(self.revision), None);
         let tail = self.tail_mut();
         tail.is_grown = true;
-        if !planted(Bug::MergeKeepsNext) {
-            tail.next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
-        }
+        let next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();
+        let next = if planted(Bug::MergeKeepsNext) { tail.next } else { next };
+        tail.next = next;
         self.sums = self.sums.plus(right.sums);
-        let to = if planted(Bug::MergeKeepsExpiries) { right.time } else { self.time };
+        let to = self.time;
+        let to = if planted(Bug::MergeKeepsExpiries) { right.time } else { to };
         for (key, bytes) in frozen.rows {
             let row = Row::decode(&bytes)?;
             probe!(row.hold.is_some(), "a merge carries a hold");
@@ -97,7 +105,8 @@ impl KvMachine {
 
     /// All members have applied the merge that made this version.
     pub(super) fn confirm(&mut self, epoch_version: u64) -> Reply {
-        if epoch_version == self.shard.epoch.version || planted(Bug::ConfirmAnyVersion) {
+        let epoch_version = if planted(Bug::ConfirmAnyVersion) { self.shard.epoch.version } else { epoch_version };
+        if epoch_version == self.shard.epoch.version {
             self.tail_mut().is_grown = false;
         }
         Reply::Done

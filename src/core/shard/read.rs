@@ -54,7 +54,10 @@ impl<'a> ShardView<'a> {
     /// `None` if the view has no replica with data, or a frozen one: its keys may have changed in another shard.
     fn serving(&self) -> Result<Option<&KvMachine>, EngineError> {
         let machine = self.machine()?.map(|(_, machine)| machine);
-        Ok(machine.filter(|machine| !machine.is_frozen() || planted(Bug::FrozenReads)))
+        if planted(Bug::FrozenReads) {
+            return Ok(machine);
+        }
+        Ok(machine.filter(|machine| !machine.is_frozen()))
     }
 
     pub(crate) fn is_frozen(&self) -> bool {
@@ -99,7 +102,8 @@ pub(crate) fn read_row(shard: &ShardView, key: &[u8]) -> Result<Result<Row, NotO
 #[inline]
 fn read_unswept(view: &View, machine: Option<&KvMachine>, key: &[u8]) -> Result<Result<Row, NotOwned>, EngineError> {
     let owned = machine.is_some_and(|machine| machine.shard().range.contains(key));
-    let owned = owned || planted(Bug::DropRangeCheck) || planted(Bug::ReadAcrossSplit);
+    let owned = if planted(Bug::DropRangeCheck) { true } else { owned };
+    let owned = if planted(Bug::ReadAcrossSplit) { true } else { owned };
     if !owned {
         probe!("a split takes a key away while its read waits");
         return Ok(Err(NotOwned));
@@ -111,7 +115,8 @@ fn read_unswept(view: &View, machine: Option<&KvMachine>, key: &[u8]) -> Result<
 /// The row as requests find it.
 #[inline]
 fn without_deleted(machine: Option<&KvMachine>, key: &[u8], row: Row) -> Row {
-    let is_deleted = machine.is_some_and(|machine| machine.is_deleted(key, &row)) && !planted(Bug::ReadDeleted);
+    let is_deleted = machine.is_some_and(|machine| machine.is_deleted(key, &row));
+    let is_deleted = if planted(Bug::ReadDeleted) { false } else { is_deleted };
     if is_deleted { Row { content: None, ..row } } else { row }
 }
 
@@ -130,12 +135,14 @@ pub(crate) fn look(
         let removed = newest.last_removal(key).max(machine.deleted_at(key, &row).unwrap_or(0));
         let row = without_deleted(Some(machine), key, row);
         let is_over = row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < overdue);
+        let is_in_doubt = is_over || row.writer().is_some();
+        let is_in_doubt = if planted(Bug::LookPastHold) { is_over } else { is_in_doubt };
         seen.push(Seen {
             found: row.content.as_ref().map(|content| content.found(time, *needs_value)),
             unix_end: row.unix_end(),
             revision: machine.revision,
             removed,
-            is_in_doubt: is_over || row.writer().is_some() && !planted(Bug::LookPastHold),
+            is_in_doubt,
         });
         bytes += row.content.map_or(0, |content| content.value.len() as u64);
         if bytes >= ROW_BYTES_MAX {
@@ -173,7 +180,7 @@ pub fn scan_with_expiries(
         }
         is_taken
     })?;
-    Ok(scanned.map(|(next, end)| Page { next: page_end(next, &end, &rows), rows, end }))
+    Ok(scanned.map(|(next, end)| page((rows, next, end))))
 }
 
 /// The key of a read, and the transaction that may have written it already.
@@ -187,7 +194,6 @@ pub(crate) fn scan_to_writer(
     limits: (usize, usize),
     waited: Option<TxnId>,
 ) -> Result<Result<Result<Page, Blocked>, NotOwned>, EngineError> {
-    let page = |(rows, next, end): Rows<Bytes>| Page { next: page_end(next, &end, &rows), rows, end };
     Ok(rows_to_writer(shard, range, limits, waited, |content| content.value)?.map(|rows| rows.map(page)))
 }
 
@@ -203,7 +209,8 @@ pub(crate) fn list(
     let Some(machine) = shard.serving()?.filter(|own| own.shard().range.contains(&range.start)) else {
         return Ok(Err(NotOwned));
     };
-    let revision = machine.revision + u64::from(planted(Bug::ListAhead));
+    let revision = machine.revision;
+    let revision = if planted(Bug::ListAhead) { revision + 1 } else { revision };
     let listed = |rows, next: Option<Bytes>| RangeAnswer::Listed {
         rows,
         next: next.filter(|next| range.contains(next)),
@@ -232,7 +239,9 @@ fn rows_to_writer<T>(
         if has_passed || rows.len() >= rows_max {
             return false;
         }
-        if let Some((holder, _)) = row.writer().filter(|_| !planted(Bug::ReadPastHold)) {
+        let writer = row.writer();
+        let writer = if planted(Bug::ReadPastHold) { None } else { writer };
+        if let Some((holder, _)) = writer {
             let is_first = **key == *range.start;
             has_passed = is_first && waited.is_some_and(|id| id != holder.id);
             if !has_passed {
@@ -259,8 +268,9 @@ fn behind_start(KeyRange { start, end }: &KeyRange) -> Bytes {
     }
 }
 
-fn page_end(next: Option<Bytes>, shard_end: &Bytes, rows: &[(Bytes, Bytes)]) -> Option<Bytes> {
-    next.filter(|next| !(planted(Bug::EndAtEmptyPage) && rows.is_empty() && next == shard_end))
+fn page((rows, next, end): Rows<Bytes>) -> Page {
+    let next = if planted(Bug::EndAtEmptyPage) { next.filter(|next| !rows.is_empty() || *next != end) } else { next };
+    Page { rows, next, end }
 }
 
 /// Gives the rows from `range.start` on to `take` until it refuses one, or they have about `bytes_max` bytes. Gives the
@@ -271,7 +281,9 @@ pub(crate) fn scan_rows(
     bytes_max: usize,
     mut take: impl FnMut(&Bytes, Row) -> bool,
 ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
-    assert!(!planted(Bug::PanicOverScan), "a scan panics on purpose");
+    if planted(Bug::PanicOverScan) {
+        panic!("a scan panics on purpose");
+    }
     let Some(machine) = shard.serving()?.filter(|own| own.shard().range.contains(&range.start)) else {
         return Ok(Err(NotOwned));
     };

@@ -102,7 +102,7 @@ impl Row {
             return Some(self.encode_with(HAS_MORE, &(&self.hold, self.unix_end())));
         }
         let is_needed = !self.writes.is_empty();
-        let is_needed = is_needed && !planted(Bug::ForgetIdsOfDeleted);
+        let is_needed = if planted(Bug::ForgetIdsOfDeleted) { false } else { is_needed };
         if self.content.is_none() && !is_needed {
             return None;
         }

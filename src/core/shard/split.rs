@@ -37,9 +37,10 @@ impl KvMachine {
         is_pinned: bool,
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
-        let is_stale = is_stale && !planted(Bug::DropEpochCheck);
+        let is_stale = if planted(Bug::DropEpochCheck) { false } else { is_stale };
         let is_prepared = self.preparation.as_ref().is_some_and(|preparation| preparation.shard == shard);
-        let is_merging = self.is_frozen() || self.is_grown() && !planted(Bug::SplitWhileGrown);
+        let is_merging = self.is_frozen() || self.is_grown();
+        let is_merging = if planted(Bug::SplitWhileGrown) { self.is_frozen() } else { is_merging };
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
@@ -52,10 +53,12 @@ impl KvMachine {
         probe!(self.time > 0, "a shard with lifetimes is split");
         let revision = self.revision;
         let revision = if planted(Bug::LoseRevision) { 0 } else { revision };
+        let fence = self.fence;
+        let fence = if planted(Bug::SplitLosesFence) { 0 } else { fence };
         let mut right = KvMachine {
             revision,
             time: self.time,
-            fence: if planted(Bug::SplitLosesFence) { 0 } else { self.fence },
+            fence,
             ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
         }
         .opened();
@@ -63,10 +66,11 @@ impl KvMachine {
         self.shard.range.end = key.to_vec();
         self.shard.epoch.version += 1;
         if let Some(tail) = self.tail.take() {
-            let next = if planted(Bug::SplitKeepsNext) { tail.next } else { shard };
+            let next = shard;
+            let next = if planted(Bug::SplitKeepsNext) { tail.next } else { next };
             self.tail = Some(Box::new(Tail { is_pinned: tail.is_pinned, next, ..tail.for_part(&self.shard.range) }));
-            let deleted =
-                if planted(Bug::SplitLosesDeleted) { Tail::default() } else { tail.for_part(&right.shard.range) };
+            let deleted = tail.for_part(&right.shard.range);
+            let deleted = if planted(Bug::SplitLosesDeleted) { Tail::default() } else { deleted };
             right.tail = Some(Box::new(Tail { next: tail.next, ..deleted }));
         }
         let right = if is_pinned { right.pinned() } else { right };

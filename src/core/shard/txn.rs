@@ -149,7 +149,9 @@ impl Applying<'_> {
                 return Ok(Ok(TxnAnswer::Spans));
             }
             let open = self.open(key, key_use.needs_value || id.is_some_and(|(_, of)| of == key))?;
-            if let Some(held) = open.held().filter(|_| !planted(Bug::RunOverHold)) {
+            let held = open.held();
+            let held = if planted(Bug::RunOverHold) { None } else { held };
+            if let Some(held) = held {
                 return Ok(Err(held));
             }
             match id.filter(|(_, of)| *of == key).map_or(Ok(None), |(id, _)| self.remembered(&open, id)) {
@@ -219,7 +221,8 @@ impl Applying<'_> {
 
     /// Whether a resolver may have aborted the transaction, so that it gets no anchor.
     fn is_fenced(&self, id: TxnId) -> bool {
-        let is_fenced = id.number <= self.machine.fence && !planted(Bug::IgnoreFence);
+        let is_fenced = id.number <= self.machine.fence;
+        let is_fenced = if planted(Bug::IgnoreFence) { false } else { is_fenced };
         probe!(is_fenced, "an anchor is refused by the fence of its shard");
         is_fenced
     }
@@ -254,8 +257,13 @@ impl Applying<'_> {
         self.machine.revision += 1;
         let (revision, mut seen) = (self.machine.revision, Vec::with_capacity(rows.len()));
         for (open, (_, key_use)) in rows.iter_mut().zip(&keys) {
-            let is_skipped = planted(Bug::SkipReadHolds) && !key_use.may_write && *open.key != holder.anchor;
-            if open.row.hold.is_none() && !is_skipped {
+            let must_lock = open.row.hold.is_none();
+            let must_lock = if planted(Bug::SkipReadHolds) {
+                must_lock && (key_use.may_write || *open.key == holder.anchor)
+            } else {
+                must_lock
+            };
+            if must_lock {
                 let hold =
                     Hold { holder: holder.clone(), reserved: key_use.may_write.then_some(revision), effects: None };
                 self.change(open, Cause::Hold, |row| row.hold = Some(Box::new(hold)));
@@ -273,7 +281,9 @@ impl Applying<'_> {
 
     fn decide(&mut self, holder: Holder, settlements: Settlements) -> Result<TxnAnswer, EngineError> {
         let mut anchor = self.open(&holder.anchor, true)?;
-        if !anchor.is_held_by(holder.id) && !planted(Bug::DecideWithoutAnchor) {
+        let is_held = anchor.is_held_by(holder.id);
+        let is_held = if planted(Bug::DecideWithoutAnchor) { true } else { is_held };
+        if !is_held {
             probe!("a decision finds no anchor");
             return Ok(TxnAnswer::NoAnchor);
         }
@@ -311,9 +321,9 @@ impl Applying<'_> {
             self.batch.applies_part(later_bytes);
             let ((id, effect), open) = (settlement(rest), self.open(key, true)?);
             let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
-            let is_meant = |effect: &&Effect| hold.reserved == Some(effect.version) || planted(Bug::SettleAnyVersion);
-            let effect = effect.filter(is_meant);
-            self.release(open, effect);
+            let reserved = effect.filter(|effect| hold.reserved == Some(effect.version));
+            let reserved = if planted(Bug::SettleAnyVersion) { effect } else { reserved };
+            self.release(open, reserved);
         }
         Ok(keys.len())
     }

@@ -23,7 +23,9 @@ impl KvMachine {
         }
         self.learn_time(time);
         let (Row { content: old, mut writes, hold, named_end }, sums) = self.old_row(&key, needs_value, batch)?;
-        if let Some(hold) = hold.as_ref().filter(|_| !planted(Bug::WriteOverHold)) {
+        let conflict = hold.as_ref();
+        let conflict = if planted(Bug::WriteOverHold) { None } else { conflict };
+        if let Some(hold) = conflict {
             probe!("a write is applied to a held key");
             return Ok(Reply::Held(key, hold.holder.clone()));
         }
@@ -94,8 +96,10 @@ impl KvMachine {
                 continue;
             };
             let before = Row::decode(&bytes)?;
+            let is_held = before.hold.is_some();
+            let is_held = if planted(Bug::ExpireHeld) { false } else { is_held };
             // The release of the key tells the leader again when it is due.
-            if before.hold.is_some() && !planted(Bug::ExpireHeld) {
+            if is_held {
                 probe!("the removal of an expired key meets a hold");
                 continue;
             }
@@ -104,7 +108,7 @@ impl KvMachine {
             // The time counts whole milliseconds, so an equal one may be too early.
             let is_over =
                 row.content.as_ref().and_then(|content| content.expiry).is_some_and(|expiry| expiry < self.time);
-            let is_over = is_over || planted(Bug::ExpireNewer);
+            let is_over = if planted(Bug::ExpireNewer) { true } else { is_over };
             probe!(is_over, "a key expires");
             probe!(
                 !is_over && row.content.is_some() && row == before,

@@ -48,7 +48,7 @@ impl RecentWrites {
     /// The result of the write with this id, if it is remembered. The error says that there is no space for another.
     pub fn find(&self, id: WriteId) -> Result<Option<Judged>, String> {
         let found = self.0.iter().find(|write| write.id == id);
-        let found = found.filter(|_| !planted(Bug::ForgetWriteIds));
+        let found = if planted(Bug::ForgetWriteIds) { None } else { found };
         if found.is_none() && self.0.len() >= WRITES_MAX {
             let why = "in ten minutes a key takes no more writes with an Idempotency-Key; others are possible";
             return Err(format!("this would be number {}: {why}", WRITES_MAX + 1));

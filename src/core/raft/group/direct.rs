@@ -31,7 +31,8 @@ impl<M: Machine> Group<M> {
     /// On a leader that needs nothing but a majority: the index that a read has to see.
     fn read_index(&self) -> Option<u64> {
         let raft = &self.raft.raft;
-        let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf() || planted(Bug::ConfirmTooSoon);
+        let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
+        let is_steady = if planted(Bug::ConfirmTooSoon) { true } else { is_steady };
         let is_fenced = self.fence.is_due || self.fence.index > raft.raft_log.committed;
         (self.leads() && is_steady && !self.has_successor() && !is_fenced).then_some(raft.raft_log.committed)
     }
@@ -39,14 +40,20 @@ impl<M: Machine> Group<M> {
     /// Whether the queued reads can be confirmed in this way.
     pub(super) fn may_ask_directly(&self) -> bool {
         let raft = &self.raft.raft;
-        let is_unasked = planted(if self.leads() { Bug::ReadWithoutQuorum } else { Bug::ReadWithoutLeader });
-        let is_enough = || self.is_majority_with(&[ReplicaId(raft.leader_id)]) || planted(Bug::AskerIsMajority);
+        let is_enough = || {
+            if planted(Bug::AskerIsMajority) {
+                return true;
+            }
+            self.is_majority_with(&[ReplicaId(raft.leader_id)])
+        };
         let may_ask = match raft.state {
             StateRole::Leader => self.read_index().is_some(),
             StateRole::Follower => raft.leader_id != raft::INVALID_ID && is_enough(),
             _ => false,
         };
-        self.reads.is_direct() && may_ask && !is_unasked
+        let may_ask = if planted(Bug::ReadWithoutQuorum) { may_ask && !self.leads() } else { may_ask };
+        let may_ask = if planted(Bug::ReadWithoutLeader) { may_ask && self.leads() } else { may_ask };
+        self.reads.is_direct() && may_ask
     }
 
     /// Begins a round for the queued reads, if it may. `send` gets each question with its store.
@@ -72,8 +79,10 @@ impl<M: Machine> Group<M> {
 
     /// The answer to a question. On a leader, `time` gives the time of the shard.
     pub(crate) fn answer(&self, question: &Confirmation, time: impl FnOnce() -> u64) -> Confirmation {
-        let has_term = question.term == self.raft.raft.term || !self.leads() && planted(Bug::AgreeInAnyTerm);
-        let is_enough = self.is_majority_with(&[question.from]) || planted(Bug::AskerIsMajority);
+        let has_term = question.term == self.raft.raft.term;
+        let has_term = if planted(Bug::AgreeInAnyTerm) { has_term || !self.leads() } else { has_term };
+        let is_enough = self.is_majority_with(&[question.from]);
+        let is_enough = if planted(Bug::AskerIsMajority) { true } else { is_enough };
         let step = match self.read_index() {
             _ if !has_term || self.has_left => ConfirmStep::Refuse,
             Some(index) if is_enough => ConfirmStep::ReadIndex { index, time: time() },
@@ -86,7 +95,8 @@ impl<M: Machine> Group<M> {
 
     /// Takes an answer. `on_time` gets each read that it confirms, with the time of the leader if there is one.
     pub(crate) fn take_answer(&mut self, answer: &Confirmation, mut on_time: impl FnMut(Token, u64)) {
-        let number = if planted(Bug::ConfirmLaterReads) { self.reads.last_round() } else { answer.round.1 };
+        let number = answer.round.1;
+        let number = if planted(Bug::ConfirmLaterReads) { self.reads.counter } else { number };
         let is_own = answer.round.0 == self.incarnation && answer.term == self.raft.raft.term;
         let Some(round) = self.reads.direct(number).filter(|_| is_own) else { return };
         match answer.step {

@@ -43,7 +43,7 @@ impl<M: Machine> Group<M> {
             }
         }
         let needs_own_round = kind == MessageType::MsgReadIndex;
-        let needs_own_round = needs_own_round && !planted(Bug::ReuseReadContext);
+        let needs_own_round = if planted(Bug::ReuseReadContext) { false } else { needs_own_round };
         if needs_own_round {
             probe!(
                 self.is_asked_already(&inner.entries[0].data),
@@ -137,8 +137,11 @@ impl<M: Machine> Group<M> {
             match message.get_msg_type() {
                 // raft-rs does not use this field of an append, and neither do older builds.
                 MessageType::MsgAppend => message.reject_hint = self.replicated(),
-                MessageType::MsgReadIndexResp if planted(Bug::ReuseReadContext) => {}
                 MessageType::MsgReadIndexResp => {
+                    if planted(Bug::ReuseReadContext) {
+                        to.extend(self.to_outgoing(&message));
+                        continue;
+                    }
                     message.entries[0].data = Reads::follower_context(&message.entries[0].data);
                     let Some(answer) = self.pass_fence(message) else { continue };
                     message = answer;

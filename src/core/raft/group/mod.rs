@@ -286,10 +286,11 @@ impl<M: Machine> Group<M> {
         let row =
             GroupRow::read(view, shard)?.ok_or_else(|| EngineError::Damaged(format!("{shard}: its row is missing")))?;
         let machine = if row.is_initialised() { Some(M::open(&row.machine, view)?) } else { None };
-        let mut row = row;
-        if planted(Bug::ApplyTwice) && row.applied > row.truncated {
-            row.applied -= 1;
-        }
+        let row = if planted(Bug::ApplyTwice) {
+            GroupRow { applied: row.applied - u64::from(row.applied > row.truncated), ..row }
+        } else {
+            row
+        };
         let log = Log::open(shard, &row, view)?;
         let raft = RawNode::new(&raft_config(&config, &row), log, &slog::Logger::root(slog::Discard, slog::o!()))
             .map_err(|error| EngineError::Damaged(format!("{shard}: {error}")))?;

@@ -94,10 +94,8 @@ impl<M: Machine> Group<M> {
             return;
         }
         let absent = self.replicas_on(lost);
-        let absent_before = std::mem::replace(&mut self.quiescence.absent, absent);
-        if planted(Bug::StayAbsent) {
-            self.quiescence.absent.extend(absent_before);
-        }
+        let absent = if planted(Bug::StayAbsent) { &absent | &self.quiescence.absent } else { absent };
+        self.quiescence.absent = absent;
         probe!(!self.quiescence.absent.is_empty(), "a group goes quiet without a replica whose store is lost");
         (self.quiescence.is_quiet, self.quiescence.is_announcing) = (true, true);
         self.next_ready.facts.push(Fact::WentQuiet { shard: self.shard, replica: self.row.replica });

@@ -107,8 +107,11 @@ impl<M: Machine> Group<M> {
         );
         probe!(self.raft.raft.lead_transferee.is_some(), "a read reaches a leader that hands over");
         self.reads.queued.push(token);
-        if planted(Bug::JoinReadIndex) && !self.leads() {
-            self.reads.join_last_round();
+        if planted(Bug::JoinReadIndex) {
+            let follows = !self.leads();
+            if follows && let Some((_, tokens)) = self.reads.asked.values_mut().next_back() {
+                tokens.append(&mut self.reads.queued);
+            }
         }
         Ok(())
     }
@@ -131,15 +134,22 @@ impl<M: Machine> Group<M> {
             return false;
         }
         let has_committed = self.raft.raft.commit_to_current_term();
-        let has_committed = has_committed || planted(Bug::AskTooSoon);
+        let has_committed = if planted(Bug::AskTooSoon) { true } else { has_committed };
         if self.leads() { has_committed } else { self.reads.oldest().is_none() }
     }
 
     pub(super) fn flush_reads(&mut self) {
-        let is_unasked = if self.leads() { planted(Bug::ReadWithoutQuorum) } else { planted(Bug::ReadWithoutLeader) };
-        if is_unasked {
-            let queued = std::mem::take(&mut self.reads.queued);
-            self.next_ready.reads.extend(queued);
+        if planted(Bug::ReadWithoutQuorum) {
+            // A leader skips the round.
+            if self.leads() {
+                self.next_ready.reads.extend(std::mem::take(&mut self.reads.queued));
+            }
+        }
+        if planted(Bug::ReadWithoutLeader) {
+            // A follower skips the round.
+            if !self.leads() {
+                self.next_ready.reads.extend(std::mem::take(&mut self.reads.queued));
+            }
         }
         if self.may_ask() {
             self.ask_round();

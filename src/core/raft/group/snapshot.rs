@@ -142,10 +142,9 @@ impl<M: Machine> Group<M> {
         self.row.applied_term = metadata.term;
         self.row.rolling = rolling;
         self.row.truncated = metadata.index;
-        let term_before = std::mem::replace(&mut self.row.truncated_term, metadata.term);
-        if planted(Bug::ForgetSnapshotTerm) {
-            self.row.truncated_term = term_before;
-        }
+        let term = metadata.term;
+        let term = if planted(Bug::ForgetSnapshotTerm) { self.row.truncated_term } else { term };
+        self.row.truncated_term = term;
         self.row.set_conf_state(&conf);
         self.row.machine = machine.row().into();
         self.row.write(self.shard, batch);
@@ -166,7 +165,7 @@ impl<M: Machine> Group<M> {
 /// The snapshot that `row` and its machine's `data` make.
 fn snapshot(row: &GroupRow, data: Vec<u8>) -> Snapshot {
     let index = row.applied;
-    let index = index - u64::from(planted(Bug::SnapshotIndex));
+    let index = if planted(Bug::SnapshotIndex) { index - 1 } else { index };
     let metadata = SnapshotMetadata {
         index,
         term: row.applied_term,

@@ -43,11 +43,15 @@ impl<M: Machine> Group<M> {
             return Err(Refused::ChangePending);
         }
         let (change_type, replica) = match change {
-            MemberChange::Put(peer) if planted(Bug::PhantomVoter) => (ConfChangeType::AddNode, peer.replica),
             MemberChange::Put(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
             MemberChange::Put(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
             MemberChange::Remove(replica) if replica == self.row.replica => return Err(Refused::IsLeader),
             MemberChange::Remove(replica) => (ConfChangeType::RemoveNode, replica),
+        };
+        let change_type = if planted(Bug::PhantomVoter) {
+            if change_type == ConfChangeType::AddLearnerNode { ConfChangeType::AddNode } else { change_type }
+        } else {
+            change_type
         };
         let change = ConfChange { change_type, node_id: replica.0, ..Default::default() };
         let context = encode(&vec![Bytes::from(encoded)]);
@@ -120,7 +124,7 @@ impl<M: Machine> Group<M> {
         );
         // The store has begun to replace the rows by a snapshot's, so only the next turn's view is consistent.
         let is_view_consistent = ready.snapshot().is_empty();
-        let is_view_consistent = is_view_consistent || planted(Bug::ReadDuringInstall);
+        let is_view_consistent = if planted(Bug::ReadDuringInstall) { true } else { is_view_consistent };
         if is_view_consistent {
             out.reads.extend(self.reads.due(applied_in_view));
         }
@@ -173,15 +177,22 @@ impl<M: Machine> Group<M> {
             self.raft.store().write_hard(batch);
         }
         if planted(Bug::AppliedAhead) {
-            self.write_ahead(batch);
+            let log = &self.raft.raft.raft_log;
+            if self.machine.is_some() && log.committed > self.row.applied {
+                let term = log.term(log.committed).expect("what is committed is in the log");
+                GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() }.write(self.shard, batch);
+            }
         }
         // Applied data may be lost with the power: they are applied again from the log, which a majority has on disk. A
         // membership may not, or the restarted replica would ask for votes of replicas that are gone. Events may not
         // either, since the store handles each once.
         let changes_only_rows = out.events.is_empty() && !changes_members && !has_unapplied_conf_change;
         let must_sync = ready.must_sync();
-        let is_log_unchanged = || self.raft.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty();
-        let must_sync = must_sync && !(planted(Bug::VoteWithoutSync) && is_log_unchanged());
+        let must_sync = if planted(Bug::VoteWithoutSync) {
+            must_sync && !(self.raft.raft.raft_log.unstable_entries().is_empty() && ready.snapshot().is_empty())
+        } else {
+            must_sync
+        };
         if changes_only_rows && !batch_must_sync && !must_sync {
             batch.skip_sync();
         } else if changes_only_rows
@@ -383,23 +394,15 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// For a planted bug: the disk says that all committed entries are applied.
-    fn write_ahead(&self, batch: &mut Batch) {
-        let log = &self.raft.raft.raft_log;
-        if self.machine.is_some() && log.committed > self.row.applied {
-            let term = log.term(log.committed).expect("what is committed is in the log");
-            let row = GroupRow { applied: log.committed, applied_term: term, ..self.row.clone() };
-            row.write(self.shard, batch);
-        }
-    }
-
     /// Before [`Self::advance`]: the entries of this turn are in the journal, and not durable yet. They may be applied
     /// once others have committed them, since their rows follow them in the journal. A leader counts itself only after
     /// [`Self::synced`], so it gives term and index of its last entry for that.
     pub(crate) fn stage(&mut self) -> Option<(u64, u64)> {
         let (last, leads) = (self.log_end(), self.leads());
         let log = &mut self.raft.raft.raft_log;
-        if self.outstanding.is_none() || log.persisted == last.1 || leads && planted(Bug::CountOwnBeforeSync) {
+        let has_staged = self.outstanding.is_some() && log.persisted != last.1;
+        let has_staged = if planted(Bug::CountOwnBeforeSync) { has_staged && !leads } else { has_staged };
+        if !has_staged {
             return None;
         }
         // raft-rs applies no entry beyond this index, and counts a leader only when it raises the index itself.
