@@ -55,4 +55,4 @@ pub use matrixkv_checker::{history, linear, transactions};
 pub use matrixkv_sim_env as env;
 use matrixkv_story::span;
 #[doc(hidden)]
-pub use matrixkv_story::{invariant, show, story};
+pub use matrixkv_story::{bugs, invariant, show, story};

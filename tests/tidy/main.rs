@@ -73,7 +73,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "shard", "store", "prophet", "client", "router", "front", "http", "redis", "backup", "node",
         ],
     ),
-    ("sim/story/src", &["show", "span", "invariant", "check", "panic", "story"]),
+    ("sim/story/src", &["show", "span", "invariant", "bugs", "check", "panic", "story"]),
     (
         "sim/src",
         &[

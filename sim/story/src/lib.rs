@@ -3,6 +3,7 @@
 //!
 //! Programs depend on the crate `matrixkv-sim`, which exports the items that later releases keep.
 
+pub mod bugs;
 pub mod check;
 pub mod invariant;
 pub mod panic;

@@ -2,6 +2,7 @@
 
 use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
+    bugs::{Finder, found_by},
     explore::{Failure, Options, Search, shrink},
     mutants::may_break,
     story,
@@ -34,8 +35,7 @@ fn schedules_pass_and_do_not_depend_on_the_jobs() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {
-    use Bug::*;
-    for bug in [ReadWithoutQuorum, ForgetVote, LoseRevision, ForgetWriteIds, LingeringLearner, CountSplitKey] {
+    for bug in found_by(Finder::Explorer) {
         let failure = search(Some(bug), 2, 5000).1.unwrap_or_else(|| panic!("{} is not found", bug.name()));
         assert!(may_break(bug, failure.violation.invariant), "{}: {}", bug.name(), failure.violation);
         let file = shrink(&failure, Some(bug));

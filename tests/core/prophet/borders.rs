@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use matrixkv::{
-    planted::{Bug, CAN_PLANT, plant},
+    planted::{CAN_PLANT, plant},
     types::{Epoch, KeyRange, ShardId},
     wire::{Activity, BorderOrder, Leaderless, Recovery},
 };
+use matrixkv_story::bugs::{Finder, finders};
 
 use super::*;
 
@@ -241,17 +242,23 @@ fn a_replica_that_has_missed_a_merge_goes_on_beside_the_shard_that_was_merged() 
 
 #[test]
 fn planted_bugs_fail_these_tests() {
-    let tests: [(Bug, fn()); 5] = [
-        (Bug::MergePinned, idle_neighbours_are_merged_in_pairs_and_first_borders_stay),
-        (Bug::MergeBusy, a_busy_shard_is_split_and_not_merged_while_the_load_lasts),
-        (Bug::DropOverlapped, a_shard_is_dropped_when_a_newer_one_has_its_first_key),
-        (Bug::DropAnyVersion, a_shard_is_dropped_when_a_newer_one_has_its_first_key),
-        (Bug::ForgetDropped, a_shard_is_dropped_when_a_newer_one_has_its_first_key),
-    ];
     if !CAN_PLANT {
         return crate::skipped::skipped("this build cannot plant bugs");
     }
-    for (bug, test) in tests {
+    for (bug, finder) in finders() {
+        let Finder::Prophet(name) = finder else { continue };
+        let test: fn() = match name {
+            "a_busy_shard_is_split_and_not_merged_while_the_load_lasts" => {
+                a_busy_shard_is_split_and_not_merged_while_the_load_lasts
+            }
+            "a_shard_is_dropped_when_a_newer_one_has_its_first_key" => {
+                a_shard_is_dropped_when_a_newer_one_has_its_first_key
+            }
+            "idle_neighbours_are_merged_in_pairs_and_first_borders_stay" => {
+                idle_neighbours_are_merged_in_pairs_and_first_borders_stay
+            }
+            _ => panic!("{}: there is no test {name}", bug.name()),
+        };
         plant(Some(bug));
         let result = std::panic::catch_unwind(test);
         plant(None);

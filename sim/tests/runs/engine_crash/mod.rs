@@ -22,7 +22,10 @@ use matrixkv::{
     planted::{Bug, plant},
     types::Rng,
 };
-use matrixkv_sim::env::{SimDisk, Trace, run_seed};
+use matrixkv_sim::{
+    bugs::{Finder, found_by},
+    env::{SimDisk, Trace, run_seed},
+};
 
 const FOLDER: &str = "/data";
 const SEEDS: u64 = 20;
@@ -336,23 +339,7 @@ fn a_commit_is_atomic_and_durable() {
 /// Each rule of the flush is needed: without it rows are missing after a crash, or deleted rows are back.
 #[test]
 fn a_bug_in_the_flush_is_found() {
-    let bugs = [
-        Bug::FlushNoRemovals,
-        Bug::MarkTooSoon,
-        Bug::FlushTooSoon,
-        Bug::ReuseSegment,
-        Bug::ReplayEmptyAsRemoved,
-        Bug::PlaceBeforeValue,
-        Bug::CollectReplaced,
-        Bug::QuoteOtherSegment,
-        Bug::ForgetRemoval,
-        Bug::ForgetRuns,
-        Bug::SliceCoversLater,
-        Bug::FreeDeferred,
-        Bug::ReleaseUnderView,
-        Bug::RewriteWithoutFlushes,
-    ];
-    for bug in bugs {
+    for bug in found_by(Finder::EngineCrashes) {
         let breaks = |seed: &u64| std::panic::catch_unwind(|| run(*seed, Some(bug))).is_err();
         let found = (0..SEEDS).find(breaks);
         println!("{}: seed {found:?}", bug.name());

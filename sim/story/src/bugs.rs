@@ -1,0 +1,348 @@
+//! The table of planted bugs: the invariants that each may break, and the tests that must find it. Those tests and
+//! `matrixkv-sim mutants` read it, and a new [`Bug`] does not compile without a row.
+
+use matrixkv::planted::Bug;
+
+use crate::invariant::Invariant::{self, *};
+
+/// A test that must find a planted bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Finder {
+    /// This scenario of `sim/tests/runs` breaks one of the bug's invariants, see `bugs.rs` there.
+    Scenario(&'static str),
+    /// This story of `tests/stories` fails or changes its output.
+    Story(&'static str),
+    /// This test of `tests/core/prophet/borders.rs` fails.
+    Prophet(&'static str),
+    /// The schedule explorer finds the bug and shrinks the schedule to a story.
+    Explorer,
+    /// A seed of `sim/tests/runs/engine_crash` fails, which has many more crashes than a cluster's run.
+    EngineCrashes,
+    /// A test in this file of `sim/tests/runs` plants the bug itself, and asserts a particular effect.
+    Test(&'static str),
+    /// Two runs of one seed have different traces, see `.ci/leaks.sh`.
+    Twice,
+    /// No test aims at the bug: it measures how soon `matrixkv-sim mutants` finds it with ordinary seeds.
+    Seeds,
+}
+
+/// The invariants that a bug breaks: what finds it must be one of them, since a crash by accident proves little.
+pub fn expected(bug: Bug) -> &'static [Invariant] {
+    row(bug).0
+}
+
+/// Each bug with each test that must find it, in the order of [`Bug::ALL`].
+pub fn finders() -> impl Iterator<Item = (Bug, Finder)> {
+    Bug::ALL.iter().flat_map(|&bug| row(bug).1.iter().map(move |&finder| (bug, finder)))
+}
+
+/// The bugs that `finder` must find.
+pub fn found_by(finder: Finder) -> impl Iterator<Item = Bug> {
+    finders().filter(move |(_, other)| *other == finder).map(|(bug, _)| bug)
+}
+
+/// Each invariant that a single run can break.
+const ANY: &[Invariant] = &[
+    Linearizable,
+    Durable,
+    Keys,
+    Set,
+    Order,
+    Comeback,
+    Election,
+    LogMatching,
+    Applied,
+    Ranges,
+    Converged,
+    Panic,
+    Quarantined,
+    Stopped,
+    Versions,
+    Access,
+    Rights,
+    Administration,
+    Answer,
+    Transactions,
+    Watch,
+];
+
+/// After a crash rows are missing, or are back.
+const LOST_ROWS: &[Invariant] = &[Linearizable, Durable, Applied, LogMatching, Election, Quarantined, Stopped];
+
+/// Values are missing or old, or a node ends since it finds its disk damaged.
+const LOST_VALUES: &[Invariant] = &[Linearizable, Durable, Applied, Keys, LogMatching, Quarantined, Stopped];
+
+fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
+    use Finder::*;
+    match bug {
+        Bug::AcknowledgeBeforeCommit => (
+            &[Linearizable, Durable],
+            &[Scenario("crashes::leader_killed_with_proposals_in_flight"), Test("workloads.rs")],
+        ),
+        Bug::ReadWithoutQuorum => {
+            (&[Linearizable], &[Scenario("crashes::leader_cut_off_with_clients_on_its_side"), Explorer])
+        }
+        Bug::ReadWithoutLeader => (
+            &[Linearizable],
+            &[
+                Scenario("crashes::leader_cut_off_with_clients_on_its_side"),
+                Story("a_follower_answers_reads"),
+                Test("causes.rs"),
+            ],
+        ),
+        Bug::ExportFromNewest => (&[Linearizable], &[Scenario("moves::exports_go_on_while_replicas_move")]),
+        Bug::SkipReadHolds => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_held_too")]),
+        Bug::ReadPastHold | Bug::FollowerReadsPastHold | Bug::LookPastHold => {
+            (&[Transactions, Linearizable], &[Story("no_read_passes_a_write_that_may_be_committed")])
+        }
+        Bug::IgnoreRemovals => (&[Transactions, Linearizable], &[Story("a_key_that_came_and_went_is_changed")]),
+        Bug::DecideWithoutAnchor | Bug::IgnoreFence | Bug::SplitLosesFence => {
+            (&[Transactions, Linearizable], &[Story("an_aborted_transaction_does_not_commit")])
+        }
+        Bug::AnchorFirst => (&[Transactions, Linearizable], &[Scenario("transactions::readers_reach_one_shard_late")]),
+        Bug::ReleaseUndecided => {
+            (&[Transactions, Linearizable], &[Scenario("transactions::leaders_stall_at_their_commits")])
+        }
+        Bug::ResentDecisionAborts => {
+            (&[Transactions, Linearizable], &[Scenario("transactions::connections_break_under_decisions")])
+        }
+        Bug::ReadOnce | Bug::CountLatePause | Bug::CutIgnoresAnchor => {
+            (&[Transactions], &[Scenario("transactions::readers_reach_one_shard_late")])
+        }
+        Bug::CutChangedLog | Bug::CutFromNewest => (&[Transactions], &[Story("a_cut_shows_the_moment_of_its_pause")]),
+        Bug::CutUnconfirmed => (&[Transactions], &[Story("a_deposed_leader_has_no_piece_of_a_cut")]),
+        Bug::ReadDuringInstall => (&[Linearizable, Durable], &[Story("no_read_sees_a_half_installed_snapshot")]),
+        Bug::ReuseReadContext => (&[Linearizable, Durable], &[Story("a_duplicate_read_index_confirms_no_later_read")]),
+        Bug::ApplyTwice => (&[Applied, Linearizable], &[Scenario("machines::crashes_between_data_and_applied_index")]),
+        Bug::RetryUnknown => {
+            (&[Linearizable], &[Scenario("links::writes_that_time_out_commit_late"), Test("workloads.rs")])
+        }
+        Bug::KeepWrongPeer => (&[Converged], &[Scenario("connections::names_lead_to_the_wrong_nodes")]),
+        Bug::WaitForSlowName => (&[Converged], &[Scenario("connections::the_first_name_server_is_dead")]),
+        Bug::NeverForward => (&[Converged], &[Scenario("connections::one_link_is_cut")]),
+        Bug::LoseRevision => {
+            (&[Keys, Linearizable], &[Story("versions_go_on_after_a_split"), Explorer, Test("causes.rs")])
+        }
+        Bug::ProposeDuplicate => (&[Linearizable], &[Scenario("crashes::a_storm_of_duplicate_and_late_envelopes")]),
+        Bug::DropRangeCheck => (&[Linearizable, Durable], &[Scenario("splits::stale_routes_everywhere")]),
+        Bug::ReadAfterRemoval => (&[Linearizable, Durable], &[Scenario("moves::leaders_are_removed")]),
+        Bug::HonourAnyDestroy => (
+            &[Ranges, Durable, Linearizable, Election],
+            &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")],
+        ),
+        Bug::ObeyUnknown => (&[Ranges, Durable, Linearizable, Election], &[Scenario("prophet::prophet_changes_hands")]),
+        Bug::SnapshotIndex => {
+            (&[Applied, LogMatching], &[Scenario("snapshots::the_receiver_of_a_snapshot_crashes_at_every_step")])
+        }
+        Bug::GiveIdTwice => {
+            (&[Ranges, Applied, Election, LogMatching, Panic], &[Scenario("prophet::prophet_changes_hands")])
+        }
+        Bug::ComeBack => (&[Ranges, Election], &[Scenario("moves::removed_replicas_are_gone_whatever_they_heard")]),
+        Bug::OverlappedDestroy => {
+            (&[Applied, Durable, Linearizable, Quarantined], &[Scenario("moves::everything_moves_at_once")])
+        }
+        Bug::ObeyStale => (&[Ranges], &[Story("a_stale_order_is_void")]),
+        Bug::PhantomVoter => (&[Ranges], &[Scenario("moves::a_learner_dies_before_it_has_caught_up")]),
+        Bug::ReadAcrossSplit => (&[Linearizable, Durable], &[Story("a_split_needs_no_election")]),
+        Bug::KeepOldRows => (
+            &[Applied, Linearizable, Durable, Quarantined],
+            &[Scenario("snapshots::the_receiver_of_a_snapshot_crashes_at_every_step")],
+        ),
+        Bug::LeakHashOrder | Bug::LeakCounter | Bug::LeakClock => (&[Repeatable], &[Twice]),
+        Bug::LingeringLearner => (&[Converged], &[Scenario("moves::a_learner_is_removed_while_it_is_away"), Explorer]),
+        Bug::DownFromSaved => (&[Converged], &[Scenario("prophet::a_long_power_cut_makes_no_store_down")]),
+        Bug::IgnoreGone => (&[Converged], &[Scenario("liveness::a_killed_leader_is_replaced_before_a_time_out")]),
+        Bug::KeepLeaderships => (&[Converged], &[Scenario("liveness::a_node_that_stops_hands_over")]),
+        Bug::PreviewAlone => (&[Administration], &[Scenario("disasters::the_last_member_has_missed_moves")]),
+        Bug::TakeLivingKeys => (&[Ranges], &[Story("a_recovery_takes_no_keys_of_a_living_shard")]),
+        Bug::BackUpNoLifetimes | Bug::RestoreAsJson => {
+            (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")])
+        }
+        Bug::PanicOverScan => (&[Panic, Converged], &[Scenario("splits::stale_routes_everywhere")]),
+        Bug::InstallSilently => (&[Converged], &[Story("a_long_installation_is_done_once")]),
+        Bug::OutrunFlush => (&[Converged], &[Test("flushes.rs")]),
+        Bug::ForgetSlices | Bug::CheckpointKeepsGarbage => (&[Converged], &[Test("engine_crash/space.rs")]),
+        Bug::CountHeadOfLong => (&[Applied, Quarantined], &[Scenario("flushes::shards_of_long_values_split")]),
+        Bug::UseVersionEarly => (&[Versions], &[Scenario("upgrades::nodes_get_a_newer_build_one_after_the_other")]),
+        Bug::ForgetUsers => (&[Access, Rights], &[Scenario("prophet::strangers_stay_out")]),
+        Bug::FlushNoRemovals => (LOST_ROWS, &[EngineCrashes, Test("causes.rs")]),
+        Bug::MarkTooSoon | Bug::FlushTooSoon | Bug::ReuseSegment => (LOST_ROWS, &[EngineCrashes]),
+        Bug::TrustPageCache => (LOST_ROWS, &[Test("engine_crash/mod.rs")]),
+        Bug::AcknowledgeBeforeSync | Bug::CountOwnBeforeSync | Bug::SyncCoversLater => {
+            (&[Durable], &[Scenario("crashes::all_nodes_lose_power_at_once")])
+        }
+        Bug::AgreeInAnyTerm => (&[Linearizable], &[Story("a_follower_of_a_later_term_confirms_no_read")]),
+        Bug::AskerIsMajority => (&[Linearizable], &[Story("two_of_five_voters_confirm_no_read")]),
+        Bug::ConfirmTooSoon => (&[Linearizable], &[Story("a_new_leader_confirms_no_read_before_its_first_commit")]),
+        Bug::ConfirmLaterReads => (&[Linearizable], &[Story("a_late_answer_confirms_no_later_read")]),
+        Bug::PlaceBeforeValue
+        | Bug::CollectReplaced
+        | Bug::QuoteOtherSegment
+        | Bug::ForgetRemoval
+        | Bug::ForgetRuns
+        | Bug::SliceCoversLater
+        | Bug::FreeDeferred
+        | Bug::ReleaseUnderView
+        | Bug::RewriteWithoutFlushes => (LOST_VALUES, &[EngineCrashes]),
+        Bug::NewAfterStart => (LOST_VALUES, &[Test("engine_crash/mod.rs")]),
+        Bug::DeferForLong => (LOST_VALUES, &[Test("engine_crash/space.rs")]),
+
+        // A power cut loses writes that were not synced: acknowledged entries, votes, or a log behind its own data.
+        Bug::SkipSync => (
+            &[Linearizable, Durable, LogMatching, Applied, Election],
+            &[Scenario("crashes::all_nodes_lose_power_at_once"), Test("causes.rs")],
+        ),
+
+        // The workload `commands` has transactions too, and judges each of their keys as a register.
+        Bug::WriteOverHold | Bug::RunOverHold => {
+            (&[Transactions, Keys, Linearizable], &[Story("a_held_key_is_written_only_by_its_transaction")])
+        }
+        Bug::ExpireHeld => (&[Transactions, Keys, Linearizable], &[Story("a_held_key_does_not_expire")]),
+        Bug::SettleAnyVersion => {
+            (&[Transactions, Keys, Linearizable], &[Story("late_copies_of_a_transaction_write_nothing")])
+        }
+
+        // A calm cluster refuses a transaction, or keeps a key held.
+        Bug::SecondTryNoWait | Bug::HoldOutOfOrder | Bug::ResolveWorking => {
+            (&[Converged], &[Scenario("transactions::hot_keys_over_slow_links")])
+        }
+        Bug::MissOldHolds => (&[Converged], &[Story("a_new_leader_reports_the_holds_of_an_old_one")]),
+
+        // Two leaders of one term commit different entries at one index.
+        Bug::ForgetVote => (
+            &[Election, LogMatching, Applied, Linearizable],
+            &[Scenario("crashes::power_lost_right_after_a_vote"), Explorer],
+        ),
+
+        // A copy of a write overwrites a newer value, or brings a deleted key back.
+        Bug::ForgetWriteIds => (
+            &[Keys, Linearizable, Durable],
+            &[Scenario("workloads::copies_of_a_write_change_nothing"), Explorer, Test("causes.rs")],
+        ),
+        Bug::ForgetIdsOfDeleted => {
+            (&[Keys, Linearizable, Durable], &[Scenario("workloads::copies_of_a_write_change_nothing")])
+        }
+
+        // A conditional write replaces a value that does not match its condition.
+        Bug::JudgeTooSoon => (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")]),
+
+        // Values go before their lifetime is over.
+        Bug::OwnTime => (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")]),
+        Bug::ExpireNewer => (&[Keys, Linearizable, Durable], &[Story("a_key_goes_when_its_time_is_over")]),
+
+        // A write lands in rows that another shard counts, or a membership goes where its decider did not mean it. A
+        // shard whose counts cannot be is put out of service at its next split.
+        Bug::DropEpochCheck => (
+            &[Applied, Linearizable, Durable, Ranges, LogMatching, Quarantined],
+            &[Story("a_write_behind_a_split_is_void")],
+        ),
+
+        // Two votes, or two leaders, in one term.
+        Bug::LoseVoteOnSplit => (
+            &[Election, LogMatching, Applied, Linearizable],
+            &[Scenario("splits::leaders_die_while_their_shards_split")],
+        ),
+        Bug::ManyFirstLeaders => {
+            (&[Election, LogMatching, Applied, Linearizable], &[Story("a_split_has_one_first_leader")])
+        }
+
+        // A replica's data are behind its applied index, and it goes on from there.
+        Bug::AppliedAhead => {
+            (&[Applied, Linearizable, Durable], &[Story("a_restart_applies_the_entries_that_were_committed")])
+        }
+
+        // Stores that the member never knew are refused, users go back, and shards go on with old rows.
+        Bug::RecoverAlone => (
+            &[Stopped, Access, Ranges, Durable, Linearizable, Administration],
+            &[Scenario("disasters::the_last_member_has_missed_a_store")],
+        ),
+
+        // Two clusters under the same names: both elect, and each serves its own data.
+        Bug::FoundTwice => (
+            &[Ranges, Linearizable, Durable, Election, LogMatching, Applied],
+            &[Scenario("crashes::the_first_prophet_node_returns_empty")],
+        ),
+
+        // The copy lacks writes and votes that others count on.
+        Bug::TrustCopies => (
+            &[Ranges, Durable, Linearizable, Election, LogMatching, Applied, Quarantined],
+            &[Scenario("machines::a_node_returns_with_an_old_copy")],
+        ),
+
+        // A vote and a log that a majority counted on are gone.
+        Bug::ReviveMember => (
+            &[Ranges, Election, LogMatching, Applied, Panic],
+            &[Scenario("prophet::members_return_empty_again_and_again")],
+        ),
+
+        // Chosen without reading the code of the checks: whichever notices one of these counts.
+        Bug::ForgetSnapshotTerm => (ANY, &[Story("a_new_replica_starts_from_a_snapshot")]),
+        Bug::AskTooSoon => (ANY, &[Scenario("links::reads_on_a_leader_that_has_committed_nothing")]),
+        Bug::CountSplitKey => (ANY, &[Explorer]),
+        Bug::EndAtEmptyPage => (ANY, &[Scenario("splits::stale_routes_everywhere")]),
+        Bug::KeepReservation => (ANY, &[Story("keys_of_an_abandoned_snapshot_are_free")]),
+        Bug::CheckSpaceOnce => (ANY, &[Scenario("machines::disks_are_full")]),
+        Bug::ReplayEmptyAsRemoved => (ANY, &[EngineCrashes]),
+        Bug::RefreshForEver => (ANY, &[Scenario("prophet::the_orders_of_an_old_prophet_come_late")]),
+        Bug::WeighTheGone => (ANY, &[Scenario("moves::everything_moves_at_once")]),
+        Bug::CountRefused => (ANY, &[Scenario("machines::ten_times_the_clients_on_slow_disks")]),
+
+        // A shard that has lost keys, or has them twice, is wrong for every workload.
+        Bug::FreezeAnyRows => (ANY, &[Story("a_write_before_the_freeze_calls_off_the_merge")]),
+        Bug::FrozenWrites
+        | Bug::FrozenReads
+        | Bug::MergeLowVersion
+        | Bug::MergeLosesRevision
+        | Bug::MergeLosesFence
+        | Bug::MergeKeepsExpiries
+        | Bug::AbsorbWithoutTime
+        | Bug::AbsorbOverOwners
+        | Bug::LeaveOldOwners => (ANY, &[Story("a_merge_loses_nothing_of_either_shard")]),
+        Bug::FrozenAbsorbs => (ANY, &[Story("a_frozen_shard_absorbs_nothing")]),
+        Bug::IgnoreNext | Bug::SplitKeepsNext | Bug::MergeKeepsNext => {
+            (ANY, &[Story("a_late_copy_of_a_merged_shard_changes_nothing")])
+        }
+        Bug::EvictNewer => (ANY, &[Story("a_late_merge_destroys_no_newer_shard")]),
+        Bug::VoidAbsorbEvicts => (ANY, &[Story("a_second_copy_of_a_merge_destroys_nothing")]),
+        Bug::SplitWhileGrown | Bug::ConfirmByMajority | Bug::ConfirmAnyVersion => {
+            (ANY, &[Story("no_split_until_all_members_have_merged")])
+        }
+        Bug::MergePinned => (ANY, &[Prophet("idle_neighbours_are_merged_in_pairs_and_first_borders_stay")]),
+        Bug::MergeBusy => (ANY, &[Prophet("a_busy_shard_is_split_and_not_merged_while_the_load_lasts")]),
+        Bug::DropOverlapped | Bug::DropAnyVersion | Bug::ForgetDropped => {
+            (ANY, &[Prophet("a_shard_is_dropped_when_a_newer_one_has_its_first_key")])
+        }
+        Bug::DeleteHeld => (ANY, &[Story("the_deletion_of_a_range_ends_before_a_held_key")]),
+        Bug::ReadDeleted | Bug::WriteOverDeleted | Bug::SweepNewer => {
+            (ANY, &[Story("a_deleted_range_is_gone_before_it_is_swept")])
+        }
+        Bug::SplitLosesDeleted => (ANY, &[Story("a_split_divides_a_deleted_range")]),
+        Bug::OpenWithoutFloor | Bug::SnapshotKeepsFloor | Bug::TrimKeepsFloor => {
+            (ANY, &[Story("a_history_that_is_gone_is_not_passed_over")])
+        }
+        Bug::SplitLosesHistory | Bug::PollBeyondRange | Bug::ListAhead | Bug::SilentExpiry => {
+            (ANY, &[Story("a_watch_hears_each_change_once")])
+        }
+        Bug::MergeWithoutFloor | Bug::MergeRaisesFloors => (ANY, &[Story("a_watch_goes_on_over_a_merge")]),
+        Bug::SpanGoesBack => (ANY, &[Scenario("watches::watchers_are_ahead_of_their_nodes")]),
+        Bug::TakeAnyAnswer | Bug::SkipForgotten => (ANY, &[Scenario("watches::watchers_learn_of_lost_history")]),
+        Bug::KeepStreamWithoutRights => (ANY, &[Scenario("watches::a_watch_ends_with_the_rights_of_its_user")]),
+
+        // Their author had not read the simulator.
+        Bug::VoteWithoutSync
+        | Bug::JoinReadIndex
+        | Bug::StayAbsent
+        | Bug::CountChangesTwice
+        | Bug::ClearAgain
+        | Bug::LeaveHardState
+        | Bug::ResumeWithLastMark
+        | Bug::ForgetUnsureTry
+        | Bug::ScanPastEnd
+        | Bug::ReuseVersions
+        | Bug::WalkTooSoon
+        | Bug::ResumeLostExport
+        | Bug::OvertakeInPipeline
+        | Bug::KeepLogin
+        | Bug::IgnorePromise => (ANY, &[Seeds]),
+    }
+}
