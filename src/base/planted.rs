@@ -4,6 +4,16 @@
 //!
 //! A bug is planted for one thread, since the simulator runs each seed on a thread of its own. In a real node it is
 //! planted for the process.
+//!
+//! A bug is a whole statement that can be deleted, which leaves the correct rule. `tests/tidy/planted.rs` allows two
+//! forms, and no function that only they call:
+//!
+//! ```text
+//! if planted(Bug::SweepNewer) { return Some(u64::MAX); }
+//! let fence = if planted(Bug::MergeLosesFence) { self.fence } else { fence };
+//! ```
+//!
+//! Plant one to show that a new check can fail, not for each condition, and give it a row in `sim/story/src/bugs.rs`.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
