@@ -12,7 +12,6 @@ use super::{
     pairs::{Entry, Pairs},
 };
 use crate::{
-    api::keys::Pair,
     client::http::{Answer, RequestError, reason},
     env::Env,
     http::kv,
@@ -90,10 +89,20 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
     let mut pause = PAUSE;
     loop {
         nodes.rotate();
-        let answer = match as_json(key, entry) {
-            Some(body) => nodes.ask("POST", "/set", body.as_bytes()).await,
-            None => nodes.ask_with_key(("PUT", &path, &entry.value), in_body).await,
-        };
+        if planted(Bug::RestoreAsJson) {
+            let texts = (str::from_utf8(key), str::from_utf8(&entry.value));
+            if let ((Ok(text), Ok(value)), None) = (texts, entry.millis) {
+                let body = serde_json::json!(crate::api::keys::Pair { key: text, value }).to_string();
+                let answer = nodes.ask("POST", "/set", body.as_bytes()).await;
+                if sums.lock().expect("no holder panics").count(key, answer, nodes.env.now() >= deadline) {
+                    return;
+                }
+                nodes.env.sleep(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+                continue;
+            }
+        }
+        let answer = nodes.ask_with_key(("PUT", &path, &entry.value), in_body).await;
         let is_late = nodes.env.now() >= deadline;
         if sums.lock().expect("no holder panics").count(key, answer, is_late) {
             return;
@@ -101,13 +110,6 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
         nodes.env.sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
-}
-
-/// `None` unless that bug is planted.
-fn as_json(key: &[u8], entry: &Entry) -> Option<String> {
-    let entry = (planted(Bug::RestoreAsJson) && entry.millis.is_none()).then_some(entry)?;
-    let (key, value) = (str::from_utf8(key).ok()?, str::from_utf8(&entry.value).ok()?);
-    Some(serde_json::json!(Pair { key, value }).to_string())
 }
 
 impl Sums {

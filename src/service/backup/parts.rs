@@ -240,8 +240,9 @@ impl<F: File> Writer<F> {
     /// Adds the rows of a page.
     pub fn add(&mut self, page: &Page) -> io::Result<()> {
         self.lacks_lifetimes |= page.ttls.is_none();
-        let ttls = page.ttls.iter().filter(|_| !planted(Bug::BackUpNoLifetimes));
-        let mut ttls = ttls.flatten().peekable();
+        let ttls = page.ttls.as_ref();
+        let ttls = if planted(Bug::BackUpNoLifetimes) { None } else { ttls };
+        let mut ttls = ttls.into_iter().flatten().peekable();
         let mut text = String::with_capacity(page.rows.len());
         for (place, line) in page.rows.split_inclusive('\n').enumerate() {
             text.extend(ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| format!("{TTL}{millis}ms\n")));

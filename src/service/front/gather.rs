@@ -72,7 +72,10 @@ impl<E: Env> Front<E> {
         let mut reading = self.gathering(keys, SHARDS_AT_ONCE, deadline);
         let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
-        if is_moment && reading.requests > 1 && !planted(Bug::ReadOnce) {
+        if planted(Bug::ReadOnce) {
+            return Ok(is_moment.then_some(first));
+        }
+        if is_moment && reading.requests > 1 {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
             let second =
                 self.gather(&mut self.gathering(&again, SHARDS_AT_ONCE, deadline), TxnOp::Look, |_, _| {}).await?;
@@ -104,7 +107,10 @@ impl<E: Env> Front<E> {
                 Err(TxnAnswer::Conflict) => {
                     probe!("a transaction meets another one and takes its keys in order");
                     self.metrics.transaction("conflict");
-                    waits = !planted(Bug::SecondTryNoWait);
+                    waits = true;
+                    if planted(Bug::SecondTryNoWait) {
+                        waits = false;
+                    }
                 }
                 Err(_) => return Err(did_not_happen(unexpected())),
             }
@@ -151,8 +157,11 @@ impl<E: Env> Front<E> {
         let (holder, write_id) = (&own.holder, id.map(|(place, id)| (uses[place].0.clone(), id)));
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, self.end_of_waiting(deadline));
-        if waits && planted(Bug::HoldOutOfOrder) && holder.id.number % 2 == 1 {
-            holding.parts.make_contiguous().reverse();
+        if planted(Bug::HoldOutOfOrder) {
+            let is_reversed = waits && holder.id.number % 2 == 1;
+            if is_reversed {
+                holding.parts.make_contiguous().reverse();
+            }
         }
         let op = |keys| TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id: write_id.clone(), may_grow });
         let note = |part: Range<usize>, is_asked| {

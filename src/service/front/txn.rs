@@ -157,7 +157,10 @@ impl<E: Env> Front<E> {
             }
             probe!("a transaction that the shard of its first key cannot commit holds all its keys");
             // Its own holds may be in the way, too.
-            wanted.waits = !planted(Bug::SecondTryNoWait);
+            wanted.waits = true;
+            if planted(Bug::SecondTryNoWait) {
+                wanted.waits = false;
+            }
         }
         let result = Box::pin(self.coordinate(program, wanted, &mut may_be_done)).await;
         result.map_err(|failure| match failure {

@@ -17,7 +17,7 @@ use crate::{
     front::Front,
     planted::{Bug, planted},
     probe::probe,
-    wire::{self, Edit, Judged, Lifetime, Read, ReadDetail, When, WriteDetail},
+    wire::{self, Edit, Judged, Lifetime, When, WriteDetail},
 };
 
 /// Tries of a write with a list of tags. Two are enough unless the list names versions that the key has yet to reach.
@@ -53,7 +53,14 @@ impl Write {
         check_key_bytes(name, key.len(), &front.limits)?;
         let write = self.of_try(&key, &edit, self.conditions.first_try(), 0);
         let _in_flight = front.admit(write.name()).map_err(|full| ApiError::overloaded(name, &full))?;
-        let write = if planted(Bug::JudgeTooSoon) { judge_now(front, write).await } else { write };
+        let write = if planted(Bug::JudgeTooSoon) {
+            let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
+            let found = if write.needs_time() { None } else { front.read(read).await.ok() };
+            let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));
+            wire::Write { when: if holds { When::Always } else { write.when }, ..write }
+        } else {
+            write
+        };
         let deadline = front.env.now() + front.limits.request_deadline;
         let mut result = front.write(write).await;
         for tries in 1.. {
@@ -91,14 +98,4 @@ impl Write {
 fn refusal(name: &str, version: Option<u64>) -> Response {
     let why = format!("nothing was changed, since {}", unmet(version));
     plain_error(&ApiError::new(StatusCode::PRECONDITION_FAILED, name, why))
-}
-
-/// For a planted bug: if the condition holds now, the write goes on without it.
-async fn judge_now<E: Env>(front: &Front<E>, write: wire::Write) -> wire::Write {
-    if write.needs_time() {
-        return write;
-    }
-    let found = front.read(Read { key: write.key.clone(), detail: ReadDetail::Version }).await;
-    let holds = found.is_ok_and(|found| write.when.holds(found.map(|found| found.version)));
-    wire::Write { when: if holds { When::Always } else { write.when }, ..write }
 }

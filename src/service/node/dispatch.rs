@@ -75,8 +75,10 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.rpc.lost(channel, &address);
                 self.report_to_store(channel, &address, store::Input::Unreachable);
             }
-            NetworkEvent::PeerGone { .. } if planted(Bug::IgnoreGone) => {}
             NetworkEvent::PeerGone { channel, address } => {
+                if planted(Bug::IgnoreGone) {
+                    return;
+                }
                 self.report_to_store(channel, &address, store::Input::Gone);
             }
             NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => self.parts.rpc.dropped(call),
@@ -282,7 +284,11 @@ impl<E: Env> Dispatcher<E> {
     /// Whether the envelope of `sender` came for the first time.
     fn is_new(&mut self, sender: &Sender) -> bool {
         let Identity { node, incarnation, .. } = sender.identity;
-        self.dedup.is_new(Origin { node, incarnation, seq: sender.seq }) || planted(Bug::ProposeDuplicate)
+        let is_new = self.dedup.is_new(Origin { node, incarnation, seq: sender.seq });
+        if planted(Bug::ProposeDuplicate) {
+            return true;
+        }
+        is_new
     }
 
     fn queue_in_prophet(&self, reply_to: ReplyTo, node: NodeToken, request: ProphetRequest) {

@@ -108,8 +108,12 @@ impl<E: Env> ProphetTask<E> {
     /// running here yet.
     fn caller(&self, input: Input) -> Option<String> {
         let (ticket, reply) = match input {
-            Input::Raft { .. } if planted(Bug::FoundTwice) => return None,
-            Input::Raft { from, .. } => return from.map(|member| member.peer_address),
+            Input::Raft { from, .. } => {
+                if planted(Bug::FoundTwice) {
+                    return None;
+                }
+                return from.map(|member| member.peer_address);
+            }
             Input::Request { ticket, .. } => (ticket, Response::Prophet(ProphetReply::NotLeader(None))),
             Input::Join { ticket, .. } => {
                 (ticket, Response::Join(JoinReply::Later("Prophet has not started on this node yet".into())))

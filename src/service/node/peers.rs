@@ -50,7 +50,10 @@ impl Peers {
 
     /// Gives the network a verdict on each connection, again and again.
     pub async fn watch<E: Env>(self, env: E, network: E::Network, address_book: Arc<Mutex<AddressBook>>) {
-        while !planted(Bug::KeepWrongPeer) {
+        loop {
+            if planted(Bug::KeepWrongPeer) {
+                return;
+            }
             env.sleep(JUDGE_EVERY).await;
             let peers = self.lock().clone();
             for ((channel, address), Peer { node, since }) in peers {

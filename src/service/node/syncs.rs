@@ -77,7 +77,9 @@ impl<S> Syncs<S> {
         match &mut self.under_way {
             Some(UnderWay { work, began, covers }) => {
                 self.ended = Some((work.await, *began));
-                self.durable = self.durable.max(if planted(Bug::SyncCoversLater) { self.needed } else { *covers });
+                let covers = *covers;
+                let covers = if planted(Bug::SyncCoversLater) { self.needed } else { covers };
+                self.durable = self.durable.max(covers);
                 self.under_way = None;
             }
             None if self.ended.is_some() => {}
@@ -102,6 +104,9 @@ impl<S> Syncs<S> {
 
     /// The next output that may leave.
     pub fn release(&mut self) -> Option<Held<S>> {
-        self.held.pop_front_if(|held| held.batch <= self.durable || planted(Bug::AcknowledgeBeforeSync))
+        if planted(Bug::AcknowledgeBeforeSync) {
+            return self.held.pop_front();
+        }
+        self.held.pop_front_if(|held| held.batch <= self.durable)
     }
 }

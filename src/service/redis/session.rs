@@ -81,8 +81,11 @@ impl<E: Env> Session<E> {
 
     /// The node, for the user of this connection.
     pub fn front(&self) -> Front<E> {
-        if planted(Bug::KeepLogin) && self.has_token() && matches!(self.front.caller, Caller::User(_)) {
-            return self.front.clone();
+        if planted(Bug::KeepLogin) {
+            let is_logged_in = self.has_token() && matches!(self.front.caller, Caller::User(_));
+            if is_logged_in {
+                return self.front.clone();
+            }
         }
         self.front.for_token(self.token.as_ref())
     }

@@ -150,10 +150,10 @@ fn starts(commands: &[(Name, OnKeys)]) -> Vec<Start> {
     let mut starts = Vec::with_capacity(commands.len());
     for (place, (_, command)) in commands.iter().enumerate() {
         let keys = || command.0.iter().map(|(key, _)| key);
-        let mut latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
+        let latest = keys().filter_map(|key| last.get(key).copied()).max_by_key(|(_, wave)| *wave);
         let follows_write = latest.is_some_and(|(before, _)| !is_read(&commands[before].1));
         probe!(follows_write, "a pipeline has two commands on one key, and the second waits");
-        latest.take_if(|_| follows_write && planted(Bug::OvertakeInPipeline));
+        let latest = if planted(Bug::OvertakeInPipeline) { latest.filter(|_| !follows_write) } else { latest };
         let start = match latest {
             Some((before, _)) if !follows_write && commands[before].1 == *command => Start::Like(before),
             latest => Start::Wave(latest.map_or(0, |(_, wave)| wave + 1)),

@@ -142,7 +142,8 @@ impl<E: Env> Router<E> {
         }
         let (mut paused, mut late) = (Vec::new(), Vec::new());
         for (address, reply) in all.into_iter().zip(replies) {
-            let counts = reply == Some(CutReply::Paused) || planted(Bug::CountLatePause);
+            let counts = reply == Some(CutReply::Paused);
+            let counts = if planted(Bug::CountLatePause) { true } else { counts };
             if counts { &mut paused } else { &mut late }.push(address);
         }
         probe!(!late.is_empty(), "a store answers the pause of a cut too late");
@@ -212,7 +213,8 @@ impl<E: Env> Router<E> {
         };
         let (mut committed, mut bytes) = (BTreeMap::new(), 0);
         for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
-            if let Some((holder, version)) = writer.filter(|_| !planted(Bug::CutIgnoresAnchor)) {
+            let writer = if planted(Bug::CutIgnoresAnchor) { None } else { writer };
+            if let Some((holder, version)) = writer {
                 let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(holder.id) {
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(new) => {

@@ -102,7 +102,10 @@ impl<E: Env> Detours<E> {
 
     fn begin_search(&self, address: &str) {
         let may_forward = self.address_book().version >= ClusterVersion::REPORTS;
-        if !may_forward || self.0.rpc.is_own(address) || planted(Bug::NeverForward) {
+        if !may_forward || self.0.rpc.is_own(address) {
+            return;
+        }
+        if planted(Bug::NeverForward) {
             return;
         }
         let mut searches = self.searches();

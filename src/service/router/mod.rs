@@ -53,7 +53,7 @@ pub use crate::api::recovery::Fate;
 use crate::{
     client::Failure,
     env::{Channel, Env},
-    planted::{self, Bug, planted},
+    planted::{Bug, planted},
     probe::probe,
     types::{
         ClusterId, ClusterVersion, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
@@ -188,7 +188,10 @@ impl<E: Env> Router<E> {
 
     /// Refuses a request that needs a later version of the cluster.
     pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Failure> {
-        if self.knows(version) || planted(Bug::UseVersionEarly) {
+        if self.knows(version) {
+            return Ok(());
+        }
+        if planted(Bug::UseVersionEarly) {
             return Ok(());
         }
         let why = format!("this request needs {version}, and the cluster has {}", lock(&self.address_book).version.0);
@@ -238,7 +241,9 @@ impl<E: Env> Router<E> {
                 tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
                 "a retry is refused after a try that may have happened"
             );
-            tries.may_be_done &= !planted(Bug::ForgetUnsureTry);
+            if planted(Bug::ForgetUnsureTry) {
+                tries.may_be_done = false;
+            }
             tries.may_be_done |= matches!(next, Next::Unsure(_));
             match next {
                 Next::Done(value) => return Ok(value),
@@ -247,7 +252,9 @@ impl<E: Env> Router<E> {
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) => {
                     tries.why = reason.into();
                     let pause = lock(&self.rng).jitter(PAUSE_MIN * (1 << PAUSE_DOUBLINGS.min(pauses)));
-                    let pause = pause + planted::leak();
+                    let pause = if planted(Bug::LeakHashOrder) { pause + crate::planted::leak() } else { pause };
+                    let pause = if planted(Bug::LeakCounter) { pause + crate::planted::leak() } else { pause };
+                    let pause = if planted(Bug::LeakClock) { pause + crate::planted::leak() } else { pause };
                     pauses += 1;
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }
@@ -438,8 +445,12 @@ pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, O
             if rows.len() >= rows_max || bytes >= bytes_max {
                 return Ok(Answer::Rows { rows, next: Some(start) });
             }
-            let is_endless = planted(Bug::ScanPastEnd) && !rows.is_empty();
-            let part = KeyRange { start: start.into(), end: if is_endless { Vec::new() } else { end.clone() } };
+            let part = KeyRange { start: start.into(), end: end.clone() };
+            let part = if planted(Bug::ScanPastEnd) {
+                KeyRange { end: if rows.is_empty() { part.end } else { Vec::new() }, ..part }
+            } else {
+                part
+            };
             // With a few bytes left a page would hardly get past the rows of deleted keys.
             let bytes_left = (bytes_max - bytes).max(bytes_max / 16) as u32;
             let (more, after) = page(part, (rows_max - rows.len()) as u32, bytes_left).await?;

@@ -34,12 +34,15 @@ impl<E: Env> Router<E> {
     /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers. `None` in a
     /// cluster with older builds.
     pub async fn preview(&self, lost: &[String]) -> Result<Option<Preview>, Failure> {
-        let own = planted(Bug::PreviewAlone).then(|| self.known().0);
+        if planted(Bug::PreviewAlone) {
+            let own = self.known().0;
+            let Some(mut census) = self.census().await? else { return Ok(None) };
+            let led = self.ask_stores(&mut census).await;
+            census.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
+            return Ok(Some(Preview::new(&census, led, lost)));
+        }
         let Some(mut census) = self.census().await? else { return Ok(None) };
         let led = self.ask_stores(&mut census).await;
-        if let Some(routes) = own {
-            census.knowledge.shards = routes.into_iter().map(|route| route.shard).collect();
-        }
         Ok(Some(Preview::new(&census, led, lost)))
     }
 }
@@ -65,9 +68,10 @@ impl Preview {
         let held = Held {
             replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
             silent: silent.iter().map(|store| store.id).collect(),
-            is_current: keeps_prophet || planted(Bug::PreviewAlone),
+            is_current: keeps_prophet,
             led,
         };
+        let held = if planted(Bug::PreviewAlone) { Held { is_current: true, ..held } } else { held };
         let shards = held.fates(Layout::new(&census.knowledge.shards));
         let unsettled = shards.iter().filter(|shard| !shard.is_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.id, shard.fate)).collect();

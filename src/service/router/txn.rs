@@ -74,8 +74,10 @@ impl Drop for Try {
             return;
         }
         let keys = self.keys.drain(..).filter_map(|(key, may_be_held)| may_be_held.then_some(key)).collect();
-        let may_be_decided = self.may_be_decided && !planted(Bug::ReleaseUndecided);
-        self.end(if may_be_decided { End::Resolve(keys) } else { End::Release(keys) });
+        if planted(Bug::ReleaseUndecided) {
+            self.may_be_decided = false;
+        }
+        self.end(if self.may_be_decided { End::Resolve(keys) } else { End::Release(keys) });
     }
 }
 
@@ -166,7 +168,10 @@ impl<E: Env> Router<E> {
             }
             (TxnAnswer::NoAnchor, may_be_done) => {
                 probe!(may_be_done, "a decision that is sent again finds no anchor");
-                Ok(if may_be_done && !planted(Bug::ResentDecisionAborts) { Decision::Lost } else { Decision::Aborted })
+                if planted(Bug::ResentDecisionAborts) {
+                    return Ok(Decision::Aborted);
+                }
+                Ok(if may_be_done { Decision::Lost } else { Decision::Aborted })
             }
             _ => {
                 own.may_be_decided = true;
@@ -224,7 +229,8 @@ impl<E: Env> Router<E> {
             }
         }
         let address = lock(&self.address_book).stores.get(&id.store).map(|store| store.client_address.clone());
-        let works = match address.filter(|_| !planted(Bug::ResolveWorking)) {
+        let address = if planted(Bug::ResolveWorking) { None } else { address };
+        let works = match address {
             Some(address) => {
                 self.rpc.call(Channel::Client, &address, Request::Works(id), COORDINATOR_PATIENCE).await.ok()
             }

@@ -146,9 +146,9 @@ impl Cursor {
     }
 
     fn take_change(&mut self, item: &Arc<Item>) {
-        let is_new = |own: Option<u64>| {
-            own.is_some_and(|own| own < item.revision || own != UNWATCHED && planted(Bug::TakeAnyAnswer))
-        };
+        let revision = item.revision;
+        let revision = if planted(Bug::TakeAnyAnswer) { UNWATCHED } else { revision };
+        let is_new = |own: Option<u64>| own.is_some_and(|own| own < revision);
         if !item.is_range {
             if is_new(self.token.spans.get(&item.keys.start)) {
                 self.advance_behind(item, (!item.is_last).then_some(&item.keys.end));
@@ -200,7 +200,12 @@ impl Cursor {
 
     /// Notes that the changes of `range` up to `revision` are delivered.
     pub fn advance(&mut self, range: &KeyRange, revision: u64) {
-        let is_behind = |own| own < revision || own != UNWATCHED && planted(Bug::SpanGoesBack);
+        let is_behind = |own| {
+            if planted(Bug::SpanGoesBack) {
+                return own != UNWATCHED;
+            }
+            own < revision
+        };
         for behind in self.own_parts(range, |own| own.is_some_and(is_behind)) {
             self.set(behind, Some(revision));
         }

@@ -157,7 +157,10 @@ impl<E: Env> Watcher<E> {
             (Caller::User(new), Caller::User(old)) => Arc::ptr_eq(new, old),
             (new, old) => matches!((new, old), (Caller::Anonymous, Caller::Anonymous)),
         };
-        if !is_same && !planted(Bug::KeepStreamWithoutRights) {
+        if planted(Bug::KeepStreamWithoutRights) {
+            return Ok(());
+        }
+        if !is_same {
             demand_readable(&caller, &self.subscription.ranges)?;
             if !gained(&caller, &self.cursor.token).is_empty() {
                 return Err(Failure::NotNow("the user may read more keys of this watch now".into()));
