@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     client::http::{Answer, RequestError, reason},
-    env::Env,
+    env::{Backoff, Env},
     http::kv,
     planted::{Bug, planted},
 };
@@ -86,7 +86,7 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
     let path = format!("{}{}", kv::path(key), ttl('?'));
     let in_body = || (format!("/import?key-bytes={}{}", key.len(), ttl('&')), [key, &entry.value].concat());
-    let mut pause = PAUSE;
+    let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
     loop {
         nodes.rotate();
         if planted(Bug::RestoreAsJson) {
@@ -97,8 +97,7 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
                 if sums.lock().expect("no holder panics").count(key, answer, nodes.env.now() >= deadline) {
                     return;
                 }
-                nodes.env.sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                nodes.env.sleep(backoff.next_delay()).await;
                 continue;
             }
         }
@@ -107,8 +106,7 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
         if sums.lock().expect("no holder panics").count(key, answer, is_late) {
             return;
         }
-        nodes.env.sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        nodes.env.sleep(backoff.next_delay()).await;
     }
 }
 

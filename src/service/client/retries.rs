@@ -11,7 +11,7 @@ use std::{
 
 use super::Failure;
 use crate::{
-    env::{Env, within},
+    env::{Backoff, Env, within},
     probe::probe,
     types::Rng,
 };
@@ -51,7 +51,7 @@ impl Retries {
         // The monotonic clock stands still while this machine is suspended, and the cluster forgets meanwhile.
         let elapsed = || env.now().since(began).max(env.unix_time().saturating_sub(began_by_wall));
         let mut may_be_done = false;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut result = try_once().await;
         loop {
             probe!(may_be_done && result.is_ok(), "the Rust client learns the outcome of a write from a copy");
@@ -62,9 +62,8 @@ impl Retries {
             if !may_pass {
                 return Err(failure);
             }
-            let jittered = self.rng().jitter(pause);
+            let jittered = self.rng().jitter(backoff.next_delay());
             env.sleep(jittered.min(self.period.saturating_sub(elapsed()))).await;
-            pause = PAUSE_MAX.min(pause * 2);
             let spent = elapsed();
             if spent >= self.period {
                 return Err(failure);

@@ -17,7 +17,7 @@ use super::{
     txn::{Step, Txn},
 };
 use crate::{
-    env::{Env, real::RealEnv},
+    env::{Backoff, Env, real::RealEnv},
     wire::{Versioned, When},
 };
 
@@ -125,7 +125,7 @@ impl<E: Env> Client<E> {
         let env = &self.nodes.env;
         let deadline = env.now() + CONFLICTS_PERIOD;
         let mut rng = env.rng();
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let shared = Arc::<Mutex<Notes>>::default();
             let result = body(Transaction { client: self, notes: shared.clone() }).await;
@@ -143,7 +143,7 @@ impl<E: Env> Client<E> {
                 return Err(Failure::NotNow(why).into());
             }
             // A commit waits in line behind those of its rivals. After a shorter pause they would all meet there again.
-            pause = PAUSE_MAX.min(2 * pause.max(env.now().since(sent)));
+            let pause = backoff.grow_past(env.now().since(sent));
             env.sleep(rng.duration(Duration::ZERO, pause)).await;
         }
     }

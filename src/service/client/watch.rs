@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     api::watch::{self as api, Code, Message, Parser, Position},
-    env::{Env, within},
+    env::{Backoff, Env, within},
     text::printable,
     types::{Instant, Rng},
 };
@@ -143,7 +143,7 @@ impl<E: Env> Client<E> {
             nodes: self.nodes.clone(),
             position: position.clone(),
             source: Some(source),
-            pause: PAUSE_MIN,
+            backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
         };
         let events = stream::unfold(Some(follower), |follower| async move {
             let mut follower = follower?;
@@ -191,7 +191,7 @@ struct Follower<E: Env> {
     position: Arc<Mutex<Position>>,
     source: Option<Source>,
     /// The pause before the nodes are asked again.
-    pause: Duration,
+    backoff: Backoff,
     rng: Rng,
 }
 
@@ -219,7 +219,7 @@ impl<E: Env> Follower<E> {
         let message = source.message(env, KEEP_ALIVE + self.nodes.timeout / 2).await;
         // Streams that break at once must not be opened again at full speed.
         if env.now().since(source.opened) > PAUSE_MAX {
-            self.pause = PAUSE_MIN;
+            self.backoff.reset();
         }
         let Some(message) = message.ok().filter(|message| lock(&self.position).apply(message).is_ok()) else {
             source.node.note_failure(env.now());
@@ -240,8 +240,7 @@ impl<E: Env> Follower<E> {
     }
 
     async fn resume(&mut self) -> Result<(), Failure> {
-        self.nodes.env.sleep(self.rng.jitter(self.pause)).await;
-        self.pause = PAUSE_MAX.min(self.pause * 2);
+        self.nodes.env.sleep(self.rng.jitter(self.backoff.next_delay())).await;
         let request = api::Watch { token: lock(&self.position).token(), ..api::Watch::default() };
         let (source, position) = Source::open(&self.nodes, &request).await?;
         *lock(&self.position) = position;

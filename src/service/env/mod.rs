@@ -6,6 +6,7 @@
 //! - time is monotonic within an incarnation, and no replicated value depends on it;
 //! - written data are durable after `sync`, names of files after `sync_dir`.
 
+mod backoff;
 pub mod failures;
 pub mod link;
 mod names;
@@ -22,6 +23,7 @@ use tokio::{
     sync::mpsc,
 };
 
+pub(crate) use backoff::Backoff;
 pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, Space};
 pub use names::Names;
 pub use network::{

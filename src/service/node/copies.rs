@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use super::{NodeError, parts::Parts, versions::VERSIONS_MAX};
 use crate::{
     config::Config,
-    env::{Channel, Env, Raise, within},
+    env::{Backoff, Channel, Env, Raise, within},
     planted::{Bug, planted},
     probe::probe,
     types::FolderVersion,
@@ -117,7 +117,8 @@ async fn ask_one<E: Env>(
 ) {
     let Parts { env, rpc, config, .. } = &*parts;
     let patience = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
-    let ((mut pause, longest), mut first) = (PAUSES, is_start.then_some(Ok(())));
+    let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+    let mut first = is_start.then_some(Ok(()));
     loop {
         let mut is_done = false;
         let refusal = match rpc.call(Channel::Client, &address, Request::LastVersion, patience).await {
@@ -146,8 +147,7 @@ async fn ask_one<E: Env>(
         if is_done {
             return;
         }
-        env.sleep(env.rng().jitter(pause)).await;
-        pause = (pause * 2).min(longest);
+        env.sleep(env.rng().jitter(backoff.next_delay())).await;
     }
 }
 

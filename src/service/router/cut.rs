@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use super::{Router, lock};
 use crate::{
     client::Failure,
-    env::{Channel, Env},
+    env::{Backoff, Channel, Env},
     planted::{Bug, planted},
     probe::probe,
     types::{ClusterVersion, Instant, KeyRange},
@@ -28,6 +28,7 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The pause before a second try. It doubles up to a second.
 const RETRY_MIN: Duration = Duration::from_millis(30);
+const RETRY_MAX: Duration = Duration::from_secs(1);
 /// While pages are read, all stores of the cut hear of it at this interval, so that they keep their views.
 const REMIND_EVERY: Duration = Duration::from_secs(2);
 /// Cuts whose pieces a node remembers.
@@ -115,19 +116,19 @@ impl<E: Env> Router<E> {
     /// Makes a cut that has these keys at least. Other users cannot use up the place of an administrator.
     pub(crate) async fn begin_cut(&self, needed: &KeyRange, is_admin: bool) -> Result<CutId, Failure> {
         self.demand_version(ClusterVersion::TRANSACTIONS)?;
-        let (deadline, mut pause) = (self.env.now() + self.deadline, RETRY_MIN);
+        let deadline = self.env.now() + self.deadline;
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         loop {
             let why = match self.try_cut(needed, is_admin).await {
                 Ok(cut) => return Ok(cut),
                 Err(why) => why,
             };
             probe!("a cut lacks a piece and begins again");
-            let wait = lock(&self.rng).jitter(pause);
+            let wait = lock(&self.rng).jitter(backoff.next_delay());
             if self.env.now() + wait + self.cut_pause_max >= deadline {
                 return Err(Failure::NotNow(format!("no moment of all shards was found in time: {why}")));
             }
             self.env.sleep(wait).await;
-            pause = (2 * pause).min(Duration::from_secs(1));
         }
     }
 

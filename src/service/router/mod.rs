@@ -52,7 +52,7 @@ use slow::{Tries, Unlogged};
 pub use crate::api::recovery::Fate;
 use crate::{
     client::Failure,
-    env::{Channel, Env},
+    env::{Backoff, Channel, Env},
     planted::{Bug, planted},
     probe::probe,
     types::{
@@ -72,7 +72,7 @@ const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
 /// The pause before a request is tried again: short at first, since a shard that was split or moved has a leader soon,
 /// then doubled up to the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_DOUBLINGS: u32 = 5;
+const PAUSE_MAX: Duration = Duration::from_millis(160);
 /// Even with a new route, one try in this many is followed by a pause: two stores may each name the other as leader.
 const TRIES_PER_PAUSE: u32 = 4;
 /// A store that holds the view of an export and has no replica any more gets so many tries. It may be dead, and then a
@@ -228,7 +228,7 @@ impl<E: Env> Router<E> {
     }
 
     async fn try_until_done(&self, op: &Op, deadline: Instant, tries: &mut Tries) -> Result<Answer, Failure> {
-        let mut pauses = 0;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let now = self.env.now();
             if now >= deadline {
@@ -251,11 +251,10 @@ impl<E: Env> Router<E> {
                 Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason.into(),
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) => {
                     tries.why = reason.into();
-                    let pause = lock(&self.rng).jitter(PAUSE_MIN * (1 << PAUSE_DOUBLINGS.min(pauses)));
+                    let pause = lock(&self.rng).jitter(backoff.next_delay());
                     let pause = if planted(Bug::LeakHashOrder) { pause + crate::planted::leak() } else { pause };
                     let pause = if planted(Bug::LeakCounter) { pause + crate::planted::leak() } else { pause };
                     let pause = if planted(Bug::LeakClock) { pause + crate::planted::leak() } else { pause };
-                    pauses += 1;
                     self.env.sleep(pause.min(deadline - self.env.now())).await;
                 }
             }

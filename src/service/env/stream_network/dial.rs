@@ -10,12 +10,11 @@ use super::{
 };
 use crate::{
     env::{
-        Channel, Env, NetworkEvent, Via,
+        Backoff, Channel, Env, NetworkEvent, Via,
         failures::{SLOW_NAME, TIMED_OUT, cause},
         within,
     },
     log,
-    types::Rng,
 };
 
 /// Pauses after a failed connect: the first and the longest.
@@ -38,12 +37,13 @@ impl<E: Env> Peer<E> {
     /// to learn whether the peer is still there.
     pub(super) async fn run(self) {
         let mut rng = self.shared.env.rng();
-        let (mut failures, mut was_up) = (0, false);
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut was_up = false;
         while was_up || self.wanted().await {
-            failures = match self.connect().await {
+            let backs_off = match self.connect().await {
                 Ok(connection) => {
                     was_up = self.serve(connection).await;
-                    0
+                    false
                 }
                 Err(end) => {
                     // No envelope asked for the first try after a connection, so it makes no pause longer.
@@ -57,10 +57,16 @@ impl<E: Env> Peer<E> {
                         let (channel, address) = (self.channel, self.address.clone());
                         self.shared.report(NetworkEvent::PeerGone { channel, address }).await;
                     }
-                    if was_a_look { 0 } else { failures + 1 }
+                    !was_a_look
                 }
             };
-            self.shared.env.sleep(backoff(&mut rng, failures)).await;
+            let delay = if backs_off {
+                backoff.next_delay()
+            } else {
+                backoff.reset();
+                BACKOFF_MIN
+            };
+            self.shared.env.sleep(rng.jitter(delay)).await;
             self.outbox.open();
         }
     }
@@ -130,8 +136,4 @@ impl<E: Env> Peer<E> {
             }
         }
     }
-}
-
-fn backoff(rng: &mut Rng, failures: u32) -> Duration {
-    rng.jitter((BACKOFF_MIN * (1 << failures.saturating_sub(1).min(10))).min(BACKOFF_MAX))
 }

@@ -1,0 +1,75 @@
+//! Exponential backoff. Callers add the jitter and sleep, since each has its own generator and deadline.
+
+use std::time::Duration;
+
+/// The delays between the tries of one operation: each is twice the one before, up to a limit.
+///
+/// Invariant: `min <= delay <= max`.
+#[derive(Debug)]
+pub(crate) struct Backoff {
+    min: Duration,
+    max: Duration,
+    delay: Duration,
+}
+
+impl Backoff {
+    /// Delays from `min` to `max`.
+    #[inline]
+    pub fn new(min: Duration, max: Duration) -> Backoff {
+        assert!(!min.is_zero() && min <= max, "a backoff grows from a positive delay");
+        Backoff { min, max, delay: min }
+    }
+
+    /// The delay after a failed try. The first one is `min`.
+    pub fn next_delay(&mut self) -> Duration {
+        let delay = self.delay;
+        self.grow_past(delay);
+        delay
+    }
+
+    /// Doubles the current delay, or `latency` if that is longer, and returns the new delay.
+    pub fn grow_past(&mut self, latency: Duration) -> Duration {
+        self.delay = self.delay.max(latency).saturating_mul(2).min(self.max);
+        self.delay
+    }
+
+    /// Starts again at `min`.
+    pub fn reset(&mut self) {
+        self.delay = self.min;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn delays_double_up_to_the_limit_and_start_again_after_a_reset() {
+        let mut backoff = Backoff::new(20 * MS, 100 * MS);
+        for _ in 0..2 {
+            assert_eq!([(); 5].map(|()| backoff.next_delay().as_millis()), [20, 40, 80, 100, 100]);
+            backoff.reset();
+        }
+    }
+
+    #[test]
+    fn a_slow_try_lengthens_the_delay_and_a_fast_one_never_shortens_it() {
+        let mut backoff = Backoff::new(2 * MS, 500 * MS);
+        let delays = [0, 50, 1, 900, 0].map(|latency| backoff.grow_past(latency * MS).as_millis());
+        assert_eq!(delays, [4, 100, 200, 500, 500]);
+    }
+
+    #[test]
+    fn many_failures_do_not_overflow() {
+        let mut backoff = Backoff::new(MS, Duration::MAX);
+        assert_eq!((0..200).map(|_| backoff.next_delay()).max(), Some(Duration::MAX));
+    }
+
+    #[test]
+    #[should_panic = "a positive delay"]
+    fn a_delay_that_cannot_grow_is_refused() {
+        Backoff::new(Duration::ZERO, MS);
+    }
+}
