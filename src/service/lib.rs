@@ -12,6 +12,8 @@ pub mod api;
 #[cfg(feature = "server")]
 pub mod backup;
 pub mod client;
+#[cfg(feature = "server")]
+mod coordinator;
 pub mod env;
 #[cfg(feature = "server")]
 pub mod front;

@@ -18,12 +18,12 @@ impl<E: Env> Front<E> {
     /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
     pub async fn cut(&self) -> Result<CutId, Failure> {
         self.caller.demand(Role::Client)?;
-        self.measured("cut", self.router.begin_cut(&KeyRange::default(), self.caller.demand(Role::Admin).is_ok())).await
+        self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.demand(Role::Admin).is_ok())).await
     }
 
     /// Ends a cut, so that the stores free its views.
     pub async fn end_cut(&self, cut: CutId) {
-        self.router.end_cut(cut).await;
+        self.cuts.end(cut);
     }
 
     /// As [`Self::scan`], in a cut.
@@ -46,7 +46,7 @@ impl<E: Env> Front<E> {
         bytes_max: usize,
     ) -> Result<Answer, Failure> {
         let page = |range, rows_max, bytes_max| async move {
-            let CutPage { rows, next, .. } = self.router.cut_page(cut, range, rows_max, bytes_max).await?;
+            let CutPage { rows, next, .. } = self.cuts.page(cut, range, rows_max, bytes_max).await?;
             Ok((rows.into_iter().filter_map(|row| Some((row.key, row.content?.0))).collect(), next))
         };
         parts.retain(|part| part.end.is_empty() || part.start < part.end);
@@ -71,7 +71,7 @@ impl<E: Env> Front<E> {
             } else if parts.is_empty() {
                 return Ok((Answer::Rows { rows: Vec::new(), next: None }, None));
             }
-            let cut = self.router.begin_cut(&range, false).await?;
+            let cut = self.cuts.begin(&range, false).await?;
             let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
             if let Ok(Answer::Rows { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));
@@ -88,7 +88,7 @@ impl<E: Env> Front<E> {
         self.caller.demand(Role::Admin)?;
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let CutPage { rows: found, next, end } =
-            self.measured("export", self.router.cut_page(cut, range, u32::MAX, bytes_max)).await?;
+            self.measured("export", self.cuts.page(cut, range, u32::MAX, bytes_max)).await?;
         let (mut rows, mut lifetimes) = (Vec::new(), Vec::new());
         for CutRow { key, content, .. } in found {
             let Some((value, millis_left)) = content else { continue };

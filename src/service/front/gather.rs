@@ -15,10 +15,11 @@ use futures_util::{
 use super::{Front, Pool, Tally};
 use crate::{
     client::Failure,
+    coordinator::txn::{SHARDS_AT_ONCE, Try},
     env::Env,
     planted::{Bug, planted},
     probe::probe,
-    router::txn::{SHARDS_AT_ONCE, Try, unexpected},
+    router::txn::unexpected,
     types::Instant,
     wire::{KeyUse, Program, Seen, Take, Test, TxnAnswer, TxnOp, When, WriteId},
 };
@@ -89,7 +90,7 @@ impl<E: Env> Front<E> {
     pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), bool>, Failure> {
         let Wanted { uses, mut waits, deadline, .. } = wanted;
         loop {
-            let mut own = self.router.begin_try(uses, self.limits.key_bytes_max);
+            let mut own = self.transactions.begin_try(uses, self.limits.key_bytes_max);
             let anchor = &own.holder.anchor;
             let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
             let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
@@ -103,7 +104,7 @@ impl<E: Env> Front<E> {
                     probe!("the retry of a transaction meets the result of its first try");
                     return Ok(Err(judged.is_done));
                 }
-                Err(TxnAnswer::Fenced(fence)) => self.router.pass_fence(fence),
+                Err(TxnAnswer::Fenced(fence)) => self.transactions.pass_fence(fence),
                 Err(TxnAnswer::Conflict) => {
                     probe!("a transaction meets another one and takes its keys in order");
                     self.metrics.transaction("conflict");
@@ -123,7 +124,7 @@ impl<E: Env> Front<E> {
         wanted: Wanted<'_>,
         first: usize,
     ) -> Result<Option<(Taken, Vec<Seen>)>, Failure> {
-        let mut own = self.router.begin_try(wanted.uses, self.limits.key_bytes_max);
+        let mut own = self.transactions.begin_try(wanted.uses, self.limits.key_bytes_max);
         let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted).await?;
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }

@@ -20,6 +20,7 @@ use super::{
 use crate::{
     client::Failure,
     config::Limits,
+    coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator, txn::TxnCoordinator},
     env::{Env, Signal},
     log,
     metrics::{Metrics, Scrape},
@@ -62,6 +63,10 @@ pub struct Parts<E: Env> {
     pub access: Arc<Access>,
     /// Raised when the node stops.
     pub stop: Signal,
+    pub(crate) health: HealthChecker<E>,
+    pub(crate) recovery: RecoveryCoordinator<E>,
+    pub(super) transactions: Arc<TxnCoordinator<E>>,
+    pub(super) cuts: CutCoordinator<E>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) watches: Watches<E>,
     in_flight: AtomicUsize,
@@ -117,10 +122,24 @@ impl<E: Env> Drop for Timed<'_, E> {
 }
 
 impl<E: Env> Front<E> {
-    /// Sends requests to `router`.
+    /// Sends requests to `router`. Call it once for a router and clone the result, so that ids of transactions differ.
     pub fn new(
         env: E,
         router: Router<E>,
+        limits: &Limits,
+        access: Arc<Access>,
+        metrics: Arc<Metrics>,
+        stop: Signal,
+    ) -> Front<E> {
+        let transactions = Arc::new(TxnCoordinator::new(router.clone()));
+        Front::with_transactions(env, router, transactions, limits, access, metrics, stop)
+    }
+
+    /// As [`Self::new`], for a node whose other tasks use `transactions` too.
+    pub(crate) fn with_transactions(
+        env: E,
+        router: Router<E>,
+        transactions: Arc<TxnCoordinator<E>>,
         limits: &Limits,
         access: Arc<Access>,
         metrics: Arc<Metrics>,
@@ -131,6 +150,10 @@ impl<E: Env> Front<E> {
         let watches = Watches::new(router.clone(), &limits);
         Front {
             parts: Arc::new(Parts {
+                health: HealthChecker::new(router.clone()),
+                recovery: RecoveryCoordinator::new(router.clone()),
+                cuts: CutCoordinator::new(router.clone(), limits.cut_pause_max),
+                transactions,
                 env,
                 router,
                 limits,

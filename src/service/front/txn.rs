@@ -12,10 +12,11 @@ use super::{
 };
 use crate::{
     client::Failure,
+    coordinator::txn::Decision,
     env::Env,
     planted::{Bug, planted},
     probe::probe,
-    router::txn::{Decision, unexpected},
+    router::txn::unexpected,
     types::{ClusterVersion, Instant},
     wire::{Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, TxnAnswer, TxnOp, WriteId},
 };
@@ -197,7 +198,7 @@ impl<E: Env> Front<E> {
             return Ok(Short::TooLong);
         }
         let held = wanted.uses[first..].iter().map(|(key, _)| key.clone()).zip(seen).collect();
-        let ran = self.router.commit(taken.own, program.clone(), held, taken.deadline).await?;
+        let ran = self.transactions.commit(taken.own, program.clone(), held, taken.deadline).await?;
         Ok(ran.map_or(Short::Conflict, Short::Done))
     }
 
@@ -260,7 +261,7 @@ impl<E: Env> Front<E> {
             bytes += key.len() + value_bytes;
         }
         self.check_writes(bytes)?;
-        self.router.decide(taken.own, settlements, taken.deadline).await
+        self.transactions.decide(taken.own, settlements, taken.deadline).await
     }
 
     /// As [`Self::decide`], for a transaction that is not tried again.

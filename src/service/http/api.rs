@@ -175,7 +175,7 @@ async fn status<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
         Ok(node) => node,
         Err(error) => return plain_error(&error),
     };
-    match Status::new(&front.router.diagnose().await, to_stop) {
+    match Status::new(&front.health.diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
         Err(error) => plain_error(&error),
     }

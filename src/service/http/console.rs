@@ -77,7 +77,7 @@ async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
     });
     let traffic = stream::unfold((front, true), async |(front, is_first)| {
         next_look(&front, is_first).await?;
-        let nodes: Vec<_> = front.router.traffic().await.into_iter().map(NodeTraffic::new).collect();
+        let nodes: Vec<_> = front.health.traffic().await.into_iter().map(NodeTraffic::new).collect();
         Some((event("traffic", &nodes), (front, false)))
     });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
@@ -125,7 +125,7 @@ impl NodeTraffic {
 async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
     let mut text = ":\n\n".to_owned();
     let (cluster, diagnosis, operators) =
-        join3(front.router.status(), front.router.diagnose(), operate::known_operators(front)).await;
+        join3(front.router.status(), front.health.diagnose(), operate::known_operators(front)).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));
     let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();

@@ -213,9 +213,9 @@ pub(super) async fn recover_prophet<E: Env>(Authorized(front): Authorized<E>, bo
     let recovered = match stores {
         Some(stores) => {
             let stores: Vec<_> = stores.into_iter().map(StoreId).collect();
-            front.router.recover_prophet_without(&lost, Some(&stores)).await
+            front.recovery.recover_prophet(&lost, Some(&stores)).await
         }
-        None => front.router.recover_prophet(&lost).await,
+        None => front.recovery.recover_prophet(&lost, None).await,
     };
     match recovered {
         Ok(()) => json(StatusCode::OK, &Outcome::default()),

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     api::recovery::{NamedStore, Outlook, Recovery},
+    coordinator::recovery::Preview,
     env::Env,
-    router::Preview,
     types::KeyRange,
     wire::StoreInfo,
 };
@@ -49,7 +49,7 @@ pub(super) async fn preview<E: Env>(Authorized(front): Authorized<E>, uri: Uri) 
         Ok(lost) => lost,
         Err(error) => return plain_error(&error),
     };
-    match front.router.preview(&lost).await {
+    match front.recovery.preview(&lost).await {
         Ok(Some(preview)) => json(StatusCode::OK, &Recovery::from(preview)),
         Ok(None) => plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without /recovery")),
         Err(failure) => refused(&failure),

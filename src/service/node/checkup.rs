@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 use super::{parts::Parts, tickets::ReplyTo};
 use crate::{
+    coordinator::health::HealthChecker,
     env::{Env, Network},
     router::Discovery,
     store,
@@ -51,9 +52,10 @@ impl<E: Env> Parts<E> {
 
 /// While this node leads Prophet, its metrics have the health of the cluster as `ctl status` shows it.
 pub(super) async fn survey<E: Env>(parts: Arc<Parts<E>>, discovered: watch::Receiver<Discovery>) {
+    let checker = HealthChecker::new(parts.router.clone());
     loop {
         let leads = discovered.borrow().is_led_by(parts.identity.get().node);
-        let health = if leads { Some(parts.router.health().await) } else { None };
+        let health = if leads { Some(checker.diagnose().await.health()) } else { None };
         parts.metrics.cluster(health.as_ref());
         parts.env.sleep(SURVEY_EVERY).await;
     }

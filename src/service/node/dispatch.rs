@@ -240,11 +240,11 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.network.reply(&via, Body::Response { call, response: self.parts.traffic() });
             }
             (Channel::Client, Request::Works(id)) => {
-                let response = Response::Works(self.parts.router.works_on(id));
+                let response = Response::Works(self.parts.transactions.works_on(id));
                 self.parts.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::LongHolds) => {
-                let response = Response::LongHolds(self.parts.router.own_long_holds());
+                let response = Response::LongHolds(self.parts.transactions.own_long_holds());
                 self.parts.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Cut(cut, step)) => {
@@ -338,8 +338,8 @@ impl<E: Env> Dispatcher<E> {
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
-            Request::Works(id) => drop(reply.send(Response::Works(self.parts.router.works_on(id)))),
-            Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.router.own_long_holds()))),
+            Request::Works(id) => drop(reply.send(Response::Works(self.parts.transactions.works_on(id)))),
+            Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.transactions.own_long_holds()))),
             Request::Cut(cut, step) => transactions::step_cut(&self.parts, ReplyTo::Local(reply), cut, step),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),
         }

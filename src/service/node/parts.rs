@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     config::{ClusterSettings, Config},
+    coordinator::txn::TxnCoordinator,
     engine::Engine,
     env::{Env, SharedIdentity, Signal},
     front::Access,
@@ -41,6 +42,7 @@ pub(super) struct Parts<E: Env> {
     pub rpc: Rpc<E>,
     pub prophet: ProphetClient<E>,
     pub router: Router<E>,
+    pub transactions: Arc<TxnCoordinator<E>>,
     pub address_book: Arc<Mutex<AddressBook>>,
     pub access: Arc<Access>,
     /// The decisions of administrators, as Prophet sent them last.

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     config::Config,
+    coordinator::txn::TxnCoordinator,
     env::{Channel, Env, Identity, Listen, NetworkLimits, NetworkSetup, Raise, SharedIdentity, within},
     front::{Access, Front},
     http, log,
@@ -100,6 +101,7 @@ impl<E: Env> Node<E> {
             metrics: Arc::default(),
             store_tickets: Tickets::default(),
             prophet_tickets: Tickets::default(),
+            transactions: Arc::new(TxnCoordinator::new(router.clone())),
             env,
             config,
             build,
@@ -131,7 +133,8 @@ impl<E: Env> Node<E> {
         let (done, served) = mpsc::channel(1);
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
         let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
-        let front = Front::new(env.clone(), parts.router.clone(), &limits, access, metrics, stop.clone());
+        let (router, transactions) = (parts.router.clone(), parts.transactions.clone());
+        let front = Front::with_transactions(env.clone(), router, transactions, &limits, access, metrics, stop.clone());
         let (redis_addr, for_nodes) = (parts.config.redis_addr.clone(), parts.config.addr_advertise_client.clone());
         parts.env.spawn("clients", async move {
             let redis = async {

@@ -45,7 +45,7 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
     let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEATS_WAITING);
     let (asks, ask_inbox) = mpsc::channel(ASKS_WAITING);
-    parts.router.set_incarnation(incarnation);
+    parts.transactions.set_incarnation(incarnation);
     parts.router.set_store(id, cluster);
     let mut outbox = Outbox { parts: parts.clone(), stats_sender, heartbeats, asks, elections: Elections::default() };
     let (sender, inbox) = parts.new_inbox();

@@ -11,9 +11,9 @@ use crate::{
 
 /// Ends a transaction that holds keys of this node's store, unless its coordinator works on it.
 pub(super) fn look_after<E: Env>(parts: &Arc<Parts<E>>, Overdue { hold, holder, keys }: Overdue) {
-    let (router, metrics) = (parts.router.clone(), parts.metrics.clone());
+    let (transactions, metrics) = (parts.transactions.clone(), parts.metrics.clone());
     parts.env.spawn("resolve a transaction", async move {
-        if let Some(is_committed) = router.look_after(hold, holder, keys).await {
+        if let Some(is_committed) = transactions.look_after(hold, holder, keys).await {
             metrics.transaction(if is_committed { "finished" } else { "aborted" });
         }
     });

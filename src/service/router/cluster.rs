@@ -10,8 +10,8 @@ use crate::{
     env::{Channel, Env, within},
     planted::{Bug, planted},
     probe::probe,
-    types::{ClusterId, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
-    wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
+    types::{ClusterId, Instant, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
+    wire::{Inventory, Knowledge, MemberInfo, Policy, ProphetReply, ProphetRequest, Request, Response, StoreInfo},
 };
 
 /// After this time without Prophet, peers are asked for their routes. It is enough for one silent member and the next
@@ -142,6 +142,11 @@ impl<E: Env> Router<E> {
         self.env.now().since(lock(&self.state).prophet_heard.unwrap_or_default())
     }
 
+    /// The time of Prophet's last answer, if there was one since this node started.
+    pub(crate) fn prophet_heard(&self) -> Option<Instant> {
+        lock(&self.state).prophet_heard
+    }
+
     /// Takes over newer routes. True if there was one.
     pub fn learn(&self, routes: &[ShardRoute]) -> bool {
         let mut state = lock(&self.state);
@@ -176,6 +181,28 @@ impl<E: Env> Router<E> {
     pub fn known(&self) -> (Vec<ShardRoute>, Vec<StoreInfo>) {
         let routes = lock(&self.state).cache.all();
         (routes, lock(&self.address_book).stores.values().cloned().collect())
+    }
+
+    /// The addresses of all stores that are in use.
+    pub(crate) fn store_addresses(&self) -> Vec<String> {
+        let address_book = lock(&self.address_book);
+        let stores = address_book.stores.values().filter(|store| !store.state.is_gone());
+        let mut addresses: Vec<_> = stores.map(|store| store.client_address.clone()).collect();
+        addresses.sort();
+        addresses.dedup();
+        addresses
+    }
+
+    /// The answer of this node, which has `policy`, to the census of a recovery.
+    pub fn inventory(&self, policy: Option<Policy>) -> Inventory {
+        let (routes, stores) = self.known();
+        let address_book = lock(&self.address_book).clone();
+        let shards = routes.into_iter().map(|route| route.shard).collect();
+        let knowledge =
+            Knowledge { stores, shards, members: address_book.members, version: address_book.version, policy };
+        let state = lock(&self.state);
+        let replicas = state.local.values().map(|route| route.shard.clone()).collect();
+        Inventory { store: state.store, replicas, knowledge }
     }
 
     /// The cluster: from Prophet if it answers soon, otherwise as it was last known.

@@ -8,21 +8,16 @@
 //! - a request that goes through a third node has the same three outcomes as a direct one.
 
 mod address_book;
-mod census;
 mod cluster;
-mod cut;
 mod detours;
 mod discovery;
-mod health;
-mod preview;
+mod piggyback;
 mod prophet;
 mod ranges;
 mod ready;
-mod recover;
 mod rotation;
 mod routes;
 mod rpc;
-mod settle;
 mod silence;
 mod slow;
 pub(crate) mod txn;
@@ -30,7 +25,7 @@ pub(crate) mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -40,7 +35,7 @@ pub use cluster::ClusterStatus;
 use detours::Detours;
 pub use discovery::Discovery;
 use futures_util::FutureExt;
-pub use preview::Preview;
+use piggyback::Piggyback;
 pub use prophet::ProphetClient;
 pub use ready::Check;
 use rotation::Rotation;
@@ -50,6 +45,8 @@ use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 
 pub use crate::api::recovery::Fate;
+#[doc(hidden)]
+pub use crate::coordinator::recovery::Preview;
 use crate::{
     client::Failure,
     env::{Backoff, Channel, Env},
@@ -118,10 +115,7 @@ pub struct Router<E: Env> {
     address_book: Arc<Mutex<AddressBook>>,
     state: Arc<Mutex<State>>,
     rng: Arc<Mutex<Rng>>,
-    transactions: Arc<Mutex<txn::Transactions>>,
-    settling: Arc<settle::Settling>,
-    cuts: Arc<Mutex<cut::KnownCuts>>,
-    cut_pause_max: Duration,
+    piggyback: Arc<Piggyback>,
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
     tick: Duration,
@@ -169,16 +163,44 @@ impl<E: Env> Router<E> {
             address_book,
             state,
             rng,
-            transactions: Arc::default(),
-            settling: Arc::default(),
-            cuts: Arc::default(),
-            cut_pause_max: config.limits.cut_pause_max,
+            piggyback: Arc::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
             deadline,
             slow_request,
             store_heartbeat,
         }
+    }
+
+    pub(crate) fn env(&self) -> &E {
+        &self.env
+    }
+
+    pub(crate) fn rpc(&self) -> &Rpc<E> {
+        &self.rpc
+    }
+
+    pub(crate) fn prophet(&self) -> &ProphetClient<E> {
+        &self.prophet
+    }
+
+    pub(crate) fn piggyback(&self) -> &Piggyback {
+        &self.piggyback
+    }
+
+    /// Locks the address book. Most methods of the router lock it too, so drop the guard before calling one.
+    pub(crate) fn address_book(&self) -> MutexGuard<'_, AddressBook> {
+        lock(&self.address_book)
+    }
+
+    /// Locks the generator for the jitter and the ids of requests.
+    pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
+        lock(&self.rng)
+    }
+
+    /// `limits.request-deadline` of this node.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.deadline
     }
 
     /// Whether all nodes know what this version has added.
@@ -212,7 +234,7 @@ impl<E: Env> Router<E> {
     /// have happened.
     async fn execute_within(&self, op: Op, deadline: Option<Instant>) -> Result<(Answer, bool), Failure> {
         self.demand_version(op.since())?;
-        if self.settling.hurry() {
+        if self.piggyback.hurry() {
             self.env.let_others_run().await;
         }
         let began = self.env.now();
@@ -473,6 +495,6 @@ fn unsure(op: &Op, why: String) -> Next {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no holder panics")
 }

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Failure, Router, census::Census};
+use super::census::Census;
 use crate::{
     api::recovery::Fate,
-    env::Env,
     planted::{Bug, planted},
     types::{KeyRange, Layout, Peer, Shard, ShardId, StoreId},
     wire::{MemberInfo, StoreInfo},
@@ -30,25 +29,8 @@ pub struct Preview {
     pub users: usize,
 }
 
-impl<E: Env> Router<E> {
-    /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers. `None` in a
-    /// cluster with older builds.
-    pub async fn preview(&self, lost: &[String]) -> Result<Option<Preview>, Failure> {
-        if planted(Bug::PreviewAlone) {
-            let own = self.known().0;
-            let Some(mut census) = self.census().await? else { return Ok(None) };
-            let led = self.ask_stores(&mut census).await;
-            census.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
-            return Ok(Some(Preview::new(&census, led, lost)));
-        }
-        let Some(mut census) = self.census().await? else { return Ok(None) };
-        let led = self.ask_stores(&mut census).await;
-        Ok(Some(Preview::new(&census, led, lost)))
-    }
-}
-
 impl Preview {
-    fn new(census: &Census, led: BTreeSet<ShardId>, lost: &[String]) -> Preview {
+    pub(super) fn new(census: &Census, led: BTreeSet<ShardId>, lost: &[String]) -> Preview {
         let stores = &census.knowledge.stores;
         let is_named = |store: &StoreInfo| {
             lost.iter().any(|word| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(word))

@@ -10,23 +10,21 @@
 use std::{
     collections::BTreeMap,
     ops::Range,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 
-use super::{Router, lock};
+use super::active::ActiveTries;
 use crate::{
     client::Failure,
-    env::{Env, within},
+    env::Env,
     planted::{Bug, planted},
     probe::probe,
+    router::{Router, lock, txn::unexpected},
     types::ClusterVersion,
     wire::{Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
@@ -57,62 +55,53 @@ pub(super) enum End {
 pub(super) type Ends = mpsc::UnboundedSender<(Holder, End)>;
 
 /// The ends that a node has yet to send.
-#[derive(Default)]
-pub(super) struct Settling {
+pub(super) struct Settler<E: Env> {
+    router: Router<E>,
+    active: Arc<Mutex<ActiveTries>>,
     ends: Mutex<Option<mpsc::WeakUnboundedSender<(Holder, End)>>>,
     /// Short transactions, each with the first of its keys that are left.
     short: Mutex<Vec<(Bytes, (Holder, Settlements))>>,
-    awaits_request: AtomicBool,
-    request: Notify,
     /// The anchors of those that are settled.
     anchors: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
-impl Settling {
-    /// A request begins. Whether writes have waited for it, which should go first: it may need their keys.
-    pub fn hurry(&self) -> bool {
-        let is_awaited =
-            self.awaits_request.load(Ordering::Relaxed) && self.awaits_request.swap(false, Ordering::AcqRel);
-        if is_awaited {
-            self.request.notify_waiters();
-        }
-        is_awaited
+impl<E: Env> Settler<E> {
+    pub fn new(router: Router<E>, active: Arc<Mutex<ActiveTries>>) -> Settler<E> {
+        Settler { router, active, ends: Mutex::default(), short: Mutex::default(), anchors: Mutex::default() }
     }
-}
 
-impl<E: Env> Router<E> {
     /// The way for a new try to hand in its end.
-    pub(super) fn ends(&self) -> Ends {
-        let mut known = lock(&self.settling.ends);
+    pub fn ends(self: &Arc<Self>) -> Ends {
+        let mut known = lock(&self.ends);
         known.as_ref().and_then(|ends| ends.upgrade()).unwrap_or_else(|| {
-            let ((ends, mut ended), router) = (mpsc::unbounded_channel(), self.clone());
+            let ((ends, mut ended), settler) = (mpsc::unbounded_channel(), self.clone());
             *known = Some(ends.downgrade());
-            self.env.spawn("ends of transactions", async move {
+            self.router.env().spawn("ends of transactions", async move {
                 while let Some((holder, end)) = ended.recv().await {
-                    router.begin_end(holder, end);
+                    settler.begin_end(holder, end);
                 }
             });
             ends
         })
     }
 
-    fn begin_end(&self, holder: Holder, end: End) {
+    fn begin_end(self: &Arc<Self>, holder: Holder, end: End) {
         let is_shared = |keys: &Settlements| {
-            keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.is_one_shard(first, last))
+            keys.first().zip(keys.last()).is_some_and(|((first, _), (last, _))| self.router.is_one_shard(first, last))
         };
         match end {
-            End::Short(keys) if self.knows(ClusterVersion::SHARED_ENDS) && is_shared(&keys) => {
-                let mut short = lock(&self.settling.short);
+            End::Short(keys) if self.router.knows(ClusterVersion::SHARED_ENDS) && is_shared(&keys) => {
+                let mut short = lock(&self.short);
                 short.push((keys[0].0.clone(), (holder, keys)));
                 if short.len() == 1 {
-                    self.env.spawn("end of a transaction", self.clone().end_short());
+                    self.router.env().spawn("end of a transaction", self.clone().end_short());
                 }
             }
-            end => self.env.spawn("end of a transaction", self.clone().end_alone(holder, end)),
+            end => self.router.env().spawn("end of a transaction", self.clone().end_alone(holder, end)),
         }
     }
 
-    async fn end_alone(self, holder: Holder, end: End) {
+    async fn end_alone(self: Arc<Self>, holder: Holder, end: End) {
         // After a failure, the nodes that lead its keys end the transaction.
         let _ = match end {
             End::Release(keys) => self.settle(holder.id, released(keys)).await,
@@ -123,19 +112,16 @@ impl<E: Env> Router<E> {
                 self.finish(&holder, keys, has_anchor).await
             }
         };
-        lock(&self.transactions).working.remove(&holder.id.number);
+        lock(&self.active).end(holder.id.number);
     }
 
     /// Ends the short transactions that gather until the next request.
-    async fn end_short(self) {
-        let request = self.settling.request.notified();
-        self.settling.awaits_request.store(true, Ordering::Release);
-        within(&self.env, SETTLE_AFTER, request).await;
-        self.settling.awaits_request.store(false, Ordering::Relaxed);
-        let mut all = std::mem::take(&mut *lock(&self.settling.short));
+    async fn end_short(self: Arc<Self>) {
+        self.router.piggyback().wait(self.router.env(), SETTLE_AFTER).await;
+        let mut all = std::mem::take(&mut *lock(&self.short));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let (shards, mut all) = (self.by_shard(&all), all.into_iter().map(|(_, short)| short));
-        let bytes_max = SHARED_BYTES_MAX.min(self.entry_bytes_max / 2) as usize;
+        let (shards, mut all) = (self.router.by_shard(&all), all.into_iter().map(|(_, short)| short));
+        let bytes_max = SHARED_BYTES_MAX.min(self.router.entry_bytes_max() / 2) as usize;
         let commands = shards.into_iter().flat_map(|shard| share(all.by_ref().take(shard.len()), bytes_max));
         stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.end_together(shared)).await;
     }
@@ -151,9 +137,9 @@ impl<E: Env> Router<E> {
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
         // After a failure, the nodes that lead their keys end the transactions.
         let _ = self.forget_after(self.release(&keys, TxnOp::SettleMany), anchors).await;
-        let working = &mut lock(&self.transactions).working;
-        for number in &numbers {
-            working.remove(number);
+        let mut active = lock(&self.active);
+        for number in numbers {
+            active.end(number);
         }
     }
 
@@ -168,18 +154,18 @@ impl<E: Env> Router<E> {
         keys: &[(Bytes, T)],
         op: impl Fn(Vec<(Bytes, T)>) -> TxnOp,
     ) -> Result<(), Failure> {
-        let (deadline, op) = (self.env.now() + self.deadline, &op);
+        let (deadline, op) = (self.router.env().now() + self.router.deadline(), &op);
         let release = |mut part: Range<usize>| async move {
             while !part.is_empty() {
                 let some = keys[part.clone()].iter().take(KEYS_MAX).cloned().collect();
-                match self.ask_shard(op(some), deadline).await? {
+                match self.router.ask_shard(op(some), deadline).await? {
                     (TxnAnswer::Settled(count), _) if (1..=part.len()).contains(&count) => part.start += count,
                     _ => return Err(unexpected()),
                 }
             }
             Ok(())
         };
-        let parts = self.by_shard(keys);
+        let parts = self.router.by_shard(keys);
         if let [only] = &parts[..] {
             return release(only.clone()).await;
         }
@@ -210,7 +196,7 @@ impl<E: Env> Router<E> {
         }
         writes.await?;
         let is_first = !anchors.is_empty() && {
-            let mut waiting = lock(&self.settling.anchors);
+            let mut waiting = lock(&self.anchors);
             let is_first = waiting.is_empty();
             waiting.extend(anchors);
             is_first
@@ -218,8 +204,8 @@ impl<E: Env> Router<E> {
         if !is_first {
             return Ok(());
         }
-        self.env.sleep(FORGET_AFTER).await;
-        let anchors = std::mem::take(&mut *lock(&self.settling.anchors));
+        self.router.env().sleep(FORGET_AFTER).await;
+        let anchors = std::mem::take(&mut *lock(&self.anchors));
         self.forget(anchors).await
     }
 
@@ -230,9 +216,10 @@ impl<E: Env> Router<E> {
     }
 
     /// Ends a transaction that holds these keys, and perhaps others. True if it is committed.
-    pub(super) async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Failure> {
+    pub async fn resolve(&self, holder: &Holder, mut keys: Vec<Bytes>) -> Result<bool, Failure> {
         keys.retain(|key| *key != holder.anchor);
-        match self.ask_shard(TxnOp::Resolve(holder.clone()), self.env.now() + self.deadline).await?.0 {
+        let deadline = self.router.env().now() + self.router.deadline();
+        match self.router.ask_shard(TxnOp::Resolve(holder.clone()), deadline).await?.0 {
             TxnAnswer::NoAnchor => self.settle(holder.id, released(keys)).await.map(|()| false),
             TxnAnswer::Committed(effects) => {
                 let all: BTreeMap<_, _> = released(keys).into_iter().chain(effects).collect();
@@ -266,11 +253,6 @@ fn has_effects(settlements: &Settlements) -> bool {
 
 fn released(keys: impl IntoIterator<Item = Bytes>) -> Settlements {
     keys.into_iter().map(|key| (key, None)).collect()
-}
-
-/// The failure of a request whose reply does not fit it.
-pub(crate) fn unexpected() -> Failure {
-    Failure::Unknown("a transaction got a reply of an unexpected type".into())
 }
 
 #[cfg(test)]

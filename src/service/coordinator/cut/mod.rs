@@ -1,0 +1,236 @@
+//! Makes cuts, and reads their pages. A node keeps nothing that a cut needs: the stores name their pieces to any node.
+//!
+//! Invariants:
+//! - only stores count whose pauses have all begun before the first of them ends;
+//! - a held key has its transaction's write if the anchor is committed in the cut. So a cut splits no transaction, and
+//!   waits for none.
+
+mod pieces;
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use pieces::{KnownCuts, Pieces};
+
+use crate::{
+    client::Failure,
+    env::{Backoff, Channel, Env},
+    planted::{Bug, planted},
+    probe::probe,
+    router::{Router, lock},
+    types::{ClusterVersion, KeyRange},
+    wire::{Change, CutId, CutPage, CutReply, CutRow, CutStep, Effect, Lifetime, Request, Response},
+};
+
+/// The time for a store to name its pieces.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// The pause before a second try. It doubles up to a second.
+const RETRY_MIN: Duration = Duration::from_millis(30);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// Makes and reads the cuts (consistent snapshots) of a node's clients. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct CutCoordinator<E: Env> {
+    router: Router<E>,
+    known: Arc<Mutex<KnownCuts>>,
+    /// `limits.cut-pause-max` of this node.
+    pause_max: Duration,
+}
+
+impl<E: Env> CutCoordinator<E> {
+    pub fn new(router: Router<E>, pause_max: Duration) -> CutCoordinator<E> {
+        CutCoordinator { router, known: Arc::default(), pause_max }
+    }
+
+    async fn step_store(&self, address: &str, cut: CutId, step: CutStep, patience: Duration) -> Option<CutReply> {
+        match self.router.rpc().call(Channel::Client, address, Request::Cut(cut, step), patience).await {
+            Ok(Response::Cut(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    async fn step_stores(
+        &self,
+        addresses: &[String],
+        cut: CutId,
+        step: CutStep,
+        patience: Duration,
+    ) -> Vec<Option<CutReply>> {
+        join_all(addresses.iter().map(|address| self.step_store(address, cut, step.clone(), patience))).await
+    }
+
+    /// Sends a step whose answers are not needed.
+    fn send_step(&self, addresses: Vec<String>, cut: CutId, step: CutStep) {
+        let cuts = self.clone();
+        let send = async move { drop(cuts.step_stores(&addresses, cut, step, PATIENCE).await) };
+        self.router.env().spawn("step of a cut", send);
+    }
+
+    /// The pieces that these stores name, and whether all have answered.
+    async fn gather_pieces(&self, addresses: &[String], cut: CutId, step: CutStep) -> (Pieces, bool) {
+        let replies = self.step_stores(addresses, cut, step, PATIENCE + self.pause_max).await;
+        let have_all_answered = replies.iter().all(Option::is_some);
+        (Pieces::new(addresses, replies), have_all_answered)
+    }
+
+    /// Makes a cut that has these keys at least. Other users cannot use up the place of an administrator.
+    pub fn begin<'a>(&'a self, needed: &'a KeyRange, is_admin: bool) -> BoxFuture<'a, Result<CutId, Failure>> {
+        Box::pin(async move {
+            self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
+            let deadline = self.router.env().now() + self.router.deadline();
+            let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+            loop {
+                let why = match self.try_cut(needed, is_admin).await {
+                    Ok(cut) => return Ok(cut),
+                    Err(why) => why,
+                };
+                probe!("a cut lacks a piece and begins again");
+                let wait = self.router.rng().jitter(backoff.next_delay());
+                if self.router.env().now() + wait + self.pause_max >= deadline {
+                    return Err(Failure::NotNow(format!("no moment of all shards was found in time: {why}")));
+                }
+                self.router.env().sleep(wait).await;
+            }
+        })
+    }
+
+    async fn try_cut(&self, needed: &KeyRange, is_admin: bool) -> Result<CutId, String> {
+        let (cut, all) = (CutId(self.router.rng().id()), self.router.store_addresses());
+        let replies =
+            self.step_stores(&all, cut, CutStep::Pause(self.pause_max, is_admin), self.pause_max * 7 / 10).await;
+        if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
+            self.send_step(all, cut, CutStep::End);
+            return Err(why.clone());
+        }
+        let (paused, late) = paused_and_late(all, replies);
+        self.send_step(late, cut, CutStep::End);
+        let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
+        if !pieces.cover(needed) {
+            self.send_step(paused, cut, CutStep::End);
+            return Err("a shard has no leader, or it or its store needs more than limits.cut-pause-max".into());
+        }
+        lock(&self.known).insert(cut, pieces, self.router.env().now());
+        Ok(cut)
+    }
+
+    /// Lets the stores give up their views.
+    pub fn end(&self, cut: CutId) {
+        lock(&self.known).remove(cut);
+        if self.router.knows(ClusterVersion::TRANSACTIONS) {
+            self.send_step(self.router.store_addresses(), cut, CutStep::End);
+        }
+    }
+
+    /// The address of the store that has `key` in the cut.
+    async fn store_in_cut(&self, cut: CutId, key: &[u8]) -> Result<String, Failure> {
+        let known = lock(&self.known).touch(cut, key, self.router.env().now());
+        if let Some((address, is_due)) = known {
+            if is_due {
+                self.send_step(self.router.store_addresses(), cut, CutStep::Pieces);
+            }
+            return Ok(address);
+        }
+        probe!("a node asks the stores for the pieces of a cut");
+        let (pieces, have_all_answered) =
+            self.gather_pieces(&self.router.store_addresses(), cut, CutStep::Pieces).await;
+        let pieces = lock(&self.known).insert(cut, pieces, self.router.env().now());
+        match pieces.find(key) {
+            Some((_, address)) => Ok(address.clone()),
+            None if have_all_answered => Err(over()),
+            None => Err(Failure::NotNow("a store that may have this part of the cut does not answer".into())),
+        }
+    }
+
+    async fn ask_piece(&self, cut: CutId, key: &[u8], step: CutStep) -> Result<CutReply, Failure> {
+        let address = self.store_in_cut(cut, key).await?;
+        match self.step_store(&address, cut, step, self.router.deadline()).await {
+            None => Err(Failure::NotNow("the store that has this part of the cut does not answer".into())),
+            Some(CutReply::Later(why)) => Err(Failure::NotNow(why)),
+            Some(CutReply::Over) => Err(over()),
+            Some(reply) => Ok(reply),
+        }
+    }
+
+    /// Rows from `range.start` on, as far as one shard had them in the cut. Each row has a content, and no writer.
+    pub fn page(
+        &self,
+        cut: CutId,
+        range: KeyRange,
+        rows_max: u32,
+        bytes_max: u32,
+    ) -> BoxFuture<'_, Result<CutPage, Failure>> {
+        Box::pin(async move {
+            self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
+            let start = range.start.clone();
+            let CutReply::Page(mut page) =
+                self.ask_piece(cut, &start, CutStep::Page { range, rows_max, bytes_max }).await?
+            else {
+                return Err(unexpected());
+            };
+            let (mut committed, mut bytes) = (BTreeMap::new(), 0);
+            for CutRow { key, mut content, writer } in std::mem::take(&mut page.rows) {
+                let writer = if planted(Bug::CutIgnoresAnchor) { None } else { writer };
+                if let Some((holder, version)) = writer {
+                    let effects: &BTreeMap<Bytes, Option<Effect>> = match committed.entry(holder.id) {
+                        Entry::Occupied(known) => known.into_mut(),
+                        Entry::Vacant(new) => {
+                            match self.ask_piece(cut, &holder.anchor, CutStep::Effects(holder.clone())).await? {
+                                CutReply::Effects(effects) => new.insert(effects.into_iter().collect()),
+                                _ => return Err(unexpected()),
+                            }
+                        }
+                    };
+                    let effect = effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.version == version);
+                    if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
+                        probe!("a cut has a write that only its anchor knows");
+                        content = changed(content, change);
+                    }
+                }
+                // The writes may be longer than the rows that the store has counted.
+                let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
+                if bytes > 0 && bytes + length > bytes_max as usize {
+                    page.next = Some(key);
+                    break;
+                }
+                bytes += length;
+                page.rows.extend(content.is_some().then_some(CutRow { key, content, writer: None }));
+            }
+            Ok(page)
+        })
+    }
+}
+
+/// Divides the addresses of `all` stores by their `replies` to a pause.
+fn paused_and_late(all: Vec<String>, replies: Vec<Option<CutReply>>) -> (Vec<String>, Vec<String>) {
+    let (mut paused, mut late) = (Vec::new(), Vec::new());
+    for (address, reply) in all.into_iter().zip(replies) {
+        let counts = reply == Some(CutReply::Paused);
+        let counts = if planted(Bug::CountLatePause) { true } else { counts };
+        if counts { &mut paused } else { &mut late }.push(address);
+    }
+    probe!(!late.is_empty(), "a store answers the pause of a cut too late");
+    (paused, late)
+}
+
+/// A value with the rest of its lifetime, after `change`.
+fn changed(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(Bytes, Option<u64>)> {
+    let left = |lifetime: &Lifetime| lifetime.expiry(old.as_ref().and_then(|(_, left)| *left), 0);
+    match change {
+        Change::Put(value, lifetime) => Some((value.clone(), left(lifetime))),
+        Change::Keep(lifetime) => old.as_ref().map(|(value, _)| (value.clone(), left(lifetime))),
+        Change::Remove => None,
+    }
+}
+
+fn over() -> Failure {
+    Failure::Invalid("this cut is over, or never had these keys; begin again with a new one".into())
+}
+
+fn unexpected() -> Failure {
+    Failure::NotNow("a cut got a reply of an unexpected type".into())
+}

@@ -1,0 +1,97 @@
+//! A node's cache of which store has which piece (a shard's view) of a cut.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use crate::{
+    types::{Instant, KeyRange},
+    wire::{CutId, CutReply},
+};
+
+/// While pages are read, all stores of the cut hear of it at this interval, so that they keep their views.
+const REMIND_EVERY: Duration = Duration::from_secs(2);
+/// Cuts whose pieces a node remembers.
+const KNOWN_MAX: usize = 16;
+
+/// The pieces of a cut by their first keys: the keys of each, and the address of its store.
+#[derive(Default)]
+pub(super) struct Pieces(BTreeMap<Vec<u8>, (KeyRange, String)>);
+
+impl Pieces {
+    /// The pieces in the `replies` of the stores at `addresses`.
+    pub fn new(addresses: &[String], replies: Vec<Option<CutReply>>) -> Pieces {
+        let mut pieces = Pieces::default();
+        for (address, reply) in addresses.iter().zip(replies) {
+            if let Some(CutReply::Pieces(ranges)) = reply {
+                pieces.0.extend(ranges.into_iter().map(|range| (range.start.clone(), (range, address.clone()))));
+            }
+        }
+        pieces
+    }
+
+    pub fn find(&self, key: &[u8]) -> Option<&(KeyRange, String)> {
+        self.0.range(..=key.to_vec()).next_back().map(|(_, piece)| piece).filter(|(range, _)| range.contains(key))
+    }
+
+    pub fn cover(&self, needed: &KeyRange) -> bool {
+        let mut next = &needed.start;
+        while let Some((KeyRange { end, .. }, _)) = self.find(next) {
+            if end.is_empty() || !needed.end.is_empty() && *end >= needed.end {
+                return true;
+            }
+            next = end;
+        }
+        false
+    }
+}
+
+/// The cuts that this node has read lately, each with the time at which its stores heard of it.
+#[derive(Default)]
+pub(super) struct KnownCuts(BTreeMap<CutId, (Arc<Pieces>, Instant)>);
+
+impl KnownCuts {
+    /// Remembers a cut. A full cache evicts the cut whose stores heard of it longest ago.
+    pub fn insert(&mut self, cut: CutId, pieces: Pieces, now: Instant) -> Arc<Pieces> {
+        if self.0.len() >= KNOWN_MAX
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, (_, reminded))| *reminded)
+        {
+            self.0.remove(&oldest);
+        }
+        let pieces = Arc::new(pieces);
+        self.0.insert(cut, (pieces.clone(), now));
+        assert!(self.0.len() <= KNOWN_MAX, "the cache of cuts is bounded");
+        pieces
+    }
+
+    pub fn remove(&mut self, cut: CutId) {
+        self.0.remove(&cut);
+    }
+
+    /// Notes a read of `key`. Returns the address of its store, and whether the caller must remind all stores now.
+    pub fn touch(&mut self, cut: CutId, key: &[u8], now: Instant) -> Option<(String, bool)> {
+        let (pieces, reminded) = self.0.get_mut(&cut)?;
+        let is_due = now.since(*reminded) >= REMIND_EVERY;
+        if is_due {
+            *reminded = now;
+        }
+        Some((pieces.find(key)?.1.clone(), is_due))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cut_that_is_read_reminds_its_stores_once_and_outlasts_idle_cuts() {
+        let pieces = || Pieces::new(&["a".into()], vec![Some(CutReply::Pieces(vec![KeyRange::default()]))]);
+        let mut known = KnownCuts::default();
+        for id in 1..=KNOWN_MAX as u64 {
+            known.insert(CutId(id), pieces(), Instant::default());
+        }
+        let now = Instant::default() + REMIND_EVERY;
+        assert_eq!(known.touch(CutId(1), b"k", now), Some(("a".into(), true)));
+        known.insert(CutId(100), pieces(), now);
+        assert_eq!(known.touch(CutId(1), b"k", now), Some(("a".into(), false)));
+        assert_eq!(known.touch(CutId(2), b"k", now), None);
+    }
+}

@@ -1,0 +1,207 @@
+//! Diagnoses the cluster: asks Prophet which nodes and shards there are, then asks each node for its state.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::{BoxFuture, join, join_all, join3};
+
+use crate::{
+    config::ClusterSettings,
+    env::{Channel, Env, within},
+    health::{Answer, Diagnosis, Leader, MemberAnswer, RollCall},
+    router::{AddressBook, Router},
+    types::{ClusterVersion, ReplicaId, ShardRoute, StoreId},
+    wire::{
+        Health, HotKey, LongHold, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo,
+        Traffic,
+    },
+};
+
+/// The time for Prophet. It is enough for some silent members and the leader's answer.
+const PROPHET_PATIENCE: Duration = Duration::from_millis(3500);
+/// The time for another node.
+const PEER_PATIENCE: Duration = Duration::from_secs(1);
+/// The pauses before further looks at shards that seem to have trouble. A hand-over or a split is over by then.
+const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(80), Duration::from_millis(200)];
+
+/// Checks the health of the cluster. Each check asks the nodes again, so there is no state between checks.
+pub(crate) struct HealthChecker<E: Env> {
+    router: Router<E>,
+}
+
+impl<E: Env> HealthChecker<E> {
+    pub fn new(router: Router<E>) -> HealthChecker<E> {
+        HealthChecker { router }
+    }
+
+    /// The cluster's health, and which nodes may stop.
+    pub fn diagnose(&self) -> BoxFuture<'_, Diagnosis> {
+        Box::pin(async move {
+            let began = self.router.env().now();
+            let overseen = within(self.router.env(), PROPHET_PATIENCE, self.oversee()).await;
+            let overseen = overseen.unwrap_or_else(|| Err("no member answers in time".into()));
+            let by_heartbeats = overseen.as_ref().ok().and_then(|(_, health)| health.clone());
+            let has_prophet = overseen.is_ok();
+            let call = self.call_all(overseen.map(|(oversight, _)| oversight));
+            let (call, long_holds, hot_keys) = join3(call, self.long_holds(), self.hot_keys(has_prophet)).await;
+            let mut diagnosis = call.diagnose();
+            diagnosis.hot_keys = hot_keys;
+            diagnosis.add_long_holds(long_holds);
+            for pause in LOOK_AGAIN {
+                let stores = diagnosis.to_ask_again();
+                if stores.is_empty() || self.router.env().now().since(began) + pause > PROPHET_PATIENCE {
+                    break;
+                }
+                self.router.env().sleep(pause).await;
+                diagnosis.look_again(self.call_stores(stores).await);
+            }
+            by_heartbeats.into_iter().for_each(|health| diagnosis.add_heartbeats(health));
+            diagnosis
+        })
+    }
+
+    /// The counts of requests of each store that is in use; `None` for one that does not answer. In a cluster with
+    /// older builds only this node is asked.
+    pub fn traffic(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
+        Box::pin(async move {
+            let may_ask_all = self.router.knows(ClusterVersion::REPORTS);
+            let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+            stores.retain(|info| {
+                !info.state.is_gone() && (may_ask_all || self.router.rpc().is_own(&info.client_address))
+            });
+            let answers = stores.into_iter().map(async |info| {
+                let call =
+                    self.router.rpc().call(Channel::Client, &info.client_address, Request::Traffic, PEER_PATIENCE);
+                match call.await {
+                    Ok(Response::Traffic(traffic)) if traffic.store == info.id => (info.id, Some(*traffic)),
+                    _ => (info.id, None),
+                }
+            });
+            join_all(answers).await
+        })
+    }
+
+    /// The locks that last too long, from all nodes that answer in time.
+    async fn long_holds(&self) -> Vec<LongHold> {
+        let addresses =
+            if self.router.knows(ClusterVersion::TRANSACTIONS) { self.router.store_addresses() } else { Vec::new() };
+        let answers = addresses.into_iter().map(async |address| {
+            match self.router.rpc().call(Channel::Client, &address, Request::LongHolds, PEER_PATIENCE).await {
+                Ok(Response::LongHolds(holds)) => holds,
+                _ => Vec::new(),
+            }
+        });
+        join_all(answers).await.concat()
+    }
+
+    async fn hot_keys(&self, has_prophet: bool) -> Vec<HotKey> {
+        if !has_prophet || !self.router.knows(ClusterVersion::RANGES) {
+            return Vec::new();
+        }
+        match within(self.router.env(), PEER_PATIENCE, self.router.prophet().ask(ProphetRequest::HotKeys)).await {
+            Some(Ok(ProphetReply::HotKeys(keys))) => keys,
+            _ => Vec::new(),
+        }
+    }
+
+    /// Prophet's part. In a cluster with older builds that is its own judgement by heartbeats, too.
+    async fn oversee(&self) -> Result<(Oversight, Option<Health>), String> {
+        if self.router.store().is_none() {
+            self.router.prophet().ask(ProphetRequest::Settings).await?;
+            return Err("this node is not registered yet".into());
+        }
+        let has_checkups = self.router.knows(ClusterVersion::REPORTS);
+        let request = if has_checkups { ProphetRequest::Oversight } else { ProphetRequest::Health };
+        match self.router.prophet().ask(request).await? {
+            ProphetReply::Oversight(oversight) => Ok((*oversight, None)),
+            ProphetReply::Health(health) => {
+                let status = self.router.status().await;
+                let settings = self.router.address_book().settings.clone().ok_or("no heartbeat was answered yet")?;
+                let (routes, stores, members) = (status.routes, status.stores, status.members);
+                let (silent_members, repairs, blocked) = (Vec::new(), Some(0), None);
+                Ok((Oversight { routes, stores, members, silent_members, settings, repairs, blocked }, Some(health)))
+            }
+            _ => Err("its reply has an unexpected type".into()),
+        }
+    }
+
+    /// Calls the nodes that Prophet has named, or those that this node remembers.
+    async fn call_all(&self, oversight: Result<Oversight, String>) -> RollCall {
+        let prophet_cause = oversight.as_ref().err().cloned();
+        let Roster { leader, settings, routes, mut stores, members, silent } = match oversight {
+            Ok(oversight) => Roster::from_prophet(oversight),
+            Err(_) => {
+                let known = self.router.address_book().clone();
+                let silence = self.router.prophet_heard().map(|heard| self.router.env().now().since(heard));
+                Roster::remembered(known, self.router.known().0, silence)
+            }
+        };
+        stores.retain(|store| !store.state.is_gone());
+        let members = join_all(members.into_iter().filter(|member| member.voter).map(async |member| {
+            let silence = silent.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
+            let answer = self.call_member(&member, silence.is_some()).await;
+            (member, answer, silence)
+        }));
+        let (stores, members) = join(self.call_stores(stores), members).await;
+        let stores = stores.into_iter().map(|(info, answer)| (info.id, (info, answer))).collect();
+        let unreachable = self.router.rpc().failures().into_iter().map(|link| (link.address, link.why)).collect();
+        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable }
+    }
+
+    async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {
+        let request = if self.router.knows(ClusterVersion::REPORTS) { Request::Checkup } else { Request::LastVersion };
+        // A node that came back with an empty folder is a new store at the old address.
+        let last: BTreeMap<String, StoreId> =
+            stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
+        let answers = stores.into_iter().map(async |info| {
+            let call = self.router.rpc().call(Channel::Client, &info.client_address, request.clone(), PEER_PATIENCE);
+            let answer = match call.await {
+                Ok(Response::Checkup(checkup)) => Answer::Checkup(checkup),
+                Ok(_) if last[&info.client_address] == info.id => Answer::Present,
+                _ => Answer::Missing,
+            };
+            (info, answer)
+        });
+        join_all(answers).await
+    }
+
+    /// A member that knows no leader has lost touch, or its data folder.
+    async fn call_member(&self, member: &MemberInfo, is_missed: bool) -> MemberAnswer {
+        let (request, store) = (Request::Prophet(ProphetRequest::Settings), self.router.store());
+        let own = self.router.address_book().stores.get(&store).map(|store| store.node);
+        match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, PEER_PATIENCE).await {
+            Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {
+                MemberAnswer::TakesPart
+            }
+            Ok(_) => MemberAnswer::Apart,
+            // A leader without a majority holds its answer back, also from its own node.
+            Err(_) if own == Some(member.node) => MemberAnswer::Apart,
+            Err(_) => MemberAnswer::Missing,
+        }
+    }
+}
+
+/// The nodes and shards that a check expects to find.
+struct Roster {
+    leader: Leader,
+    settings: Option<ClusterSettings>,
+    routes: Vec<ShardRoute>,
+    stores: Vec<StoreInfo>,
+    members: Vec<MemberInfo>,
+    /// The members that Prophet's leader does not hear, each with the length of its silence.
+    silent: Vec<(ReplicaId, Duration)>,
+}
+
+impl Roster {
+    fn from_prophet(oversight: Oversight) -> Roster {
+        let Oversight { routes, stores, members, silent_members, settings, repairs, blocked } = oversight;
+        let leader = repairs.map_or(Leader::Waits, |repairs| Leader::Acts { repairs, blocked });
+        Roster { leader, settings: Some(settings), routes, stores, members, silent: silent_members }
+    }
+
+    /// The roster from this node's own knowledge, when Prophet has not answered for `silence`.
+    fn remembered(known: AddressBook, routes: Vec<ShardRoute>, silence: Option<Duration>) -> Roster {
+        let AddressBook { settings, stores, members, .. } = known;
+        let stores = stores.into_values().map(|store| StoreInfo { heard_ms_ago: None, ..store }).collect();
+        Roster { leader: Leader::Silent(silence), settings, routes, stores, members, silent: Vec::new() }
+    }
+}

@@ -1,0 +1,96 @@
+//! The replicas and the knowledge of all nodes that are left, merged from their answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    router::CallError,
+    types::{NodeToken, Shard, ShardId, StoreId},
+    wire::{Inventory, Knowledge, MemberInfo, ProphetReply, Response, StoreInfo, StoreState},
+};
+
+/// The answers of all nodes.
+#[derive(Default)]
+pub(super) struct Census {
+    pub knowledge: Knowledge,
+    /// The replicas with data, for each store that has answered.
+    pub replicas: BTreeMap<StoreId, Vec<Shard>>,
+    /// The reason why a member may not have heard of all stores yet.
+    too_early: Option<String>,
+}
+
+impl Census {
+    /// The stores in use that have not answered.
+    pub fn silent(&self) -> impl Iterator<Item = &StoreInfo> {
+        self.knowledge.stores.iter().filter(|store| !store.state.is_gone() && !self.replicas.contains_key(&store.id))
+    }
+
+    /// Prophet's members on nodes whose stores are in use.
+    pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
+        let is_gone = |node| self.knowledge.stores.iter().any(|store| store.node == node && store.state.is_gone());
+        self.knowledge.members.iter().filter(move |member| !is_gone(member.node))
+    }
+
+    /// One of the nodes `lost` that is a member of Prophet with another store than the lost `stores`.
+    pub fn returned(&self, lost: &[String], stores: &[StoreId]) -> Option<&str> {
+        let has_other_store = |member: &&MemberInfo| {
+            self.knowledge.stores.iter().any(|store| store.node == member.node && !stores.contains(&store.id))
+        };
+        self.members().filter(|member| lost.contains(&member.name)).find(has_other_store).map(|member| &*member.name)
+    }
+
+    /// Whether the store of that data folder has answered.
+    pub fn has_answered(&self, node: NodeToken) -> bool {
+        self.knowledge.stores.iter().any(|store| store.node == node && self.replicas.contains_key(&store.id))
+    }
+
+    /// Adds the replicas that the stores name themselves. Returns the shards that have a leader.
+    pub fn add_checkups(&mut self, answers: Vec<(StoreId, Result<Response, CallError>)>) -> BTreeSet<ShardId> {
+        let mut led = BTreeSet::new();
+        for (store, answer) in answers {
+            let checkup = if let Ok(Response::Checkup(checkup)) = answer { checkup.store } else { None };
+            let Some(checkup) = checkup.filter(|checkup| checkup.id == store) else {
+                self.replicas.retain(|other, replicas| *other != store || !replicas.is_empty());
+                continue;
+            };
+            led.extend(checkup.led.iter().map(|heartbeat| heartbeat.route.shard.id));
+            let own = checkup.led.into_iter().map(|heartbeat| heartbeat.route.shard).chain(checkup.leaderless);
+            let replicas = self.replicas.entry(store).or_default();
+            replicas.extend(own);
+            self.knowledge.shards.extend(replicas.iter().cloned());
+        }
+        led
+    }
+
+    pub fn add_answer(&mut self, answer: Response) {
+        match answer {
+            Response::Inventory(inventory) => self.add(*inventory),
+            Response::Prophet(ProphetReply::Knowledge(knowledge)) => self.knowledge.merge(*knowledge),
+            Response::Prophet(ProphetReply::Later(why)) => self.too_early = Some(why),
+            _ => {}
+        }
+    }
+
+    /// Completes the census after the last answer. Fails with the reason if a member may not know all stores yet.
+    pub fn finish(mut self) -> Result<Census, String> {
+        self.give_up_replaced();
+        self.too_early.take().map_or(Ok(self), Err)
+    }
+
+    fn add(&mut self, Inventory { store, replicas, mut knowledge }: Inventory) {
+        knowledge.shards.extend(replicas.iter().cloned());
+        self.knowledge.merge(knowledge);
+        self.replicas.extend((!store.is_none()).then_some((store, replicas)));
+    }
+
+    /// The folder of a store is lost if a later store answers under its name and at its address.
+    fn give_up_replaced(&mut self) {
+        let answering = self.knowledge.stores.iter().filter(|store| self.replicas.contains_key(&store.id));
+        let places: BTreeMap<_, _> =
+            answering.map(|store| ((store.name.clone(), store.client_address.clone()), store.id)).collect();
+        for store in self.knowledge.stores.iter_mut().filter(|store| !store.state.is_gone()) {
+            if places.get(&(store.name.clone(), store.client_address.clone())).is_some_and(|new| *new > store.id) {
+                store.state = StoreState::Lost;
+            }
+        }
+    }
+}

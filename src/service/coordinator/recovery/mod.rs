@@ -1,0 +1,145 @@
+//! Recovery after nodes were lost for good: a preview of its result, and the recovery of Prophet's own group.
+
+mod census;
+mod poll;
+mod preview;
+
+use std::time::Duration;
+
+use census::Census;
+use futures_util::future::{BoxFuture, join_all, join3};
+pub use preview::Preview;
+
+use crate::{
+    client::Failure,
+    env::{Channel, Env},
+    planted::{Bug, planted},
+    router::Router,
+    types::StoreId,
+    wire::{MemberInfo, ProphetReply, ProphetRequest, Request, Response},
+};
+
+/// The time for a member to answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Runs the steps of a recovery that need no leader of Prophet. Each step takes a new census, so any node can run it.
+pub(crate) struct RecoveryCoordinator<E: Env> {
+    router: Router<E>,
+}
+
+impl<E: Env> RecoveryCoordinator<E> {
+    pub fn new(router: Router<E>) -> RecoveryCoordinator<E> {
+        RecoveryCoordinator { router }
+    }
+
+    /// The result of giving up the stores that `lost` names, by their nodes' names or by their numbers. `None` in a
+    /// cluster with older builds.
+    pub fn preview<'a>(&'a self, lost: &'a [String]) -> BoxFuture<'a, Result<Option<Preview>, Failure>> {
+        Box::pin(async move {
+            if planted(Bug::PreviewAlone) {
+                let own = self.router.known().0;
+                let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
+                let led = poll::ask_stores(&self.router, &mut census).await;
+                census.knowledge.shards = own.into_iter().map(|route| route.shard).collect();
+                return Ok(Some(Preview::new(&census, led, lost)));
+            }
+            let Some(mut census) = poll::census(&self.router).await? else { return Ok(None) };
+            let led = poll::ask_stores(&self.router, &mut census).await;
+            Ok(Some(Preview::new(&census, led, lost)))
+        })
+    }
+
+    /// If Prophet has no leader, and most of its members are on the nodes `lost`, the one with the longest log of the
+    /// others goes on alone, with the knowledge of all nodes that are left.
+    ///
+    /// If `stores` are given, only the data folders of those stores are lost. A node may have joined with
+    /// an empty folder since an earlier try, and a member that is cut off from it must not go on alone once more.
+    pub fn recover_prophet<'a>(
+        &'a self,
+        lost: &'a [String],
+        stores: Option<&'a [StoreId]>,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            // One silent node after the other would take longer than `matrixkv ctl` waits for the answer.
+            let settings = self.router.prophet().ask(ProphetRequest::Settings);
+            let (settings, census, answers) = join3(settings, poll::census(&self.router), self.check_lost(lost)).await;
+            if settings.is_ok() {
+                return Ok(());
+            }
+            answers?;
+            let census = census?;
+            let mut left = match &census {
+                Some(census) => checked_members(census, lost, stores)?,
+                None => self.router.address_book().members.clone(),
+            };
+            left.retain(|member| !lost.contains(&member.name));
+            let mut longest = None;
+            for member in &left {
+                let why = match self.ask_member(member, ProphetRequest::LogEnd).await {
+                    Ok(ProphetReply::LogEnd(end)) => {
+                        if longest.is_none_or(|(longest, _)| longest < end) {
+                            longest = Some((end, member));
+                        }
+                        continue;
+                    }
+                    Ok(ProphetReply::Later(why)) => why,
+                    // It was removed from Prophet, and its node is a store only.
+                    Ok(_) if census.as_ref().is_some_and(|census| census.has_answered(member.node)) => continue,
+                    Ok(_) => "it is no member of Prophet yet".into(),
+                    Err(()) => "it does not answer; start it, or give it up as well".into(),
+                };
+                return Err(Failure::NotNow(format!("Prophet has no leader. {}: {why}", member.name)));
+            }
+            let Some((_, survivor)) = longest else {
+                return Err(Failure::Invalid(
+                    "no member of Prophet would be left, and without one nothing can go on".into(),
+                ));
+            };
+            let request = match census {
+                Some(census) => {
+                    ProphetRequest::CatchUpAndGoOn { lost: lost.to_vec(), knowledge: Box::new(census.knowledge) }
+                }
+                None => ProphetRequest::GoOnAlone(lost.to_vec()),
+            };
+            match self.ask_member(survivor, request).await {
+                Ok(ProphetReply::Accepted) => Ok(()),
+                Ok(ProphetReply::Later(why)) => Err(Failure::NotNow(format!("{}: {why}", survivor.name))),
+                _ => Err(Failure::NotNow(format!("{} still applies its log", survivor.name))),
+            }
+        })
+    }
+
+    /// No member may answer on the nodes `lost`.
+    async fn check_lost(&self, lost: &[String]) -> Result<(), Failure> {
+        let mut gone = self.router.address_book().members.clone();
+        gone.retain(|member| lost.contains(&member.name));
+        let answers = join_all(gone.iter().map(|member| self.ask_member(member, ProphetRequest::LogEnd))).await;
+        // A node that lost its folder answers too, and is no member yet.
+        let lives = |(_, answer): &(_, _)| matches!(answer, Ok(ProphetReply::LogEnd(_) | ProphetReply::Later(_)));
+        match gone.iter().zip(answers).find(lives) {
+            Some((member, _)) => Err(Failure::Invalid(format!("{} answers, so it is not lost", member.name))),
+            None => Ok(()),
+        }
+    }
+
+    async fn ask_member(&self, member: &MemberInfo, request: ProphetRequest) -> Result<ProphetReply, ()> {
+        match self.router.rpc().call(Channel::Prophet, &member.rpc_address, Request::Prophet(request), PATIENCE).await {
+            Ok(Response::Prophet(reply)) => Ok(reply),
+            _ => Err(()),
+        }
+    }
+}
+
+/// Prophet's members by the `census`. Fails unless the census agrees that only the named nodes and stores are lost.
+fn checked_members(census: &Census, lost: &[String], stores: Option<&[StoreId]>) -> Result<Vec<MemberInfo>, Failure> {
+    if let Some(store) = census.silent().find(|store| !lost.contains(&store.name)) {
+        let why = format!("{} does not answer; start it, or give it up as well", store.full_name());
+        return Err(Failure::NotNow(format!("Prophet has no leader. {why}")));
+    }
+    if let Some(name) = stores.and_then(|stores| census.returned(lost, stores)) {
+        return Err(Failure::NotNow(format!(
+            "Prophet has no leader. {name} is a member with a folder that is not lost"
+        )));
+    }
+    Ok(census.members().cloned().collect())
+}

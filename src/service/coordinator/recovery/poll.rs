@@ -1,0 +1,74 @@
+//! Asks every node that is left what it holds and knows. This node may have been away itself, so it also asks the
+//! stores that only others know, and those that look for Prophet's leader at a member.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::{BoxFuture, join, join_all};
+
+use super::census::Census;
+use crate::{
+    client::Failure,
+    env::{Channel, Env},
+    router::{AddressBook, Router},
+    types::{ClusterVersion, ShardId},
+    wire::{ProphetRequest, Request},
+};
+
+/// The time for a node to answer. All that are known are asked at once.
+const PATIENCE: Duration = Duration::from_millis(1500);
+
+/// Whether all builds know the requests of a census. This node may have missed the last step to that version, but
+/// not the one before, in which the folders get it.
+fn may_take_census(address_book: &AddressBook) -> bool {
+    let in_use = || address_book.stores.values().filter(|store| !store.state.is_gone());
+    let is_rising = in_use().all(|store| store.build >= ClusterVersion::REPORTS)
+        && in_use().any(|store| store.folder >= ClusterVersion::REPORTS);
+    address_book.version >= ClusterVersion::REPORTS || is_rising
+}
+
+/// Takes a census. `None` in a cluster with older builds.
+pub(super) fn census<E: Env>(router: &Router<E>) -> BoxFuture<'_, Result<Option<Census>, Failure>> {
+    Box::pin(async move {
+        if !may_take_census(&router.address_book()) {
+            return Ok(None);
+        }
+        let mut census = Census::default();
+        let mut stores = vec![router.rpc().own_address().to_owned()];
+        let (mut members, mut asked) = (Vec::new(), BTreeSet::from_iter(stores.clone()));
+        while !stores.is_empty() || !members.is_empty() {
+            ask_nodes(router, &stores, &members, &mut census).await;
+            let mut is_new = |address: &String| asked.insert(address.clone());
+            stores = census.silent().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
+            members = census.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
+        }
+        // An administrator may have to name a store that this node has not heard of.
+        router.address_book().learn(census.knowledge.stores.clone(), Vec::new());
+        census.finish().map(Some).map_err(Failure::NotNow)
+    })
+}
+
+/// Asks the stores of the `census` themselves, since a node that has just started has not heard of its replicas
+/// yet. Returns the shards that have a leader.
+pub(super) fn ask_stores<'a, E: Env>(
+    router: &'a Router<E>,
+    census: &'a mut Census,
+) -> BoxFuture<'a, BTreeSet<ShardId>> {
+    Box::pin(async move {
+        let stores = census.knowledge.stores.iter().filter(|store| census.replicas.contains_key(&store.id));
+        let answers = join_all(stores.map(async |store| {
+            (store.id, router.rpc().call(Channel::Client, &store.client_address, Request::Checkup, PATIENCE).await)
+        }));
+        let answers = answers.await;
+        census.add_checkups(answers)
+    })
+}
+
+async fn ask_nodes<E: Env>(router: &Router<E>, stores: &[String], members: &[String], census: &mut Census) {
+    let of_stores = stores.iter().map(|at| router.rpc().call(Channel::Client, at, Request::Inventory, PATIENCE));
+    let request = || Request::Prophet(ProphetRequest::Knowledge);
+    let of_members = members.iter().map(|at| router.rpc().call(Channel::Prophet, at, request(), PATIENCE));
+    let (of_stores, of_members) = join(join_all(of_stores), join_all(of_members)).await;
+    for answer in of_stores.into_iter().chain(of_members).flatten() {
+        census.add_answer(answer);
+    }
+}

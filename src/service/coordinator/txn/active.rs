@@ -1,0 +1,84 @@
+//! Issues the ids of this node's tries, and remembers those that have not ended.
+//!
+//! Invariant: no id is issued twice. Numbers only rise, and each start of the node has a new incarnation.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::{
+    types::{Incarnation, StoreId},
+    wire::{Holder, TxnId},
+};
+
+/// The tries that this node coordinates.
+#[derive(Default)]
+pub(super) struct ActiveTries {
+    pub incarnation: Incarnation,
+    last_number: u64,
+    /// The numbers of the tries that have not ended.
+    working: BTreeSet<u64>,
+}
+
+impl ActiveTries {
+    /// Issues an id, and an anchor (primary lock) that follows the first of `keys` and equals none of them.
+    pub fn begin<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Holder {
+        let (first, _) = keys.first().expect("a transaction has a key");
+        let holder = loop {
+            self.last_number += 1;
+            let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
+            let name = format!("!txn.{id}");
+            let kept = first.len().min(anchor_bytes_max.saturating_sub(name.len()));
+            let anchor = Bytes::from([&first[..kept], name.as_bytes()].concat());
+            if keys.iter().all(|(key, _)| *key != anchor) {
+                break Holder { id, anchor };
+            }
+        };
+        assert!(self.working.insert(holder.id.number), "the number of a try is issued once");
+        holder
+    }
+
+    /// Later tries get numbers above `fence`.
+    pub fn pass_fence(&mut self, fence: u64) {
+        self.last_number = self.last_number.max(fence);
+    }
+
+    /// From now on any node may resolve the locks that the try has left.
+    pub fn end(&mut self, number: u64) {
+        self.working.remove(&number);
+    }
+
+    /// Whether the try has begun in this incarnation of `store`, and has not ended.
+    pub fn contains(&self, store: StoreId, id: TxnId) -> bool {
+        (id.store, id.incarnation) == (store, self.incarnation) && self.working.contains(&id.number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORE: StoreId = StoreId(1);
+    const KEY: (Bytes, ()) = (Bytes::from_static(b"k"), ());
+
+    #[test]
+    fn a_try_is_active_in_its_own_incarnation_until_it_ends() {
+        let mut active = ActiveTries::default();
+        let id = active.begin(STORE, &[KEY], 100).id;
+        assert!(active.contains(STORE, id));
+        assert!(!active.contains(StoreId(2), id));
+        assert!(!active.contains(STORE, TxnId { incarnation: Incarnation(7), ..id }));
+        active.end(id.number);
+        assert!(!active.contains(STORE, id));
+    }
+
+    #[test]
+    fn numbers_pass_fences_and_anchors_that_are_keys() {
+        let first_anchor = ActiveTries::default().begin(STORE, &[KEY], 100).anchor;
+        let mut active = ActiveTries::default();
+        assert_eq!(active.begin(STORE, &[KEY, (first_anchor, ())], 100).id.number, 2);
+        active.pass_fence(9);
+        active.pass_fence(4);
+        assert_eq!(active.begin(STORE, &[KEY], 100).id.number, 10);
+    }
+}
