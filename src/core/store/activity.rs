@@ -131,7 +131,8 @@ impl Store {
             if sums.replace(machine.sums()).is_some_and(|before| before != machine.sums()) {
                 *since = self.now;
             }
-            let is_pinned = machine.is_pinned() && !planted(Bug::MergePinned);
+            let is_pinned = machine.is_pinned();
+            let is_pinned = if planted(Bug::MergePinned) { false } else { is_pinned };
             let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if group.leads() && !stays && !machine.is_unsettled() && self.now.since(*since) >= merge_after {
                 idle.push((shard, machine.shard().epoch.version));

@@ -97,17 +97,18 @@ impl Histories {
 
     /// A replica was opened at this revision. After a split it has a history already.
     pub fn open(&mut self, shard: ShardId, revision: u64) {
-        let floor = if planted(Bug::OpenWithoutFloor) { 0 } else { revision };
+        let revision = if planted(Bug::OpenWithoutFloor) { 0 } else { revision };
         if self.by_shard.get(shard).is_none() {
-            self.by_shard.insert(shard, History::since(floor));
+            self.by_shard.insert(shard, History::since(revision));
         }
     }
 
     /// A snapshot has taken the replica to this revision.
     pub fn restart(&mut self, shard: ShardId, revision: u64) {
-        if !planted(Bug::SnapshotKeepsFloor) {
-            self.forget(shard);
+        if planted(Bug::SnapshotKeepsFloor) {
+            return self.open(shard, revision);
         }
+        self.forget(shard);
         self.open(shard, revision);
     }
 
@@ -147,8 +148,8 @@ impl Histories {
         let changes = std::mem::take(&mut old.changes);
         old.changes = changes.iter().filter_map(|changed| changed.within(kept)).collect();
         let Some((right, range)) = right else { return };
-        let changes = changes.iter().filter(|_| !planted(Bug::SplitLosesHistory));
-        let changes: VecDeque<_> = changes.filter_map(|changed| changed.within(range)).collect();
+        let changes = if planted(Bug::SplitLosesHistory) { VecDeque::new() } else { changes };
+        let changes: VecDeque<_> = changes.iter().filter_map(|changed| changed.within(range)).collect();
         // These bytes count twice until the old shard's turn comes.
         if let Some(last) = changes.back() {
             let bytes = changes.iter().map(bytes_of).sum();
@@ -167,6 +168,7 @@ impl Histories {
         if history.floors.len() == FLOORS_MAX {
             history.floor = history.floor.max(history.floors.remove(0).1);
         }
-        history.floors.push((start.to_vec(), if planted(Bug::MergeWithoutFloor) { 0 } else { revision }));
+        let revision = if planted(Bug::MergeWithoutFloor) { 0 } else { revision };
+        history.floors.push((start.to_vec(), revision));
     }
 }

@@ -67,8 +67,12 @@ impl Store {
                     true
                 });
             }
-            Input::KeepHandingOver if planted(Bug::KeepLeaderships) => {}
-            Input::KeepHandingOver => self.with_each_active_group(|group| group.keep_handing_over()),
+            Input::KeepHandingOver => {
+                if planted(Bug::KeepLeaderships) {
+                    return;
+                }
+                self.with_each_active_group(|group| group.keep_handing_over());
+            }
         }
     }
 

@@ -99,15 +99,22 @@ impl Store {
             Replica::Quarantined(bad) if !bad.is_removed && !bad.replica.is_none() => Some(bad.version),
             _ => None,
         };
-        let is_old = |version: u64| version <= right.epoch.version || planted(Bug::EvictNewer);
+        if planted(Bug::LeaveOldOwners) {
+            return Vec::new();
+        }
+        let newest = right.epoch.version;
+        let newest = if planted(Bug::EvictNewer) { u64::MAX } else { newest };
+        let is_old = |version: u64| version <= newest;
         let mut owners = self.keys.shards_in(&right.range);
         owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.recoveries.contains_key(owner));
-        owners.retain(|_| !planted(Bug::LeaveOldOwners));
         owners
     }
 
     fn are_keys_free(&self, shard: ShardId, right: &Shard) -> bool {
-        self.keys.is_free(shard, &right.range) || planted(Bug::AbsorbOverOwners)
+        if planted(Bug::AbsorbOverOwners) {
+            return true;
+        }
+        self.keys.is_free(shard, &right.range)
     }
 
     pub(in crate::store) fn has_work_on_claims(&self) -> bool {
@@ -158,7 +165,9 @@ impl Store {
         let shown = self.absorptions.shown.entry(shard).or_default();
         let has_applied = |replica| shown.get(replica).is_some_and(|version| *version >= epoch.version);
         let lagging = peers.iter().filter(|peer| peer.store != self.id && !has_applied(&peer.replica)).count();
-        let is_enough = lagging == 0 || planted(Bug::ConfirmByMajority) && 2 * lagging < peers.len();
+        let is_enough = lagging == 0;
+        let is_enough =
+            if planted(Bug::ConfirmByMajority) { is_enough || 2 * lagging < peers.len() } else { is_enough };
         if is_enough && !self.cuts.is_paused() {
             self.absorptions.forget(shard);
             self.propose(shard, &Command::Confirm { epoch_version: epoch.version });

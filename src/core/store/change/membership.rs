@@ -96,7 +96,7 @@ impl Store {
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) if self.sought.contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 // For the planted bug: the replica is there before the split, which can then lose its vote.
-                let is_range_free = is_range_free || planted(Bug::LoseVoteOnSplit);
+                let is_range_free = if planted(Bug::LoseVoteOnSplit) { true } else { is_range_free };
                 if is_range_free {
                     self.creations.push(creation);
                 }
@@ -117,8 +117,8 @@ impl Store {
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
             let is_meant = group.replica() == replica && epoch.conf_ver > group.conf_ver();
-            let is_meant = is_meant || planted(Bug::HonourAnyDestroy);
-            let is_meant = is_meant && !(planted(Bug::ReadAfterRemoval) && was_destroyed);
+            let is_meant = if planted(Bug::HonourAnyDestroy) { true } else { is_meant };
+            let is_meant = if planted(Bug::ReadAfterRemoval) { is_meant && !was_destroyed } else { is_meant };
             if is_meant {
                 self.mark_removed(shard);
             }
@@ -158,8 +158,11 @@ impl Store {
                 self.mark_removed(shard);
             }
         } else if group.leads() {
-            if planted(Bug::LingeringLearner) && removed.role == PeerRole::Learner {
-                return;
+            if planted(Bug::LingeringLearner) {
+                let is_learner = removed.role == PeerRole::Learner;
+                if is_learner {
+                    return;
+                }
             }
             let epoch = group.machine().expect("its descriptor just changed").shard().epoch;
             let removal = Removal { shard, replica: removed.replica, epoch };

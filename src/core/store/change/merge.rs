@@ -174,7 +174,9 @@ impl Store {
             return Ok(());
         };
         let is_pinned = || machine.is_pinned() || self.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
-        if !machine.is_frozen() && job.ticket.is_none() && is_pinned() && !planted(Bug::MergePinned) {
+        let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
+        let stays = if planted(Bug::MergePinned) { false } else { stays };
+        if stays {
             self.end_merge(shard, "has the border of an administrator");
             return Ok(());
         }

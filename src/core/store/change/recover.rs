@@ -71,7 +71,7 @@ impl Store {
     /// Prophet's order. Repeating it changes nothing.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
         let living = self.living_shard(&recovery);
-        let living = living.filter(|_| !planted(Bug::TakeLivingKeys));
+        let living = if planted(Bug::TakeLivingKeys) { None } else { living };
         if let Some(living) = living {
             log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
             return;

@@ -195,7 +195,9 @@ impl Store {
         if self.splits.jobs.contains_key(&shard) {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
         }
-        if machine.is_grown() && !planted(Bug::SplitWhileGrown) {
+        let is_grown = machine.is_grown();
+        let is_grown = if planted(Bug::SplitWhileGrown) { false } else { is_grown };
+        if is_grown {
             return Err(Refusal::Overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
         self.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
@@ -367,12 +369,10 @@ impl Store {
         };
         Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
         probe!(leads && !was_proposed_here, "a leader applies a split that an earlier leader proposed");
-        let first_leader = match leads {
-            _ if was_proposed_here => Some(FirstLeader::Inherit),
-            true if planted(Bug::ManyFirstLeaders) => Some(FirstLeader::Inherit),
-            true => Some(FirstLeader::Campaign),
-            false => None,
-        };
+        let was_proposed_here =
+            if planted(Bug::ManyFirstLeaders) { was_proposed_here || leads } else { was_proposed_here };
+        let first_leader =
+            if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
         self.split_clock(left_id, shard.id);
         self.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);

@@ -226,7 +226,17 @@ impl Store {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // A recovery still needs its rows, even if its own log removed it.
             let stays = self.recoveries.contains_key(&shard);
-            let stays = stays || planted(Bug::ReadAfterRemoval) && self.stays_as_ghost(shard);
+            let stays = if planted(Bug::ReadAfterRemoval) {
+                // The replica stays until a later one replaces it, and answers reads.
+                stays
+                    || self.replicas.group(shard).map(Group::replica).is_some_and(|replica| {
+                        let is_new = !self.was_destroyed(shard, replica);
+                        self.tombstones.insert(shard, ReplicaId(replica.0 + 1));
+                        is_new
+                    })
+            } else {
+                stays
+            };
             let is_quarantined = self.replicas.is(shard, State::Quarantined);
             if stays && !is_quarantined {
                 let open = self.replicas.take_active(shard);
@@ -291,8 +301,10 @@ impl Store {
 
     /// Whether this replica was destroyed here, or came before one that was.
     pub(super) fn was_destroyed(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        let was_destroyed = self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next);
-        was_destroyed && !planted(Bug::ComeBack)
+        if planted(Bug::ComeBack) {
+            return false;
+        }
+        self.tombstones.get(&shard).is_some_and(|min_next| replica < *min_next)
     }
 
     /// The replica of `shard` is gone or quarantined. Waiting writes get an unknown outcome, and waiting reads are
@@ -314,13 +326,5 @@ impl Store {
             probe!("a replica is destroyed or quarantined while requests wait");
             self.answer_unknown(token, why);
         }
-    }
-
-    /// For a planted bug: a removed replica stays until a later one replaces it, and answers reads.
-    fn stays_as_ghost(&mut self, shard: ShardId) -> bool {
-        let Some(replica) = self.replicas.group(shard).map(|group| group.replica()) else { return false };
-        let is_new = !self.was_destroyed(shard, replica);
-        self.tombstones.insert(shard, ReplicaId(replica.0 + 1));
-        is_new
     }
 }

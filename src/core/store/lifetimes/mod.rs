@@ -133,7 +133,10 @@ impl Expiries {
             budget.take(key.len() + bytes);
             if let Some(hold) = row.hold {
                 probe!("a leader finds a hold on its walk");
-                holds.extend((!planted(Bug::MissOldHolds)).then(|| (key.into(), hold.holder)));
+                if planted(Bug::MissOldHolds) {
+                    continue;
+                }
+                holds.push((key.into(), hold.holder));
             } else if let Some(due) = row.due() {
                 probe!("a leader finds a key with a lifetime on its walk");
                 self.known.insert(key.into(), due, self.known_max);
@@ -211,7 +214,7 @@ impl Store {
             return;
         }
         let has_all = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
-        let has_all = has_all || planted(Bug::WalkTooSoon);
+        let has_all = if planted(Bug::WalkTooSoon) { true } else { has_all };
         if has_all
             && let Some((expiries, machine)) = self.expiries(shard)
             && std::mem::take(&mut expiries.must_walk)

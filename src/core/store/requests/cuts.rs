@@ -180,7 +180,8 @@ impl Store {
             let (shard, token) = (piece.shard, self.new_token());
             let is_same = self.replicas.group(shard).and_then(|group| group.applied_log()) == Some(piece.log);
             probe!(!is_same, "the log of a shard changes during the pause of a cut");
-            if !is_same && !planted(Bug::CutChangedLog) {
+            let is_same = if planted(Bug::CutChangedLog) { true } else { is_same };
+            if !is_same {
                 continue;
             }
             if planted(Bug::CutUnconfirmed) {
@@ -236,7 +237,9 @@ impl Store {
                 self.reply_to_cut(ticket, CutReply::Over);
                 continue;
             };
-            let rows = ShardView::new(if planted(Bug::CutFromNewest) { view } else { &cut.view }, piece.shard);
+            let pinned = &cut.view;
+            let pinned = if planted(Bug::CutFromNewest) { view } else { pinned };
+            let rows = ShardView::new(pinned, piece.shard);
             let (shard, mut bytes) = (piece.shard, 0);
             let reply = match contained(|| read(&rows, piece.time, &step, &mut bytes)) {
                 Ok(Err(EngineError::Damaged(why))) | Err(why) => {
@@ -256,7 +259,9 @@ impl Store {
         let led = self.replicas.groups().filter(|(shard, _)| self.replicas.active(*shard).is_some());
         let candidates = led.filter_map(|(shard, group)| {
             let (log, machine) = (group.applied_log()?, group.machine()?);
-            if machine.is_frozen() && !planted(Bug::FrozenReads) {
+            let is_frozen = machine.is_frozen();
+            let is_frozen = if planted(Bug::FrozenReads) { false } else { is_frozen };
+            if is_frozen {
                 return None;
             }
             let time = self.leader_time(shard).max(machine.time());

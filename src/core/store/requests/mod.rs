@@ -87,18 +87,29 @@ impl Store {
             let routes = self.routes_between(None, op.key());
             return Err(if routes.is_empty() { Refusal::NoSuchShard(shard) } else { Refusal::StaleEpoch(routes) });
         };
-        if is_stale(here, epoch_version, &op) {
+        let is_stale = here.epoch.version != epoch_version || !here.range.contains(op.key());
+        let is_stale = if planted(Bug::DropRangeCheck) { is_stale && !op.is_read() } else { is_stale };
+        let is_stale = if planted(Bug::ReadAcrossSplit) {
+            is_stale && !(op.is_read() && epoch_version + 1 == here.epoch.version)
+        } else {
+            is_stale
+        };
+        if is_stale {
             let routes = self.routes_between(Some(here), op.key());
             self.note_stale(shard, Stale::Route);
             return Err(Refusal::StaleEpoch(routes));
         }
         let is_removed = here.peer(group.replica()).is_none();
-        let is_removed = is_removed && !planted(Bug::ReadAfterRemoval);
+        let is_removed = if planted(Bug::ReadAfterRemoval) { false } else { is_removed };
         if is_removed {
             let (_, term) = group.leadership();
             return Err(Refusal::NotLeader(Box::new(ShardRoute { shard: here.clone(), leader: None, term })));
         }
-        if self.is_merging(shard) && !is_unguarded(&op) {
+        let is_merging = self.is_merging(shard);
+        let is_merging = if planted(Bug::FrozenReads) { is_merging && !op.is_read() } else { is_merging };
+        let is_merging = if planted(Bug::FrozenWrites) { is_merging && op.is_read() } else { is_merging };
+        let is_merging = if planted(Bug::FrozenAbsorbs) { is_merging && op.is_read() } else { is_merging };
+        if is_merging {
             probe!("a request reaches a shard that is being merged");
             return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
         }
@@ -239,12 +250,15 @@ impl Store {
         let token = self.new_token();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
-        // The group has encoded the command, so the request waits without a copy.
-        let op = match command {
-            Command::Write(..) if planted(Bug::AcknowledgeBeforeCommit) => {
+        if planted(Bug::AcknowledgeBeforeCommit) {
+            let is_plain = matches!(command, Command::Write(..));
+            if is_plain {
                 self.reply_now(ticket, DataReply::Done(Answer::Written(Written::DONE)));
                 return Ok(());
             }
+        }
+        // The group has encoded the command, so the request waits without a copy.
+        let op = match command {
             Command::Write(write, _) => Op::Write(write),
             Command::Txn(op, _) => Op::Txn(op),
             _ => unreachable!("made just now"),
@@ -260,26 +274,41 @@ impl Store {
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
-        let is_active = is_active || planted(Bug::ReadDuringInstall);
+        let is_active = if planted(Bug::ReadDuringInstall) { true } else { is_active };
         let may_ask_leader = may_ask_leader && is_active;
-        let destroyed_below = self.tombstones.get(&shard).copied().filter(|_| planted(Bug::ReadAfterRemoval));
         let may_be_direct = self.cluster_version >= ClusterVersion::DIRECT_READS;
+        if planted(Bug::ReadAfterRemoval) {
+            let is_ghost = self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()));
+            if is_ghost && let Some(group) = self.replicas.group_mut(shard) {
+                if may_be_direct {
+                    group.allow_direct_reads();
+                }
+                group.read_without_asking(token);
+                self.await_read(token, request);
+                return Ok(());
+            }
+        }
         let taken = self.with_group(shard, |group| {
             if may_be_direct {
                 group.allow_direct_reads();
             }
-            if destroyed_below.is_some_and(|min_next| group.replica() < min_next) {
-                group.read_without_asking(token);
-                return Ok(());
-            }
             group.read(token, may_ask_leader)
         });
         taken.unwrap_or(Err(Refused::NotLeader))?;
+        self.await_read(token, request);
+        Ok(())
+    }
+
+    /// The group has taken the read under `token`.
+    #[inline]
+    fn await_read(&mut self, token: u64, request: Waiting) {
+        let shard = request.shard;
         self.dirty.insert(shard);
         self.activity.count(shard, &request.op);
-        self.out.facts.extend(self.has_observer.then_some(Fact::ReadTaken { shard, token }));
+        if self.has_observer {
+            self.out.facts.push(Fact::ReadTaken { shard, token });
+        }
         self.waiting.insert(token, request);
-        Ok(())
     }
 
     pub(super) fn reply_now(&mut self, ticket: Ticket, reply: DataReply) {
@@ -411,19 +440,6 @@ impl Store {
             None => Refusal::NoSuchShard(shard),
         }
     }
-}
-
-/// For planted bugs: whether the request gets to a frozen machine.
-fn is_unguarded(op: &Op) -> bool {
-    if op.is_read() { planted(Bug::FrozenReads) } else { planted(Bug::FrozenWrites) || planted(Bug::FrozenAbsorbs) }
-}
-
-/// Whether the request was sent with an old route.
-fn is_stale(here: &Shard, epoch_version: u64, op: &Op) -> bool {
-    let is_stale = here.epoch.version != epoch_version || !here.range.contains(op.key());
-    let was_split = epoch_version + 1 == here.epoch.version;
-    let is_missed = planted(Bug::DropRangeCheck) || was_split && planted(Bug::ReadAcrossSplit);
-    is_stale && !(op.is_read() && is_missed)
 }
 
 fn refusal(refused: Refused, here: ShardRoute) -> Refusal {

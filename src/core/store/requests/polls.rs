@@ -89,8 +89,8 @@ impl Store {
             for shard in self.keys.shards_in(&asked.range) {
                 let source = self.source(shard, asks_followers);
                 let own = self.keys.held_by(shard).and_then(|own| own.shared_with(&asked.range));
-                let is_whole = planted(Bug::PollBeyondRange) && source.is_some();
-                let range = own.filter(|_| !is_whole).unwrap_or_else(|| asked.range.clone());
+                let own = if planted(Bug::PollBeyondRange) { own.filter(|_| source.is_none()) } else { own };
+                let range = own.unwrap_or_else(|| asked.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {
                     unknown.push(Polled { span, range, news: News::Elsewhere(self.route(shard).map(Box::new)) });

@@ -97,8 +97,9 @@ impl Store {
             op.keys().find(|key| range.contains(key) && **key != take.holder.anchor)
         });
         let held = proposed.chain(self.holds.first_held(shard, range)).map(|key| &key[..]);
-        let held = held.filter(|_| !planted(Bug::DeleteHeld));
-        let end = held.chain(unseen).filter(|key| range.contains(key)).min();
+        let held = held.min();
+        let held = if planted(Bug::DeleteHeld) { None } else { held };
+        let end = held.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
         probe!(end.is_some(), "the deletion of a range ends before a held key");
         match end {
             Some(end) if *end == *range.start => Deletable::Held,

@@ -97,9 +97,14 @@ fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<Da
         // The write of a hold that was there when the read began may be acknowledged already.
         let is_later = reader.waited.is_some_and(|id| id != hold.holder.id);
         probe!(is_later && hold.reserved.is_some(), "a read passes a hold that began during it");
-        let follows = || reader.replicas.group(reader.shard).is_some_and(|group| !group.leads());
-        let is_missed = planted(Bug::ReadPastHold) || planted(Bug::FollowerReadsPastHold) && follows();
-        if hold.reserved.is_some() && !is_later && !is_missed || expired.is_some() {
+        let must_wait = hold.reserved.is_some() && !is_later;
+        let must_wait = if planted(Bug::ReadPastHold) { false } else { must_wait };
+        let must_wait = if planted(Bug::FollowerReadsPastHold) {
+            must_wait && reader.replicas.group(reader.shard).is_none_or(Group::leads)
+        } else {
+            must_wait
+        };
+        if must_wait || expired.is_some() {
             return Ok(Err(Unread::Held(Box::new(Blocked(read.key.clone(), hold.holder)))));
         }
     }

@@ -56,7 +56,9 @@ impl Installing {
         if !self.to_clear.is_empty() {
             return Ok(false);
         }
-        self.is_cleared |= planted(Bug::ClearAgain);
+        if planted(Bug::ClearAgain) {
+            self.is_cleared = true;
+        }
         if !self.is_cleared {
             self.is_cleared = true;
             self.write(batch);

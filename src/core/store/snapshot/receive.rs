@@ -158,7 +158,10 @@ impl Store {
         let shard = chunk.head.shard;
         if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
             // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
-            if (*id, head.from) == (chunk.id, chunk.head.from) && !planted(Bug::InstallSilently) {
+            if (*id, head.from) == (chunk.id, chunk.head.from) {
+                if planted(Bug::InstallSilently) {
+                    return;
+                }
                 probe!("the sender of a snapshot hears that its installation goes on");
                 self.answer_chunk(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)));
             }
