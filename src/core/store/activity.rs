@@ -92,11 +92,6 @@ impl Meter {
 }
 
 impl Store {
-    /// The machine of a shard that this store leads.
-    pub(super) fn led_machine(&self, shard: ShardId) -> Option<&KvMachine> {
-        self.replicas.active(shard).filter(|group| group.leads()).and_then(Group::machine)
-    }
-
     pub(super) fn report_activity(&mut self) {
         let window = self.now.since(*self.activity.since.get_or_insert(self.now));
         if window < self.shard_heartbeat_interval() {
@@ -147,7 +142,7 @@ impl Store {
 
     /// An order has no answer: the next heartbeats show its effect.
     pub(super) fn move_border(&mut self, BorderOrder { shard, version, split_key }: BorderOrder) {
-        let machine = self.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
+        let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
         if self.merges.has(shard) || self.splits.has(shard) {
             return;
@@ -167,7 +162,7 @@ impl Store {
             if !machine.is_some_and(KvMachine::is_unsettled) {
                 self.unsettled.remove(&shard);
             }
-            match self.led_machine(shard) {
+            match self.replicas.led_machine(shard) {
                 Some(machine) if machine.is_frozen() => self.begin_merge(shard, None),
                 Some(machine) if machine.is_grown() => self.confirm_merge(shard),
                 _ => self.absorptions.forget(shard),

@@ -75,7 +75,7 @@ impl Store {
         self.out.facts.push(Fact::Unfinished { part: Part::Store, counts: self.unfinished() });
         self.out.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.durable_count() as u64,
-            quarantined: self.quarantined_reported(),
+            quarantined: self.replicas.quarantined_reported(),
             leaderless: self.leaderless(),
             without: self.sought.iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,
@@ -92,7 +92,7 @@ impl Store {
             id: self.id,
             led: led.filter_map(|(_, group)| heartbeat(group)).collect(),
             leaderless: self.leaderless().into_iter().map(|replica| replica.shard).collect(),
-            quarantined: self.quarantined_reported().into_iter().map(|(shard, _)| shard).collect(),
+            quarantined: self.replicas.quarantined_reported().into_iter().map(|(shard, _)| shard).collect(),
             neighbours: self.peers.heard(),
             available: (self.disk_space.capacity > 0).then(|| self.disk_space.beyond(self.config.disk_reserve)),
         });

@@ -295,6 +295,18 @@ pub struct StoreReady {
     pub facts: Vec<Fact>,
 }
 
+impl StoreReady {
+    /// Answers a request without waiting for the batch.
+    pub(super) fn reply(&mut self, ticket: Ticket, reply: DataReply) {
+        self.send_before_commit.push(Send::Reply { ticket, reply });
+    }
+
+    /// Whether there is nothing to hand to the driver.
+    pub(super) fn is_empty(&self) -> bool {
+        self.send_before_commit.is_empty() && self.send_after_commit.is_empty() && self.facts.is_empty()
+    }
+}
+
 /// The settings of a store.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {

@@ -278,7 +278,7 @@ impl Store {
         StoreStatus {
             store: self.id,
             routes: self.replicas.groups().filter_map(|(_, group)| route(group)).collect(),
-            quarantined: self.quarantine_reasons(),
+            quarantined: self.replicas.quarantine_reasons(),
         }
     }
 

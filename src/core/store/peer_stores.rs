@@ -68,7 +68,8 @@ impl Store {
             self.look_up_neighbours();
         }
         if ticks.is_multiple_of(self.config.group.heartbeat_ticks as u64) {
-            let alive_message = |to: &StoreId| Send::Alive { to: *to, without: self.quarantined_shared_with(*to) };
+            let alive_message =
+                |to: &StoreId| Send::Alive { to: *to, without: self.replicas.quarantined_shared_with(*to) };
             // A replica without data does not know its peers, but they know it.
             let lacks_peers = [State::AwaitingSnapshot, State::Installing]
                 .into_iter()
@@ -92,7 +93,7 @@ impl Store {
     fn look_up_neighbours(&mut self) {
         let shards = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(|machine| machine.shard());
         let peers = shards.flat_map(|shard| shard.peers.iter().map(|peer| peer.store));
-        let all = peers.chain(self.quarantine_neighbours());
+        let all = peers.chain(self.replicas.quarantine_neighbours());
         let neighbours: BTreeSet<_> = all.filter(|store| *store != self.id).collect();
         let ticks = self.peers.ticks;
         for store in &neighbours {

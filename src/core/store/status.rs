@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Send, StatusChange, Store, route};
+use super::{Send, StatusChange, StoreReady, lifecycle::replica::Replicas, route};
 use crate::types::{Epoch, ReplicaId, ShardId};
 
 /// Epoch, leader and term.
@@ -26,31 +26,29 @@ impl Reported {
     pub fn quarantine_changed(&mut self) {
         self.quarantine = true;
     }
-}
 
-impl Store {
     /// Sends the changes since the last call.
-    pub(super) fn report_status(&mut self) {
+    pub fn report(&mut self, replicas: &Replicas, out: &mut StoreReady) {
         let mut change = StatusChange::default();
-        for shard in std::mem::take(&mut self.status.touched) {
-            let group = self.replicas.group(shard);
+        for shard in std::mem::take(&mut self.touched) {
+            let group = replicas.group(shard);
             match group.and_then(|group| Some((group, group.machine()?.shard().epoch))) {
                 Some((group, epoch)) => {
                     let (leader, term) = group.leadership();
                     let leadership = (epoch, leader, term);
-                    if self.status.leaderships.insert(shard, leadership) != Some(leadership) {
+                    if self.leaderships.insert(shard, leadership) != Some(leadership) {
                         change.changed.extend(route(group));
                     }
                 }
-                None if self.status.leaderships.remove(&shard).is_some() => change.gone.push(shard),
+                None if self.leaderships.remove(&shard).is_some() => change.gone.push(shard),
                 None => {}
             }
         }
-        if std::mem::take(&mut self.status.quarantine) {
-            change.quarantined = Some(self.quarantine_reasons());
+        if std::mem::take(&mut self.quarantine) {
+            change.quarantined = Some(replicas.quarantine_reasons());
         }
         if change != StatusChange::default() {
-            self.out.send_before_commit.push(Send::Status(change));
+            out.send_before_commit.push(Send::Status(change));
         }
     }
 }

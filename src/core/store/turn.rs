@@ -121,9 +121,7 @@ impl Store {
             || self.exports.has_work()
             || self.holds.has_work() && !self.cuts.is_paused()
             || self.has_work_on_cuts()
-            || !self.out.send_before_commit.is_empty()
-            || !self.out.send_after_commit.is_empty()
-            || !self.out.facts.is_empty()
+            || !self.out.is_empty()
     }
 
     fn has_rows_to_copy(&self) -> bool {
@@ -202,7 +200,7 @@ impl Store {
         self.copy(batch, Store::sweep_garbage)?;
         self.work_on_polls();
         self.send_confirmations();
-        self.report_status();
+        self.status.report(&self.replicas, &mut self.out);
         Ok(std::mem::take(&mut self.out))
     }
 

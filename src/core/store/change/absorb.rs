@@ -63,8 +63,10 @@ impl Store {
         match own.has_absorbed(right) {
             true => Some(own.absorbed().into()),
             false if !end.is_empty() && *end < right.range.start => Some(RangeAnswer::Next(end.clone().into()).into()),
-            false if only_asks && self.led_machine(shard).is_some() => invalid("this shard has not absorbed that one"),
-            false if only_asks => Some(DataReply::Refused(self.refusal_of(shard, Refused::NotLeader))),
+            false if only_asks && self.replicas.led_machine(shard).is_some() => {
+                invalid("this shard has not absorbed that one")
+            }
+            false if only_asks => Some(DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader))),
             false => None,
         }
     }
@@ -161,7 +163,9 @@ impl Store {
 
     /// On the leader of a grown shard: confirms its merge, or keeps it awake until that is possible.
     pub(in crate::store) fn confirm_merge(&mut self, shard: ShardId) {
-        let Some(Shard { epoch, peers, .. }) = self.led_machine(shard).map(KvMachine::shard).cloned() else { return };
+        let Some(Shard { epoch, peers, .. }) = self.replicas.led_machine(shard).map(KvMachine::shard).cloned() else {
+            return;
+        };
         let shown = self.absorptions.shown.entry(shard).or_default();
         let has_applied = |replica| shown.get(replica).is_some_and(|version| *version >= epoch.version);
         let lagging = peers.iter().filter(|peer| peer.store != self.id && !has_applied(&peer.replica)).count();

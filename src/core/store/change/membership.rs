@@ -185,7 +185,7 @@ impl Store {
         let all = self.replicas.groups().filter(|(shard, group)| !group.leads() || self.merges.has(*shard));
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
-        let mut asks: Vec<_> = asks.chain(self.quarantine_asks()).collect();
+        let mut asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();
         if planted(Bug::LingeringLearner) {
             asks.clear();
         }

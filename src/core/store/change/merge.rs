@@ -92,7 +92,9 @@ impl Store {
 
     /// Begins the merge of a shard that this store leads, or goes on with that of an earlier leader.
     pub(in crate::store) fn begin_merge(&mut self, shard: ShardId, ticket: Option<Ticket>) {
-        let Some(machine) = self.led_machine(shard).filter(|_| !self.merges.has(shard)).cloned() else { return };
+        let Some(machine) = self.replicas.led_machine(shard).filter(|_| !self.merges.has(shard)).cloned() else {
+            return;
+        };
         probe!(machine.is_frozen(), "a leader goes on with a merge that another one has begun");
         let stage = if machine.is_frozen() { Stage::Sending } else { Stage::Measuring };
         self.merges.jobs.insert(shard, Job { stage, since: self.now, machine, absorbed: None, ticket });
@@ -113,7 +115,7 @@ impl Store {
 
     fn answer_merge(&mut self, shard: ShardId, reply: DataReply) {
         let ticket = self.merges.jobs.get_mut(&shard).and_then(|job| job.ticket.take());
-        ticket.into_iter().for_each(|ticket| self.reply_now(ticket, reply.clone()));
+        ticket.into_iter().for_each(|ticket| self.out.reply(ticket, reply.clone()));
     }
 
     /// Ends a job. A shard that may be frozen is merged all the same.
@@ -169,7 +171,9 @@ impl Store {
             return Ok(());
         }
         let version = job.machine.shard().epoch.version;
-        let Some(machine) = self.led_machine(shard).filter(|own| own.shard().epoch.version == version).cloned() else {
+        let Some(machine) =
+            self.replicas.led_machine(shard).filter(|own| own.shard().epoch.version == version).cloned()
+        else {
             self.end_merge(shard, "has another leader or range");
             return Ok(());
         };

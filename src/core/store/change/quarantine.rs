@@ -27,7 +27,10 @@ use crate::{
     engine::View,
     raft::GroupRow,
     shard::KvMachine,
-    store::{Store, lifecycle::replica::Quarantined},
+    store::{
+        Store,
+        lifecycle::replica::{Quarantined, Replicas},
+    },
     types::{KeyRange, ReplicaId, Shard, ShardId, StoreId},
     wire::{MembershipAsk, decode},
 };
@@ -61,33 +64,36 @@ impl Store {
         self.status.quarantine_changed();
         self.due.store_heartbeat = self.now;
     }
+}
 
+/// Reports on quarantined replicas.
+impl Replicas {
     /// The reason of each quarantine.
-    pub(in crate::store) fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {
-        self.replicas.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.why.clone())).collect()
+    pub fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {
+        self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.why.clone())).collect()
     }
 
     /// The quarantined replicas for the store's heartbeat, ascending.
-    pub(in crate::store) fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
-        let all = self.replicas.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
+    pub fn quarantined_reported(&self) -> Vec<(ShardId, ReplicaId)> {
+        let all = self.all_quarantined().map(|(shard, quarantined)| (shard, quarantined.replica));
         all.take(REPORTED_MAX).collect()
     }
 
     /// The quarantined replicas of shards that this store shares with `store`.
-    pub(in crate::store) fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
+    pub fn quarantined_shared_with(&self, store: StoreId) -> Vec<ShardId> {
         let shared = |quarantined: &Quarantined| quarantined.peers.iter().any(|peer| peer.store == store);
-        let all = self.replicas.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
+        let all = self.all_quarantined().filter(|(_, quarantined)| shared(quarantined));
         all.map(|(shard, _)| shard).take(REPORTED_MAX).collect()
     }
 
     /// The stores that share a shard with a quarantined replica.
-    pub(in crate::store) fn quarantine_neighbours(&self) -> impl Iterator<Item = StoreId> {
-        self.replicas.all_quarantined().flat_map(|(_, quarantined)| quarantined.peers.iter().map(|peer| peer.store))
+    pub fn quarantine_neighbours(&self) -> impl Iterator<Item = StoreId> {
+        self.all_quarantined().flat_map(|(_, quarantined)| quarantined.peers.iter().map(|peer| peer.store))
     }
 
     /// Quarantined replicas ask whether they are still members, like all others.
-    pub(in crate::store) fn quarantine_asks(&self) -> impl Iterator<Item = MembershipAsk> {
-        self.replicas.all_quarantined().map(|(shard, quarantined)| MembershipAsk {
+    pub fn quarantine_asks(&self) -> impl Iterator<Item = MembershipAsk> {
+        self.all_quarantined().map(|(shard, quarantined)| MembershipAsk {
             shard,
             replica: quarantined.replica,
             conf_ver: quarantined.first_conf_ver,

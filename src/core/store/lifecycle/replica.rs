@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use strum::EnumCount;
 
 use crate::{
-    raft::Group,
+    raft::{Group, Refused},
     shard::KvMachine,
-    store::by_shard::ByShard,
-    types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId},
-    wire::{RaftMessage, SnapshotId},
+    store::{by_shard::ByShard, route},
+    types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
+    wire::{RaftMessage, Refusal, SnapshotId},
 };
 
 /// A shard as Prophet heard of it last.
@@ -234,5 +234,38 @@ impl Replicas {
     pub fn all_quarantined(&self) -> impl ExactSizeIterator<Item = (ShardId, &Quarantined)> {
         let get = |shard: &ShardId| (*shard, self.quarantined(*shard).expect("it is listed as quarantined"));
         self.in_state(State::Quarantined).iter().map(get)
+    }
+
+    /// The machine of a shard that this store leads.
+    pub fn led_machine(&self, shard: ShardId) -> Option<&KvMachine> {
+        self.active(shard).filter(|group| group.leads()).and_then(Group::machine)
+    }
+
+    /// The route of `shard` as `store`, this one, knows it. The batch under way may still be creating the replica.
+    pub fn route(&self, shard: ShardId, store: StoreId) -> Option<ShardRoute> {
+        let created = || {
+            let Some(Replica::Creating(creating)) = self.get(shard) else { return None };
+            let shard = creating.shard.clone()?;
+            let leader = creating.first_leader.and_then(|_| shard.peer_on(store).copied());
+            Some(ShardRoute { shard, leader, term: 0 })
+        };
+        self.group(shard).and_then(route).or_else(created)
+    }
+
+    /// The answer to a request that the group of `shard` has refused.
+    pub fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
+        match self.group(shard).and_then(route) {
+            Some(here) => refusal(refused, here),
+            None => Refusal::NoSuchShard(shard),
+        }
+    }
+}
+
+fn refusal(refused: Refused, here: ShardRoute) -> Refusal {
+    match refused {
+        Refused::NotLeader => Refusal::NotLeader(Box::new(here)),
+        Refused::Overloaded => Refusal::Overloaded(refused.to_string()),
+        Refused::Transferring | Refused::ChangePending | Refused::IsLeader => Refusal::Unavailable(refused.to_string()),
+        Refused::TooLarge => Refusal::Invalid(format!("the request is {refused}")),
     }
 }

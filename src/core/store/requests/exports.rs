@@ -114,7 +114,7 @@ impl Store {
         // The router has asked again, since the answer took too long.
         let earlier = export.asked.replace(Asked { ticket, from, bytes_max });
         if let Some(Asked { ticket, .. }) = earlier {
-            self.reply_now(ticket, DataReply::Refused(Refusal::Unavailable("this page was asked for again".into())));
+            self.out.reply(ticket, DataReply::Refused(Refusal::Unavailable("this page was asked for again".into())));
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Store {
         let ended = self.exports.under_way.extract_if(.., |_, export| export.shard == shard);
         let asked: Vec<_> = ended.filter_map(|(_, export)| export.asked).collect();
         for Asked { ticket, .. } in asked {
-            self.reply_now(ticket, DataReply::Refused(Refusal::Unavailable("the replica was quarantined".into())));
+            self.out.reply(ticket, DataReply::Refused(Refusal::Unavailable("the replica was quarantined".into())));
         }
     }
 

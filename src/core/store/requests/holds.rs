@@ -230,7 +230,10 @@ impl Store {
         let (ticket, shard) = (request.ticket, request.shard);
         if self.line_of(shard, key.clone()).is_none() {
             probe!(request.op.is_read(), "a follower refuses the read of a held key");
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(self.refusal_of(shard, Refused::NotLeader)) });
+            return Some(Send::Reply {
+                ticket,
+                reply: DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader)),
+            });
         }
         // A tick would refuse it too late, and its sender could not know that it did not happen.
         if !request.op.may_repeat() && request.until < self.next_refusals() {
@@ -292,7 +295,7 @@ impl Store {
         self.holds.shards.extend(led.map(|(of, _)| (shard, Lines { of, ..lines })));
         for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
             probe!("a split or an election refuses a request that waits for a held key");
-            self.refuse_set_aside(request, self.refusal_of(shard, Refused::NotLeader));
+            self.refuse_set_aside(request, self.replicas.refusal_of(shard, Refused::NotLeader));
         }
     }
 

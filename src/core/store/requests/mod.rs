@@ -3,6 +3,7 @@
 pub mod cuts;
 pub mod exports;
 pub mod holds;
+mod limits;
 pub mod polls;
 pub mod ranges;
 pub mod read;
@@ -13,18 +14,19 @@ use bytes::Bytes;
 
 use self::{
     holds::Way,
+    limits::{check_limits, check_load},
     read::{Reader, Unread, bytes_of, read},
     waiting::{Turn, Waiting},
 };
-use super::{Send, Store, Ticket, contained::contained, lifecycle::replica::Replica, route};
+use super::{Send, Store, Ticket, contained::contained};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome, Refused},
     shard::{Blocked, Command, Proposal, Reply, ShardView},
-    types::{ClusterVersion, Fact, KeyRange, Shard, ShardId, ShardRoute, Stale},
-    wire::{Answer, DataReply, DataRequest, Found, Op, Program, RangeOp, Refusal, TxnAnswer, TxnOp, Written},
+    types::{ClusterVersion, Fact, KeyRange, Shard, ShardRoute, Stale},
+    wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, Written},
 };
 
 /// Routes in one refusal.
@@ -43,7 +45,7 @@ impl Store {
     fn begin_or_refuse(&mut self, request: Waiting, epoch_version: u64) {
         let ticket = request.ticket;
         if let Err(refusal) = self.try_request(request, epoch_version) {
-            self.reply_now(ticket, DataReply::Refused(refusal));
+            self.out.reply(ticket, DataReply::Refused(refusal));
         }
     }
 
@@ -57,7 +59,7 @@ impl Store {
     /// Refuses a request that has waited for a held key.
     fn refuse_set_aside(&mut self, request: Waiting, refusal: Refusal) {
         self.waiting.take_back(&request);
-        self.reply_now(request.ticket, DataReply::Refused(refusal));
+        self.out.reply(request.ticket, DataReply::Refused(refusal));
     }
 
     fn try_request(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refusal> {
@@ -73,7 +75,7 @@ impl Store {
             self.note_stale(shard, Stale::Late);
             return Err(Refusal::Unavailable("the request waited in this store until its sender gave up".into()));
         }
-        self.check_limits(&op)?;
+        check_limits(&op, &self.config)?;
         let op = if planted(Bug::ResumeLostExport) { self.without_lost_view(op) } else { op };
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
             return self.go_on_exporting(ticket, view, from, bytes_max);
@@ -113,7 +115,7 @@ impl Store {
             probe!("a request reaches a shard that is being merged");
             return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
         }
-        self.check_load(&op)?;
+        check_load(&op, &self.waiting, &self.config)?;
         probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
         let taken = match &request.op {
@@ -123,7 +125,7 @@ impl Store {
                 RangeOp::Merge(key) => return self.merge_at(ticket, shard, key),
                 RangeOp::Absorb { right, only_asks, .. } => match self.judge_absorb(shard, right, *only_asks) {
                     Some(reply) => {
-                        self.reply_now(ticket, reply);
+                        self.out.reply(ticket, reply);
                         Ok(())
                     }
                     None => self.begin_write(request, epoch_version),
@@ -134,7 +136,7 @@ impl Store {
             op if op.is_read() => self.begin_read(request),
             _ => self.begin_write(request, epoch_version),
         };
-        taken.map_err(|refused| self.refusal_of(shard, refused))
+        taken.map_err(|refused| self.replicas.refusal_of(shard, refused))
     }
 
     /// The routes for a request with a stale route: the shard that it named, the shard of its key, and all between
@@ -147,69 +149,7 @@ impl Store {
         }
         let shards = self.keys.shards_in(&range);
         let last = shards.len().saturating_sub(ROUTES_MAX);
-        shards[last..].iter().filter_map(|shard| self.route(*shard)).collect()
-    }
-
-    fn route(&self, shard: ShardId) -> Option<ShardRoute> {
-        let created = || {
-            let Some(Replica::Creating(creating)) = self.replicas.get(shard) else { return None };
-            let shard = creating.shard.clone()?;
-            let leader = creating.first_leader.and_then(|_| shard.peer_on(self.id).copied());
-            Some(ShardRoute { shard, leader, term: 0 })
-        };
-        self.replicas.group(shard).and_then(route).or_else(created)
-    }
-
-    fn check_load(&self, op: &Op) -> Result<(), Refusal> {
-        let bytes = self.waiting.bytes();
-        // The requests that fill the store may wait for just this one.
-        let is_ending = matches!(op, Op::Txn(op) if op.is_ending());
-        if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > self.config.requests_bytes_max {
-            let why = "too many bytes wait in this store (limits.memory-max)";
-            return Err(Refusal::Overloaded(why.into()));
-        }
-        if self.waiting.len() >= self.config.requests_max && !is_ending {
-            return Err(Refusal::Overloaded("too many requests wait in this store".into()));
-        }
-        Ok(())
-    }
-
-    fn check_limits(&self, op: &Op) -> Result<(), Refusal> {
-        if let Op::Txn(op) = op {
-            return self.check_transaction(op);
-        }
-        if let Op::Range(op) = op {
-            // The start of a range may lie just behind the longest key.
-            let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
-                || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
-            return if is_empty { Err(Refusal::Invalid("the range or the key is empty".into())) } else { Ok(()) };
-        }
-        let key_bytes = op.key().len();
-        let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
-        if key_bytes < least || key_bytes > self.config.key_bytes_max {
-            let max = self.config.key_bytes_max;
-            return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; {least} to {max} are valid")));
-        }
-        let (value_bytes, max) = (op.value_bytes(), self.config.value_bytes_max);
-        if value_bytes > max {
-            return Err(Refusal::Invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
-        }
-        match op {
-            Op::Scan { range, .. } if !range.end.is_empty() && range.end < range.start => {
-                Err(Refusal::Invalid("a scan that ends before it begins".into()))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// The nodes may be configured differently. The end of a transaction is never refused, since its keys are held.
-    fn check_transaction(&self, op: &TxnOp) -> Result<(), Refusal> {
-        let anchor = if let TxnOp::Hold(take) = op { Some(&take.holder.anchor) } else { None };
-        let (key_max, value_max) = (self.config.key_bytes_max, self.config.value_bytes_max);
-        let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending());
-        keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::Invalid)?;
-        let Some(program) = op.program() else { return Ok(()) };
-        program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::Invalid)
+        shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.id)).collect()
     }
 
     /// Proposes a write or a step of a transaction, unless it has to wait.
@@ -220,7 +160,7 @@ impl Store {
         }
         match self.way_of(&mut request) {
             Way::Free => return self.propose_write(request, epoch_version),
-            Way::Conflict => self.reply_now(request.ticket, TxnAnswer::Conflict.into()),
+            Way::Conflict => self.out.reply(request.ticket, TxnAnswer::Conflict.into()),
             Way::Wait(key) => {
                 let refusal = self.wait_in_line(request, key);
                 self.out.send_before_commit.extend(refusal);
@@ -253,7 +193,7 @@ impl Store {
         if planted(Bug::AcknowledgeBeforeCommit) {
             let is_plain = matches!(command, Command::Write(..));
             if is_plain {
-                self.reply_now(ticket, DataReply::Done(Answer::Written(Written::DONE)));
+                self.out.reply(ticket, DataReply::Done(Answer::Written(Written::DONE)));
                 return Ok(());
             }
         }
@@ -311,10 +251,6 @@ impl Store {
         self.waiting.insert(token, request);
     }
 
-    pub(super) fn reply_now(&mut self, ticket: Ticket, reply: DataReply) {
-        self.out.send_before_commit.push(Send::Reply { ticket, reply });
-    }
-
     pub(super) fn answer_unknown(&mut self, token: u64, why: &str) {
         if let Some(waiting) = self.waiting.remove(token) {
             let reply = if waiting.op.is_read() {
@@ -322,7 +258,7 @@ impl Store {
             } else {
                 DataReply::Unknown(why.into())
             };
-            self.reply_now(waiting.ticket, reply);
+            self.out.reply(waiting.ticket, reply);
         }
     }
 
@@ -361,7 +297,7 @@ impl Store {
             Outcome::Applied(Reply::StaleEpoch(current) | Reply::Changed(current)) => {
                 DataReply::Refused(Refusal::StaleEpoch(self.routes_between(Some(&current), op.key())))
             }
-            Outcome::Refused(refused) => DataReply::Refused(self.refusal_of(shard, refused)),
+            Outcome::Refused(refused) => DataReply::Refused(self.replicas.refusal_of(shard, refused)),
             Outcome::Unknown => DataReply::Unknown("leadership was lost before the write was decided".into()),
         };
         Some(Send::Reply { ticket, reply })
@@ -431,22 +367,6 @@ impl Store {
         let Some(Waiting { ticket, shard, .. }) = self.waiting.remove(token) else {
             return self.confirm_piece(token, false);
         };
-        Some(Send::Reply { ticket, reply: DataReply::Refused(self.refusal_of(shard, Refused::NotLeader)) })
-    }
-
-    pub(super) fn refusal_of(&self, shard: ShardId, refused: Refused) -> Refusal {
-        match self.replicas.group(shard).and_then(route) {
-            Some(here) => refusal(refused, here),
-            None => Refusal::NoSuchShard(shard),
-        }
-    }
-}
-
-fn refusal(refused: Refused, here: ShardRoute) -> Refusal {
-    match refused {
-        Refused::NotLeader => Refusal::NotLeader(Box::new(here)),
-        Refused::Overloaded => Refusal::Overloaded(refused.to_string()),
-        Refused::Transferring | Refused::ChangePending | Refused::IsLeader => Refusal::Unavailable(refused.to_string()),
-        Refused::TooLarge => Refusal::Invalid(format!("the request is {refused}")),
+        Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader)) })
     }
 }

@@ -93,7 +93,11 @@ impl Store {
                 let range = own.unwrap_or_else(|| asked.range.clone());
                 known.push(range.clone());
                 let Some((machine, history)) = source else {
-                    unknown.push(Polled { span, range, news: News::Elsewhere(self.route(shard).map(Box::new)) });
+                    unknown.push(Polled {
+                        span,
+                        range,
+                        news: News::Elsewhere(self.replicas.route(shard, self.id).map(Box::new)),
+                    });
                     continue;
                 };
                 let (version, asked) = (machine.shard().epoch.version, asked.revision);

@@ -55,14 +55,14 @@ enum Deletable {
 impl Store {
     /// Whether `shard` begins at `key`, and an administrator's split would make that border stay.
     pub(super) fn may_pin(&self, shard: ShardId, key: &[u8]) -> bool {
-        let machine = self.led_machine(shard).filter(|_| self.can_pin());
+        let machine = self.replicas.led_machine(shard).filter(|_| self.can_pin());
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_pinned())
     }
 
     /// Proposes a deletion, the merge of a frozen shard, or a split at a border that exists.
     pub(super) fn propose_range(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         let (ticket, shard) = (request.ticket, request.shard);
-        self.led_machine(shard).ok_or(Refused::NotLeader)?;
+        self.replicas.led_machine(shard).ok_or(Refused::NotLeader)?;
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
             None => Command::Pin { epoch_version },
@@ -72,7 +72,7 @@ impl Store {
             Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
                 Deletable::Range(range) => Command::DeleteRange { epoch_version, range },
                 Deletable::Held => {
-                    self.reply_now(ticket, RangeAnswer::Held(range.start.clone().into()).into());
+                    self.out.reply(ticket, RangeAnswer::Held(range.start.clone().into()).into());
                     return Ok(());
                 }
                 Deletable::Unknown => return Err(Refused::Overloaded),
@@ -120,7 +120,7 @@ impl Store {
             return;
         }
         let is_due = |shard: &ShardId| {
-            self.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges)
+            self.replicas.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && self.sweeps.proposed.values().all(|sweeping| sweeping != shard)
         };
         let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX - self.sweeps.proposed.len());

@@ -5,7 +5,7 @@
 //! - a write waits only for a part of the time that it has left;
 //! - the end of a transaction never waits, since its keys are held.
 
-use super::waiting::Waiting;
+use super::{limits::check_load, waiting::Waiting};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -34,7 +34,7 @@ impl Store {
         let must_wait = (self.throttle.is_on || self.has_throttled_writes())
             && begins_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::leads)
-            && self.check_load(&request.op).is_ok();
+            && check_load(&request.op, &self.waiting, &self.config).is_ok();
         if !must_wait {
             return Some(request);
         }

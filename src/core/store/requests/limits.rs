@@ -1,0 +1,59 @@
+//! The limits on the size of a request, and on the requests that wait in a store.
+
+use super::waiting::WaitingRequests;
+use crate::{
+    store::StoreConfig,
+    wire::{Op, Program, RangeOp, Refusal, TxnOp},
+};
+
+pub fn check_load(op: &Op, waiting: &WaitingRequests, config: &StoreConfig) -> Result<(), Refusal> {
+    let bytes = waiting.bytes();
+    // The requests that fill the store may wait for just this one.
+    let is_ending = matches!(op, Op::Txn(op) if op.is_ending());
+    if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > config.requests_bytes_max {
+        let why = "too many bytes wait in this store (limits.memory-max)";
+        return Err(Refusal::Overloaded(why.into()));
+    }
+    if waiting.len() >= config.requests_max && !is_ending {
+        return Err(Refusal::Overloaded("too many requests wait in this store".into()));
+    }
+    Ok(())
+}
+
+pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
+    if let Op::Txn(op) = op {
+        return check_transaction(op, config);
+    }
+    if let Op::Range(op) = op {
+        // The start of a range may lie just behind the longest key.
+        let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
+            || matches!(&**op, RangeOp::List { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
+        return if is_empty { Err(Refusal::Invalid("the range or the key is empty".into())) } else { Ok(()) };
+    }
+    let key_bytes = op.key().len();
+    let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
+    if key_bytes < least || key_bytes > config.key_bytes_max {
+        let max = config.key_bytes_max;
+        return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; {least} to {max} are valid")));
+    }
+    let (value_bytes, max) = (op.value_bytes(), config.value_bytes_max);
+    if value_bytes > max {
+        return Err(Refusal::Invalid(format!("value: {value_bytes} bytes; 0 to {max} are valid")));
+    }
+    match op {
+        Op::Scan { range, .. } if !range.end.is_empty() && range.end < range.start => {
+            Err(Refusal::Invalid("a scan that ends before it begins".into()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The nodes may be configured differently. The end of a transaction is never refused, since its keys are held.
+fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
+    let anchor = if let TxnOp::Hold(take) = op { Some(&take.holder.anchor) } else { None };
+    let (key_max, value_max) = (config.key_bytes_max, config.value_bytes_max);
+    let mut keys = op.keys().filter(|key| Some(*key) != anchor && !op.is_ending());
+    keys.try_for_each(|key| Program::check_key(key, key_max)).map_err(Refusal::Invalid)?;
+    let Some(program) = op.program() else { return Ok(()) };
+    program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::Invalid)
+}
