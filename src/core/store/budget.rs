@@ -6,7 +6,7 @@ use crate::engine::{Batch, EngineError, Glimpse, Table};
 const SLICE_ROWS: usize = 2048;
 
 /// The rest of a turn's budget.
-pub(super) struct Budget {
+pub struct Budget {
     bytes: u64,
     rows: usize,
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{
     Send, Store, StoreStats, Ticket,
     lifecycle::replica::{Announced, Open, State},
+    requests::polls::Sources,
     route,
 };
 use crate::{
@@ -52,7 +53,8 @@ impl Store {
         self.tick_merges();
         self.settle_shards();
         self.report_activity();
-        self.tick_polls();
+        let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
+        self.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();
         self.tick_holds();
         self.tick_cuts();

@@ -14,6 +14,7 @@ mod change;
 mod confirm;
 mod contained;
 mod disk_space;
+mod feature;
 mod heartbeat;
 mod history;
 mod inspect;

@@ -5,7 +5,10 @@ use std::time::Duration;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Input, Send, Store, StoreReady, contained::contained_rows, disk_space, lifecycle::replica::State};
+use super::{
+    Input, Send, Store, StoreReady, contained::contained_rows, disk_space, feature::context, lifecycle::replica::State,
+    requests::polls::Sources,
+};
 use crate::{
     engine::{Batch, EngineError, View},
     planted::{Bug, planted},
@@ -52,7 +55,10 @@ impl Store {
             Input::ReadAhead(id) => self.sending.has_read_ahead(id),
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
             Input::CutTime { cut, is_over } => self.time_cut(cut, is_over),
-            Input::Poll(ticket, poll) => self.poll(ticket, *poll),
+            Input::Poll(ticket, poll) => {
+                let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
+                self.polls.poll(ticket, *poll, &sources, &mut context!(self));
+            }
             Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
             Input::Absorbed { shard, answer } => self.hear_absorbed(shard, answer.map(|answer| *answer)),
             Input::Checkup(ticket) => self.check_up(ticket),
@@ -198,7 +204,8 @@ impl Store {
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
         self.copy(batch, Store::sweep_garbage)?;
-        self.work_on_polls();
+        let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
+        self.polls.work(&sources, &mut self.out);
         self.send_confirmations();
         self.status.report(&self.replicas, &mut self.out);
         Ok(std::mem::take(&mut self.out))

@@ -17,7 +17,7 @@ use crate::{
     types::{KeyRange, ReplicaId, ShardId},
 };
 
-pub(super) struct KeySpace {
+pub struct KeySpace {
     held: Ranges,
     reserved: BTreeMap<ShardId, KeyRange>,
     pub garbage: Garbage,

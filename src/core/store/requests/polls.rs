@@ -15,7 +15,12 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     shard::KvMachine,
-    store::{Send, Store, Ticket, history::History},
+    store::{
+        Send, StoreReady, Ticket,
+        feature::Context,
+        history::{Histories, History},
+        lifecycle::replica::Replicas,
+    },
     types::{Instant, KeyRange, ShardId},
     wire::{Changed, News, Poll, Polled},
 };
@@ -73,22 +78,17 @@ impl Polls {
             self.stirred.insert(shard);
         }
     }
-}
 
-impl Store {
-    /// The machine and the history of a replica that may answer.
-    fn source(&self, shard: ShardId, asks_followers: bool) -> Option<(&KvMachine, &History)> {
-        let group = self.replicas.active(shard).filter(|group| asks_followers || group.leads())?;
-        group.machine().zip(self.histories.get(shard))
-    }
-
-    pub(in crate::store) fn poll(&mut self, ticket: Ticket, Poll { spans, wait, bytes_max, asks_followers }: Poll) {
+    /// Answers a poll, or keeps it until there is news.
+    pub fn poll(&mut self, ticket: Ticket, poll: Poll, sources: &Sources, cx: &mut Context) {
+        let Poll { spans, wait, bytes_max, asks_followers } = poll;
+        let mut reply = |polled| cx.out.send_before_commit.push(Send::Polled { ticket, polled });
         let (mut parts, mut unknown) = (Vec::new(), Vec::new());
         for (span, asked) in (0..).zip(spans) {
             let mut known = Vec::new();
-            for shard in self.keys.shards_in(&asked.range) {
-                let source = self.source(shard, asks_followers);
-                let own = self.keys.held_by(shard).and_then(|own| own.shared_with(&asked.range));
+            for shard in cx.keys.shards_in(&asked.range) {
+                let source = sources.source(shard, asks_followers);
+                let own = cx.keys.held_by(shard).and_then(|own| own.shared_with(&asked.range));
                 let own = if planted(Bug::PollBeyondRange) { own.filter(|_| source.is_none()) } else { own };
                 let range = own.unwrap_or_else(|| asked.range.clone());
                 known.push(range.clone());
@@ -96,7 +96,7 @@ impl Store {
                     unknown.push(Polled {
                         span,
                         range,
-                        news: News::Elsewhere(self.replicas.route(shard, self.id).map(Box::new)),
+                        news: News::Elsewhere(cx.replicas.route(shard, cx.id).map(Box::new)),
                     });
                     continue;
                 };
@@ -111,27 +111,73 @@ impl Store {
             }
             let elsewhere = |range| Polled { span, range, news: News::Elsewhere(None) };
             unknown.extend(asked.range.without(known).into_iter().map(elsewhere));
-            if parts.len() + unknown.len() > PARTS_MAX.max(self.replicas.durable_count() + Poll::SPANS_MAX) {
-                return self.reply_to_poll(ticket, Err("the spans of a poll have too many shards".into()));
+            if parts.len() + unknown.len() > PARTS_MAX.max(cx.replicas.durable_count() + Poll::SPANS_MAX) {
+                return reply(Err("the spans of a poll have too many shards".into()));
             }
         }
         parts.sort_by_key(|part| part.shard);
-        let (until, bytes_max) = (self.now + wait.min(WAIT_MAX), SCAN_BYTES_MAX.min(bytes_max as usize));
+        let (until, bytes_max) = (cx.now + wait.min(WAIT_MAX), SCAN_BYTES_MAX.min(bytes_max as usize));
         let mut poll = Waiting { parts, until, bytes_max, asks_followers };
-        if wait.is_zero() || !unknown.is_empty() || !poll.parts.iter_mut().all(|part| self.follow(part, asks_followers))
+        if wait.is_zero()
+            || !unknown.is_empty()
+            || !poll.parts.iter_mut().all(|part| sources.follow(part, asks_followers))
         {
-            unknown.extend(self.news_for(poll));
-            return self.reply_to_poll(ticket, Ok(unknown));
+            unknown.extend(sources.news_for(poll));
+            return reply(Ok(unknown));
         }
-        if self.polls.by_ticket.len() >= WAITING_MAX {
-            return self.reply_to_poll(ticket, Err(format!("{WAITING_MAX} polls wait in this store")));
+        if self.by_ticket.len() >= WAITING_MAX {
+            return reply(Err(format!("{WAITING_MAX} polls wait in this store")));
         }
-        self.polls.by_shard.extend(poll.parts.iter().map(|part| (part.shard, ticket)));
-        self.polls.by_ticket.insert(ticket, poll);
+        self.by_shard.extend(poll.parts.iter().map(|part| (part.shard, ticket)));
+        self.by_ticket.insert(ticket, poll);
     }
 
-    fn reply_to_poll(&mut self, ticket: Ticket, polled: Result<Vec<Polled>, String>) {
-        self.out.send_before_commit.push(Send::Polled { ticket, polled });
+    fn answer(&mut self, ticket: Ticket, poll: Waiting, sources: &Sources, out: &mut StoreReady) {
+        poll.parts.iter().for_each(|part| _ = self.by_shard.remove(&(part.shard, ticket)));
+        out.send_before_commit.push(Send::Polled { ticket, polled: Ok(sources.news_for(poll)) });
+    }
+
+    /// Answers the polls that have news.
+    pub fn work(&mut self, sources: &Sources, out: &mut StoreReady) {
+        while let Some(shard) = self.stirred.pop_first() {
+            for ticket in self.of(shard).collect::<Vec<_>>() {
+                let mut poll = self.by_ticket.remove(&ticket).expect("it is listed");
+                let first = poll.parts.partition_point(|part| part.shard < shard);
+                let mut own = poll.parts[first..].iter_mut().take_while(|part| part.shard == shard);
+                match own.all(|part| sources.follow(part, poll.asks_followers)) {
+                    true => drop(self.by_ticket.insert(ticket, poll)),
+                    false => self.answer(ticket, poll, sources, out),
+                }
+            }
+        }
+    }
+
+    /// Answers the polls whose time is over.
+    pub fn tick(&mut self, now: Instant, sources: &Sources, out: &mut StoreReady) {
+        let over: Vec<_> = self.by_ticket.extract_if(.., |_, poll| poll.until <= now).collect();
+        over.into_iter().for_each(|(ticket, poll)| self.answer(ticket, poll, sources, out));
+        assert!(self.by_ticket.len() <= WAITING_MAX, "too many polls wait");
+        assert!(!self.by_ticket.is_empty() || self.by_shard.is_empty(), "a shard lists a poll that was answered");
+    }
+}
+
+/// The replicas and histories from which polls are answered.
+pub struct Sources<'a> {
+    replicas: &'a Replicas,
+    histories: &'a Histories,
+    /// A number that changes with the store's traffic. It picks the part of a poll that is served first.
+    rotation: u64,
+}
+
+impl<'a> Sources<'a> {
+    pub fn new(replicas: &'a Replicas, histories: &'a Histories, rotation: u64) -> Self {
+        Sources { replicas, histories, rotation }
+    }
+
+    /// The machine and the history of a replica that may answer.
+    fn source(&self, shard: ShardId, asks_followers: bool) -> Option<(&KvMachine, &History)> {
+        let group = self.replicas.active(shard).filter(|group| asks_followers || group.leads())?;
+        group.machine().zip(self.histories.get(shard))
     }
 
     /// The source of a part, as long as it has the same keys and all their changes.
@@ -155,7 +201,7 @@ impl Store {
     /// The news for all parts. A part that has lost its source gets none: the next poll learns the reason.
     fn news_for(&self, Waiting { mut parts, bytes_max, asks_followers, .. }: Waiting) -> Vec<Polled> {
         // Each part in turn is the first one, so that a busy shard does not keep the others from their share.
-        let first = self.last_token as usize % parts.len().max(1);
+        let first = self.rotation as usize % parts.len().max(1);
         parts.rotate_left(first);
         let (mut polled, mut bytes) = (Vec::new(), 0);
         for part in parts {
@@ -176,33 +222,5 @@ impl Store {
             }
         }
         polled
-    }
-
-    fn answer_poll(&mut self, ticket: Ticket, poll: Waiting) {
-        poll.parts.iter().for_each(|part| _ = self.polls.by_shard.remove(&(part.shard, ticket)));
-        let polled = self.news_for(poll);
-        self.reply_to_poll(ticket, Ok(polled));
-    }
-
-    /// Answers the polls that have news.
-    pub(in crate::store) fn work_on_polls(&mut self) {
-        while let Some(shard) = self.polls.stirred.pop_first() {
-            for ticket in self.polls.of(shard).collect::<Vec<_>>() {
-                let mut poll = self.polls.by_ticket.remove(&ticket).expect("it is listed");
-                let first = poll.parts.partition_point(|part| part.shard < shard);
-                let mut own = poll.parts[first..].iter_mut().take_while(|part| part.shard == shard);
-                match own.all(|part| self.follow(part, poll.asks_followers)) {
-                    true => drop(self.polls.by_ticket.insert(ticket, poll)),
-                    false => self.answer_poll(ticket, poll),
-                }
-            }
-        }
-    }
-
-    /// Answers the polls whose time is over.
-    pub(in crate::store) fn tick_polls(&mut self) {
-        let now = self.now;
-        let over: Vec<_> = self.polls.by_ticket.extract_if(.., |_, poll| poll.until <= now).collect();
-        over.into_iter().for_each(|(ticket, poll)| self.answer_poll(ticket, poll));
     }
 }
