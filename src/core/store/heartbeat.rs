@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{
     Send, Store, StoreStats, Ticket,
+    feature::context,
     lifecycle::replica::{Announced, Open, State},
     requests::polls::Sources,
     route,
@@ -56,7 +57,7 @@ impl Store {
         let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
         self.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();
-        self.tick_holds();
+        self.holds.tick(&mut context!(self));
         self.tick_cuts();
         self.ask_membership(now);
         self.count_rows();

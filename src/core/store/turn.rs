@@ -289,7 +289,7 @@ impl Store {
         }
         self.out.facts.extend(ready.facts);
         self.look_for_lifetimes(shard);
-        self.check_lines(shard);
+        self.holds.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
         snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot, batch.view()));

@@ -28,7 +28,7 @@ pub mod replica;
 use std::collections::BTreeSet;
 
 use self::replica::{Creating, FirstLeader, Installing, Open, Quarantined, Replica, State};
-use super::{Store, contained::contained_rows};
+use super::{Store, contained::contained_rows, feature::context};
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key},
     log,
@@ -320,7 +320,7 @@ impl Store {
         self.activity.forget(shard);
         self.histories.forget(shard);
         self.polls.stir(shard);
-        self.check_lines(shard);
+        self.holds.check_lines(shard, &mut context!(self));
         self.forget_confirmations(shard);
         for token in self.waiting.tokens_of(shard) {
             probe!("a replica is destroyed or quarantined while requests wait");

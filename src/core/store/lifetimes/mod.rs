@@ -19,7 +19,7 @@ use self::{
     clock::Clock,
     known::{KNOWN_BYTES, Known},
 };
-use super::{Store, budget::Budget};
+use super::{Store, budget::Budget, feature::context};
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
@@ -266,7 +266,7 @@ impl Store {
             } else {
                 expiries.look(view, &from, end, &mut budget, &mut holds)
             };
-            holds.into_iter().for_each(|(key, holder)| self.learn_hold(shard, key, &holder));
+            holds.into_iter().for_each(|(key, holder)| self.holds.learn(shard, key, &holder, &mut context!(self)));
             match next {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 next => drop(next?.map(|next| self.lifetimes.walks.insert(shard, next))),

@@ -21,8 +21,8 @@ use crate::{
     engine::{EngineError, View},
     probe::probe,
     raft::Refused,
-    shard::{self, ShardView, Transacted},
-    store::{Overdue, Send, Store, Ticket},
+    shard::{self, ShardView},
+    store::{Overdue, Send, Ticket, feature::Context, lifecycle::replica::Replicas},
     types::{Instant, KeyRange, ShardId},
     wire::{DataReply, Holder, LongHold, Op, Refusal, Take, TxnAnswer, TxnId, TxnOp},
 };
@@ -72,10 +72,26 @@ impl Line {
     }
 }
 
+/// The leadership under which lines are valid.
+#[derive(Clone, Copy, PartialEq)]
+struct Leadership {
+    term: u64,
+    /// The version of the shard's range.
+    version: u64,
+}
+
+impl Leadership {
+    /// `None` unless this store leads `shard`. A frozen shard has no lines either.
+    fn of(shard: ShardId, replicas: &Replicas) -> Option<Leadership> {
+        let group = replicas.group(shard).filter(|group| group.leads())?;
+        let machine = group.machine().filter(|own| !own.is_frozen())?;
+        Some(Leadership { term: group.leadership().1, version: machine.shard().epoch.version })
+    }
+}
+
 /// The lines of one shard.
 struct Lines {
-    /// The term of the leader, and the version of the shard's range.
-    of: (u64, u64),
+    of: Leadership,
     by_key: BTreeMap<Bytes, Line>,
 }
 
@@ -120,10 +136,232 @@ impl Holds {
             self.moving.insert((shard, key));
         }
     }
+
+    fn line_of(&mut self, shard: ShardId, key: Bytes, cx: &mut Context) -> Option<&mut Line> {
+        self.check_lines(shard, cx);
+        let of = Leadership::of(shard, cx.replicas)
+            .filter(|_| cx.replicas.descriptor(shard).is_some_and(|own| own.range.contains(&key)))?;
+        let lines = self.shards.entry(shard).or_insert(Lines { of, by_key: BTreeMap::new() });
+        Some(lines.by_key.entry(key).or_default())
+    }
+
+    /// The row of `key` has a hold of `holder`.
+    pub fn learn(&mut self, shard: ShardId, key: Bytes, holder: &Holder, cx: &mut Context) {
+        let now = cx.now;
+        if let Some(line) = self.line_of(shard, key, cx).filter(|line| !line.is_held_by(Some(holder.id))) {
+            line.held = Some(Held { holder: holder.clone(), since: now, due: now + DUE, is_ending: false });
+        }
+    }
+
+    /// The way of a write that is about to be proposed. A hold that waits is cut before its first key with a line.
+    pub fn way_of(&mut self, request: &mut Waiting, cx: &mut Context) -> Way {
+        let Some(lines) = self.shards.get(&request.shard) else { return Way::Free };
+        let is_closed = |key: &Bytes, id| {
+            let is_its_turn = matches!(&request.turn, Turn::After(own) if own == key);
+            lines.by_key.get(key).is_some_and(|line| !line.is_held_by(id) && !is_its_turn && !line.is_opening())
+        };
+        let closed = match &mut request.op {
+            Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
+            Op::Txn(op) => match &**op {
+                op @ (TxnOp::Run(..) | TxnOp::Commit(..)) => op.keys().find(|key| is_closed(key, None)).cloned(),
+                TxnOp::Hold(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.holder.id))) {
+                    Some(place) if take.waits && place > 0 => {
+                        *op = Arc::new(TxnOp::Hold(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));
+                        None
+                    }
+                    place => place.map(|place| take.keys[place].0.clone()),
+                },
+                TxnOp::Settle(id, keys) => {
+                    keys.iter().for_each(|(key, _)| self.leave_line(request.shard, key, *id, cx));
+                    None
+                }
+                TxnOp::SettleMany(keys) => {
+                    keys.iter().for_each(|(key, (id, _))| self.leave_line(request.shard, key, *id, cx));
+                    None
+                }
+                _ => None,
+            },
+            _ => None,
+        };
+        closed.map_or(Way::Free, |key| Way::at(&key, request))
+    }
+
+    /// The transaction is about to release this key, and waits for it no more.
+    fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
+        let Some(line) = self.line(shard, key) else { return };
+        line.held.iter_mut().for_each(|held| held.is_ending |= held.holder.id == id);
+        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
+        let own: Vec<_> = line.writes.extract_if(.., |_, request| is_own(&request.op)).collect();
+        own.into_iter().for_each(|(_, request)| refuse(request, Refusal::Held, cx));
+    }
+
+    /// A request has met a hold of `holder` on `key`. Gives the answer, unless it waits.
+    pub fn meet(&mut self, request: Waiting, key: Bytes, holder: &Holder, cx: &mut Context) -> Option<Send> {
+        self.learn(request.shard, key.clone(), holder, cx);
+        match Way::at(&key, &request) {
+            Way::Wait(key) if request.op.is_read() => {
+                self.wait_in_line(Waiting { turn: Turn::Past(holder.id), ..request }, key, cx)
+            }
+            Way::Wait(key) => self.wait_in_line(request, key, cx),
+            _ => Some(Send::Reply { ticket: request.ticket, reply: TxnAnswer::Conflict.into() }),
+        }
+    }
+
+    /// Gives the refusal if this store does not lead the key.
+    pub fn wait_in_line(&mut self, request: Waiting, key: Bytes, cx: &mut Context) -> Option<Send> {
+        let (ticket, shard) = (request.ticket, request.shard);
+        if self.line_of(shard, key.clone(), cx).is_none() {
+            probe!(request.op.is_read(), "a follower refuses the read of a held key");
+            return Some(Send::Reply {
+                ticket,
+                reply: DataReply::Refused(cx.replicas.refusal_of(shard, Refused::NotLeader)),
+            });
+        }
+        // A tick would refuse it too late, and its sender could not know that it did not happen.
+        if !request.op.may_repeat() && request.until < next_refusals(cx) {
+            return Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Held) });
+        }
+        probe!(request.op.is_read(), "a read waits for a held key");
+        probe!(!request.op.is_read(), "a write waits for a held key");
+        cx.waiting.set_aside(&request);
+        let line = self.line(shard, &key).expect("made just now");
+        match request.op.is_read() {
+            true => line.reads.push(request),
+            false => drop(line.writes.insert((request.until, ticket), request)),
+        }
+        if line.held.is_none() {
+            self.moving.insert((shard, key));
+        }
+        None
+    }
+
+    /// The proposal of `request` has a result. The line that it has left may move again.
+    #[inline]
+    pub fn wake_line_of(&mut self, request: &Waiting) {
+        let Turn::After(key) = &request.turn else { return };
+        if let Some(line) = self.line(request.shard, key).filter(|line| line.passing == Some(request.ticket)) {
+            line.passing = None;
+            self.moving.insert((request.shard, key.clone()));
+        }
+    }
+
+    /// Learns from the result of a transaction's request.
+    pub fn learn_transacted(&mut self, request: &Waiting, answer: &TxnAnswer, released: Vec<Bytes>, cx: &mut Context) {
+        let shard = request.shard;
+        if let (Op::Txn(op), TxnAnswer::Seen(seen)) = (&request.op, answer)
+            && let TxnOp::Hold(take) = &**op
+        {
+            take.keys.iter().take(seen.len()).for_each(|(key, _)| self.learn(shard, key.clone(), &take.holder, cx));
+        }
+        if let (Op::Txn(op), TxnAnswer::Concluded(_, settlements)) = (&request.op, answer)
+            && let TxnOp::Commit(holder, ..) = &**op
+            && settlements.iter().any(|(_, effect)| effect.is_some())
+        {
+            self.learn(shard, holder.anchor.clone(), holder, cx);
+        }
+        released.into_iter().for_each(|key| self.release(shard, key));
+    }
+
+    /// Refuses the requests that wait for keys which this store leads no more.
+    pub fn check_lines(&mut self, shard: ShardId, cx: &mut Context) {
+        let Some(of) = self.shards.get(&shard).map(|lines| lines.of) else { return };
+        let led = Leadership::of(shard, cx.replicas);
+        if led == Some(of) {
+            return;
+        }
+        let mut lines = self.shards.remove(&shard).expect("looked at just now");
+        let led = led.filter(|led| led.term == of.term).zip(cx.replicas.descriptor(shard));
+        let is_lost = |key: &Bytes| led.is_none_or(|(_, own)| !own.range.contains(key));
+        let lost: Vec<_> = lines.by_key.extract_if(.., |key, _| is_lost(key)).collect();
+        self.shards.extend(led.map(|(of, _)| (shard, Lines { of, ..lines })));
+        for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
+            probe!("a split or an election refuses a request that waits for a held key");
+            refuse(request, cx.replicas.refusal_of(shard, Refused::NotLeader), cx);
+        }
+    }
+
+    /// Refuses requests while their senders still wait, and finds the holds that are due.
+    pub fn tick(&mut self, cx: &mut Context) {
+        self.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.check_lines(shard, cx));
+        self.shards.retain(|_, lines| !lines.by_key.is_empty());
+        let (mut late, soon) = (Vec::new(), next_refusals(cx));
+        for (shard, lines) in &mut self.shards {
+            for (key, line) in &mut lines.by_key {
+                assert!(line.writes.len() + line.reads.len() <= cx.waiting.len(), "{shard}: a line is not counted");
+                late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
+                late.extend(line.reads.extract_if(.., |request| request.until < soon));
+                if let Some(held) = line.held.as_mut().filter(|held| held.due <= cx.now) {
+                    held.due = cx.now + AGAIN;
+                    self.due.insert((*shard, key.clone()));
+                }
+            }
+        }
+        late.into_iter().for_each(|request| refuse(request, Refusal::Held, cx));
+    }
+
+    /// The next line that may move. Its reads leave it all at once, and are to be begun again.
+    pub fn next_moving(&mut self, cx: &mut Context) -> Option<(ShardId, Bytes, Vec<Waiting>)> {
+        while let Some((shard, key)) = self.moving.pop_first() {
+            self.check_lines(shard, cx);
+            if let Some(line) = self.line(shard, &key) {
+                return Some((shard, key, std::mem::take(&mut line.reads)));
+            }
+        }
+        None
+    }
+
+    /// Takes the write with the earliest deadline out of the line, if the key is free. Drops a line without writes.
+    pub fn next_write(&mut self, shard: ShardId, key: &Bytes) -> Option<Waiting> {
+        let line = self.line(shard, key).filter(|line| line.held.is_none() && line.passing.is_none())?;
+        let Some((_, write)) = line.writes.pop_first() else {
+            self.shards.get_mut(&shard)?.by_key.remove(key);
+            return None;
+        };
+        Some(Waiting { turn: Turn::After(key.clone()), ..write })
+    }
+
+    /// The write from [`Self::next_write`] is proposed and will lock the key. The line waits for its result.
+    pub fn stop_line_behind(&mut self, shard: ShardId, key: &[u8], ticket: Ticket) {
+        if let Some(line) = self.line(shard, key) {
+            assert!(line.passing.is_none(), "{shard}: two requests have left a line to lock one key");
+            line.passing = Some(ticket);
+        }
+    }
+
+    /// Gives the reports of the due locks that `view` still has. Adds shards with a damaged row to `broken`.
+    pub fn take_overdue(
+        &mut self,
+        view: &View,
+        now: Instant,
+        broken: &mut Vec<(ShardId, String)>,
+    ) -> Result<Vec<Send>, EngineError> {
+        if self.due.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut overdue = BTreeMap::<(ShardId, Holder), Overdue>::new();
+        for (shard, key) in std::mem::take(&mut self.due) {
+            if broken.last().is_some_and(|(damaged, _)| *damaged == shard) {
+                continue;
+            }
+            let Some(held) = self.line(shard, &key).and_then(|line| line.held.as_ref()) else { continue };
+            let (holder, age) = (held.holder.clone(), now.since(held.since));
+            match shard::read_row(&ShardView::new(view, shard), &key) {
+                Err(EngineError::Damaged(why)) => broken.push((shard, why)),
+                Err(error) => return Err(error),
+                Ok(Ok(row)) if row.hold.as_ref().is_some_and(|hold| hold.holder == holder) => {
+                    let hold = LongHold { id: holder.id, shard, age };
+                    let new = Overdue { hold, holder: holder.clone(), keys: Vec::new() };
+                    overdue.entry((shard, holder)).or_insert(new).keys.push(key);
+                }
+                Ok(_) => self.release(shard, key),
+            }
+        }
+        Ok(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))).collect())
+    }
 }
 
 /// The way of a new write past the lines.
-pub(super) enum Way {
+pub enum Way {
     /// It is proposed.
     Free,
     /// It waits for this key.
@@ -148,223 +386,40 @@ impl Way {
     }
 }
 
-impl Store {
-    /// The term in which this store leads `shard`, and the version of its range. A frozen shard has no lines.
-    fn led(&self, shard: ShardId) -> Option<(u64, u64)> {
-        let group = self.replicas.group(shard).filter(|group| group.leads())?;
-        Some((group.leadership().1, group.machine().filter(|own| !own.is_frozen())?.shard().epoch.version))
-    }
+/// A request is refused if its sender gives up before this time.
+fn next_refusals(cx: &Context) -> Instant {
+    cx.now + 2 * cx.config.group.tick
+}
 
-    fn line_of(&mut self, shard: ShardId, key: Bytes) -> Option<&mut Line> {
-        self.check_lines(shard);
-        let of =
-            self.led(shard).filter(|_| self.replicas.descriptor(shard).is_some_and(|own| own.range.contains(&key)))?;
-        let lines = self.holds.shards.entry(shard).or_insert(Lines { of, by_key: BTreeMap::new() });
-        Some(lines.by_key.entry(key).or_default())
-    }
+/// Refuses a request that has waited in a line.
+fn refuse(request: Waiting, refusal: Refusal, cx: &mut Context) {
+    cx.waiting.take_back(&request);
+    cx.out.reply(request.ticket, DataReply::Refused(refusal));
+}
 
-    /// The row of `key` has a hold of `holder`.
-    pub(in crate::store) fn learn_hold(&mut self, shard: ShardId, key: Bytes, holder: &Holder) {
-        let now = self.now;
-        if let Some(line) = self.line_of(shard, key).filter(|line| !line.is_held_by(Some(holder.id))) {
-            line.held = Some(Held { holder: holder.clone(), since: now, due: now + DUE, is_ending: false });
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// The way of a write that is about to be proposed. A hold that waits is cut before its first key with a line.
-    pub(super) fn way_of(&mut self, request: &mut Waiting) -> Way {
-        let Some(lines) = self.holds.shards.get(&request.shard) else { return Way::Free };
-        let is_closed = |key: &Bytes, id| {
-            let is_its_turn = matches!(&request.turn, Turn::After(own) if own == key);
-            lines.by_key.get(key).is_some_and(|line| !line.is_held_by(id) && !is_its_turn && !line.is_opening())
-        };
-        let closed = match &mut request.op {
-            Op::Write(write) => Some(&write.key).filter(|key| is_closed(key, None)).cloned(),
-            Op::Txn(op) => match &**op {
-                op @ (TxnOp::Run(..) | TxnOp::Commit(..)) => op.keys().find(|key| is_closed(key, None)).cloned(),
-                TxnOp::Hold(take) => match take.keys.iter().position(|(key, _)| is_closed(key, Some(take.holder.id))) {
-                    Some(place) if take.waits && place > 0 => {
-                        *op = Arc::new(TxnOp::Hold(Take { keys: take.keys[..place].to_vec(), ..take.clone() }));
-                        None
-                    }
-                    place => place.map(|place| take.keys[place].0.clone()),
-                },
-                TxnOp::Settle(id, keys) => {
-                    keys.iter().for_each(|(key, _)| self.leave_line(request.shard, key, *id));
-                    None
-                }
-                TxnOp::SettleMany(keys) => {
-                    keys.iter().for_each(|(key, (id, _))| self.leave_line(request.shard, key, *id));
-                    None
-                }
-                _ => None,
-            },
-            _ => None,
-        };
-        closed.map_or(Way::Free, |key| Way::at(&key, request))
-    }
+    #[test]
+    fn writes_leave_by_deadline_and_none_passes_a_proposed_lock() {
+        let (shard, key) = (ShardId(1), Bytes::from_static(b"k"));
+        let mut line = Line::default();
+        for (ticket, until) in [(Ticket(1), Instant(9)), (Ticket(2), Instant(5))] {
+            let op = Op::Split { key: key.clone() };
+            line.writes
+                .insert((until, ticket), Waiting { ticket, shard, op, since: Instant(0), until, turn: Turn::First });
+        }
+        let lines = Lines { of: Leadership { term: 1, version: 1 }, by_key: [(key.clone(), line)].into() };
+        let mut holds = Holds { shards: [(shard, lines)].into(), ..Holds::default() };
 
-    /// The transaction is about to release this key, and waits for it no more.
-    fn leave_line(&mut self, shard: ShardId, key: &[u8], id: TxnId) {
-        let Some(line) = self.holds.line(shard, key) else { return };
-        line.held.iter_mut().for_each(|held| held.is_ending |= held.holder.id == id);
-        let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
-        let own: Vec<_> = line.writes.extract_if(.., |_, request| is_own(&request.op)).collect();
-        own.into_iter().for_each(|(_, request)| self.refuse_set_aside(request, Refusal::Held));
-    }
-
-    /// A request has met a hold of `holder` on `key`. Gives the answer, unless it waits.
-    pub(super) fn meet_hold(&mut self, request: Waiting, key: Bytes, holder: &Holder) -> Option<Send> {
-        self.learn_hold(request.shard, key.clone(), holder);
-        match Way::at(&key, &request) {
-            Way::Wait(key) if request.op.is_read() => {
-                self.wait_in_line(Waiting { turn: Turn::Past(holder.id), ..request }, key)
-            }
-            Way::Wait(key) => self.wait_in_line(request, key),
-            _ => Some(Send::Reply { ticket: request.ticket, reply: TxnAnswer::Conflict.into() }),
-        }
-    }
-
-    /// Gives the refusal if this store does not lead the key.
-    pub(super) fn wait_in_line(&mut self, request: Waiting, key: Bytes) -> Option<Send> {
-        let (ticket, shard) = (request.ticket, request.shard);
-        if self.line_of(shard, key.clone()).is_none() {
-            probe!(request.op.is_read(), "a follower refuses the read of a held key");
-            return Some(Send::Reply {
-                ticket,
-                reply: DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader)),
-            });
-        }
-        // A tick would refuse it too late, and its sender could not know that it did not happen.
-        if !request.op.may_repeat() && request.until < self.next_refusals() {
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Held) });
-        }
-        probe!(request.op.is_read(), "a read waits for a held key");
-        probe!(!request.op.is_read(), "a write waits for a held key");
-        self.waiting.set_aside(&request);
-        let line = self.holds.line(shard, &key).expect("made just now");
-        match request.op.is_read() {
-            true => line.reads.push(request),
-            false => drop(line.writes.insert((request.until, ticket), request)),
-        }
-        if line.held.is_none() {
-            self.holds.moving.insert((shard, key));
-        }
-        None
-    }
-
-    /// The proposal of `request` has a result. The line that it has left may move again.
-    pub(super) fn has_passed(&mut self, request: &Waiting) {
-        let Turn::After(key) = &request.turn else { return };
-        if let Some(line) = self.holds.line(request.shard, key).filter(|line| line.passing == Some(request.ticket)) {
-            line.passing = None;
-            self.holds.moving.insert((request.shard, key.clone()));
-        }
-    }
-
-    /// Learns from the result of a transaction's request, and gives the answer.
-    pub(super) fn learn_transacted(&mut self, request: &Waiting, transacted: Transacted) -> DataReply {
-        let (shard, Transacted { answer, released, dues }) = (request.shard, transacted);
-        if let (Op::Txn(op), TxnAnswer::Seen(seen)) = (&request.op, &answer)
-            && let TxnOp::Hold(take) = &**op
-        {
-            take.keys.iter().take(seen.len()).for_each(|(key, _)| self.learn_hold(shard, key.clone(), &take.holder));
-        }
-        if let (Op::Txn(op), TxnAnswer::Concluded(_, settlements)) = (&request.op, &answer)
-            && let TxnOp::Commit(holder, ..) = &**op
-            && settlements.iter().any(|(_, effect)| effect.is_some())
-        {
-            self.learn_hold(shard, holder.anchor.clone(), holder);
-        }
-        released.into_iter().for_each(|key| self.holds.release(shard, key));
-        dues.into_iter().for_each(|(key, due)| self.learn_due(shard, key, due));
-        answer.into()
-    }
-
-    /// Refuses the requests that wait for keys which this store leads no more.
-    pub(in crate::store) fn check_lines(&mut self, shard: ShardId) {
-        let Some(of) = self.holds.shards.get(&shard).map(|lines| lines.of) else { return };
-        let led = self.led(shard);
-        if led == Some(of) {
-            return;
-        }
-        let mut lines = self.holds.shards.remove(&shard).expect("looked at just now");
-        let led = led.filter(|(term, _)| *term == of.0).zip(self.replicas.descriptor(shard));
-        let is_lost = |key: &Bytes| led.is_none_or(|(_, own)| !own.range.contains(key));
-        let lost: Vec<_> = lines.by_key.extract_if(.., |key, _| is_lost(key)).collect();
-        self.holds.shards.extend(led.map(|(of, _)| (shard, Lines { of, ..lines })));
-        for request in lost.into_iter().flat_map(|(_, line)| line.into_requests()) {
-            probe!("a split or an election refuses a request that waits for a held key");
-            self.refuse_set_aside(request, self.replicas.refusal_of(shard, Refused::NotLeader));
-        }
-    }
-
-    /// A request is refused if its sender gives up before this time.
-    fn next_refusals(&self) -> Instant {
-        self.now + 2 * self.config.group.tick
-    }
-
-    /// Refuses requests while their senders still wait, and finds the holds that are due.
-    pub(in crate::store) fn tick_holds(&mut self) {
-        self.holds.shards.keys().copied().collect::<Vec<_>>().into_iter().for_each(|shard| self.check_lines(shard));
-        self.holds.shards.retain(|_, lines| !lines.by_key.is_empty());
-        let (mut late, soon) = (Vec::new(), self.next_refusals());
-        for (shard, lines) in &mut self.holds.shards {
-            for (key, line) in &mut lines.by_key {
-                late.extend(line.writes.extract_if(..(soon, Ticket(0)), |_, _| true).map(|(_, request)| request));
-                late.extend(line.reads.extract_if(.., |request| request.until < soon));
-                if let Some(held) = line.held.as_mut().filter(|held| held.due <= self.now) {
-                    held.due = self.now + AGAIN;
-                    self.holds.due.insert((*shard, key.clone()));
-                }
-            }
-        }
-        late.into_iter().for_each(|request| self.refuse_set_aside(request, Refusal::Held));
-    }
-
-    /// Reports the holds that are due, and moves the lines of released keys.
-    pub(in crate::store) fn work_on_holds(&mut self, view: &View) -> Result<(), EngineError> {
-        self.report_holds(view)?;
-        while let Some((shard, key)) = self.holds.moving.pop_first() {
-            self.check_lines(shard);
-            let Some(line) = self.holds.line(shard, &key) else { continue };
-            for read in std::mem::take(&mut line.reads) {
-                self.take_up(read);
-            }
-            while let Some(line) =
-                self.holds.line(shard, &key).filter(|line| line.held.is_none() && line.passing.is_none())
-            {
-                let Some((_, write)) = line.writes.pop_first() else {
-                    self.holds.shards.get_mut(&shard).and_then(|lines| lines.by_key.remove(&key));
-                    break;
-                };
-                let is_hold = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Hold(_)));
-                let (ticket, before) = (write.ticket, self.waiting.count_of(shard));
-                self.take_up(Waiting { turn: Turn::After(key.clone()), ..write });
-                let is_passing = is_hold && self.waiting.count_of(shard) > before;
-                self.holds.line(shard, &key).into_iter().for_each(|line| line.passing = is_passing.then_some(ticket));
-            }
-        }
-        Ok(())
-    }
-
-    fn report_holds(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut overdue = BTreeMap::<(ShardId, Holder), Overdue>::new();
-        for (shard, key) in std::mem::take(&mut self.holds.due) {
-            let Some(held) = self.holds.line(shard, &key).and_then(|line| line.held.as_ref()) else { continue };
-            let (holder, age) = (held.holder.clone(), self.now.since(held.since));
-            match shard::read_row(&ShardView::new(view, shard), &key) {
-                Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
-                Err(error) => return Err(error),
-                Ok(Ok(row)) if row.hold.as_ref().is_some_and(|hold| hold.holder == holder) => {
-                    let hold = LongHold { id: holder.id, shard, age };
-                    let new = Overdue { hold, holder: holder.clone(), keys: Vec::new() };
-                    overdue.entry((shard, holder)).or_insert(new).keys.push(key);
-                }
-                Ok(_) => self.holds.release(shard, key),
-            }
-        }
-        self.out.send_before_commit.extend(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))));
-        Ok(())
+        let first = holds.next_write(shard, &key).unwrap();
+        assert_eq!(first.ticket, Ticket(2));
+        holds.stop_line_behind(shard, &key, first.ticket);
+        assert!(holds.next_write(shard, &key).is_none());
+        holds.wake_line_of(&first);
+        assert_eq!(holds.next_write(shard, &key).unwrap().ticket, Ticket(1));
+        assert!(holds.next_write(shard, &key).is_none());
+        assert_eq!(holds.len(), 0);
     }
 }

@@ -1,6 +1,7 @@
 //! Requests: each is proposed, read, or refused with the routes that the router lacks. And their answers.
 
 pub mod cuts;
+mod drive;
 pub mod exports;
 pub mod holds;
 mod limits;
@@ -18,13 +19,13 @@ use self::{
     read::{Reader, Unread, bytes_of, read},
     waiting::{Turn, Waiting},
 };
-use super::{Send, Store, Ticket, contained::contained};
+use super::{Send, Store, Ticket, contained::contained, feature::context};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome, Refused},
-    shard::{Blocked, Command, Proposal, Reply, ShardView},
+    shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardRoute, Stale},
     wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, Written},
 };
@@ -47,19 +48,6 @@ impl Store {
         if let Err(refusal) = self.try_request(request, epoch_version) {
             self.out.reply(ticket, DataReply::Refused(refusal));
         }
-    }
-
-    /// Begins a request again that has waited for a held key or for a cut. Its shard may have been split meanwhile.
-    fn take_up(&mut self, request: Waiting) {
-        self.waiting.take_back(&request);
-        let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
-        self.begin_or_refuse(request, epoch_version);
-    }
-
-    /// Refuses a request that has waited for a held key.
-    fn refuse_set_aside(&mut self, request: Waiting, refusal: Refusal) {
-        self.waiting.take_back(&request);
-        self.out.reply(request.ticket, DataReply::Refused(refusal));
     }
 
     fn try_request(&mut self, request: Waiting, epoch_version: u64) -> Result<(), Refusal> {
@@ -158,11 +146,11 @@ impl Store {
             self.pause_write(request);
             return Ok(());
         }
-        match self.way_of(&mut request) {
+        match self.holds.way_of(&mut request, &mut context!(self)) {
             Way::Free => return self.propose_write(request, epoch_version),
             Way::Conflict => self.out.reply(request.ticket, TxnAnswer::Conflict.into()),
             Way::Wait(key) => {
-                let refusal = self.wait_in_line(request, key);
+                let refusal = self.holds.wait_in_line(request, key, &mut context!(self));
                 self.out.send_before_commit.extend(refusal);
             }
         }
@@ -273,11 +261,20 @@ impl Store {
                 || self.merge_outcome(token, &outcome);
             return None;
         };
-        self.has_passed(&request);
+        self.holds.wake_line_of(&request);
         let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
-            Outcome::Applied(Reply::Held(key, holder)) => return self.meet_hold(request, key, &holder),
-            Outcome::Applied(Reply::Transacted(transacted)) => self.learn_transacted(&request, *transacted),
+            Outcome::Applied(Reply::Held(key, holder)) => {
+                return self.holds.meet(request, key, &holder, &mut context!(self));
+            }
+            Outcome::Applied(Reply::Transacted(transacted)) => {
+                let Transacted { answer, released, dues } = *transacted;
+                self.holds.learn_transacted(&request, &answer, released, &mut context!(self));
+                for (key, due) in dues {
+                    self.learn_due(shard, key, due);
+                }
+                answer.into()
+            }
             Outcome::Applied(Reply::Written(written, due)) => {
                 due.into_iter().for_each(|due| self.learn_due(shard, Bytes::copy_from_slice(op.key()), due));
                 DataReply::Done(Answer::Written(written))
@@ -331,7 +328,7 @@ impl Store {
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
         if let Err(Unread::Held(blocked)) = read {
             let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
-            return Ok(self.meet_hold(request, key, &holder));
+            return Ok(self.holds.meet(request, key, &holder, &mut context!(self)));
         }
         if let Err(Unread::Expired(due)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, Bytes::copy_from_slice(op.key()), due);
