@@ -41,7 +41,8 @@ impl Store {
                 continue;
             };
             if confirmation.step == ConfirmStep::Ask {
-                let answer = group.answer(&confirmation, || self.time_for_followers(shard));
+                let answer =
+                    group.answer(&confirmation, || self.lifetimes.time_for_followers(shard, &self.replicas, self.now));
                 self.confirmations.outgoing.entry(store).or_default().push(answer);
                 continue;
             }

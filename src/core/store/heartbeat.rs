@@ -9,6 +9,7 @@ use super::{
     lifecycle::replica::{Announced, Open, State},
     requests::polls::Sources,
     route,
+    tokens::Proposer,
 };
 use crate::{
     config::ClusterSettings,
@@ -54,7 +55,7 @@ impl Store {
         self.tick_merges();
         self.settle_shards();
         self.report_activity();
-        let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
+        let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
         self.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();
         self.holds.tick(&mut context!(self));
@@ -143,7 +144,7 @@ impl Store {
             ("frozen replicas", unsettled(KvMachine::is_frozen)),
             ("grown replicas", unsettled(KvMachine::is_grown)),
             ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),
-            ("removals of expired keys", self.lifetimes.len()),
+            ("removals of expired keys", self.tokens.pending(Proposer::Expiry).count()),
             ("recoveries", self.recoveries.len()),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64)).collect()

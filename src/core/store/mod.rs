@@ -28,6 +28,7 @@ mod requests;
 mod rows_needed;
 mod snapshot;
 mod status;
+mod tokens;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,10 +46,9 @@ use self::{
     contained::contained,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
-    requests::{
-        cuts::Cuts, exports, holds::Holds, polls::Polls, ranges::Sweeps, throttle::Throttle, waiting::WaitingRequests,
-    },
+    requests::{cuts::Cuts, exports, holds::Holds, polls::Polls, throttle::Throttle, waiting::WaitingRequests},
     snapshot::{receive::Receivings, send::Sending},
+    tokens::{Proposer, Tokens},
 };
 use crate::{
     engine::{EngineError, Table, View},
@@ -79,7 +79,8 @@ pub struct Store {
     splits: Splits,
     merges: Merges,
     absorptions: Absorptions,
-    sweeps: Sweeps,
+    /// Whether a range deletion or a sweep was applied in this turn.
+    is_sweep_due: bool,
     /// Replicas whose leader may have to finish a merge or a deletion.
     unsettled: BTreeSet<ShardId>,
     activity: activity::Meter,
@@ -111,6 +112,7 @@ pub struct Store {
     /// See [`Store::omit_proofs`].
     has_observer: bool,
     waiting: WaitingRequests,
+    tokens: Tokens,
     /// The newest version of the cluster that a request has needed.
     newest_used: ClusterVersion,
     /// The version of the cluster, see [`Store::learn_version`].
@@ -121,7 +123,6 @@ pub struct Store {
     row_bytes_left: u64,
     /// The shard that used up the last turn's bytes of old rows. The shards after it go first, so that none starves.
     used_up_by: Option<ShardId>,
-    last_token: u64,
     /// Messages and facts since the last turn, in the order in which they arose.
     out: StoreReady,
     now: Instant,
@@ -158,7 +159,7 @@ impl Store {
             splits: Splits::default(),
             merges: Merges::default(),
             absorptions: Absorptions::default(),
-            sweeps: Sweeps::default(),
+            is_sweep_due: false,
             unsettled: BTreeSet::new(),
             activity: activity::Meter::default(),
             histories: history::Histories::default(),
@@ -178,12 +179,12 @@ impl Store {
             last_used: Instant::default(),
             has_observer: true,
             waiting: WaitingRequests::default(),
+            tokens: Tokens::default(),
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
             answered_bytes: 0,
             row_bytes_left: 0,
             used_up_by: None,
-            last_token: 1,
             out: StoreReady::default(),
             now: Instant::default(),
             due: heartbeat::Due::default(),
@@ -257,16 +258,13 @@ impl Store {
     }
 
     /// Proposes a command of the store's own. Gives the token of its outcome; `None` if it is refused.
-    fn propose(&mut self, shard: ShardId, command: &Command) -> Option<u64> {
-        let token = self.new_token();
+    fn propose(&mut self, shard: ShardId, command: &Command, proposer: Proposer) -> Option<u64> {
+        let token = self.tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.touch(shard);
-        proposed?.ok().map(|()| token)
-    }
-
-    fn new_token(&mut self) -> u64 {
-        self.last_token += 1;
-        self.last_token
+        proposed?.ok()?;
+        self.tokens.assign(token, shard, proposer);
+        Some(token)
     }
 
     fn touch(&mut self, shard: ShardId) {

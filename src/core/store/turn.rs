@@ -56,7 +56,7 @@ impl Store {
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
             Input::CutTime { cut, is_over } => self.time_cut(cut, is_over),
             Input::Poll(ticket, poll) => {
-                let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
+                let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
                 self.polls.poll(ticket, *poll, &sources, &mut context!(self));
             }
             Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
@@ -67,7 +67,8 @@ impl Store {
             Input::Gone(store) => self.gone(store),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
             Input::HandOver => {
-                self.write_times();
+                self.lifetimes.demand_times();
+                self.tick_lifetimes();
                 self.with_each_active_group(|group| {
                     group.hand_over();
                     true
@@ -97,7 +98,7 @@ impl Store {
             return;
         }
         self.absorptions.hear(&message);
-        self.pass_time(shard, &mut inner);
+        self.lifetimes.pass_time(shard, &mut inner, &mut context!(self));
         let now = self.now;
         let has_work = self.with_group(shard, |group| {
             group.note_arrival(&inner, now);
@@ -204,7 +205,7 @@ impl Store {
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
         self.copy(batch, Store::sweep_garbage)?;
-        let sources = Sources::new(&self.replicas, &self.histories, self.last_token);
+        let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
         self.polls.work(&sources, &mut self.out);
         self.send_confirmations();
         self.status.report(&self.replicas, &mut self.out);
@@ -272,7 +273,9 @@ impl Store {
             }
         }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
-        ready.timed.into_iter().for_each(|entry| self.set_clock(shard, entry));
+        for entry in ready.timed {
+            self.lifetimes.set_clock(shard, entry, &self.replicas, self.now);
+        }
         let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let answer = self.answer_refused_read(token);
@@ -288,7 +291,7 @@ impl Store {
             }
         }
         self.out.facts.extend(ready.facts);
-        self.look_for_lifetimes(shard);
+        self.lifetimes.begin_walk(shard, &context!(self));
         self.holds.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.

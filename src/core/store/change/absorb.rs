@@ -17,7 +17,9 @@ use crate::{
     store::{
         Store,
         budget::{Budget, clear},
+        feature::context,
         lifecycle::replica::Replica,
+        tokens::Proposer,
     },
     types::{Fact, ReplicaId, Shard, ShardId},
     wire::{DataReply, Frozen, RaftMessage, RangeAnswer, Refusal, decode},
@@ -156,7 +158,7 @@ impl Store {
         let replica = self.replicas.group(left.id).expect("it has just applied its merge").replica();
         self.keys.hold(left.id, &left.range);
         self.histories.merge(left.id, &right.range.start, revision);
-        self.walk_from(left.id, &right.range.start);
+        self.lifetimes.walk_from(left.id, &right.range.start, &context!(self));
         self.activity.keep_idle(left.id);
         self.out.facts.push(Fact::Merged { replica, left, right });
     }
@@ -174,7 +176,7 @@ impl Store {
             if planted(Bug::ConfirmByMajority) { is_enough || 2 * lagging < peers.len() } else { is_enough };
         if is_enough && !self.cuts.is_paused() {
             self.absorptions.forget(shard);
-            self.propose(shard, &Command::Confirm { epoch_version: epoch.version });
+            self.propose(shard, &Command::Confirm { epoch_version: epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
         }

@@ -15,7 +15,7 @@ use crate::{
     probe::probe,
     raft::{Group, Machine, Outcome},
     shard::{Command, KvMachine, Reply},
-    store::{Send, Store, Ticket, budget::Budget, route},
+    store::{Send, Store, Ticket, budget::Budget, route, tokens::Proposer},
     types::{Epoch, Instant, KeyRange, Shard, ShardId},
     wire::{DataReply, Frozen, Op, RangeAnswer, Refusal, Removal},
 };
@@ -193,14 +193,18 @@ impl Store {
             return Ok(());
         };
         if !machine.is_frozen() {
-            match self.propose(shard, &Command::Freeze { epoch_version: version, sums: machine.sums() }) {
+            match self.propose(
+                shard,
+                &Command::Freeze { epoch_version: version, sums: machine.sums() },
+                Proposer::Freeze,
+            ) {
                 Some(token) => self.enter(shard, Stage::Freezing(token)),
                 None => self.end_merge(shard, "takes no proposals just now"),
             }
             return Ok(());
         }
         // Lifetimes go on while the shard is frozen.
-        let time = machine.time().max(self.time_for_followers(shard));
+        let time = machine.time().max(self.lifetimes.time_for_followers(shard, &self.replicas, self.now));
         let right = Frozen { machine: machine.clone().at(time).row().into(), rows };
         if KvMachine::of_frozen(&right).is_none() {
             return Err(EngineError::Damaged(format!("the rows of {shard} are not those that it has counted")));

@@ -31,7 +31,7 @@ impl Store {
         if !group.leads() {
             return;
         }
-        let token = self.new_token();
+        let token = self.tokens.issue();
         self.with_group(shard, |group| carry_out(group, token, current, step));
         self.touch(shard);
     }

@@ -20,7 +20,7 @@ use crate::{
     probe::probe,
     raft::{Group, GroupRow, Outcome},
     shard::{Command, Head, KvMachine, Reply, Sums},
-    store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route},
+    store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route, tokens::Proposer},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
@@ -223,7 +223,7 @@ impl Store {
     }
 
     fn propose_split(&mut self, shard: ShardId, command: &Command) {
-        match self.propose(shard, command) {
+        match self.propose(shard, command, Proposer::Split) {
             Some(token) => drop(self.splits.tokens.insert(token, shard)),
             None => self.end_split(shard, Refusal::Unavailable(format!("{shard} takes no proposals just now"))),
         }
@@ -373,7 +373,7 @@ impl Store {
             if planted(Bug::ManyFirstLeaders) { was_proposed_here || leads } else { was_proposed_here };
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
-        self.split_clock(left_id, shard.id);
+        self.lifetimes.split_clock(left_id, shard.id);
         self.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
         Ok(())

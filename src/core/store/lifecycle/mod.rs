@@ -131,7 +131,7 @@ impl Store {
                 return Ok(());
             }
         }
-        self.open_clock(shard);
+        self.lifetimes.open_clock(shard, &self.replicas, self.now);
         self.touch(shard);
         Ok(())
     }
@@ -316,7 +316,7 @@ impl Store {
         self.stop_sending(shard);
         self.forget_split(shard);
         self.lifetimes.forget(shard);
-        self.sweeps.forget(shard);
+        self.tokens.forget(shard);
         self.activity.forget(shard);
         self.histories.forget(shard);
         self.polls.stir(shard);

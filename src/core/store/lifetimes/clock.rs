@@ -9,9 +9,10 @@
 //! A leader may lag behind a follower, so each entry with a time sets the follower's clock, also backwards. For the
 //! same reason a leader proposes no time before it has applied all entries of earlier leaders.
 
+use super::Lifetimes;
 use crate::{
     raft::Group,
-    store::Store,
+    store::{feature::Context, lifecycle::replica::Replicas},
     types::{Instant, ShardId},
 };
 
@@ -38,37 +39,37 @@ impl Clock {
     }
 }
 
-impl Store {
-    /// The latest time that the replica of `shard` has applied, if a key ever had a lifetime.
-    pub(super) fn applied_time(&self, shard: ShardId) -> Option<u64> {
-        self.replicas.group(shard).and_then(Group::machine).map(|machine| machine.time()).filter(|time| *time > 0)
-    }
-
+impl Lifetimes {
     /// The replica of `shard` was opened. After a split it has a clock already.
-    pub(in crate::store) fn open_clock(&mut self, shard: ShardId) {
-        if let Some(time) = self.applied_time(shard) {
-            self.lifetimes.clocks.entry(shard).or_insert(Clock { since: self.now, time });
+    pub fn open_clock(&mut self, shard: ShardId, replicas: &Replicas, now: Instant) {
+        if let Some(time) = applied_time(shard, replicas) {
+            self.clocks.entry(shard).or_insert(Clock { since: now, time });
         }
     }
 
     /// The replica of `shard` has applied an entry with a time, or a snapshot that ends with this entry.
-    pub(in crate::store) fn set_clock(&mut self, shard: ShardId, (index, term): (u64, u64)) {
-        let Some((group, time)) = self.replicas.group(shard).zip(self.applied_time(shard)) else { return };
+    pub fn set_clock(&mut self, shard: ShardId, (index, term): (u64, u64), replicas: &Replicas, now: Instant) {
+        let Some((group, time)) = replicas.group(shard).zip(applied_time(shard, replicas)) else { return };
         let is_own = group.leads() && group.leadership().1 == term;
         if !is_own {
-            let since = group.arrival_of(index, term).unwrap_or(self.now);
-            self.lifetimes.clocks.insert(shard, Clock { since, time });
+            let since = group.arrival_of(index, term).unwrap_or(now);
+            self.clocks.insert(shard, Clock { since, time });
         }
     }
 
     /// `right` is split off `left`, and goes on with its time.
-    pub(in crate::store) fn split_clock(&mut self, left: ShardId, right: ShardId) {
-        let clocks = &mut self.lifetimes.clocks;
+    pub fn split_clock(&mut self, left: ShardId, right: ShardId) {
+        let clocks = &mut self.clocks;
         clocks.extend(clocks.get(&left).copied().map(|clock| (right, clock)));
     }
 
     /// The time for a proposal in `shard`. It is not zero, which stands for a shard without lifetimes.
-    pub(in crate::store) fn shard_time(&mut self, shard: ShardId) -> u64 {
-        self.expiries(shard).map_or(1, |(expiries, _)| expiries.time)
+    pub fn shard_time(&mut self, shard: ShardId, cx: &Context) -> u64 {
+        self.expiries(shard, cx).map_or(1, |(expiries, _)| expiries.time)
     }
+}
+
+/// The latest time that the replica of `shard` has applied, if a key ever had a lifetime.
+pub(super) fn applied_time(shard: ShardId, replicas: &Replicas) -> Option<u64> {
+    replicas.group(shard).and_then(Group::machine).map(|machine| machine.time()).filter(|time| *time > 0)
 }

@@ -7,25 +7,33 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use crate::{raft::Group, store::Store, types::ShardId};
+use super::Lifetimes;
+use crate::{
+    raft::Group,
+    store::{feature::Context, lifecycle::replica::Replicas},
+    types::{Instant, ShardId},
+};
 
-impl Store {
+impl Lifetimes {
     /// Before the replica of `shard` takes `message`.
-    pub(in crate::store) fn pass_time(&mut self, shard: ShardId, message: &mut Message) {
+    #[inline]
+    pub fn pass_time(&self, shard: ShardId, message: &mut Message, cx: &mut Context) {
         match (message.get_msg_type(), message.entries.as_mut_slice()) {
-            (MessageType::MsgReadIndex, [context]) => context.index = self.time_for_followers(shard),
+            (MessageType::MsgReadIndex, [context]) => {
+                context.index = self.time_for_followers(shard, cx.replicas, cx.now)
+            }
             (MessageType::MsgReadIndexResp, [context]) if context.index > 0 => {
-                let tokens = self.replicas.group(shard).map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
-                tokens.iter().for_each(|token| self.waiting.set_leader_time(*token, context.index));
+                let tokens = cx.replicas.group(shard).map_or(&[][..], |group| group.unconfirmed_reads(&context.data));
+                tokens.iter().for_each(|token| cx.waiting.set_leader_time(*token, context.index));
             }
             _ => {}
         }
     }
 
     /// Zero until the entries of earlier leaders are applied, since they may set the clock back.
-    pub(in crate::store) fn time_for_followers(&self, shard: ShardId) -> u64 {
-        let is_settled = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
-        let clock = self.lifetimes.clocks.get(&shard).copied().filter(|_| is_settled);
-        clock.map_or(0, |mut clock| clock.at(self.now))
+    pub fn time_for_followers(&self, shard: ShardId, replicas: &Replicas, now: Instant) -> u64 {
+        let is_settled = replicas.group(shard).is_some_and(Group::has_applied_own_term);
+        let clock = self.clocks.get(&shard).copied().filter(|_| is_settled);
+        clock.map_or(0, |mut clock| clock.at(now))
     }
 }

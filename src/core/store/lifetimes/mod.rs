@@ -7,6 +7,7 @@
 //! again when it has removed the keys that it knew.
 
 mod clock;
+mod drive;
 mod followers;
 mod known;
 mod requests;
@@ -16,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use self::{
-    clock::Clock,
+    clock::{Clock, applied_time},
     known::{KNOWN_BYTES, Known},
 };
-use super::{Store, budget::Budget, feature::context};
+use super::{budget::Budget, feature::Context, lifecycle::replica::Replicas};
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
@@ -49,7 +50,7 @@ const REMOVING_MAX: usize = 128;
 struct Expiries {
     /// The term of the leader.
     term: u64,
-    /// The time of the shard at the last call of [`Store::expiries`].
+    /// The time of the shard at the last call of [`Lifetimes::expiries`].
     time: u64,
     known: Known,
     /// How many keys may be known.
@@ -146,6 +147,14 @@ impl Expiries {
     }
 }
 
+/// The next step of a leader with expired keys.
+struct Plan {
+    /// The keys of a proposal that is due; empty if the proposal only writes the time.
+    removal: Option<Vec<(Bytes, u64)>>,
+    /// Whether reads have to wait for the removals proposed so far.
+    has_overdue: bool,
+}
+
 /// The shards of this store in which a key ever had a lifetime.
 #[derive(Default)]
 pub(super) struct Lifetimes {
@@ -154,8 +163,6 @@ pub(super) struct Lifetimes {
     expiries: BTreeMap<ShardId, Expiries>,
     /// The next key of each walk under way.
     walks: BTreeMap<ShardId, Vec<u8>>,
-    /// By token of a proposal: its shard.
-    tokens: BTreeMap<u64, ShardId>,
     /// Shards whose last proposal is done, and that may have more expired keys.
     next: BTreeSet<ShardId>,
 }
@@ -164,11 +171,6 @@ impl Lifetimes {
     /// Whether a key of `shard` ever had a lifetime.
     pub fn has_clock(&self, shard: ShardId) -> bool {
         self.clocks.contains_key(&shard)
-    }
-
-    /// The number of proposals under way.
-    pub fn len(&self) -> usize {
-        self.tokens.len()
     }
 
     /// Whether there are rows to look at, or keys to remove.
@@ -182,129 +184,130 @@ impl Lifetimes {
         self.clocks.remove(&shard);
         self.expiries.remove(&shard);
         self.walks.remove(&shard);
-        self.tokens.retain(|_, of| *of != shard);
     }
-}
 
-impl Store {
     /// The expiries of a shard that this store leads, as of now. They are found anew in each term.
-    fn expiries(&mut self, shard: ShardId) -> Option<(&mut Expiries, &KvMachine)> {
-        let group = self.replicas.group(shard).filter(|group| group.leads());
+    fn expiries<'a>(&mut self, shard: ShardId, cx: &Context<'a>) -> Option<(&mut Expiries, &'a KvMachine)> {
+        let group = cx.replicas.group(shard).filter(|group| group.leads());
         let Some((group, machine)) = group.and_then(|group| Some((group, group.machine()?))) else {
-            self.lifetimes.expiries.remove(&shard);
+            self.expiries.remove(&shard);
             return None;
         };
-        let keys = self.config.requests_bytes_max / KNOWN_BYTES / (self.lifetimes.expiries.len() + 1);
-        let expiries = self.lifetimes.expiries.entry(shard).or_insert_with(|| Expiries::new(group, machine));
+        let keys = cx.config.requests_bytes_max / KNOWN_BYTES / (self.expiries.len() + 1);
+        let expiries = self.expiries.entry(shard).or_insert_with(|| Expiries::new(group, machine));
         if expiries.term != group.leadership().1 {
             *expiries = Expiries::new(group, machine);
         }
-        let clock = self.lifetimes.clocks.entry(shard).or_insert(Clock { since: self.now, time: 1 });
+        let clock = self.clocks.entry(shard).or_insert(Clock { since: cx.now, time: 1 });
         if planted(Bug::OwnTime) {
             *clock = Clock { since: Instant(1), time: 1 };
         }
-        expiries.time = clock.at(self.now).max(machine.time());
+        expiries.time = clock.at(cx.now).max(machine.time());
         expiries.known_max = keys.max(KNOWN_MIN);
         Some((expiries, machine))
     }
 
     /// After a turn of `shard`: a new leader begins its walk.
-    pub(super) fn look_for_lifetimes(&mut self, shard: ShardId) {
-        if !self.lifetimes.clocks.contains_key(&shard) {
+    pub fn begin_walk(&mut self, shard: ShardId, cx: &Context) {
+        if !self.clocks.contains_key(&shard) {
             return;
         }
-        let has_all = self.replicas.group(shard).is_some_and(Group::has_applied_own_term);
+        let has_all = cx.replicas.group(shard).is_some_and(Group::has_applied_own_term);
         let has_all = if planted(Bug::WalkTooSoon) { true } else { has_all };
         if has_all
-            && let Some((expiries, machine)) = self.expiries(shard)
+            && let Some((expiries, machine)) = self.expiries(shard, cx)
             && std::mem::take(&mut expiries.must_walk)
         {
             let start = machine.shard().range.start.clone();
-            self.lifetimes.walks.insert(shard, start);
+            self.walks.insert(shard, start);
         }
     }
 
     /// A merge has brought the rows from `start` on. A walk under way reaches them by itself.
-    pub(super) fn walk_from(&mut self, shard: ShardId, start: &[u8]) {
-        if self.lifetimes.has_clock(shard) && self.expiries(shard).is_some_and(|(expiries, _)| !expiries.must_walk) {
-            self.lifetimes.walks.entry(shard).or_insert_with(|| start.to_vec());
+    pub fn walk_from(&mut self, shard: ShardId, start: &[u8], cx: &Context) {
+        if self.has_clock(shard) && self.expiries(shard, cx).is_some_and(|(expiries, _)| !expiries.must_walk) {
+            self.walks.entry(shard).or_insert_with(|| start.to_vec());
         }
     }
 
     /// The leader of `shard` may not know the holds from this key on.
-    pub(super) fn first_key_not_walked(&self, shard: ShardId) -> Option<&[u8]> {
-        let group = self.replicas.group(shard)?;
-        let expiries = self.lifetimes.expiries.get(&shard).filter(|own| own.term == group.leadership().1);
-        let has_begun = self.applied_time(shard).is_none() || expiries.is_some_and(|expiries| !expiries.must_walk);
+    pub fn first_key_not_walked(&self, shard: ShardId, replicas: &Replicas) -> Option<&[u8]> {
+        let group = replicas.group(shard)?;
+        let expiries = self.expiries.get(&shard).filter(|own| own.term == group.leadership().1);
+        let has_begun = applied_time(shard, replicas).is_none() || expiries.is_some_and(|expiries| !expiries.must_walk);
         if !group.has_applied_own_term() || !has_begun {
             return Some(&[]);
         }
-        self.lifetimes.walks.get(&shard).map(Vec::as_slice)
+        self.walks.get(&shard).map(Vec::as_slice)
     }
 
     /// The row of `key` has something to remove at this time of the shard.
-    pub(super) fn learn_due(&mut self, shard: ShardId, key: Bytes, due: u64) {
-        if let Some((expiries, _)) = self.expiries(shard) {
+    pub fn learn_due(&mut self, shard: ShardId, key: Bytes, due: u64, cx: &Context) {
+        if let Some((expiries, _)) = self.expiries(shard, cx) {
             expiries.known.insert(key, due, expiries.known_max);
         }
     }
 
-    /// Goes on with the walks, and removes expired keys. Each shard with a turn does so, since it may confirm reads.
-    pub(super) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(SLICE_BYTES);
-        for (shard, from) in std::mem::take(&mut self.lifetimes.walks) {
-            let Some((expiries, machine)) = self.expiries(shard) else { continue };
-            let end = &machine.shard().range.end;
-            let is_over = !end.is_empty() && from >= *end;
-            if is_over {
-                // The rest was split off.
-                continue;
-            }
-            let mut holds = Vec::new();
-            let next = if budget.is_over() {
-                Ok(Some(from))
-            } else {
-                expiries.look(view, &from, end, &mut budget, &mut holds)
-            };
-            holds.into_iter().for_each(|(key, holder)| self.holds.learn(shard, key, &holder, &mut context!(self)));
-            match next {
-                Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
-                next => drop(next?.map(|next| self.lifetimes.walks.insert(shard, next))),
-            }
-            self.lifetimes.next.insert(shard);
+    /// The shards whose rows are being scanned.
+    fn walking(&self) -> Vec<ShardId> {
+        self.walks.keys().copied().collect()
+    }
+
+    /// Scans the next rows of `shard` for TTLs, and adds the locks in them to `holds`.
+    fn walk(
+        &mut self,
+        shard: ShardId,
+        view: &View,
+        budget: &mut Budget,
+        holds: &mut Vec<(Bytes, Holder)>,
+        cx: &Context,
+    ) -> Result<(), EngineError> {
+        let from = self.walks.remove(&shard).expect("the shard is being scanned");
+        let Some((expiries, machine)) = self.expiries(shard, cx) else { return Ok(()) };
+        let end = &machine.shard().range.end;
+        if !end.is_empty() && from >= *end {
+            // The rest was split off.
+            return Ok(());
         }
-        let Lifetimes { expiries, next, .. } = &mut self.lifetimes;
-        if !expiries.is_empty() {
-            next.extend(self.dirty.iter().filter(|shard| expiries.contains_key(shard)));
-        }
-        while let Some(shard) = self.lifetimes.next.pop_first() {
-            self.remove_expired_of(shard);
+        let next = if budget.is_over() { Ok(Some(from)) } else { expiries.look(view, &from, end, budget, holds) };
+        self.next.insert(shard);
+        if let Some(next) = next? {
+            self.walks.insert(shard, next);
         }
         Ok(())
     }
 
-    /// Starts the clocks that were opened before the first input, and removes the keys whose lifetime is over.
-    pub(super) fn tick_lifetimes(&mut self) {
-        self.lifetimes.clocks.values_mut().for_each(|clock| clock.start(self.now));
-        for shard in self.lifetimes.expiries.keys().copied().collect::<Vec<_>>() {
-            self.remove_expired_of(shard);
+    /// Makes the led shards among `dirty` look for expired keys, since their turn may confirm reads.
+    fn mark_due(&mut self, dirty: &BTreeSet<ShardId>) {
+        if !self.expiries.is_empty() {
+            self.next.extend(dirty.iter().filter(|shard| self.expiries.contains_key(shard)));
         }
     }
 
-    /// The node stops. Its leaders write their time down, since all other replicas may stop as well.
-    pub(super) fn write_times(&mut self) {
-        self.lifetimes.expiries.values_mut().for_each(|expiries| expiries.must_write_time = true);
-        self.tick_lifetimes();
+    /// The next shard that looks for expired keys in this turn.
+    fn next_due(&mut self) -> Option<ShardId> {
+        self.next.pop_first()
     }
 
-    fn remove_expired_of(&mut self, shard: ShardId) {
-        let is_walking = self.lifetimes.walks.contains_key(&shard);
-        let entry_bytes = ENTRY_BYTES.min(self.config.group.max_entry_bytes as usize / 2);
-        let may_propose = !self.has_no_space_for_entries() && !self.cuts.is_paused() && !self.is_merging(shard);
-        let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
-        let has_newcomer = group.map(Group::take_has_newcomer);
+    /// Starts the clocks that were opened before the first input. Gives the shards that may have keys to remove.
+    fn tick(&mut self, now: Instant) -> Vec<ShardId> {
+        debug_assert!(self.expiries.keys().all(|shard| self.has_clock(*shard)), "a shard has TTLs and no clock");
+        self.clocks.values_mut().for_each(|clock| clock.start(now));
+        self.expiries.keys().copied().collect()
+    }
+
+    /// The node shuts down. Its leaders have to write their time, since all other replicas may stop as well.
+    pub fn demand_times(&mut self) {
+        self.expiries.values_mut().for_each(|expiries| expiries.must_write_time = true);
+    }
+
+    /// Takes out the keys to remove next. `has_newcomer` says whether a replica has joined or returned, and is `None`
+    /// while the shard may not propose.
+    fn plan(&mut self, shard: ShardId, has_newcomer: Option<bool>, cx: &Context) -> Option<Plan> {
+        let is_walking = self.walks.contains_key(&shard);
+        let entry_bytes = ENTRY_BYTES.min(cx.config.group.max_entry_bytes as usize / 2);
         // This call forgets the expiries of a replica that leads no more.
-        let Some(((expiries, machine), has_newcomer)) = self.expiries(shard).zip(has_newcomer) else { return };
+        let ((expiries, machine), has_newcomer) = self.expiries(shard, cx).zip(has_newcomer)?;
         expiries.must_write_time |= has_newcomer;
         let has_overdue = expiries.has_overdue();
         let removal = expiries.next_removal(machine.time(), entry_bytes);
@@ -313,44 +316,36 @@ impl Store {
         if !is_walking && !has_expired && expiries.known.lacks_some_at(expiries.time) {
             expiries.known.begin_anew();
             let start = machine.shard().range.start.clone();
-            self.lifetimes.walks.insert(shard, start);
+            self.walks.insert(shard, start);
         }
-        if let Some(keys) = removal {
-            self.propose_removal(shard, keys);
-        }
-        if has_overdue {
-            self.with_group(shard, Group::fence_reads);
-        }
+        Some(Plan { removal, has_overdue })
     }
 
-    /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
-    fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
-        let Some((expiries, machine)) = self.expiries(shard) else { return false };
-        let (epoch_version, time) = (machine.shard().epoch.version, expiries.time);
-        let command = Command::Expire { epoch_version, time, keys: keys.iter().map(|(key, _)| key.clone()).collect() };
-        let token = self.propose(shard, &command);
-        let Some(expiries) = self.lifetimes.expiries.get_mut(&shard) else { return false };
-        let Some(token) = token else {
-            expiries.take_back(keys);
-            return false;
-        };
+    /// The command that removes those of `keys` that have expired by now, if this store leads `shard`.
+    fn command(&mut self, shard: ShardId, keys: &[(Bytes, u64)], cx: &Context) -> Option<Command> {
+        let (expiries, machine) = self.expiries(shard, cx)?;
+        let keys = keys.iter().map(|(key, _)| key.clone()).collect();
+        Some(Command::Expire { epoch_version: machine.shard().epoch.version, time: expiries.time, keys })
+    }
+
+    /// The removal of `keys` was proposed under `token`, or refused.
+    fn proposed(&mut self, shard: ShardId, token: Option<u64>, keys: Vec<(Bytes, u64)>) {
+        let Some(expiries) = self.expiries.get_mut(&shard) else { return };
+        let Some(token) = token else { return expiries.take_back(keys) };
         expiries.must_write_time = false;
-        expiries.removing.insert(token, keys);
-        self.lifetimes.tokens.insert(token, shard);
-        true
+        let before = expiries.removing.insert(token, keys);
+        assert!(before.is_none(), "{shard}: two removals have one token");
     }
 
-    /// The result of a proposal. False if it was not one of these.
-    pub(super) fn expiry_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
-        let Some(shard) = self.lifetimes.tokens.remove(&token) else { return false };
-        let Some((expiries, _)) = self.expiries(shard) else { return true };
+    /// The result of a removal.
+    pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &Context) {
+        let Some((expiries, _)) = self.expiries(shard, cx) else { return };
         let keys = expiries.removing.remove(&token).unwrap_or_default();
         let Outcome::Applied(Reply::Expired(left)) = outcome else {
             expiries.take_back(keys);
-            return true;
+            return;
         };
         left.iter().for_each(|(key, due)| expiries.known.insert(key.clone(), *due, expiries.known_max));
-        self.lifetimes.next.insert(shard);
-        true
+        self.next.insert(shard);
     }
 }

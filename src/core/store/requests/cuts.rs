@@ -177,7 +177,7 @@ impl Store {
         };
         let (mut confirming, mut pieces) = (BTreeMap::new(), BTreeMap::new());
         for piece in candidates {
-            let (shard, token) = (piece.shard, self.new_token());
+            let (shard, token) = (piece.shard, self.tokens.issue());
             let is_same = self.replicas.group(shard).and_then(|group| group.applied_log()) == Some(piece.log);
             probe!(!is_same, "the log of a shard changes during the pause of a cut");
             let is_same = if planted(Bug::CutChangedLog) { true } else { is_same };
@@ -264,7 +264,7 @@ impl Store {
             if is_frozen {
                 return None;
             }
-            let time = self.leader_time(shard).max(machine.time());
+            let time = self.lifetimes.leader_time(shard, self.now).max(machine.time());
             Some(Piece { shard, range: machine.shard().range.clone(), log, time })
         });
         let cut = Cut {

@@ -19,7 +19,7 @@ use self::{
     read::{Reader, Unread, bytes_of, read},
     waiting::{Turn, Waiting},
 };
-use super::{Send, Store, Ticket, contained::contained, feature::context};
+use super::{Send, Store, Ticket, contained::contained, feature::context, tokens::Proposer};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
@@ -162,12 +162,14 @@ impl Store {
         let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time: 0 };
         let command = match op {
             Op::Write(write) => {
-                self.remove_before_write(shard, &write)?;
-                let time = if write.needs_time() { self.shard_time(shard) } else { 0 };
+                if let Some(due) = self.lifetimes.expiry_before(shard, &write, &context!(self))? {
+                    self.propose_removal(shard, vec![(write.key.clone(), due)]);
+                }
+                let time = if write.needs_time() { self.lifetimes.shard_time(shard, &context!(self)) } else { 0 };
                 Command::Write(write, Proposal { time, ..proposal })
             }
             Op::Txn(op) => {
-                let time = self.transaction_time(shard, &op)?;
+                let time = self.lifetimes.transaction_time(shard, &op, &context!(self))?;
                 Command::Txn(op, Proposal { time, ..proposal })
             }
             Op::Range(_) | Op::Split { .. } => {
@@ -175,7 +177,7 @@ impl Store {
             }
             _ => unreachable!("only these are proposed"),
         };
-        let token = self.new_token();
+        let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
         if planted(Bug::AcknowledgeBeforeCommit) {
@@ -198,7 +200,7 @@ impl Store {
 
     fn begin_read(&mut self, request: Waiting) -> Result<(), Refused> {
         let (shard, op) = (request.shard, &request.op);
-        let token = self.new_token();
+        let token = self.tokens.issue();
         let may_ask_leader = op.may_follower_answer() && self.cluster_version >= ClusterVersion::FOLLOWER_READS;
         // The read would wait until the installation ends.
         let is_active = self.replicas.active(shard).is_some();
@@ -252,13 +254,17 @@ impl Store {
 
     /// The answer to a proposal that has a result.
     pub(super) fn answer_outcome(&mut self, token: u64, outcome: Outcome<Reply>) -> Option<Send> {
-        if self.sweeps.outcome(token, &outcome) {
-            return None;
-        }
+        self.is_sweep_due |= matches!(outcome, Outcome::Applied(Reply::Deleted { .. }));
         let Some(request) = self.waiting.remove(token) else {
-            let _ = self.split_outcome(token, &outcome)
-                || self.expiry_outcome(token, &outcome)
-                || self.merge_outcome(token, &outcome);
+            let (shard, proposer) = self.tokens.take(token)?;
+            match proposer {
+                Proposer::Expiry => self.lifetimes.outcome(shard, token, &outcome, &context!(self)),
+                Proposer::Split => _ = self.split_outcome(token, &outcome),
+                Proposer::Freeze => _ = self.merge_outcome(token, &outcome),
+                Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
+                // A shard that is still unconfirmed proposes again at a later tick.
+                Proposer::ConfirmMerge => {}
+            }
             return None;
         };
         self.holds.wake_line_of(&request);
@@ -271,12 +277,14 @@ impl Store {
                 let Transacted { answer, released, dues } = *transacted;
                 self.holds.learn_transacted(&request, &answer, released, &mut context!(self));
                 for (key, due) in dues {
-                    self.learn_due(shard, key, due);
+                    self.lifetimes.learn_due(shard, key, due, &context!(self));
                 }
                 answer.into()
             }
             Outcome::Applied(Reply::Written(written, due)) => {
-                due.into_iter().for_each(|due| self.learn_due(shard, Bytes::copy_from_slice(op.key()), due));
+                if let Some(due) = due {
+                    self.lifetimes.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
+                }
                 DataReply::Done(Answer::Written(written))
             }
             Outcome::Applied(Reply::Range(answer)) => answer.into(),
@@ -308,7 +316,7 @@ impl Store {
         is_as_in_view: bool,
     ) -> Result<Option<Send>, EngineError> {
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
-        let Some(Waiting { ticket, shard, op, since, turn, .. }) = self.waiting.get(token) else {
+        let Some(request @ Waiting { ticket, shard, op, turn, .. }) = self.waiting.get(token) else {
             return Ok(self.confirm_piece(token, true));
         };
         let (ticket, shard) = (*ticket, *shard);
@@ -319,7 +327,9 @@ impl Store {
         }
         // A read that panics changed nothing, so the replica goes on. The request is refused for good: another store
         // would panic over it as well.
-        let times = self.read_times(shard, token, *since);
+        let leader_time = || self.waiting.leader_time(token);
+        let is_disk_full = self.has_no_space_for_entries();
+        let times = self.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
         let reader = Reader { replicas: &self.replicas, shard, held: self.next_held_view(), times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);

@@ -2,45 +2,21 @@
 //!
 //! Invariant: a deletion ends before the first key that is held, or that a command before it in the log may hold.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::waiting::Waiting;
 use crate::{
     planted::{Bug, planted},
     probe::probe,
-    raft::{Outcome, Refused},
-    shard::{Command, KvMachine, Reply},
-    store::Store,
+    raft::Refused,
+    shard::{Command, KvMachine},
+    store::{Store, feature::context, tokens::Proposer},
     types::{KeyRange, ShardId},
     wire::{Op, RangeAnswer, RangeOp, TxnOp},
 };
 
 /// Shards that sweep at once.
 const SWEEPS_MAX: usize = 8;
-
-/// The sweeps of a store.
-#[derive(Default)]
-pub struct Sweeps {
-    /// By token of a proposal: its shard.
-    proposed: BTreeMap<u64, ShardId>,
-    /// Whether a deletion or a sweep was applied in this turn.
-    is_due: bool,
-}
-
-impl Sweeps {
-    /// The result of a proposal. False if it was no sweep.
-    pub fn outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
-        let is_sweep = self.proposed.remove(&token).is_some();
-        self.is_due |= matches!(outcome, Outcome::Applied(reply) if is_sweep || matches!(reply, Reply::Deleted { .. }));
-        is_sweep
-    }
-
-    pub fn forget(&mut self, shard: ShardId) {
-        self.proposed.retain(|_, sweeping| *sweeping != shard);
-    }
-}
 
 /// The part of a range that one command may delete.
 enum Deletable {
@@ -66,9 +42,10 @@ impl Store {
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
             None => Command::Pin { epoch_version },
-            Some(RangeOp::Absorb { right, .. }) => {
-                Command::Absorb { time: self.absorb_time(shard, right)?, right: Box::new(right.clone()) }
-            }
+            Some(RangeOp::Absorb { right, .. }) => Command::Absorb {
+                time: self.lifetimes.absorb_time(shard, right, &context!(self))?,
+                right: Box::new(right.clone()),
+            },
             Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
                 Deletable::Range(range) => Command::DeleteRange { epoch_version, range },
                 Deletable::Held => {
@@ -79,7 +56,7 @@ impl Store {
             },
             Some(RangeOp::List { .. } | RangeOp::Merge(_)) => unreachable!("only these are proposed"),
         };
-        let token = self.new_token();
+        let token = self.tokens.issue();
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
         self.waiting.insert(token, request);
@@ -87,7 +64,7 @@ impl Store {
     }
 
     fn deletable(&self, shard: ShardId, range: &KeyRange) -> Deletable {
-        let unseen = self.first_key_not_walked(shard);
+        let unseen = self.lifetimes.first_key_not_walked(shard, &self.replicas);
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
             return Deletable::Unknown;
         }
@@ -109,7 +86,7 @@ impl Store {
 
     /// After a turn: the next sweeps follow those that are done.
     pub(in crate::store) fn go_on_sweeping(&mut self) {
-        if std::mem::take(&mut self.sweeps.is_due) {
+        if std::mem::take(&mut self.is_sweep_due) {
             self.sweep();
         }
     }
@@ -119,14 +96,13 @@ impl Store {
         if self.is_copying_paused || self.cuts.is_paused() || self.has_no_space_for_entries() {
             return;
         }
+        let sweeping: Vec<_> = self.tokens.pending(Proposer::Sweep).collect();
         let is_due = |shard: &ShardId| {
-            self.replicas.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges)
-                && self.sweeps.proposed.values().all(|sweeping| sweeping != shard)
+            self.replicas.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges) && !sweeping.contains(shard)
         };
-        let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX - self.sweeps.proposed.len());
+        let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
-            let token = self.propose(shard, &Command::Sweep);
-            self.sweeps.proposed.extend(token.map(|token| (token, shard)));
+            self.propose(shard, &Command::Sweep, Proposer::Sweep);
         }
     }
 }

@@ -1,0 +1,71 @@
+//! The store's side of TTLs: it proposes the removals that [`super::Lifetimes`] finds due.
+
+use bytes::Bytes;
+
+use super::SLICE_BYTES;
+use crate::{
+    engine::{EngineError, View},
+    raft::Group,
+    store::{Store, budget::Budget, feature::context, tokens::Proposer},
+    types::ShardId,
+};
+
+impl Store {
+    /// Goes on with the scans for TTLs, and removes expired keys.
+    pub(in crate::store) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
+        let mut budget = Budget::of_bytes(SLICE_BYTES);
+        for shard in self.lifetimes.walking() {
+            let mut holds = Vec::new();
+            let walked = self.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));
+            for (key, holder) in holds {
+                self.holds.learn(shard, key, &holder, &mut context!(self));
+            }
+            match walked {
+                Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
+                other => other?,
+            }
+        }
+        self.lifetimes.mark_due(&self.dirty);
+        while let Some(shard) = self.lifetimes.next_due() {
+            self.remove_expired_of(shard);
+        }
+        Ok(())
+    }
+
+    pub(in crate::store) fn tick_lifetimes(&mut self) {
+        for shard in self.lifetimes.tick(self.now) {
+            self.remove_expired_of(shard);
+        }
+    }
+
+    fn remove_expired_of(&mut self, shard: ShardId) {
+        let may_propose = !self.has_no_space_for_entries() && !self.cuts.is_paused() && !self.is_merging(shard);
+        let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
+        let has_newcomer = group.map(Group::take_has_newcomer);
+        let Some(plan) = self.lifetimes.plan(shard, has_newcomer, &context!(self)) else { return };
+        if let Some(keys) = plan.removal {
+            self.propose_removal(shard, keys);
+        }
+        if plan.has_overdue {
+            self.with_group(shard, Group::fence_reads);
+        }
+    }
+
+    /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
+    pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
+        let Some(command) = self.lifetimes.command(shard, &keys, &context!(self)) else { return false };
+        let token = self.propose(shard, &command, Proposer::Expiry);
+        self.lifetimes.proposed(shard, token, keys);
+        token.is_some()
+    }
+
+    /// The read of `token` has found a value that expired at `due`: the leader does not know that key yet, or has many
+    /// others to remove. A leader proposes the removal and reads again. False if the read is to be refused.
+    pub(in crate::store) fn remove_and_read_again(&mut self, shard: ShardId, token: u64, key: Bytes, due: u64) -> bool {
+        self.propose_removal(shard, vec![(key, due)])
+            && self.with_group(shard, |group| {
+                group.fence_reads();
+                group.read(token, false)
+            }) == Some(Ok(()))
+    }
+}
