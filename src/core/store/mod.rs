@@ -24,6 +24,7 @@ mod keyspace;
 mod lifecycle;
 mod lifetimes;
 mod peer_stores;
+mod pinned_view;
 mod requests;
 mod rows_needed;
 mod snapshot;

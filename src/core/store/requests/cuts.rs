@@ -14,7 +14,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     shard::{self, ShardView},
-    store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
+    store::{Send, Store, Ticket, contained::contained, pinned_view::PinnedView},
     types::{Fact, Instant, KeyRange, ShardId},
     wire::{CutId, CutPage, CutReply, CutRow, CutStep},
 };
@@ -50,7 +50,7 @@ struct Piece {
 
 /// A view with its pieces.
 struct Cut {
-    view: View,
+    view: PinnedView,
     /// The shards that may become pieces, until `Resume`.
     candidates: Option<Vec<Piece>>,
     /// Shards whose leadership is being confirmed, by the token of that read.
@@ -60,7 +60,6 @@ struct Cut {
     /// The `Resume` that waits for the confirmations.
     ticket: Option<Ticket>,
     asked: Instant,
-    ticks: u64,
 }
 
 impl Cut {
@@ -237,7 +236,7 @@ impl Store {
                 self.reply_to_cut(ticket, CutReply::Over);
                 continue;
             };
-            let pinned = &cut.view;
+            let pinned = cut.view.get();
             let pinned = if planted(Bug::CutFromNewest) { view } else { pinned };
             let rows = ShardView::new(pinned, piece.shard);
             let (shard, mut bytes) = (piece.shard, 0);
@@ -268,13 +267,12 @@ impl Store {
             Some(Piece { shard, range: machine.shard().range.clone(), log, time })
         });
         let cut = Cut {
-            view: view.clone(),
+            view: PinnedView::new(view),
             candidates: Some(candidates.collect()),
             confirming: BTreeMap::new(),
             pieces: BTreeMap::new(),
             ticket: None,
             asked: self.now,
-            ticks: 0,
         };
         let pause = self.cuts.pause.as_mut().expect("its view is due");
         let ticket = pause.ticket.take().expect("its view is due");
@@ -288,10 +286,10 @@ impl Store {
         late.into_iter().for_each(|cut| self.end_pause(cut));
         let (now, is_full) = (self.now, self.is_disk_full());
         let over = self.cuts.held.iter_mut().filter_map(|(id, cut)| {
-            cut.ticks += 1;
+            cut.view.tick();
             let patience = if cut.candidates.is_some() { UNRESUMED_MAX } else { SILENCE_MAX };
             // A view keeps disk space from being used again, but a large backup needs its time.
-            (cut.ticks >= VIEW_TICKS_MAX && is_full || now.since(cut.asked) > patience).then_some(*id)
+            (cut.view.is_expired() && is_full || now.since(cut.asked) > patience).then_some(*id)
         });
         over.collect::<Vec<_>>().into_iter().for_each(|id| self.end_cut(id));
     }

@@ -15,7 +15,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     shard::{NotOwned, ShardView},
-    store::{Send, Store, Ticket, contained::contained, snapshot::send::VIEW_TICKS_MAX},
+    store::{Send, Store, Ticket, contained::contained, pinned_view::PinnedView},
     types::ShardId,
     wire::{Answer, DataReply, HeldView, Op, Refusal},
 };
@@ -33,12 +33,10 @@ struct Asked {
 /// An export that has more pages.
 struct Export {
     shard: ShardId,
-    view: View,
+    view: PinnedView,
     /// The time of the shard in that view, if the pages have lifetimes.
     time: Option<u64>,
     asked: Option<Asked>,
-    ticks: u64,
-    silent_ticks: u64,
 }
 
 /// The exports under way, by the number of their view.
@@ -92,7 +90,7 @@ impl Store {
         self.exports.begun += 1;
         let time =
             matches!(&reply, DataReply::Done(Answer::Exported(page)) if page.lifetimes.is_some()).then_some(time);
-        let export = Export { shard, view: view.clone(), time, asked: None, ticks: 0, silent_ticks: 0 };
+        let export = Export { shard, view: PinnedView::new(view), time, asked: None };
         self.exports.under_way.insert(self.exports.begun, export);
         reply
     }
@@ -110,7 +108,7 @@ impl Store {
             probe!("a page is asked for of an export that is over");
             return Err(Refusal::Invalid("this export is over; begin the shard again".into()));
         };
-        export.silent_ticks = 0;
+        export.view.mark_used();
         // The router has asked again, since the answer took too long.
         let earlier = export.asked.replace(Asked { ticket, from, bytes_max });
         if let Some(Asked { ticket, .. }) = earlier {
@@ -148,7 +146,7 @@ impl Store {
                 !self.replicas.group(export.shard).is_some_and(|group| group.leads()),
                 "an export outlives the leadership of its replica"
             );
-            let view = &export.view;
+            let view = export.view.get();
             let view = if planted(Bug::ExportFromNewest) { newest } else { view };
             let reply = match contained(|| {
                 read_page(&ShardView::new(view, export.shard), &from, bytes_max, self.held_view(number), export.time)
@@ -183,9 +181,8 @@ impl Store {
     /// Gives up views that were held for too long.
     pub(in crate::store) fn tick_exports(&mut self) {
         self.exports.under_way.retain(|_, export| {
-            export.ticks += 1;
-            export.silent_ticks += 1;
-            export.asked.is_some() || export.ticks < VIEW_TICKS_MAX && export.silent_ticks < SILENT_TICKS_MAX
+            export.view.tick();
+            export.asked.is_some() || !export.view.is_expired() && export.view.idle_ticks() < SILENT_TICKS_MAX
         });
     }
 }

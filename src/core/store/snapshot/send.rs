@@ -13,14 +13,10 @@ use crate::{
     engine::{EngineError, Table, View},
     probe::probe,
     raft::Outgoing,
-    store::{Send, Store, contained::contained_rows},
+    store::{Send, Store, contained::contained_rows, pinned_view::PinnedView},
     types::{KeyRange, ReplicaId, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
 };
-
-/// Ticks for which a snapshot or an export may hold its view, half an hour by default. A view keeps the data file from
-/// reusing pages.
-pub const VIEW_TICKS_MAX: u64 = 18_000;
 
 /// The driver has so many ticks to read ahead. Its answer may be lost.
 const READ_AHEAD_TICKS: u64 = 3;
@@ -29,7 +25,8 @@ const READ_AHEAD_TICKS: u64 = 3;
 struct Job {
     id: SnapshotId,
     head: RaftMessage,
-    view: View,
+    /// It is idle since the receiver made progress, or since chunks were sent again.
+    view: PinnedView,
     end: Vec<u8>,
     /// By number: the first key of each chunk, from the first unacknowledged one to the next.
     starts: BTreeMap<u32, Vec<u8>>,
@@ -37,9 +34,6 @@ struct Job {
     next: u32,
     /// The number of chunks, once the last one was read.
     total: Option<u32>,
-    ticks: u64,
-    /// Ticks since the receiver made progress, or since chunks were sent again.
-    silent_ticks: u64,
     is_stalled: bool,
     /// While the driver reads the rows of the next chunk: the ticks until the store reads them itself.
     read_ahead_ticks: u64,
@@ -60,7 +54,8 @@ impl Job {
     /// Sends again from the first unacknowledged chunk on. If all were acknowledged, but not the end of the
     /// installation, the last chunk goes again.
     fn resend(&mut self) {
-        (self.is_stalled, self.silent_ticks) = (true, 0);
+        self.is_stalled = true;
+        self.view.mark_used();
         self.next = self.acknowledged;
         if Some(self.next) == self.total {
             probe!("the last chunk of a snapshot is sent again");
@@ -78,7 +73,8 @@ impl Job {
     fn acknowledge(&mut self, number: u32) {
         let last = self.total.map_or(number, |total| total - 1);
         self.starts.retain(|start, _| *start >= number.min(last));
-        (self.acknowledged, self.silent_ticks, self.is_stalled) = (number, 0, false);
+        (self.acknowledged, self.is_stalled) = (number, false);
+        self.view.mark_used();
         // Chunks that were sent before a repetition may have arrived after all.
         self.next = self.next.max(number);
     }
@@ -93,7 +89,7 @@ impl Job {
     /// Reads the next chunk.
     fn read(&mut self, bytes_max: u64) -> Result<SnapshotChunk, EngineError> {
         let start = self.starts[&self.next].clone();
-        let (rows, rest) = read(&self.view, &KeyRange { start, end: self.end.clone() }, bytes_max)?;
+        let (rows, rest) = read(self.view.get(), &KeyRange { start, end: self.end.clone() }, bytes_max)?;
         let chunk = SnapshotChunk::new(self.id, self.next, rest.is_none(), self.head.clone(), &rows);
         self.next += 1;
         match rest {
@@ -167,14 +163,12 @@ impl Store {
         let mut job = Job {
             id,
             head,
-            view: view.clone(),
+            view: PinnedView::new(view),
             end: range.end,
             starts: BTreeMap::from([(0, range.start)]),
             acknowledged: 0,
             next: 0,
             total: None,
-            ticks: 0,
-            silent_ticks: 0,
             is_stalled: false,
             read_ahead_ticks: 0,
         };
@@ -251,14 +245,13 @@ impl Store {
         });
         let mut late = Vec::new();
         for (to, job) in &mut self.sending.jobs {
-            job.ticks += 1;
-            job.read_ahead_ticks = job.read_ahead_ticks.saturating_sub(1);
-            job.silent_ticks += 1;
-            if job.silent_ticks >= resend_after {
-                job.resend();
-            }
-            if job.ticks > VIEW_TICKS_MAX {
+            if job.view.is_expired() {
                 late.push(*to);
+            }
+            job.view.tick();
+            job.read_ahead_ticks = job.read_ahead_ticks.saturating_sub(1);
+            if job.view.idle_ticks() >= resend_after {
+                job.resend();
             }
         }
         late.into_iter().for_each(|to| self.end_snapshot(to, false));
