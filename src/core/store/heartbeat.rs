@@ -38,9 +38,11 @@ pub(super) struct Due {
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.tick_peer_stores();
-        self.tick_sending();
+        for late in self.sending.tick(&self.replicas, &self.config) {
+            self.end_snapshot(late, false);
+        }
         self.tick_exports();
-        self.tick_receiving();
+        self.receiving.tick(&self.config, &mut self.keys);
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
         self.with_each_active_group(|group| {

@@ -199,7 +199,8 @@ impl Store {
         while let Some(shard) = self.dirty.pop_first() {
             self.turn(shard, read_bytes_max, batch)?;
         }
-        self.work_on_sending()?;
+        let broken = self.sending.work(&self.config, &mut self.out)?;
+        self.quarantine_all(broken);
         self.work_on_exports(&view)?;
         self.acknowledge_installed(installed, batch);
         self.work_on_recoveries(batch)?;
@@ -295,7 +296,11 @@ impl Store {
         self.holds.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
-        snapshots.into_iter().for_each(|snapshot| self.send_snapshot(snapshot, batch.view()));
+        for snapshot in snapshots {
+            if let Err(to) = self.sending.begin(snapshot, batch.view(), &mut context!(self)) {
+                self.end_snapshot(to, false);
+            }
+        }
         damage.into_iter().for_each(|why| self.quarantine(shard, why));
         Ok(())
     }

@@ -141,7 +141,7 @@ impl Store {
                 self.out.facts.push(Fact::Absorbing { shard, right: right.clone() });
             }
             owners.into_iter().for_each(|owner| self.mark_removed(owner));
-            self.receiving.older_in(&right).into_iter().for_each(|owner| self.stop_receiving(owner));
+            self.receiving.older_in(&right).into_iter().for_each(|owner| self.receiving.stop(owner, &mut self.keys));
             // Rows without a known owner are left of a replica whose range could not be read.
             if self.are_keys_free(shard, &right)
                 && clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget)?.is_none()

@@ -351,7 +351,7 @@ impl Store {
         let shard = right.shard().clone();
         probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
-        self.stop_receiving(left.id);
+        self.receiving.stop(left.id, &mut self.keys);
         self.keys.hold(left.id, &left.range);
         self.activity.forget(left.id);
         let kept = left.range.clone();

@@ -89,7 +89,7 @@ impl Store {
     /// whose vote stays on disk.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
         self.replicas.take(shard.id);
-        self.stop_receiving(shard.id);
+        self.receiving.stop(shard.id, &mut self.keys);
         self.keys.hold(shard.id, &shard.range);
         self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
     }
@@ -312,8 +312,8 @@ impl Store {
     fn forget(&mut self, shard: ShardId, why: &str) {
         self.status.touch(shard);
         self.early_messages.take(shard);
-        self.stop_receiving(shard);
-        self.stop_sending(shard);
+        self.receiving.stop(shard, &mut self.keys);
+        self.sending.forget(shard);
         self.forget_split(shard);
         self.lifetimes.forget(shard);
         self.tokens.forget(shard);

@@ -16,13 +16,13 @@ use crate::{
     log,
     planted::{Bug, planted},
     probe::probe,
-    raft::SnapshotUse,
     shard::Sums,
     store::{
-        Send, Store,
+        Send, StoreConfig, StoreReady,
         budget::{Budget, clear},
         contained::contained,
-        lifecycle::replica::Installing,
+        feature::Context,
+        keyspace::KeySpace,
     },
     types::{Fact, Shard, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
@@ -83,6 +83,14 @@ pub fn ack(head: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
     Send::ChunkAck { to: head.from.store, ack: SnapshotAck { shard: head.shard, replica: head.to, id, state } }
 }
 
+/// Answers a chunk without waiting for the batch.
+pub fn answer(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady) {
+    out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
+}
+
+/// A snapshot was refused: another replica has its keys, or too many snapshots arrive.
+pub struct Occupied;
+
 /// Incoming snapshots, and stages to be removed.
 #[derive(Default)]
 pub struct Receivings {
@@ -140,145 +148,114 @@ impl Receivings {
     pub fn discard(&mut self, stage: u64) {
         self.stale.insert(stage, stage_key(stage, &[]));
     }
-}
 
-impl Store {
-    /// A chunk has arrived.
-    pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
-        if !self.has_no_space_for_entries() && self.admit_message(&chunk.head) {
-            self.take_chunk(chunk);
-        } else if self.has_no_space_for_entries() || self.replicas.quarantined(chunk.head.shard).is_some() {
-            // Without a refusal the sender would wait for its time-out.
-            self.answer_chunk(&chunk, SnapshotState::Refused);
-        }
-    }
-
-    /// A chunk for a replica that is here.
-    fn take_chunk(&mut self, chunk: SnapshotChunk) {
-        let shard = chunk.head.shard;
-        if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
-            // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
-            if (*id, head.from) == (chunk.id, chunk.head.from) {
-                if planted(Bug::InstallSilently) {
-                    return;
-                }
-                probe!("the sender of a snapshot hears that its installation goes on");
-                self.answer_chunk(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)));
-            }
-            return;
-        }
-        match self.with_group(shard, |group| group.judge_snapshot(&chunk.head)) {
-            Some(SnapshotUse::Needed) => {}
-            Some(SnapshotUse::Useless) => return self.answer_chunk(&chunk, SnapshotState::Done),
-            Some(SnapshotUse::Outdated) | None => return self.answer_chunk(&chunk, SnapshotState::Refused),
-        }
-        match self.receiving.by_shard.get_mut(&shard) {
+    /// Takes a chunk of a snapshot that its replica needs.
+    pub fn take(&mut self, chunk: SnapshotChunk, keys: &mut KeySpace, out: &mut StoreReady) -> Result<(), Occupied> {
+        match self.by_shard.get_mut(&chunk.head.shard) {
             Some(current) if current.is_of(&chunk) => {
-                let (again, has) = (chunk.number < current.next, SnapshotState::Has(current.next));
-                if again {
+                if chunk.number < current.next {
                     probe!("a chunk of a snapshot arrives again");
-                    self.out.send_before_commit.push(ack(&current.head, current.id, has));
+                    out.send_before_commit.push(ack(&current.head, current.id, SnapshotState::Has(current.next)));
                 }
                 current.take(chunk);
             }
             Some(current) if !current.is_older_than(&chunk) => {}
-            _ if chunk.number == 0 => self.begin_to_receive(chunk),
-            _ => self.answer_chunk(&chunk, SnapshotState::Refused),
+            _ if chunk.number == 0 => return self.begin(chunk, keys, out),
+            _ => answer(&chunk, SnapshotState::Refused, out),
         }
+        Ok(())
     }
 
-    fn begin_to_receive(&mut self, chunk: SnapshotChunk) {
-        probe!(self.receiving.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
+    fn begin(&mut self, chunk: SnapshotChunk, keys: &mut KeySpace, out: &mut StoreReady) -> Result<(), Occupied> {
+        probe!(self.has(chunk.head.shard), "a later snapshot replaces one that is arriving");
         let shard = chunk.head.shard;
-        self.stop_receiving(shard);
-        let Some(range) = chunk.head.range.clone() else { return };
-        if !self.keys.is_free(shard, &range) || self.receiving.by_shard.len() >= RECEIVING_MAX {
+        self.stop(shard, keys);
+        let Some(range) = chunk.head.range.clone() else { return Ok(()) };
+        if !keys.is_free(shard, &range) || self.by_shard.len() >= RECEIVING_MAX {
             probe!("a snapshot is refused since another replica still has its keys");
-            self.ask_membership_soon();
-            return self.answer_chunk(&chunk, SnapshotState::Refused);
+            answer(&chunk, SnapshotState::Refused, out);
+            return Err(Occupied);
         }
-        self.keys.reserve(shard, range);
-        self.receiving.last_stage += 1;
+        keys.reserve(shard, range);
+        self.last_stage += 1;
         let receiving = Receiving {
             head: chunk.head.clone(),
             id: chunk.id,
             term: term(&chunk.head),
-            stage: self.receiving.last_stage,
+            stage: self.last_stage,
             next: 0,
             waiting: BTreeMap::from([(0, chunk)]),
             sums: Sums::default(),
             silent_ticks: 0,
         };
-        self.receiving.by_shard.insert(shard, receiving);
+        assert!(!self.stale.contains_key(&receiving.stage), "{shard}: its new stage is being removed");
+        self.by_shard.insert(shard, receiving);
+        Ok(())
     }
 
     /// Gives up the incoming snapshot of `shard`, if there is one.
-    pub(in crate::store) fn stop_receiving(&mut self, shard: ShardId) {
-        if let Some(receiving) = self.receiving.by_shard.remove(&shard) {
-            self.receiving.discard(receiving.stage);
+    pub fn stop(&mut self, shard: ShardId, keys: &mut KeySpace) {
+        if let Some(receiving) = self.by_shard.remove(&shard) {
+            self.discard(receiving.stage);
             if planted(Bug::KeepReservation) {
                 return;
             }
-            self.keys.end_reservation(shard);
+            keys.end_reservation(shard);
         }
     }
 
-    fn answer_chunk(&mut self, chunk: &SnapshotChunk, state: SnapshotState) {
-        self.out.send_before_commit.push(ack(&chunk.head, chunk.id, state));
-    }
-
-    pub(in crate::store) fn tick_receiving(&mut self) {
-        let patience = PATIENCE_ELECTIONS * self.config.group.election_ticks as u64;
+    /// Gives up the snapshots whose senders are silent.
+    pub fn tick(&mut self, config: &StoreConfig, keys: &mut KeySpace) {
+        let patience = PATIENCE_ELECTIONS * config.group.election_ticks as u64;
         let mut silent = Vec::new();
-        for (shard, receiving) in &mut self.receiving.by_shard {
+        for (shard, receiving) in &mut self.by_shard {
             receiving.silent_ticks += 1;
             if receiving.silent_ticks > patience {
                 silent.push(*shard);
             }
         }
-        silent.into_iter().for_each(|shard| self.stop_receiving(shard));
+        silent.into_iter().for_each(|shard| self.stop(shard, keys));
     }
 
-    /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
-    pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
-        let have_chunks = self.receiving.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
+    /// The shards whose next chunk is here, in the order in which they are served.
+    pub fn with_chunks(&self) -> Vec<ShardId> {
+        let have_chunks = self.by_shard.iter().filter(|(_, receiving)| receiving.has_next());
         let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
-        shards.sort_by_key(|shard| *shard <= self.receiving.last_served);
-        for shard in shards {
-            while !budget.is_over() {
-                self.receiving.last_served = shard;
-                let receiving = self.receiving.by_shard.get_mut(&shard).expect("listed just now");
-                let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
-                let staged = match contained(|| stage(receiving, &chunk, batch, &mut budget)) {
-                    Ok(staged) => staged,
-                    Err(why) => {
-                        self.quarantine(shard, why);
-                        break;
-                    }
-                };
-                if let Err(error) = staged {
-                    log::warn!(%shard, %error, "a snapshot is given up");
-                    self.stop_receiving(shard);
-                    self.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
-                    break;
-                }
-                let replica = chunk.head.to.replica;
-                self.out.facts.push(Fact::Staged { shard, replica, chunk: chunk.number });
-                self.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Has(chunk.number + 1)));
-                if chunk.is_last {
-                    let receiving = self.receiving.by_shard.remove(&shard).expect("listed just now");
-                    self.check_and_install(receiving, batch)?;
-                    break;
-                }
+        shards.sort_by_key(|shard| *shard <= self.last_served);
+        shards
+    }
+
+    /// Stages chunks of `shard` within the budget. Gives the snapshot if it is complete, or the reason for a
+    /// quarantine.
+    pub fn stage_chunks(
+        &mut self,
+        shard: ShardId,
+        batch: &mut Batch,
+        budget: &mut Budget,
+        cx: &mut Context,
+    ) -> Result<Option<Receiving>, String> {
+        while !budget.is_over() {
+            self.last_served = shard;
+            let receiving = self.by_shard.get_mut(&shard).expect("listed by the caller");
+            let Some(chunk) = receiving.waiting.remove(&receiving.next) else { break };
+            if let Err(error) = contained(|| stage(receiving, &chunk, batch, budget))? {
+                log::warn!(%shard, %error, "a snapshot is given up");
+                self.stop(shard, cx.keys);
+                cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Refused));
+                break;
+            }
+            cx.out.facts.push(Fact::Staged { shard, replica: chunk.head.to.replica, chunk: chunk.number });
+            cx.out.send_after_commit.push(ack(&chunk.head, chunk.id, SnapshotState::Has(chunk.number + 1)));
+            if chunk.is_last {
+                return Ok(self.by_shard.remove(&shard));
             }
         }
-        self.sweep_stages(batch, &mut budget)
+        Ok(None)
     }
 
     /// Removes a slice of stages that are not needed any more.
-    fn sweep_stages(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
-        while let Some(mut stage) = self.receiving.stale.first_entry().filter(|_| !budget.is_over()) {
+    pub fn sweep_stages(&mut self, batch: &mut Batch, budget: &mut Budget) -> Result<(), EngineError> {
+        while let Some(mut stage) = self.stale.first_entry().filter(|_| !budget.is_over()) {
             match clear(Table::Stage, stage.get(), &stage_key(stage.key() + 1, &[]), batch, budget)? {
                 Some(next) => drop(stage.insert(next)),
                 None => drop(stage.remove()),

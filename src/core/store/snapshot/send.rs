@@ -13,7 +13,10 @@ use crate::{
     engine::{EngineError, Table, View},
     probe::probe,
     raft::Outgoing,
-    store::{Send, Store, contained::contained_rows, pinned_view::PinnedView},
+    store::{
+        Send, StoreConfig, StoreReady, contained::contained_rows, feature::Context, lifecycle::replica::Replicas,
+        pinned_view::PinnedView,
+    },
     types::{KeyRange, ReplicaId, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
 };
@@ -71,6 +74,7 @@ impl Job {
 
     /// The receiver has all chunks before `number`. The last one stays, since it may have to be sent again.
     fn acknowledge(&mut self, number: u32) {
+        assert!(number > self.acknowledged, "the acknowledged chunks of a snapshot only grow");
         let last = self.total.map_or(number, |total| total - 1);
         self.starts.retain(|start, _| *start >= number.min(last));
         (self.acknowledged, self.is_stalled) = (number, false);
@@ -114,6 +118,14 @@ fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRo
     Ok((rows, None))
 }
 
+/// The news in an acknowledgement, which raft has to hear.
+pub enum Progress {
+    /// The receiver has more chunks.
+    Moved,
+    /// The receiver has the snapshot, or refuses it.
+    Ended { has_arrived: bool },
+}
+
 /// The outgoing snapshots.
 #[derive(Default)]
 pub struct Sending {
@@ -142,24 +154,22 @@ impl Sending {
     pub fn has_work(&self, chunks_max: u32) -> bool {
         self.jobs.values().any(|job| job.may_send(chunks_max)) && self.window_left(chunks_max) > 0
     }
-}
 
-impl Store {
-    /// The driver answers [`Send::ReadAhead`], so that no turn waits for the disk to read a chunk.
-    pub fn let_driver_read_ahead(&mut self) {
-        self.sending.reads_ahead = true;
+    pub fn enable_read_ahead(&mut self) {
+        self.reads_ahead = true;
     }
 
     /// A leader announced a snapshot as of `view`. It replaces an earlier one to the same replica.
-    pub(in crate::store) fn send_snapshot(&mut self, placeholder: Outgoing, view: &View) {
+    /// Gives the receiver as an error if too many snapshots are under way.
+    pub fn begin(&mut self, placeholder: Outgoing, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
         let head = placeholder.message;
         let to = (head.shard, head.to.replica);
-        let Some(range) = head.range.clone() else { return };
-        if self.sending.jobs.len() >= self.config.snapshots_max && !self.sending.jobs.contains_key(&to) {
-            return self.end_snapshot(to, false);
+        let Some(range) = head.range.clone() else { return Ok(()) };
+        if self.jobs.len() >= cx.config.snapshots_max && !self.jobs.contains_key(&to) {
+            return Err(to);
         }
-        self.sending.begun += 1;
-        let id = SnapshotId { incarnation: self.incarnation, number: self.sending.begun };
+        self.begun += 1;
+        let id = SnapshotId { incarnation: cx.incarnation, number: self.begun };
         let mut job = Job {
             id,
             head,
@@ -172,19 +182,20 @@ impl Store {
             is_stalled: false,
             read_ahead_ticks: 0,
         };
-        if self.sending.reads_ahead {
-            self.out.send_before_commit.extend(job.read_ahead(self.config.snapshot_chunk_bytes));
+        if self.reads_ahead {
+            cx.out.send_before_commit.extend(job.read_ahead(cx.config.snapshot_chunk_bytes));
         }
-        self.sending.jobs.insert(to, job);
+        self.jobs.insert(to, job);
+        Ok(())
     }
 
-    /// Reads and sends chunks: about the bytes of one in a turn.
-    pub(in crate::store) fn work_on_sending(&mut self) -> Result<(), EngineError> {
-        let (most, chunk_bytes) = (self.config.snapshot_chunks_max, self.config.snapshot_chunk_bytes);
-        let mut left = self.sending.window_left(most);
+    /// Reads and sends chunks: about the bytes of one in a turn. Gives the shards with a damaged row.
+    pub fn work(&mut self, config: &StoreConfig, out: &mut StoreReady) -> Result<Vec<(ShardId, String)>, EngineError> {
+        let (most, chunk_bytes) = (config.snapshot_chunks_max, config.snapshot_chunk_bytes);
+        let mut left = self.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
         // A snapshot without a place in the window is given up, and the youngest loses least by that.
-        let mut oldest_first: Vec<_> = self.sending.jobs.iter_mut().collect();
+        let mut oldest_first: Vec<_> = self.jobs.iter_mut().collect();
         oldest_first.sort_by_key(|(_, job)| job.id);
         for ((shard, _), job) in oldest_first {
             if left == 0 || bytes >= chunk_bytes {
@@ -197,54 +208,50 @@ impl Store {
                 Ok(chunk) => {
                     bytes += chunk.bytes();
                     left -= 1;
-                    self.out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
-                    if self.sending.reads_ahead {
-                        self.out.send_before_commit.extend(job.read_ahead(chunk_bytes));
+                    out.send_before_commit.push(Send::Chunk { to: job.head.to.store, chunk: Box::new(chunk) });
+                    if self.reads_ahead {
+                        out.send_before_commit.extend(job.read_ahead(chunk_bytes));
                     }
                 }
                 Err(why) => broken.push((*shard, why)),
             }
         }
-        self.quarantine_all(broken);
-        Ok(())
+        Ok(broken)
     }
 
     /// The replica of `shard` here leads no more.
-    pub(in crate::store) fn stop_sending(&mut self, shard: ShardId) {
-        self.sending.jobs.retain(|(other, _), _| *other != shard);
+    pub fn forget(&mut self, shard: ShardId) {
+        self.jobs.retain(|(other, _), _| *other != shard);
     }
 
-    /// The receiver answered a chunk.
-    pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
-        let to = (ack.shard, ack.replica.replica);
-        let Some(job) = self.sending.jobs.get_mut(&to).filter(|job| job.id == ack.id) else { return };
+    /// The receiver answered a chunk. `None` for an answer that is stale or repeated.
+    pub fn acknowledge(&mut self, ack: &SnapshotAck) -> Option<Progress> {
+        let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
         match ack.state {
             SnapshotState::Has(number) if number > job.acknowledged && job.has_sent(number) => {
                 job.acknowledge(number);
-                self.with_group(ack.shard, |group| group.snapshot_moves(ack.replica.replica));
+                Some(Progress::Moved)
             }
-            SnapshotState::Has(_) => {}
-            SnapshotState::Done => self.end_snapshot(to, true),
-            SnapshotState::Refused => self.end_snapshot(to, false),
+            SnapshotState::Has(_) => None,
+            SnapshotState::Done => Some(Progress::Ended { has_arrived: true }),
+            SnapshotState::Refused => Some(Progress::Ended { has_arrived: false }),
         }
     }
 
-    fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
-        self.sending.jobs.remove(&(shard, replica));
-        self.with_group(shard, |group| group.snapshot_ended(replica, has_arrived));
-        self.touch(shard);
+    pub fn end(&mut self, shard: ShardId, replica: ReplicaId) {
+        self.jobs.remove(&(shard, replica));
     }
 
     /// Ends snapshots that raft does not wait for any more, and sends chunks again that were not acknowledged for an
-    /// election time-out.
-    pub(in crate::store) fn tick_sending(&mut self) {
-        let resend_after = self.config.group.election_ticks as u64;
-        let replicas = &self.replicas;
-        self.sending.jobs.retain(|(shard, replica), _| {
+    /// election time-out. Gives the snapshots whose view has expired.
+    pub fn tick(&mut self, replicas: &Replicas, config: &StoreConfig) -> Vec<(ShardId, ReplicaId)> {
+        let resend_after = config.group.election_ticks as u64;
+        self.jobs.retain(|(shard, replica), _| {
             replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
         });
         let mut late = Vec::new();
-        for (to, job) in &mut self.sending.jobs {
+        for (to, job) in &mut self.jobs {
+            assert!(job.acknowledged <= job.next, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
                 late.push(*to);
             }
@@ -254,6 +261,6 @@ impl Store {
                 job.resend();
             }
         }
-        late.into_iter().for_each(|to| self.end_snapshot(to, false));
+        late
     }
 }

@@ -1,0 +1,191 @@
+//! The store's side of snapshots: it asks and informs the raft groups, and changes the states of their replicas.
+
+use std::collections::BTreeSet;
+
+use super::{
+    install::{is_intact, to_clear},
+    receive::{Occupied, Receiving, ack, answer},
+    send::Progress,
+};
+use crate::{
+    engine::{Batch, EngineError, Table, View, group_key, shard_of},
+    planted::{Bug, planted},
+    probe::probe,
+    raft::{Group, SnapshotUse},
+    shard::KvMachine,
+    store::{
+        Store,
+        budget::Budget,
+        contained::contained_rows,
+        feature::context,
+        lifecycle::replica::{Installing, State},
+    },
+    types::{Fact, ReplicaId, ShardId},
+    wire::{SnapshotAck, SnapshotChunk, SnapshotState, decode},
+};
+
+impl Store {
+    /// The driver answers [`Send::ReadAhead`](crate::store::Send::ReadAhead), so that no turn waits for the disk to
+    /// read a chunk.
+    pub fn let_driver_read_ahead(&mut self) {
+        self.sending.enable_read_ahead();
+    }
+
+    /// Ends an outgoing snapshot, and reports its result to raft.
+    pub(in crate::store) fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
+        self.sending.end(shard, replica);
+        self.with_group(shard, |group| group.snapshot_ended(replica, has_arrived));
+        self.touch(shard);
+    }
+
+    /// The receiver answered a chunk.
+    pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
+        let (shard, replica) = (ack.shard, ack.replica.replica);
+        match self.sending.acknowledge(&ack) {
+            Some(Progress::Moved) => _ = self.with_group(shard, |group| group.snapshot_moves(replica)),
+            Some(Progress::Ended { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
+            None => {}
+        }
+    }
+
+    /// A chunk has arrived.
+    pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
+        if !self.has_no_space_for_entries() && self.admit_message(&chunk.head) {
+            self.take_chunk(chunk);
+        } else if self.has_no_space_for_entries() || self.replicas.quarantined(chunk.head.shard).is_some() {
+            // Without a refusal the sender would wait for its time-out.
+            answer(&chunk, SnapshotState::Refused, &mut self.out);
+        }
+    }
+
+    /// A chunk for a replica that is here.
+    fn take_chunk(&mut self, chunk: SnapshotChunk) {
+        let shard = chunk.head.shard;
+        if let Some(Installing { head, id, .. }) = self.replicas.installing_mut(shard) {
+            // Without an answer the sender would begin a newer snapshot, whose installation takes as long.
+            if (*id, head.from) == (chunk.id, chunk.head.from) {
+                if planted(Bug::InstallSilently) {
+                    return;
+                }
+                probe!("the sender of a snapshot hears that its installation goes on");
+                answer(&chunk, SnapshotState::Has(chunk.number.saturating_add(1)), &mut self.out);
+            }
+            return;
+        }
+        match self.with_group(shard, |group| group.judge_snapshot(&chunk.head)) {
+            Some(SnapshotUse::Needed) => {}
+            Some(SnapshotUse::Useless) => return answer(&chunk, SnapshotState::Done, &mut self.out),
+            Some(SnapshotUse::Outdated) | None => return answer(&chunk, SnapshotState::Refused, &mut self.out),
+        }
+        if let Err(Occupied) = self.receiving.take(chunk, &mut self.keys, &mut self.out) {
+            self.ask_membership_soon();
+        }
+    }
+
+    /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
+    pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
+        for shard in self.receiving.with_chunks() {
+            match self.receiving.stage_chunks(shard, batch, &mut budget, &mut context!(self)) {
+                Ok(Some(complete)) => self.check_and_install(complete, batch)?,
+                Ok(None) => {}
+                Err(why) => self.quarantine(shard, why),
+            }
+        }
+        self.receiving.sweep_stages(batch, &mut budget)
+    }
+
+    /// Continues the installations on disk, unless a replica cannot be opened. Gives the numbers of all stages that are
+    /// still needed.
+    pub(in crate::store) fn read_installing(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
+        let mut stages = BTreeSet::new();
+        for row in view.scan(Table::Install, &[], &[])? {
+            let (key, row) = row?;
+            let shard = shard_of(&key)?;
+            let read = decode(&row).ok().filter(|installing: &Installing| installing.head.shard == shard);
+            let Some(mut installing) = read else {
+                // It is not known which of its rows are gone.
+                self.quarantine(shard, "the installation record cannot be decoded".into());
+                continue;
+            };
+            stages.insert(installing.stage);
+            installing.head.range.iter().for_each(|range| self.keys.reserve(shard, range.clone()));
+            if self.replicas.group(shard).is_some() {
+                installing.to_clear =
+                    if installing.is_cleared { Vec::new() } else { to_clear(&installing.head, &self.replicas) };
+                probe!("a start goes on with an interrupted installation");
+                self.begin_install(shard, installing);
+            } else if let Some(quarantined) = self.replicas.quarantined_mut(shard) {
+                quarantined.stage = Some(installing.stage);
+            }
+        }
+        Ok(stages)
+    }
+
+    /// All chunks of a snapshot are staged.
+    fn check_and_install(&mut self, receiving: Receiving, batch: &mut Batch) -> Result<(), EngineError> {
+        let shard = receiving.head.shard;
+        let may_install = is_intact(&receiving, batch.view())?
+            && self.with_group(shard, |group| group.judge_snapshot(&receiving.head)) == Some(SnapshotUse::Needed)
+            && !self.replicas.is(shard, State::Removing);
+        if !may_install {
+            probe!("a snapshot is not needed any more when its last chunk is staged");
+            self.keys.end_reservation(shard);
+            self.receiving.discard(receiving.stage);
+            self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
+            return Ok(());
+        }
+        let to_clear = to_clear(&receiving.head, &self.replicas);
+        let Receiving { head, id, stage, .. } = receiving;
+        let installing = Installing { head, id, stage, is_cleared: false, to_clear, next: None };
+        installing.write(batch);
+        let (replica, index) = (installing.head.to.replica, Group::<KvMachine>::snapshot_index(&installing.head));
+        probe!(self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");
+        self.out.facts.push(Fact::Installing { shard, replica, index });
+        self.begin_install(shard, installing);
+        Ok(())
+    }
+
+    /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.
+    pub(in crate::store) fn work_on_installing(&mut self, batch: &mut Batch) -> Result<Vec<Installing>, EngineError> {
+        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
+        let (mut in_place, mut broken) = (Vec::new(), Vec::new());
+        for shard in self.replicas.in_state(State::Installing).clone() {
+            if budget.is_over() {
+                break;
+            }
+            let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
+            match contained_rows(|| installing.work(batch, &mut budget))? {
+                Ok(true) => in_place.push(shard),
+                Ok(false) => {}
+                Err(why) => broken.push((shard, why)),
+            }
+        }
+        self.quarantine_all(broken);
+        let installed: Vec<_> = in_place.into_iter().map(|shard| self.finish_install(shard)).collect();
+        for installing in &installed {
+            let head = installing.head.clone();
+            let shard = head.shard;
+            self.with_group(shard, |group| group.step(head));
+            self.touch(shard);
+        }
+        Ok(installed)
+    }
+
+    /// Ends the installations whose snapshots raft took in this turn: the replicas hold the keys now, and the
+    /// reservations end. If a replica was quarantined in that step, its data are new, but its group row is still the
+    /// old one. So its row in `Table::Install` stays, and the installation goes on when the replica is opened again.
+    pub(in crate::store) fn acknowledge_installed(&mut self, installed: Vec<Installing>, batch: &mut Batch) {
+        for Installing { head, id, stage, .. } in installed {
+            if let Some(quarantined) = self.replicas.quarantined_mut(head.shard) {
+                quarantined.stage = Some(stage);
+                continue;
+            }
+            self.keys.end_reservation(head.shard);
+            let machine = self.replicas.group(head.shard).and_then(Group::machine);
+            machine.into_iter().for_each(|machine| self.histories.restart(head.shard, machine.revision()));
+            batch.delete(Table::Install, group_key(head.shard));
+            self.out.send_after_commit.push(ack(&head, id, SnapshotState::Done));
+        }
+    }
+}
