@@ -13,6 +13,7 @@ mod by_shard;
 mod change;
 mod confirm;
 mod contained;
+mod copying;
 mod disk_space;
 mod feature;
 mod heartbeat;
@@ -45,6 +46,7 @@ pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows
 use self::{
     change::{absorb::Absorptions, early, merge::Merges, split::Splits},
     contained::contained,
+    copying::Copying,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
     requests::{cuts::Cuts, exports, holds::Holds, polls::Polls, throttle::Throttle, waiting::WaitingRequests},
@@ -106,10 +108,7 @@ pub struct Store {
     /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
     unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
     confirmations: confirm::Confirmations,
-    /// See [`Store::pause_copying`].
-    is_copying_paused: bool,
-    /// See [`Store::copies_beside_clients`].
-    last_used: Instant,
+    copying: Copying,
     /// See [`Store::omit_proofs`].
     has_observer: bool,
     waiting: WaitingRequests,
@@ -176,8 +175,7 @@ impl Store {
             last_turned: Vec::new(),
             unsynced: VecDeque::new(),
             confirmations: confirm::Confirmations::default(),
-            is_copying_paused: false,
-            last_used: Instant::default(),
+            copying: Copying::default(),
             has_observer: true,
             waiting: WaitingRequests::default(),
             tokens: Tokens::default(),

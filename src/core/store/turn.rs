@@ -1,13 +1,11 @@
 //! The three verbs of a store: step, ready and advance. A turn fills one batch for all shards that have work.
 
-use std::time::Duration;
-
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{
-    Input, Send, Store, StoreReady, contained::contained_rows, disk_space, feature::context, lifecycle::replica::State,
-    requests::polls::Sources,
+    Input, Send, Store, StoreReady, contained::contained_rows, copying::Commit, disk_space, feature::context,
+    lifecycle::replica::State, requests::polls::Sources,
 };
 use crate::{
     engine::{Batch, EngineError, View},
@@ -25,8 +23,6 @@ const LOG_BYTES_READ: u64 = 2 << 20;
 const ROW_BYTES_READ: u64 = 2 << 20;
 /// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
 const ROW_BYTES_ENTRIES: u64 = 64;
-/// A store counts as used by clients for this time after a request, or after a write that it has applied.
-const IN_USE_FOR: Duration = Duration::from_secs(1);
 
 impl Store {
     /// Takes an input. It never blocks and never reads the disk.
@@ -118,7 +114,7 @@ impl Store {
             || !self.creations.is_empty()
             || !self.replicas.in_state(State::Creating).is_empty()
             || self.replicas.removed().next().is_some()
-            || !self.is_copying_paused && self.has_rows_to_copy()
+            || !self.copying.is_paused() && self.has_rows_to_copy()
             || self.splits.has_work()
             || self.has_work_on_merges()
             || self.has_work_on_claims()
@@ -129,40 +125,6 @@ impl Store {
             || self.holds.has_work() && !self.cuts.is_paused()
             || self.has_work_on_cuts()
             || !self.out.is_empty()
-    }
-
-    fn has_rows_to_copy(&self) -> bool {
-        self.may_sweep() || self.receiving.has_work() || !self.replicas.in_state(State::Installing).is_empty()
-    }
-
-    /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.
-    pub fn pause_copying(&mut self, is_paused: bool) -> bool {
-        self.is_copying_paused = is_paused;
-        is_paused && self.has_rows_to_copy()
-    }
-
-    /// Whether the next turn does a slice of that work, and clients use this store.
-    pub fn copies_beside_clients(&self) -> bool {
-        !self.is_copying_paused && self.now.since(self.last_used) < IN_USE_FOR && self.has_rows_to_copy()
-    }
-
-    /// Runs `work`, unless copying is paused. The store may go on while its rows are synced, unless an installation
-    /// begins: its acknowledgements wait, and after a crash the work is done again.
-    fn copy<T: Default>(
-        &mut self,
-        batch: &mut Batch,
-        work: impl FnOnce(&mut Store, &mut Batch) -> Result<T, EngineError>,
-    ) -> Result<T, EngineError> {
-        if self.is_copying_paused {
-            return Ok(T::default());
-        }
-        let (must_wait, facts) = (batch.must_wait(), self.out.facts.len());
-        let done = work(self, batch)?;
-        let installs = self.out.facts[facts..].iter().any(|fact| matches!(fact, Fact::Installing { .. }));
-        if batch.must_wait() && !must_wait && !installs {
-            batch.defer_sync();
-        }
-        Ok(done)
     }
 
     /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
@@ -187,7 +149,11 @@ impl Store {
         self.work_on_lifetimes(&view)?;
         self.confirm();
         self.copy(batch, Store::work_on_receiving)?;
-        let installed = self.copy(batch, Store::work_on_installing)?;
+        let mut installed = Vec::new();
+        self.copy(batch, |store, batch| {
+            installed = store.work_on_installing(batch)?;
+            Ok(Commit::Deferred)
+        })?;
         self.work_on_claims(batch)?;
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
         self.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
@@ -205,7 +171,7 @@ impl Store {
         self.acknowledge_installed(installed, batch);
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
-        self.copy(batch, Store::sweep_garbage)?;
+        self.copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| Commit::Deferred))?;
         let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
         self.polls.work(&sources, &mut self.out);
         self.send_confirmations();
@@ -245,7 +211,7 @@ impl Store {
                     self.unsettled.extend(machine.is_unsettled().then_some(shard));
                     let news = machine.take_news();
                     if news.len() > 0 {
-                        self.last_used = self.now;
+                        self.copying.note_client(self.now);
                     }
                     self.histories.record(shard, news, self.config.history_bytes_max);
                 }

@@ -36,7 +36,7 @@ const ROUTES_MAX: usize = 64;
 impl Store {
     pub(super) fn request(&mut self, ticket: Ticket, request: DataRequest) {
         let DataRequest { shard, epoch, timeout, op } = request;
-        self.last_used = self.now;
+        self.copying.note_client(self.now);
         let request = Waiting { ticket, shard, op, since: self.now, until: self.now + timeout, turn: Turn::First };
         if let Some(request) = self.pass_throttle(request, epoch.version) {
             self.begin_or_refuse(request, epoch.version);

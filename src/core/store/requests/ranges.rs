@@ -93,7 +93,7 @@ impl Store {
 
     /// Proposes the next sweeps, unless the store has other things to do.
     pub(in crate::store) fn sweep(&mut self) {
-        if self.is_copying_paused || self.cuts.is_paused() || self.has_no_space_for_entries() {
+        if self.copying.is_paused() || self.cuts.is_paused() || self.has_no_space_for_entries() {
             return;
         }
         let sweeping: Vec<_> = self.tokens.pending(Proposer::Sweep).collect();

@@ -17,6 +17,7 @@ use crate::{
         Store,
         budget::Budget,
         contained::contained_rows,
+        copying::Commit,
         feature::context,
         lifecycle::replica::{Installing, State},
     },
@@ -83,16 +84,23 @@ impl Store {
     }
 
     /// Stages chunks, as many as the budget allows. A complete snapshot goes on to be installed.
-    pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<Commit, EngineError> {
+        let mut commit = Commit::Deferred;
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
         for shard in self.receiving.with_chunks() {
             match self.receiving.stage_chunks(shard, batch, &mut budget, &mut context!(self)) {
-                Ok(Some(complete)) => self.check_and_install(complete, batch)?,
+                Ok(Some(complete)) => {
+                    let has_begun = self.check_and_install(complete, batch)?;
+                    if has_begun {
+                        commit = Commit::Awaited;
+                    }
+                }
                 Ok(None) => {}
                 Err(why) => self.quarantine(shard, why),
             }
         }
-        self.receiving.sweep_stages(batch, &mut budget)
+        self.receiving.sweep_stages(batch, &mut budget)?;
+        Ok(commit)
     }
 
     /// Continues the installations on disk, unless a replica cannot be opened. Gives the numbers of all stages that are
@@ -122,8 +130,8 @@ impl Store {
         Ok(stages)
     }
 
-    /// All chunks of a snapshot are staged.
-    fn check_and_install(&mut self, receiving: Receiving, batch: &mut Batch) -> Result<(), EngineError> {
+    /// All chunks of a snapshot are staged. Says whether its installation begins.
+    fn check_and_install(&mut self, receiving: Receiving, batch: &mut Batch) -> Result<bool, EngineError> {
         let shard = receiving.head.shard;
         let may_install = is_intact(&receiving, batch.view())?
             && self.with_group(shard, |group| group.judge_snapshot(&receiving.head)) == Some(SnapshotUse::Needed)
@@ -133,7 +141,7 @@ impl Store {
             self.keys.end_reservation(shard);
             self.receiving.discard(receiving.stage);
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
-            return Ok(());
+            return Ok(false);
         }
         let to_clear = to_clear(&receiving.head, &self.replicas);
         let Receiving { head, id, stage, .. } = receiving;
@@ -143,7 +151,7 @@ impl Store {
         probe!(self.waiting.count_of(shard) > 0, "a snapshot begins to replace the rows while reads wait");
         self.out.facts.push(Fact::Installing { shard, replica, index });
         self.begin_install(shard, installing);
-        Ok(())
+        Ok(true)
     }
 
     /// Continues all installations. If all rows of one are in place, raft gets its snapshot in this turn.
