@@ -41,7 +41,7 @@ impl Store {
         for late in self.sending.tick(&self.replicas, &self.config) {
             self.end_snapshot(late, false);
         }
-        self.tick_exports();
+        self.exports.tick();
         self.receiving.tick(&self.config, &mut self.keys);
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());

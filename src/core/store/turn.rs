@@ -167,7 +167,13 @@ impl Store {
         }
         let broken = self.sending.work(&self.config, &mut self.out)?;
         self.quarantine_all(broken);
-        self.work_on_exports(&view)?;
+        while self.may_answer_more()
+            && let Some((export, pinned)) = self.exports.next_asked()
+        {
+            let pinned = if planted(Bug::ExportFromNewest) { view.clone() } else { pinned };
+            let page = self.exports.serve(export, &pinned, &context!(self))?;
+            self.send_page(page);
+        }
         self.acknowledge_installed(installed, batch);
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;

@@ -204,7 +204,7 @@ impl Store {
         self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
         self.quarantine_changed();
         self.forget(shard, "the replica was quarantined");
-        self.end_exports(shard);
+        self.exports.distrust(shard, &mut self.out);
         self.end_pieces(shard);
     }
 }

@@ -1,7 +1,7 @@
 //! The store's side of locks, cuts and exports: it restarts the requests that they release, calls into the raft
 //! groups for them, and quarantines the replicas in which they find damage.
 
-use super::waiting::Waiting;
+use super::{read::Served, waiting::Waiting};
 use crate::{
     engine::{EngineError, View},
     store::{Store, feature::context},
@@ -37,5 +37,19 @@ impl Store {
             }
         }
         Ok(())
+    }
+
+    /// Whether the answers of this turn leave memory for another one.
+    #[inline]
+    pub(in crate::store) fn may_answer_more(&self) -> bool {
+        self.answered_bytes < self.config.answers_bytes_max
+    }
+
+    pub(in crate::store) fn send_page(&mut self, page: Served) {
+        if let Some((shard, why)) = page.damage {
+            self.quarantine(shard, why);
+        }
+        self.answered_bytes += page.bytes;
+        self.out.send_before_commit.push(page.reply);
     }
 }

@@ -64,9 +64,18 @@ impl Store {
             return Err(Refusal::Unavailable("the request waited in this store until its sender gave up".into()));
         }
         check_limits(&op, &self.config)?;
-        let op = if planted(Bug::ResumeLostExport) { self.without_lost_view(op) } else { op };
+        let op = if planted(Bug::ResumeLostExport) {
+            // A later page whose view is lost becomes the first page of another export.
+            let mut op = op;
+            if let Op::Export { view, .. } = &mut op {
+                *view = view.filter(|held| self.exports.has(*held, &context!(self)));
+            }
+            op
+        } else {
+            op
+        };
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
-            return self.go_on_exporting(ticket, view, from, bytes_max);
+            return self.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
         }
         self.check_disk_space(&op)?;
         if let Some(bad) = self.replicas.quarantined(shard) {
@@ -320,7 +329,7 @@ impl Store {
             return Ok(self.confirm_piece(token, true));
         };
         let (ticket, shard) = (*ticket, *shard);
-        if self.answered_bytes >= self.config.answers_bytes_max {
+        if !self.may_answer_more() {
             self.waiting.remove(token);
             let why = "too many bytes are being read at once (limits.memory-max)".into();
             return Ok(Some(Send::Reply { ticket, reply: DataReply::Refused(Refusal::Overloaded(why)) }));
@@ -331,7 +340,8 @@ impl Store {
         let is_disk_full = self.has_no_space_for_entries();
         let times = self.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
-        let reader = Reader { replicas: &self.replicas, shard, held: self.next_held_view(), times, waited };
+        let held = self.exports.next_view(self.id, self.incarnation);
+        let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
         let read = contained(|| read(known.as_ref().unwrap_or(rows), op, &reader))
@@ -360,7 +370,8 @@ impl Store {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
-        let read = read.map(|reply| self.hold_view(reply, shard, rows.view, times.now.unwrap_or(0)));
+        let read =
+            read.map(|reply| self.exports.hold_view(reply, shard, rows.view, times.now.unwrap_or(0), &self.config));
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);

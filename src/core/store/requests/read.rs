@@ -8,7 +8,7 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::{self, Blocked, Content, NotOwned, Page, ShardView},
-    store::lifecycle::replica::Replicas,
+    store::{Send, lifecycle::replica::Replicas},
     types::{KeyRange, ShardId},
     wire::{
         Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnId,
@@ -38,6 +38,15 @@ pub enum Unread {
     NoTime,
     /// A transaction holds the key, and has to release it first.
     Held(Box<Blocked>),
+}
+
+/// The answer to a request for a page of a cut or an export.
+pub struct Served {
+    pub reply: Send,
+    /// Bytes of the rows in it.
+    pub bytes: u64,
+    /// A shard in which the read met a damaged row, and the reason.
+    pub damage: Option<(ShardId, String)>,
 }
 
 /// The facts of a read beside its view.
