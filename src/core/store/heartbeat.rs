@@ -61,7 +61,10 @@ impl Store {
         self.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();
         self.holds.tick(&mut context!(self));
-        self.tick_cuts();
+        if let Some(cut) = self.cuts.late_pause(now) {
+            self.end_pause(cut);
+        }
+        self.cuts.tick(now, self.is_disk_full(), &mut self.out);
         self.ask_membership(now);
         self.count_rows();
         self.send_store_heartbeats(now);

@@ -50,7 +50,12 @@ impl Store {
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
             Input::ReadAhead(id) => self.sending.has_read_ahead(id),
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
-            Input::CutTime { cut, is_over } => self.time_cut(cut, is_over),
+            Input::CutTime { cut, is_over } => {
+                let must_end = self.cuts.note_time(cut, is_over);
+                if must_end {
+                    self.end_pause(cut);
+                }
+            }
             Input::Poll(ticket, poll) => {
                 let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
                 self.polls.poll(ticket, *poll, &sources, &mut context!(self));
@@ -123,7 +128,7 @@ impl Store {
             || self.sending.has_work(self.config.snapshot_chunks_max)
             || self.exports.has_work()
             || self.holds.has_work() && !self.cuts.is_paused()
-            || self.has_work_on_cuts()
+            || self.cuts.has_work(&self.replicas)
             || !self.out.is_empty()
     }
 

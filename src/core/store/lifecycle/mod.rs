@@ -205,7 +205,7 @@ impl Store {
         self.quarantine_changed();
         self.forget(shard, "the replica was quarantined");
         self.exports.distrust(shard, &mut self.out);
-        self.end_pieces(shard);
+        self.cuts.distrust(shard);
     }
 }
 
@@ -321,7 +321,7 @@ impl Store {
         self.histories.forget(shard);
         self.polls.stir(shard);
         self.holds.check_lines(shard, &mut context!(self));
-        self.forget_confirmations(shard);
+        self.cuts.forget(shard, &mut self.out);
         for token in self.waiting.tokens_of(shard) {
             probe!("a replica is destroyed or quarantined while requests wait");
             self.answer_unknown(token, why);

@@ -6,15 +6,24 @@
 //! - writes are paused for a tenth of the time at most;
 //! - few views are held, and none for long if no page is asked for.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
-use super::{read::SCAN_BYTES_MAX, waiting::Waiting};
+use super::{
+    read::{SCAN_BYTES_MAX, Served},
+    waiting::{Waiting, WaitingRequests},
+};
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
     probe::probe,
     shard::{self, ShardView},
-    store::{Send, Store, Ticket, contained::contained, pinned_view::PinnedView},
+    store::{
+        Send, StoreReady, Ticket, contained::contained, feature::Context, lifecycle::replica::Replicas,
+        pinned_view::PinnedView,
+    },
     types::{Fact, Instant, KeyRange, ShardId},
     wire::{CutId, CutPage, CutReply, CutRow, CutStep},
 };
@@ -39,13 +48,31 @@ struct Pause {
 }
 
 /// A shard in a cut.
-struct Piece {
+pub struct Piece {
     shard: ShardId,
     range: KeyRange,
     /// The term of its leader, and the last index of its log.
     log: (u64, u64),
     /// The time of the shard.
     time: u64,
+}
+
+impl Piece {
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Whether this store still leads the shard, and its log is as it was when the view was taken.
+    pub fn has_same_log(&self, replicas: &Replicas) -> bool {
+        replicas.group(self.shard).and_then(|group| group.applied_log()) == Some(self.log)
+    }
+}
+
+/// A request for rows of a cut.
+pub struct Asked {
+    ticket: Ticket,
+    id: CutId,
+    step: CutStep,
 }
 
 /// A view with its pieces.
@@ -80,7 +107,7 @@ pub struct Cuts {
     not_before: Instant,
     held: BTreeMap<CutId, Cut>,
     /// Requests for rows, which the next turn reads.
-    asked: Vec<(Ticket, CutId, CutStep)>,
+    asked: VecDeque<Asked>,
 }
 
 impl Cuts {
@@ -92,118 +119,111 @@ impl Cuts {
     pub fn is_paused(&self) -> bool {
         self.pause.is_some()
     }
-}
-
-impl Store {
-    fn reply_to_cut(&mut self, ticket: Ticket, reply: CutReply) {
-        self.out.send_before_commit.push(Send::Cut { ticket, reply });
-    }
 
     /// Keeps a write until the pause is over.
-    pub(super) fn pause_write(&mut self, write: Waiting) {
+    pub fn pause_write(&mut self, write: Waiting, waiting: &mut WaitingRequests) {
         probe!("a write waits for a cut");
-        self.waiting.set_aside(&write);
-        self.cuts.pause.as_mut().expect("the caller has looked").writes.push(write);
+        waiting.set_aside(&write);
+        self.pause.as_mut().expect("the caller has looked").writes.push(write);
     }
 
-    pub(in crate::store) fn step_cut(&mut self, ticket: Ticket, id: CutId, step: CutStep) {
-        let now = self.now;
-        self.cuts.held.get_mut(&id).into_iter().for_each(|cut| cut.asked = now);
-        let reply = match step {
-            CutStep::Pause(length, is_admin) => self.begin_pause(ticket, id, length, is_admin),
-            CutStep::Resume => self.resume(ticket, id),
-            CutStep::Pieces => Some(self.cuts.held.get(&id).map_or(CutReply::Over, Cut::ranges)),
-            CutStep::End => {
-                self.end_pause(id);
-                self.end_cut(id);
-                Some(CutReply::Over)
-            }
-            _ if self.cuts.asked.len() >= self.config.requests_max => {
-                Some(CutReply::Later("too many pages wait".into()))
-            }
-            CutStep::Page { .. } | CutStep::Effects(_) => return self.cuts.asked.push((ticket, id, step)),
-        };
-        reply.into_iter().for_each(|reply| self.reply_to_cut(ticket, reply));
+    /// The coordinator has sent a step of this cut.
+    pub fn keep_alive(&mut self, id: CutId, now: Instant) {
+        if let Some(cut) = self.held.get_mut(&id) {
+            cut.asked = now;
+        }
     }
 
-    fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration, is_admin: bool) -> Option<CutReply> {
-        if self.cuts.is_paused() || self.now < self.cuts.not_before || self.cuts.held.contains_key(&cut) {
-            return Some(CutReply::Later(format!("{} has just paused for another cut", self.id)));
+    /// The ranges that this store serves in the cut.
+    pub fn pieces(&self, id: CutId) -> CutReply {
+        self.held.get(&id).map_or(CutReply::Over, Cut::ranges)
+    }
+
+    /// Pauses writes, or gives the refusal.
+    pub fn begin_pause(
+        &mut self,
+        ticket: Ticket,
+        cut: CutId,
+        length: Duration,
+        is_admin: bool,
+        cx: &Context,
+    ) -> Option<CutReply> {
+        if self.is_paused() || cx.now < self.not_before || self.held.contains_key(&cut) {
+            return Some(CutReply::Later(format!("{} has just paused for another cut", cx.id)));
         }
-        let most = self.config.snapshots_max.max(2) - usize::from(!is_admin);
-        if self.cuts.held.len() >= most {
-            return Some(CutReply::Later(format!("{} has {most} cuts already (limits.memory-max)", self.id)));
+        let most = cx.config.snapshots_max.max(2) - usize::from(!is_admin);
+        if self.held.len() >= most {
+            return Some(CutReply::Later(format!("{} has {most} cuts already (limits.memory-max)", cx.id)));
         }
-        let (since, until) = (self.now, self.now + length);
-        self.cuts.pause =
-            Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes: Vec::new() });
+        let (since, until) = (cx.now, cx.now + length);
+        self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes: Vec::new() });
         None
     }
 
-    /// Half of the pause for this cut is over, or all of it.
-    pub(in crate::store) fn time_cut(&mut self, cut: CutId, is_over: bool) {
-        match self.cuts.pause.as_mut().filter(|pause| pause.cut == cut) {
-            Some(pause) if !is_over => pause.is_impatient = true,
-            Some(_) => {
-                probe!("a store resumes its writes by itself");
-                self.end_pause(cut);
-            }
-            None => {}
+    /// Half of the pause for this cut is over, or all of it. Says whether the pause has to end.
+    pub fn note_time(&mut self, cut: CutId, is_over: bool) -> bool {
+        let Some(pause) = self.pause.as_mut().filter(|pause| pause.cut == cut) else { return false };
+        probe!(is_over, "a store resumes its writes by itself");
+        pause.is_impatient = true;
+        is_over
+    }
+
+    /// The cut whose pause should be over by `now`. Its timer was lost.
+    pub fn late_pause(&self, now: Instant) -> Option<CutId> {
+        self.pause.as_ref().filter(|pause| pause.until <= now).map(|pause| pause.cut)
+    }
+
+    /// Gives the writes that have waited.
+    #[must_use]
+    pub fn end_pause(&mut self, cut: CutId, now: Instant, out: &mut StoreReady) -> Vec<Waiting> {
+        let Some(Pause { ticket, since, writes, .. }) = self.pause.take_if(|pause| pause.cut == cut) else {
+            return Vec::new();
+        };
+        let lasted = now.since(since);
+        out.facts.push(Fact::Resumed { since, lasted });
+        self.not_before = now + lasted.min(UNRESUMED_MAX) * REST_TIMES;
+        if let Some(ticket) = ticket {
+            out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Later("the pause was too short".into()) });
+        }
+        writes
+    }
+
+    /// Gives up the view of a cut.
+    pub fn end(&mut self, id: CutId, out: &mut StoreReady) {
+        if let Some(ticket) = self.held.remove(&id).and_then(|cut| cut.ticket) {
+            out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Over });
         }
     }
 
-    fn end_pause(&mut self, cut: CutId) {
-        let Some(Pause { ticket, since, writes, .. }) = self.cuts.pause.take_if(|pause| pause.cut == cut) else {
-            return;
-        };
-        let lasted = self.now.since(since);
-        self.out.facts.push(Fact::Resumed { since, lasted });
-        self.cuts.not_before = self.now + lasted.min(UNRESUMED_MAX) * REST_TIMES;
-        ticket
-            .into_iter()
-            .for_each(|ticket| self.reply_to_cut(ticket, CutReply::Later("the pause was too short".into())));
-        writes.into_iter().for_each(|write| self.take_up(write));
+    /// The shards that may become pieces. Only the first `Resume` of a cut gets them.
+    pub fn take_candidates(&mut self, id: CutId) -> Option<Vec<Piece>> {
+        self.held.get_mut(&id)?.candidates.take()
     }
 
-    fn end_cut(&mut self, id: CutId) {
-        let ticket = self.cuts.held.remove(&id).and_then(|cut| cut.ticket);
-        ticket.into_iter().for_each(|ticket| self.reply_to_cut(ticket, CutReply::Over));
-    }
-
-    fn resume(&mut self, ticket: Ticket, id: CutId) -> Option<CutReply> {
-        let Some(candidates) = self.cuts.held.get_mut(&id).and_then(|cut| cut.candidates.take()) else {
-            return Some(CutReply::Over);
-        };
-        let (mut confirming, mut pieces) = (BTreeMap::new(), BTreeMap::new());
-        for piece in candidates {
-            let (shard, token) = (piece.shard, self.tokens.issue());
-            let is_same = self.replicas.group(shard).and_then(|group| group.applied_log()) == Some(piece.log);
-            probe!(!is_same, "the log of a shard changes during the pause of a cut");
-            let is_same = if planted(Bug::CutChangedLog) { true } else { is_same };
-            if !is_same {
-                continue;
-            }
-            if planted(Bug::CutUnconfirmed) {
-                pieces.insert(piece.range.start.clone(), piece);
-                continue;
-            }
-            let asked = self.with_group(shard, |group| {
-                group.allow_direct_reads();
-                group.read(token, false)
-            });
-            self.dirty.insert(shard);
-            confirming.extend((asked == Some(Ok(()))).then_some((token, piece)));
+    /// The `Resume` waits for the reads with these tokens. Gives its answer if there are none.
+    pub fn await_confirmations(
+        &mut self,
+        ticket: Ticket,
+        id: CutId,
+        confirming: BTreeMap<u64, Piece>,
+    ) -> Option<CutReply> {
+        let cut = self.held.get_mut(&id).expect("its candidates were taken just now");
+        assert!(cut.candidates.is_none() && cut.pieces.is_empty(), "cut {id} has pieces before it is resumed");
+        cut.confirming = confirming;
+        if planted(Bug::CutUnconfirmed) {
+            let unconfirmed = std::mem::take(&mut cut.confirming).into_values();
+            cut.pieces.extend(unconfirmed.map(|piece| (piece.range.start.clone(), piece)));
         }
-        self.end_pause(id);
-        let cut = self.cuts.held.get_mut(&id).expect("looked at just now");
-        (cut.confirming, cut.pieces) = (confirming, pieces);
-        cut.ticket = Some(ticket).filter(|_| !cut.confirming.is_empty());
-        cut.ticket.is_none().then(|| cut.ranges())
+        if cut.confirming.is_empty() {
+            return Some(cut.ranges());
+        }
+        cut.ticket = Some(ticket);
+        None
     }
 
     /// The result of a read that no request waits for. Gives the answer to a `Resume` if it was the last one of a cut.
-    pub(super) fn confirm_piece(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
-        let cut = self.cuts.held.values_mut().find(|cut| cut.confirming.contains_key(&token))?;
+    pub fn confirm_piece(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
+        let cut = self.held.values_mut().find(|cut| cut.confirming.contains_key(&token))?;
         let piece = cut.confirming.remove(&token).filter(|_| is_confirmed);
         cut.pieces.extend(piece.map(|piece| (piece.range.start.clone(), piece)));
         let ticket = cut.ticket.take_if(|_| cut.confirming.is_empty())?;
@@ -211,51 +231,18 @@ impl Store {
     }
 
     /// Whether the view of a pause is to be taken now.
-    fn is_view_due(&self) -> bool {
-        let is_applied = || self.replicas.groups().all(|(_, group)| !group.leads() || group.applied_log().is_some());
-        self.cuts.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.is_impatient || is_applied()))
+    pub fn is_view_due(&self, replicas: &Replicas) -> bool {
+        let is_applied = || replicas.groups().all(|(_, group)| !group.leads() || group.applied_log().is_some());
+        self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.is_impatient || is_applied()))
     }
 
-    pub(in crate::store) fn has_work_on_cuts(&self) -> bool {
-        !self.cuts.asked.is_empty() || self.is_view_due()
+    pub fn has_work(&self, replicas: &Replicas) -> bool {
+        !self.asked.is_empty() || self.is_view_due(replicas)
     }
 
-    /// Takes the view of a pause, and reads pages. `view` has all that the groups have applied.
-    pub(in crate::store) fn work_on_cuts(&mut self, view: &View) -> Result<(), EngineError> {
-        if self.is_view_due() {
-            self.take_view(view);
-        }
-        while self.answered_bytes < self.config.answers_bytes_max && !self.cuts.asked.is_empty() {
-            let (ticket, id, step) = self.cuts.asked.remove(0);
-            let key = match &step {
-                CutStep::Effects(holder) => &holder.anchor[..],
-                CutStep::Page { range, .. } => &range.start,
-                _ => unreachable!("only these wait for a turn"),
-            };
-            let Some((cut, piece)) = self.cuts.held.get(&id).and_then(|cut| Some((cut, cut.piece(key)?))) else {
-                self.reply_to_cut(ticket, CutReply::Over);
-                continue;
-            };
-            let pinned = cut.view.get();
-            let pinned = if planted(Bug::CutFromNewest) { view } else { pinned };
-            let rows = ShardView::new(pinned, piece.shard);
-            let (shard, mut bytes) = (piece.shard, 0);
-            let reply = match contained(|| read(&rows, piece.time, &step, &mut bytes)) {
-                Ok(Err(EngineError::Damaged(why))) | Err(why) => {
-                    self.end_cut(id);
-                    self.quarantine(shard, why);
-                    CutReply::Over
-                }
-                Ok(reply) => reply?,
-            };
-            self.answered_bytes += bytes as u64;
-            self.reply_to_cut(ticket, reply);
-        }
-        Ok(())
-    }
-
-    fn take_view(&mut self, view: &View) {
-        let led = self.replicas.groups().filter(|(shard, _)| self.replicas.active(*shard).is_some());
+    /// Pins `view`, which has all that the groups have applied. `time_of` gives the time of a led shard.
+    pub fn take_view(&mut self, view: &View, time_of: impl Fn(ShardId) -> u64, cx: &mut Context) {
+        let led = cx.replicas.groups().filter(|(shard, _)| cx.replicas.active(*shard).is_some());
         let candidates = led.filter_map(|(shard, group)| {
             let (log, machine) = (group.applied_log()?, group.machine()?);
             let is_frozen = machine.is_frozen();
@@ -263,7 +250,7 @@ impl Store {
             if is_frozen {
                 return None;
             }
-            let time = self.lifetimes.leader_time(shard, self.now).max(machine.time());
+            let time = time_of(shard).max(machine.time());
             Some(Piece { shard, range: machine.shard().range.clone(), log, time })
         });
         let cut = Cut {
@@ -272,40 +259,79 @@ impl Store {
             confirming: BTreeMap::new(),
             pieces: BTreeMap::new(),
             ticket: None,
-            asked: self.now,
+            asked: cx.now,
         };
-        let pause = self.cuts.pause.as_mut().expect("its view is due");
+        let pause = self.pause.as_mut().expect("its view is due");
         let ticket = pause.ticket.take().expect("its view is due");
-        self.cuts.held.insert(pause.cut, cut);
-        self.reply_to_cut(ticket, CutReply::Paused);
+        let before = self.held.insert(pause.cut, cut);
+        assert!(before.is_none(), "cut {} has two views", pause.cut);
+        cx.out.send_before_commit.push(Send::Cut { ticket, reply: CutReply::Paused });
     }
 
-    /// Gives up views that were held for too long, and ends a pause whose timer was lost.
-    pub(in crate::store) fn tick_cuts(&mut self) {
-        let late = self.cuts.pause.as_ref().filter(|pause| pause.until <= self.now).map(|pause| pause.cut);
-        late.into_iter().for_each(|cut| self.end_pause(cut));
-        let (now, is_full) = (self.now, self.is_disk_full());
-        let over = self.cuts.held.iter_mut().filter_map(|(id, cut)| {
+    /// Queues a request for rows until the next turn, or gives the refusal.
+    pub fn ask(&mut self, ticket: Ticket, id: CutId, step: CutStep, asked_max: usize) -> Option<CutReply> {
+        if self.asked.len() >= asked_max {
+            return Some(CutReply::Later("too many pages wait".into()));
+        }
+        self.asked.push_back(Asked { ticket, id, step });
+        None
+    }
+
+    /// Takes the oldest request for rows, with the view of its cut unless that is over.
+    pub fn next_asked(&mut self) -> Option<(Asked, Option<View>)> {
+        let asked = self.asked.pop_front()?;
+        let view = self.held.get(&asked.id).map(|cut| cut.view.get().clone());
+        Some((asked, view))
+    }
+
+    /// Reads the rows for [`Self::next_asked`]. A damaged row ends the cut.
+    pub fn serve(&mut self, asked: Asked, view: Option<View>, out: &mut StoreReady) -> Result<Served, EngineError> {
+        let Asked { ticket, id, step } = asked;
+        let key = match &step {
+            CutStep::Effects(holder) => &holder.anchor[..],
+            CutStep::Page { range, .. } => &range.start,
+            _ => unreachable!("only these wait for a turn"),
+        };
+        let Some((piece, view)) = self.held.get(&id).and_then(|cut| cut.piece(key)).zip(view) else {
+            return Ok(Served { reply: Send::Cut { ticket, reply: CutReply::Over }, bytes: 0, damage: None });
+        };
+        let rows = ShardView::new(&view, piece.shard);
+        let mut damage = None;
+        let (shard, mut bytes) = (piece.shard, 0);
+        let reply = match contained(|| read(&rows, piece.time, &step, &mut bytes)) {
+            Ok(Err(EngineError::Damaged(why))) | Err(why) => {
+                self.end(id, out);
+                damage = Some((shard, why));
+                CutReply::Over
+            }
+            Ok(reply) => reply?,
+        };
+        Ok(Served { reply: Send::Cut { ticket, reply }, bytes: bytes as u64, damage })
+    }
+
+    /// Gives up views that were held for too long.
+    pub fn tick(&mut self, now: Instant, is_disk_full: bool, out: &mut StoreReady) {
+        let over = self.held.iter_mut().filter_map(|(id, cut)| {
             cut.view.tick();
             let patience = if cut.candidates.is_some() { UNRESUMED_MAX } else { SILENCE_MAX };
             // A view keeps disk space from being used again, but a large backup needs its time.
-            (cut.view.is_expired() && is_full || now.since(cut.asked) > patience).then_some(*id)
+            (cut.view.is_expired() && is_disk_full || now.since(cut.asked) > patience).then_some(*id)
         });
-        over.collect::<Vec<_>>().into_iter().for_each(|id| self.end_cut(id));
+        over.collect::<Vec<_>>().into_iter().for_each(|id| self.end(id, out));
     }
 
     /// The replica's rows cannot be trusted any more.
-    pub(in crate::store) fn end_pieces(&mut self, shard: ShardId) {
-        self.cuts.held.values_mut().for_each(|cut| cut.pieces.retain(|_, piece| piece.shard != shard));
+    pub fn distrust(&mut self, shard: ShardId) {
+        self.held.values_mut().for_each(|cut| cut.pieces.retain(|_, piece| piece.shard != shard));
     }
 
     /// The replica of `shard` is gone, and confirms nothing.
-    pub(in crate::store) fn forget_confirmations(&mut self, shard: ShardId) {
-        let confirming = self.cuts.held.values().flat_map(|cut| &cut.confirming);
+    pub fn forget(&mut self, shard: ShardId, out: &mut StoreReady) {
+        let confirming = self.held.values().flat_map(|cut| &cut.confirming);
         let tokens: Vec<u64> = confirming.filter(|(_, piece)| piece.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
             let answer = self.confirm_piece(token, false);
-            self.out.send_before_commit.extend(answer);
+            out.send_before_commit.extend(answer);
         }
     }
 }
@@ -337,4 +363,26 @@ fn read(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Resu
         _ => unreachable!("only these read rows"),
     };
     Ok(reply.unwrap_or(CutReply::Over))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_cut_ends_a_pause_and_a_rest_follows() {
+        let at = |millis| Instant(0) + Duration::from_millis(millis);
+        let (cut, other) = (CutId(1), CutId(2));
+        let pause =
+            Pause { cut, ticket: Some(Ticket(7)), is_impatient: false, since: at(0), until: at(10), writes: vec![] };
+        let mut cuts = Cuts { pause: Some(pause), ..Cuts::default() };
+        let mut out = StoreReady::default();
+
+        assert!(!cuts.note_time(other, true) && !cuts.note_time(cut, false));
+        assert!(cuts.end_pause(other, at(5), &mut out).is_empty() && cuts.is_paused());
+        assert_eq!([cuts.late_pause(at(9)), cuts.late_pause(at(10))], [None, Some(cut)]);
+        assert!(cuts.end_pause(cut, at(10), &mut out).is_empty() && !cuts.is_paused());
+        assert_eq!(cuts.not_before, at(100));
+        assert!(matches!(out.send_before_commit[..], [Send::Cut { ticket: Ticket(7), reply: CutReply::Later(_) }]));
+    }
 }

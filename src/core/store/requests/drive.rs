@@ -1,16 +1,20 @@
 //! The store's side of locks, cuts and exports: it restarts the requests that they release, calls into the raft
 //! groups for them, and quarantines the replicas in which they find damage.
 
+use std::collections::BTreeMap;
+
 use super::{read::Served, waiting::Waiting};
 use crate::{
     engine::{EngineError, View},
-    store::{Store, feature::context},
-    wire::{Op, TxnOp},
+    planted::{Bug, planted},
+    probe::probe,
+    store::{Send, Store, Ticket, feature::context},
+    wire::{CutId, CutReply, CutStep, Op, TxnOp},
 };
 
 impl Store {
     /// Begins a request again that has waited for a held key or for a cut. Its shard may have been split meanwhile.
-    pub(super) fn take_up(&mut self, request: Waiting) {
+    fn take_up(&mut self, request: Waiting) {
         self.waiting.take_back(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
         self.begin_or_refuse(request, epoch_version);
@@ -51,5 +55,75 @@ impl Store {
         }
         self.answered_bytes += page.bytes;
         self.out.send_before_commit.push(page.reply);
+    }
+
+    pub(in crate::store) fn step_cut(&mut self, ticket: Ticket, id: CutId, step: CutStep) {
+        self.cuts.keep_alive(id, self.now);
+        let reply = match step {
+            CutStep::Pause(length, is_admin) => self.cuts.begin_pause(ticket, id, length, is_admin, &context!(self)),
+            CutStep::Resume => self.resume(ticket, id),
+            CutStep::Pieces => Some(self.cuts.pieces(id)),
+            CutStep::End => {
+                self.end_pause(id);
+                self.cuts.end(id, &mut self.out);
+                Some(CutReply::Over)
+            }
+            CutStep::Page { .. } | CutStep::Effects(_) => self.cuts.ask(ticket, id, step, self.config.requests_max),
+        };
+        if let Some(reply) = reply {
+            self.out.send_before_commit.push(Send::Cut { ticket, reply });
+        }
+    }
+
+    pub(in crate::store) fn end_pause(&mut self, cut: CutId) {
+        for write in self.cuts.end_pause(cut, self.now, &mut self.out) {
+            self.take_up(write);
+        }
+    }
+
+    /// Asks a majority of each unchanged shard to confirm its leader, and ends the pause.
+    fn resume(&mut self, ticket: Ticket, id: CutId) -> Option<CutReply> {
+        let Some(candidates) = self.cuts.take_candidates(id) else {
+            return Some(CutReply::Over);
+        };
+        let mut confirming = BTreeMap::new();
+        for piece in candidates {
+            let (shard, token) = (piece.shard(), self.tokens.issue());
+            let is_same = piece.has_same_log(&self.replicas);
+            probe!(!is_same, "the log of a shard changes during the pause of a cut");
+            let is_same = if planted(Bug::CutChangedLog) { true } else { is_same };
+            if !is_same {
+                continue;
+            }
+            if planted(Bug::CutUnconfirmed) {
+                confirming.insert(token, piece);
+                continue;
+            }
+            let asked = self.with_group(shard, |group| {
+                group.allow_direct_reads();
+                group.read(token, false)
+            });
+            self.dirty.insert(shard);
+            confirming.extend((asked == Some(Ok(()))).then_some((token, piece)));
+        }
+        // The paused writes change the logs, so they go on only after the comparison.
+        self.end_pause(id);
+        self.cuts.await_confirmations(ticket, id, confirming)
+    }
+
+    /// Takes the view of a pause, and reads pages. `view` has all that the groups have applied.
+    pub(in crate::store) fn work_on_cuts(&mut self, view: &View) -> Result<(), EngineError> {
+        if self.cuts.is_view_due(&self.replicas) {
+            let time_of = |shard| self.lifetimes.leader_time(shard, self.now);
+            self.cuts.take_view(view, time_of, &mut context!(self));
+        }
+        while self.may_answer_more()
+            && let Some((asked, pinned)) = self.cuts.next_asked()
+        {
+            let pinned = if planted(Bug::CutFromNewest) { Some(view.clone()) } else { pinned };
+            let page = self.cuts.serve(asked, pinned, &mut self.out)?;
+            self.send_page(page);
+        }
+        Ok(())
     }
 }

@@ -152,7 +152,7 @@ impl Store {
     /// Proposes a write or a step of a transaction, unless it has to wait.
     fn begin_write(&mut self, mut request: Waiting, epoch_version: u64) -> Result<(), Refused> {
         if self.cuts.is_paused() {
-            self.pause_write(request);
+            self.cuts.pause_write(request, &mut self.waiting);
             return Ok(());
         }
         match self.holds.way_of(&mut request, &mut context!(self)) {
@@ -326,7 +326,7 @@ impl Store {
     ) -> Result<Option<Send>, EngineError> {
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
         let Some(request @ Waiting { ticket, shard, op, turn, .. }) = self.waiting.get(token) else {
-            return Ok(self.confirm_piece(token, true));
+            return Ok(self.cuts.confirm_piece(token, true));
         };
         let (ticket, shard) = (*ticket, *shard);
         if !self.may_answer_more() {
@@ -383,7 +383,7 @@ impl Store {
     /// The answer to a read that raft refused.
     pub(super) fn answer_refused_read(&mut self, token: u64) -> Option<Send> {
         let Some(Waiting { ticket, shard, .. }) = self.waiting.remove(token) else {
-            return self.confirm_piece(token, false);
+            return self.cuts.confirm_piece(token, false);
         };
         Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader)) })
     }
