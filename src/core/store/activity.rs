@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Send, Store};
+use super::{Send, Store, feature::context};
 use crate::{
     planted::{Bug, planted},
     raft::Group,
@@ -149,7 +149,9 @@ impl Store {
         }
         let is_idle = self.activity.unchanged.get(&shard).is_none_or(|(sums, _)| *sums == Some(machine.sums()));
         match split_key {
-            Some(key) if machine.shard().range.contains(&key) => drop(self.split_at(None, shard, key)),
+            Some(key) if machine.shard().range.contains(&key) => {
+                drop(self.splits.split_at(None, shard, key, &mut context!(self)))
+            }
             None if is_idle && !machine.shard().range.start.is_empty() => self.begin_merge(shard, None),
             _ => {}
         }

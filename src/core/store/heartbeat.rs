@@ -53,7 +53,7 @@ impl Store {
         if one_gave_up {
             self.check_leaderships();
         }
-        self.look_for_splits(now);
+        self.splits.tick(|shard| self.merges.has(shard), &mut context!(self));
         self.tick_merges();
         self.settle_shards();
         self.report_activity();

@@ -44,7 +44,11 @@ impl Store {
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::ShardOrders(orders) => self.follow_orders(orders),
-            Input::SplitIds { shard, ids } => self.split_ids(shard, ids),
+            Input::SplitIds { shard, ids } => {
+                if let Some(command) = self.splits.take_ids(shard, ids, &mut context!(self)) {
+                    self.propose_split(shard, &command);
+                }
+            }
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),

@@ -1,6 +1,7 @@
 //! The decisions that change which replicas a store has. [`super::lifecycle`] carries them out.
 
 pub mod absorb;
+mod drive;
 pub mod early;
 pub mod membership;
 pub mod merge;

@@ -15,18 +15,18 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    engine::{Batch, EngineError, View},
+    engine::{EngineError, View},
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, GroupRow, Outcome},
     shard::{Command, Head, KvMachine, Reply, Sums},
-    store::{Send, Store, Ticket, budget::Budget, lifecycle::replica::FirstLeader, route, tokens::Proposer},
+    store::{Send, Ticket, budget::Budget, feature::Context, route},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
 /// Bytes of rows that one turn reads.
-const SLICE_BYTES: u64 = 256 << 10;
+pub const SLICE_BYTES: u64 = 256 << 10;
 /// Jobs at once. More shards wait.
 const JOBS_MAX: usize = 64;
 /// A job that waits for longer is dropped.
@@ -57,6 +57,8 @@ struct Job {
     since: Instant,
     /// The administrator's request; `None` if the shard was too large or too busy.
     ticket: Option<Ticket>,
+    /// The token of the proposal that the job waits for.
+    proposal: Option<u64>,
 }
 
 /// Rows of a view, read in slices.
@@ -115,8 +117,6 @@ impl Scan {
 #[derive(Default)]
 pub struct Splits {
     jobs: BTreeMap<ShardId, Job>,
-    /// By token of a proposal: the shard of its job.
-    tokens: BTreeMap<u64, ShardId>,
     /// New shards of splits that this store proposed, from the result of the proposal until the same turn creates them.
     decided: BTreeSet<ShardId>,
     /// Shards that could not be split, and when to try again.
@@ -128,7 +128,7 @@ pub struct Splits {
 impl Splits {
     /// The number of splits under way.
     pub fn len(&self) -> usize {
-        self.jobs.len() + self.tokens.len() + self.decided.len()
+        self.jobs.len() + self.jobs.values().filter(|job| job.proposal.is_some()).count() + self.decided.len()
     }
 
     /// Whether `shard` is being split.
@@ -140,48 +140,47 @@ impl Splits {
     pub fn has_work(&self) -> bool {
         self.jobs.values().any(|job| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)))
     }
-}
 
-impl Store {
     /// Begins to split shards over their capacity, and drops jobs that take too long.
-    pub(in crate::store) fn look_for_splits(&mut self, now: Instant) {
-        self.splits.not_before.retain(|_, until| *until > now);
+    pub fn tick(&mut self, is_merging: impl Fn(ShardId) -> bool, cx: &mut Context) {
+        let now = cx.now;
+        self.not_before.retain(|_, until| *until > now);
         let late = |job: &Job| {
             let waits = !matches!(job.stage, Stage::Searching(_) | Stage::Counting(..));
             waits && now.since(job.since) > PATIENCE
         };
-        let late: Vec<_> = self.splits.jobs.iter().filter(|(_, job)| late(job)).map(|(shard, _)| *shard).collect();
+        let late: Vec<_> = self.jobs.iter().filter(|(_, job)| late(job)).map(|(shard, _)| *shard).collect();
         for shard in late {
-            self.end_split(shard, Refusal::Unavailable("the split was not done in time".into()));
+            self.end(shard, Refusal::Unavailable("the split was not done in time".into()), cx);
         }
-        for (shard, group) in self.replicas.groups().filter(|(_, group)| group.leads()) {
-            if self.splits.jobs.len() >= JOBS_MAX {
+        for (shard, group) in cx.replicas.groups().filter(|(_, group)| group.leads()) {
+            if self.jobs.len() >= JOBS_MAX {
                 break;
             }
-            let Some(machine) = group.machine().filter(|machine| machine.bytes() > self.config.settings.shard_capacity)
+            let Some(machine) = group.machine().filter(|machine| machine.bytes() > cx.config.settings.shard_capacity)
             else {
                 continue;
             };
-            let is_single = self.splits.single.get(&shard) == Some(&machine.sums());
-            let waits =
-                is_single || self.splits.jobs.contains_key(&shard) || self.splits.not_before.contains_key(&shard);
-            let waits = waits || machine.is_unsettled() || self.merges.has(shard);
+            let is_single = self.single.get(&shard) == Some(&machine.sums());
+            let waits = is_single || self.jobs.contains_key(&shard) || self.not_before.contains_key(&shard);
+            let waits = waits || machine.is_unsettled() || is_merging(shard);
             if waits || machine.shard().peer(group.replica()).is_none() {
                 continue;
             }
             let (epoch, stage) = (machine.shard().epoch, Stage::Searching(None));
-            self.splits.jobs.insert(shard, Job { epoch, key: None, stage, since: now, ticket: None });
+            self.jobs.insert(shard, Job { epoch, key: None, stage, since: now, ticket: None, proposal: None });
         }
     }
 
     /// Splits a shard at `key` for the administrator with this ticket, or for Prophet.
-    pub(in crate::store) fn split_at(
+    pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,
         shard: ShardId,
         key: Bytes,
+        cx: &mut Context,
     ) -> Result<(), Refusal> {
-        let group = self.replicas.group(shard).expect("the caller has looked");
+        let group = cx.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(Refusal::NoSuchShard(shard))?;
         let Shard { range, epoch, peers, .. } = machine.shard();
         if !group.leads() {
@@ -192,7 +191,7 @@ impl Store {
                 "key: {shard} begins there already, so there is nothing to split off"
             )));
         }
-        if self.splits.jobs.contains_key(&shard) {
+        if self.jobs.contains_key(&shard) {
             return Err(Refusal::Unavailable(format!("{shard} is being split just now")));
         }
         let is_grown = machine.is_grown();
@@ -200,188 +199,166 @@ impl Store {
         if is_grown {
             return Err(Refusal::Overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
-        self.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
-        let (epoch, since) = (*epoch, self.now);
-        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket };
-        self.splits.jobs.insert(shard, job);
+        cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: peers.len() as u32 });
+        let (epoch, since) = (*epoch, cx.now);
+        let job = Job { epoch, key: Some(key), stage: Stage::Asking, since, ticket, proposal: None };
+        self.jobs.insert(shard, job);
         Ok(())
     }
 
-    /// Prophet's answer to [`Send::AskSplitIds`].
-    pub(in crate::store) fn split_ids(&mut self, shard: ShardId, ids: Option<Ids>) {
-        let Some(job) = self.splits.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking)) else {
-            return;
-        };
+    /// Prophet's answer to [`Send::AskSplitIds`]. Gives the preparation to propose.
+    pub fn take_ids(&mut self, shard: ShardId, ids: Option<Ids>, cx: &mut Context) -> Option<Command> {
+        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Asking))?;
         // A new shard has no replica here yet.
-        let Some(ids) = ids.filter(|(new, _)| self.replicas.get(*new).is_none()) else {
-            return self.end_split(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()));
+        let Some(ids) = ids.filter(|(new, _)| cx.replicas.get(*new).is_none()) else {
+            self.end(shard, Refusal::Unavailable("Prophet gives no ids for a split just now".into()), cx);
+            return None;
         };
         let key = job.key.clone().expect("ids are asked for once the key is known");
         let command = Command::PrepareSplit { epoch_version: job.epoch.version, key, shard: ids.0 };
         job.stage = Stage::Preparing(ids);
-        self.propose_split(shard, &command);
+        Some(command)
     }
 
-    fn propose_split(&mut self, shard: ShardId, command: &Command) {
-        match self.propose(shard, command, Proposer::Split) {
-            Some(token) => drop(self.splits.tokens.insert(token, shard)),
-            None => self.end_split(shard, Refusal::Unavailable(format!("{shard} takes no proposals just now"))),
+    /// The job's command was proposed under `token`, or refused.
+    pub fn proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
+        if token.is_none() {
+            return self.end(shard, Refusal::Unavailable(format!("{shard} takes no proposals just now")), cx);
         }
+        let job = self.jobs.get_mut(&shard).expect("it has just given its command");
+        assert!(matches!(job.stage, Stage::Preparing(_) | Stage::Splitting(_)), "{shard}: its split has no command");
+        assert!(job.proposal.is_none(), "{shard}: its split has two proposals");
+        job.proposal = token;
     }
 
-    /// The result of a proposal. False if the proposal was not a split's.
-    pub(in crate::store) fn split_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
-        let Some(shard) = self.splits.tokens.remove(&token) else { return false };
-        let Some(job) = self.splits.jobs.get_mut(&shard) else { return true };
+    /// The result of a proposal.
+    pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
+        // A late outcome of a dropped job must not advance the shard's next job.
+        let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.proposal == Some(token)) else { return };
+        job.proposal = None;
         let stage = std::mem::replace(&mut job.stage, Stage::Asking);
         match (stage, outcome) {
             (Stage::Preparing(ids), Outcome::Applied(Reply::Prepared)) => {
-                (job.stage, job.since) = (Stage::Counting(ids, None), self.now);
+                (job.stage, job.since) = (Stage::Counting(ids, None), cx.now);
             }
             (Stage::Splitting(new), Outcome::Applied(Reply::Changed(_))) => {
-                self.splits.decided.insert(new);
-                let ticket = self.splits.jobs.remove(&shard).and_then(|job| job.ticket);
+                self.decided.insert(new);
+                let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Done(Answer::Written(Written::DONE));
-                self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
+                cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, Outcome::Unknown) => {
                 probe!("leadership is lost in the middle of a split");
-                let ticket = self.splits.jobs.remove(&shard).and_then(|job| job.ticket);
+                let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
                 let reply = DataReply::Unknown("leadership was lost before the split was decided".into());
-                self.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
+                cx.out.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
-            _ => self.end_split(shard, Refusal::Unavailable(format!("{shard} changed while it was being split"))),
+            _ => self.end(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")), cx),
         }
-        true
     }
 
-    fn end_split(&mut self, shard: ShardId, refusal: Refusal) {
-        let Some(job) = self.splits.jobs.remove(&shard) else { return };
-        self.splits.not_before.insert(shard, self.now + PAUSE);
-        // A late outcome of its proposal must not advance the shard's next job.
-        self.splits.tokens.retain(|_, of| *of != shard);
+    fn end(&mut self, shard: ShardId, refusal: Refusal, cx: &mut Context) {
+        let Some(job) = self.jobs.remove(&shard) else { return };
+        self.not_before.insert(shard, cx.now + PAUSE);
         // The proposed split may still be applied.
         let reply = match job.stage {
             Stage::Splitting(_) => DataReply::Unknown("the split was not decided in time".into()),
             _ => DataReply::Refused(refusal),
         };
-        self.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
+        cx.out.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
-    /// Reads rows for all jobs that need some.
-    pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(SLICE_BYTES);
-        let busy =
-            self.splits.jobs.iter().filter(|(_, job)| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)));
-        for shard in busy.map(|(shard, _)| *shard).collect::<Vec<_>>() {
-            if budget.is_over() {
-                break;
-            }
-            let is_current =
-                self.replicas.group(shard).and_then(|group| Some((group.leads(), group.machine()?.shard().epoch)));
-            if is_current != Some((true, self.splits.jobs[&shard].epoch)) {
-                self.end_split(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")));
-                continue;
-            }
-            let worked = self.search(shard, view, &mut budget).and_then(|()| self.count(shard, view, &mut budget));
-            match worked {
-                Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
-                other => other?,
-            }
+    /// The shards whose jobs have rows to read.
+    pub fn scanning(&self) -> Vec<ShardId> {
+        let busy = self.jobs.iter().filter(|(_, job)| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)));
+        busy.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Reads rows for the job of `shard`. Gives the split to propose once all rows left of its key are counted.
+    pub fn scan(
+        &mut self,
+        shard: ShardId,
+        view: &View,
+        budget: &mut Budget,
+        can_pin: bool,
+        cx: &mut Context,
+    ) -> Result<Option<Command>, EngineError> {
+        let led = cx.replicas.group(shard).filter(|group| group.leads()).and_then(Group::machine);
+        if led.is_none_or(|machine| machine.shard().epoch != self.jobs[&shard].epoch) {
+            self.end(shard, Refusal::Unavailable(format!("{shard} changed while it was being split")), cx);
+            return Ok(None);
         }
-        Ok(())
+        self.search(shard, view, budget, cx)?;
+        self.count(shard, view, budget, can_pin, cx)
     }
 
-    fn search(&mut self, shard: ShardId, view: &View, budget: &mut Budget) -> Result<(), EngineError> {
-        let group = self.replicas.group(shard).expect("the caller has looked");
+    fn search(
+        &mut self,
+        shard: ShardId,
+        view: &View,
+        budget: &mut Budget,
+        cx: &mut Context,
+    ) -> Result<(), EngineError> {
+        let group = cx.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().expect("only a machine is split");
         let half = machine.bytes() / 2;
-        let job = self.splits.jobs.get_mut(&shard).expect("listed by the caller");
+        let job = self.jobs.get_mut(&shard).expect("listed by the caller");
         let Stage::Searching(scan) = &mut job.stage else { return Ok(()) };
         let scan = scan.get_or_insert_with(|| Scan::new(view, machine.shard().range.clone()));
         match scan.read(budget, |scan| scan.keys > 0 && scan.sums.bytes >= half)? {
             Progress::More => return Ok(()),
             Progress::Over if scan.keys < 2 => {
-                self.splits.single.insert(shard, scan.sums);
-                self.end_split(shard, Refusal::Unavailable(format!("{shard} has one key and cannot be split")));
+                self.single.insert(shard, scan.sums);
+                self.end(shard, Refusal::Unavailable(format!("{shard} has one key and cannot be split")), cx);
                 return Ok(());
             }
             Progress::Stopped | Progress::Over => {}
         }
-        (job.key, job.stage, job.since) = (Some(scan.last.clone().into()), Stage::Asking, self.now);
-        self.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: machine.shard().peers.len() as u32 });
+        (job.key, job.stage, job.since) = (Some(scan.last.clone().into()), Stage::Asking, cx.now);
+        cx.out.send_before_commit.push(Send::AskSplitIds { shard, replicas: machine.shard().peers.len() as u32 });
         Ok(())
     }
 
-    fn count(&mut self, shard: ShardId, view: &View, budget: &mut Budget) -> Result<(), EngineError> {
-        let Some(job) = self.splits.jobs.get_mut(&shard) else { return Ok(()) };
-        let Stage::Counting(ids, scan) = &mut job.stage else { return Ok(()) };
+    fn count(
+        &mut self,
+        shard: ShardId,
+        view: &View,
+        budget: &mut Budget,
+        can_pin: bool,
+        cx: &mut Context,
+    ) -> Result<Option<Command>, EngineError> {
+        let Some(job) = self.jobs.get_mut(&shard) else { return Ok(None) };
+        let Stage::Counting(ids, scan) = &mut job.stage else { return Ok(None) };
         if scan.is_none() {
-            let Some(row) = GroupRow::read(view, shard)? else { return Ok(()) };
+            let Some(row) = GroupRow::read(view, shard)? else { return Ok(None) };
             let machine: KvMachine = decode(&row.machine)?;
             // The preparation is committed, but may not be in this view yet.
             let Some(ours) = machine.preparation().filter(|preparation| preparation.shard == ids.0) else {
-                return Ok(());
+                return Ok(None);
             };
             let left = KeyRange { start: machine.shard().range.start.clone(), end: ours.key.to_vec() };
             *scan = Some((Scan::new(view, left), ours.changed));
         }
         let (scan, changed) = scan.as_mut().expect("made just now");
         if scan.read(budget, |_| false)? == Progress::More {
-            return Ok(());
+            return Ok(None);
         }
         let (left, epoch, (new, replicas)) = (scan.sums.minus(*changed), job.epoch, ids.clone());
         let left = if planted(Bug::CountChangesTwice) { scan.sums } else { left };
-        (job.stage, job.since) = (Stage::Splitting(new), self.now);
-        let is_pinned = job.ticket.is_some() && self.can_pin();
-        self.out.facts.push(Fact::SplitProposed { shard });
-        self.propose_split(shard, &Command::Split { epoch, shard: new, replicas, left, is_pinned });
-        Ok(())
+        (job.stage, job.since) = (Stage::Splitting(new), cx.now);
+        let is_pinned = job.ticket.is_some() && can_pin;
+        cx.out.facts.push(Fact::SplitProposed { shard });
+        Ok(Some(Command::Split { epoch, shard: new, replicas, left, is_pinned }))
     }
 
-    /// A replica has applied a split: the right half becomes a shard of its own.
-    pub(in crate::store) fn split_off(
-        &mut self,
-        left: Shard,
-        right: KvMachine,
-        batch: &mut Batch,
-    ) -> Result<(), EngineError> {
-        let parent = self.replicas.group(left.id).expect("it has just applied its split");
-        let (left_id, replica, leads) = (left.id, parent.replica(), parent.leads());
-        let shard = right.shard().clone();
-        probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
-        // A snapshot from before the split reserves the keys of both halves, and is useless now.
-        self.receiving.stop(left.id, &mut self.keys);
-        self.keys.hold(left.id, &left.range);
-        self.activity.forget(left.id);
-        let kept = left.range.clone();
-        self.out.facts.push(Fact::Split { replica, left, right: shard.clone() });
-        let here = shard.peer_on(self.id).map(|peer| peer.replica);
-        let was_proposed_here = self.splits.decided.remove(&shard.id);
-        let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
-        let is_quarantined = self.replicas.quarantined(shard.id).is_some();
-        let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
-        else {
-            // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
-            self.histories.split((left_id, &kept), None);
-            self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
-            return Ok(());
-        };
-        Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
-        probe!(leads && !was_proposed_here, "a leader applies a split that an earlier leader proposed");
-        let was_proposed_here =
-            if planted(Bug::ManyFirstLeaders) { was_proposed_here || leads } else { was_proposed_here };
-        let first_leader =
-            if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
-        self.lifetimes.split_clock(left_id, shard.id);
-        self.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
-        self.create_with_data(shard, first_leader);
-        Ok(())
+    /// Whether this store proposed the split that creates `new`. True only once.
+    pub fn take_decided(&mut self, new: ShardId) -> bool {
+        self.decided.remove(&new)
     }
 
     /// The replica of `shard` is gone.
-    pub(in crate::store) fn forget_split(&mut self, shard: ShardId) {
-        self.splits.single.remove(&shard);
-        self.end_split(shard, Refusal::Unavailable(format!("the replica of {shard} is gone")));
+    pub fn forget(&mut self, shard: ShardId, cx: &mut Context) {
+        self.single.remove(&shard);
+        self.end(shard, Refusal::Unavailable(format!("the replica of {shard} is gone")), cx);
     }
 }

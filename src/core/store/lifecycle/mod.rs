@@ -314,7 +314,7 @@ impl Store {
         self.early_messages.take(shard);
         self.receiving.stop(shard, &mut self.keys);
         self.sending.forget(shard);
-        self.forget_split(shard);
+        self.splits.forget(shard, &mut context!(self));
         self.lifetimes.forget(shard);
         self.tokens.forget(shard);
         self.activity.forget(shard);

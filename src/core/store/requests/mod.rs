@@ -117,7 +117,7 @@ impl Store {
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
         let taken = match &request.op {
             Op::Split { key } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
-            Op::Split { key } => return self.split_at(Some(ticket), shard, key.clone()),
+            Op::Split { key } => return self.splits.split_at(Some(ticket), shard, key.clone(), &mut context!(self)),
             Op::Range(op) => match &**op {
                 RangeOp::Merge(key) => return self.merge_at(ticket, shard, key),
                 RangeOp::Absorb { right, only_asks, .. } => match self.judge_absorb(shard, right, *only_asks) {
@@ -268,7 +268,7 @@ impl Store {
             let (shard, proposer) = self.tokens.take(token)?;
             match proposer {
                 Proposer::Expiry => self.lifetimes.outcome(shard, token, &outcome, &context!(self)),
-                Proposer::Split => _ = self.split_outcome(token, &outcome),
+                Proposer::Split => self.splits.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Freeze => _ = self.merge_outcome(token, &outcome),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // A shard that is still unconfirmed proposes again at a later tick.
