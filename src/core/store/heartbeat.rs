@@ -86,7 +86,7 @@ impl Store {
             shard_count: self.replicas.durable_count() as u64,
             quarantined: self.replicas.quarantined_reported(),
             leaderless: self.leaderless(),
-            without: self.sought.iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
+            without: self.recoveries.sought().iter().copied().filter(|shard| !self.has_data(*shard)).collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.leads()).count() as u64,
             capacity: self.disk_space.capacity,
             available: self.disk_space.beyond(self.config.disk_reserve),

@@ -44,7 +44,7 @@ pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreS
 pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 
 use self::{
-    change::{absorb::Absorptions, early, merge::Merges, split::Splits},
+    change::{absorb::Absorptions, early, merge::Merges, recover::Recoveries, split::Splits},
     contained::contained,
     copying::Copying,
     keyspace::{KeySpace, garbage::Garbage},
@@ -57,10 +57,7 @@ use crate::{
     engine::{EngineError, Table, View},
     raft::{Group, GroupRow},
     shard::{Command, KvMachine},
-    types::{
-        ClusterVersion, Fact, Incarnation, Instant, KeyRange, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId,
-    },
-    wire::Recovery,
+    types::{ClusterVersion, Fact, Incarnation, Instant, ReplicaId, Rng, ShardId, ShardRoute, Stale, StoreId},
 };
 
 /// All replicas of a node.
@@ -90,12 +87,7 @@ pub struct Store {
     histories: history::Histories,
     polls: Polls,
     lifetimes: lifetimes::Lifetimes,
-    /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
-    recoveries: BTreeMap<ShardId, Recovery>,
-    /// Shards that have lost their majority, and that Prophet seeks data of.
-    sought: Vec<ShardId>,
-    /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
-    living: BTreeMap<ShardId, (KeyRange, Instant)>,
+    recoveries: Recoveries,
     /// Orders for replicas, which the next turn writes.
     creations: Vec<lifecycle::PendingCreation>,
     early_messages: early::EarlyMessages,
@@ -165,9 +157,7 @@ impl Store {
             histories: history::Histories::default(),
             polls: Polls::default(),
             lifetimes: lifetimes::Lifetimes::default(),
-            recoveries: BTreeMap::new(),
-            sought: Vec::new(),
-            living: BTreeMap::new(),
+            recoveries: Recoveries::default(),
             creations: Vec::new(),
             early_messages: early::EarlyMessages::default(),
             dirty: BTreeSet::new(),

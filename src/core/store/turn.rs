@@ -40,7 +40,7 @@ impl Store {
                 self.learn_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.create.into_iter().for_each(|shard| self.create_first(shard));
-                self.sought = orders.seek;
+                self.recoveries.seek(orders.seek);
                 orders.recover.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::ShardOrders(orders) => self.follow_orders(orders),

@@ -83,7 +83,7 @@ impl Store {
     fn claim_of(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
-            let mut targets = self.recoveries.values().flat_map(|recovery| &recovery.into);
+            let mut targets = self.recoveries.targets();
             let own = self.keys.held_by(shard);
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
@@ -110,7 +110,7 @@ impl Store {
         let newest = if planted(Bug::EvictNewer) { u64::MAX } else { newest };
         let is_old = |version: u64| version <= newest;
         let mut owners = self.keys.shards_in(&right.range);
-        owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.recoveries.contains_key(owner));
+        owners.retain(|owner| version(*owner).is_some_and(is_old) && !self.recoveries.has(*owner));
         owners
     }
 

@@ -82,7 +82,7 @@ impl Store {
         let is_too_early = early::is_short(message) && (!is_range_free || self.replicas.is(shard, State::Creating));
         let kind = early::kind(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
-            self.hear_of_leader(message);
+            self.recoveries.hear_of_leader(message, self.now, &self.config);
             if !is_range_free {
                 self.ask_membership_soon();
             }
@@ -93,7 +93,8 @@ impl Store {
                 self.creations.push(creation);
             }
             // Prophet plans the shard's recovery on the report that no replica is here.
-            Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) if self.sought.contains(&shard) => {}
+            Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
+                if self.recoveries.sought().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 // For the planted bug: the replica is there before the split, which can then lose its vote.
                 let is_range_free = if planted(Bug::LoseVoteOnSplit) { true } else { is_range_free };

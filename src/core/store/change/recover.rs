@@ -16,8 +16,8 @@ use crate::{
     probe::probe,
     raft::Group,
     shard::{KvMachine, Sums},
-    store::{Store, lifecycle::replica::State},
-    types::{Epoch, Fact, KeyRange, Shard, ShardId},
+    store::{Store, StoreConfig, lifecycle::replica::State},
+    types::{Epoch, Fact, Instant, KeyRange, Shard, ShardId},
     wire::{Leaderless, RaftMessage, Recovery},
 };
 
@@ -26,11 +26,64 @@ const LIVING_ELECTIONS: u32 = 2;
 /// Living shards that are remembered.
 const LIVING_MAX: usize = 1024;
 
+/// The recoveries of a store.
+#[derive(Default)]
+pub struct Recoveries {
+    /// Recoveries whose replicas have not applied their logs, by the shard whose replica has the data.
+    pending: BTreeMap<ShardId, Recovery>,
+    /// Shards that have lost their majority, and that Prophet seeks data of.
+    sought: Vec<ShardId>,
+    /// Shards without a replica here whose leaders have sent messages: their keys, and until when that counts.
+    living: BTreeMap<ShardId, (KeyRange, Instant)>,
+}
+
+impl Recoveries {
+    pub fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Whether a recovery needs the rows of `shard`.
+    pub fn has(&self, shard: ShardId) -> bool {
+        self.pending.contains_key(&shard)
+    }
+
+    /// The shards that the pending recoveries will create.
+    pub fn targets(&self) -> impl Iterator<Item = &Shard> {
+        self.pending.values().flat_map(|recovery| &recovery.into)
+    }
+
+    pub fn sought(&self) -> &[ShardId] {
+        &self.sought
+    }
+
+    /// Prophet seeks data of these shards, and of no others.
+    pub fn seek(&mut self, shards: Vec<ShardId>) {
+        self.sought = shards;
+    }
+
+    /// A leader sends a message for a replica that this store lacks.
+    pub fn hear_of_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
+        let group = &config.group;
+        let lately = group.tick * group.election_ticks as u32 * LIVING_ELECTIONS;
+        self.living.retain(|_, (_, until)| now < *until);
+        if let Some(range) = message.range.clone().filter(|_| self.living.len() < LIVING_MAX) {
+            self.living.insert(message.shard, (range, now + lately));
+        }
+    }
+
+    /// A shard that has a leader, and keys of one that is to go on. Keys of this store's own replicas are never taken.
+    fn living_shard(&self, recovery: &Recovery, now: Instant) -> Option<ShardId> {
+        let is_wanted = |range: &KeyRange| recovery.into.iter().any(|target| target.range.overlaps(range));
+        self.living.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
+    }
+}
+
 impl Store {
     /// The replicas with data that know no leader, and the learners of the shards that Prophet seeks data of.
     pub(in crate::store) fn leaderless(&self) -> Vec<Leaderless> {
         let serving = self.replicas.groups().filter(|(shard, _)| !self.replicas.is(*shard, State::Installing));
-        let is_reported = |shard, group| self.is_leaderless(group) || is_learner(group) && self.sought.contains(&shard);
+        let is_reported =
+            |shard, group| self.is_leaderless(group) || is_learner(group) && self.recoveries.sought().contains(&shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
             Some(Leaderless { replica: group.replica(), shard, log_end: group.log_end() })
@@ -52,25 +105,9 @@ impl Store {
         leader.is_none_or(|leader| self.peers.lost.contains(&leader.store))
     }
 
-    /// A leader sends a message for a replica that this store lacks.
-    pub(in crate::store) fn hear_of_leader(&mut self, message: &RaftMessage) {
-        let (now, group) = (self.now, &self.config.group);
-        let lately = group.tick * group.election_ticks as u32 * LIVING_ELECTIONS;
-        self.living.retain(|_, (_, until)| now < *until);
-        if let Some(range) = message.range.clone().filter(|_| self.living.len() < LIVING_MAX) {
-            self.living.insert(message.shard, (range, now + lately));
-        }
-    }
-
-    /// A shard that has a leader, and keys of one that is to go on. Keys of this store's own replicas are never taken.
-    fn living_shard(&self, recovery: &Recovery) -> Option<ShardId> {
-        let is_wanted = |range: &KeyRange| recovery.into.iter().any(|target| target.range.overlaps(range));
-        self.living.iter().find(|(_, (range, until))| self.now < *until && is_wanted(range)).map(|(shard, _)| *shard)
-    }
-
     /// Prophet's order. Repeating it changes nothing.
     pub(in crate::store) fn recover(&mut self, recovery: Recovery) {
-        let living = self.living_shard(&recovery);
+        let living = self.recoveries.living_shard(&recovery, self.now);
         let living = if planted(Bug::TakeLivingKeys) { None } else { living };
         if let Some(living) = living {
             log::warn!(shard = %recovery.shard, %living, "a recovery is refused: a shard with a leader has its keys");
@@ -99,7 +136,7 @@ impl Store {
             self.with_group(shard, Group::leave_with_all);
             self.touch(shard);
         }
-        self.recoveries.insert(recovery.shard, recovery);
+        self.recoveries.pending.insert(recovery.shard, recovery);
     }
 
     /// Whether the replica of `shard` has data for this recovery: it is the one that Prophet chose, or a split in the
@@ -115,10 +152,10 @@ impl Store {
 
     /// Carries out the recoveries whose replicas have applied their logs.
     pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (id, recovery) in self.recoveries.clone() {
+        for (id, recovery) in self.recoveries.pending.clone() {
             if self.replicas.quarantined(id).is_some() {
                 // Prophet chooses another replica.
-                self.recoveries.remove(&id);
+                self.recoveries.pending.remove(&id);
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
@@ -130,7 +167,7 @@ impl Store {
             if is_splitting || recovery.into.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
             }
-            self.recoveries.remove(&id);
+            self.recoveries.pending.remove(&id);
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
             for target in &recovery.into {
                 let holder = self.keys.shards_in(&target.range).first().copied();

@@ -225,7 +225,7 @@ impl Store {
     pub(super) fn destroy_removed(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // A recovery still needs its rows, even if its own log removed it.
-            let stays = self.recoveries.contains_key(&shard);
+            let stays = self.recoveries.has(shard);
             let stays = if planted(Bug::ReadAfterRemoval) {
                 // The replica stays until a later one replaces it, and answers reads.
                 stays
