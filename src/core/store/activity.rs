@@ -1,18 +1,17 @@
-//! Reports to Prophet which shards are idle and which keys are busy, and follows its orders to merge and to split.
+//! Reports to Prophet which shards are idle and which keys are busy, so that it can order merges and splits.
 //!
 //! Invariant: a request costs two counters. Only few are sampled, however many there are.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Send, Store, feature::context};
+use super::{Send, feature::Context};
 use crate::{
     planted::{Bug, planted},
-    raft::Group,
-    shard::{KvMachine, Sums},
+    shard::Sums,
     types::{ClusterVersion, Instant, Rng, ShardId},
-    wire::{Activity, BorderOrder, Frozen, Op, RangeOp},
+    wire::{Activity, Frozen, Op, RangeOp},
 };
 
 /// Longer keys are not sampled.
@@ -89,87 +88,57 @@ impl Meter {
     pub fn keep_idle(&mut self, shard: ShardId) {
         self.unchanged.get_mut(&shard).into_iter().for_each(|(sums, _)| *sums = None);
     }
-}
 
-impl Store {
-    pub(super) fn report_activity(&mut self) {
-        let window = self.now.since(*self.activity.since.get_or_insert(self.now));
-        if window < self.shard_heartbeat_interval() {
+    /// Whether `shard` had no other sums at the last report.
+    pub fn is_unchanged(&self, shard: ShardId, sums: Sums) -> bool {
+        self.unchanged.get(&shard).is_none_or(|(before, _)| *before == Some(sums))
+    }
+
+    /// Reports to Prophet, at most once in `interval`.
+    pub fn report(&mut self, interval: Duration, version: ClusterVersion, cx: &mut Context) {
+        let window = cx.now.since(*self.since.get_or_insert(cx.now));
+        if window < interval {
             return;
         }
-        let meter = &mut self.activity;
-        let (requests, mut samples) = (std::mem::take(&mut meter.requests), std::mem::take(&mut meter.samples));
-        (meter.since, meter.stride, meter.next_sample) = (Some(self.now), 1, 0);
-        if self.cluster_version < ClusterVersion::RANGES {
+        let (requests, mut samples) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.samples));
+        (self.since, self.stride, self.next_sample) = (Some(cx.now), 1, 0);
+        if version < ClusterVersion::RANGES {
             return;
         }
-        let split_load = self.config.settings.split_load as f64;
+        let split_load = cx.config.settings.split_load as f64;
         if split_load == 0.0 || ((requests * REPORTED_PART) as f64) < split_load * window.as_secs_f64() {
             samples.clear();
         }
-        let idle = self.idle_shards();
+        let idle = self.idle_shards(cx);
         if !samples.is_empty() || !idle.is_empty() {
-            let activity = Activity { store: self.id, window, requests, samples, idle };
-            self.out.send_before_commit.push(Send::Activity(Box::new(activity)));
+            let activity = Activity { store: cx.id, window, requests, samples, idle };
+            cx.out.send_before_commit.push(Send::Activity(Box::new(activity)));
         }
     }
 
     /// Followers count too, so that a new leader need not begin anew.
-    fn idle_shards(&mut self) -> Vec<(ShardId, u64)> {
-        let (merge_after, mut idle) = (self.config.settings.merge_after, Vec::new());
-        for (shard, group) in self.replicas.groups() {
+    fn idle_shards(&mut self, cx: &Context) -> Vec<(ShardId, u64)> {
+        let (merge_after, mut idle) = (cx.config.settings.merge_after, Vec::new());
+        for (shard, group) in cx.replicas.groups() {
             let Some(machine) = group.machine().filter(|machine| machine.bytes() <= Frozen::BYTES_MAX) else {
-                self.activity.forget(shard);
+                self.forget(shard);
                 continue;
             };
-            let (sums, since) = self.activity.unchanged.entry(shard).or_insert((None, self.now));
+            let (sums, since) = self.unchanged.entry(shard).or_insert((None, cx.now));
             if sums.replace(machine.sums()).is_some_and(|before| before != machine.sums()) {
-                *since = self.now;
+                *since = cx.now;
             }
             let is_pinned = machine.is_pinned();
             let is_pinned = if planted(Bug::MergePinned) { false } else { is_pinned };
             let stays = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
-            if group.leads() && !stays && !machine.is_unsettled() && self.now.since(*since) >= merge_after {
+            if group.leads() && !stays && !machine.is_unsettled() && cx.now.since(*since) >= merge_after {
                 idle.push((shard, machine.shard().epoch.version));
             }
         }
-        let first = idle.partition_point(|(shard, _)| *shard <= self.activity.last_idle);
+        let first = idle.partition_point(|(shard, _)| *shard <= self.last_idle);
         idle.rotate_left(first);
         idle.truncate(Activity::IDLE_MAX);
-        self.activity.last_idle = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
+        self.last_idle = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
         idle
-    }
-
-    /// An order has no answer: the next heartbeats show its effect.
-    pub(super) fn move_border(&mut self, BorderOrder { shard, version, split_key }: BorderOrder) {
-        let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
-        let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
-        if self.merges.has(shard) || self.splits.has(shard) {
-            return;
-        }
-        let is_idle = self.activity.unchanged.get(&shard).is_none_or(|(sums, _)| *sums == Some(machine.sums()));
-        match split_key {
-            Some(key) if machine.shard().range.contains(&key) => {
-                drop(self.splits.split_at(None, shard, key, &mut context!(self)))
-            }
-            None if is_idle && !machine.shard().range.start.is_empty() => self.begin_merge(shard, None),
-            _ => {}
-        }
-    }
-
-    /// Goes on with the merges and deletions in the shards that this store leads.
-    pub(super) fn settle_shards(&mut self) {
-        for shard in self.unsettled.clone() {
-            let machine = self.replicas.group(shard).and_then(Group::machine);
-            if !machine.is_some_and(KvMachine::is_unsettled) {
-                self.unsettled.remove(&shard);
-            }
-            match self.replicas.led_machine(shard) {
-                Some(machine) if machine.is_frozen() => self.begin_merge(shard, None),
-                Some(machine) if machine.is_grown() => self.confirm_merge(shard),
-                _ => self.absorptions.forget(shard),
-            }
-        }
-        self.sweep();
     }
 }

@@ -54,9 +54,9 @@ impl Store {
             self.check_leaderships();
         }
         self.splits.tick(|shard| self.merges.has(shard), &mut context!(self));
-        self.tick_merges();
+        self.merges.tick(&mut context!(self));
         self.settle_shards();
-        self.report_activity();
+        self.activity.report(self.shard_heartbeat_interval(), self.cluster_version, &mut context!(self));
         let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
         self.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();

@@ -125,8 +125,8 @@ impl Store {
             || self.replicas.removed().next().is_some()
             || !self.copying.is_paused() && self.has_rows_to_copy()
             || self.splits.has_work()
-            || self.has_work_on_merges()
-            || self.has_work_on_claims()
+            || self.merges.due(&self.replicas, self.cuts.is_paused()).next().is_some()
+            || self.absorptions.has_work(&self.claims())
             || self.polls.has_work()
             || self.lifetimes.has_work()
             || self.sending.has_work(self.config.snapshot_chunks_max)
@@ -231,7 +231,7 @@ impl Store {
                     self.histories.record(shard, news, self.config.history_bytes_max);
                 }
                 if has_claim {
-                    self.note_claim(shard);
+                    self.absorptions.note_claim(shard);
                 }
                 self.polls.stir(shard);
                 self.collect(shard, ready, batch)?;

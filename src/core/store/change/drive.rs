@@ -1,15 +1,26 @@
 //! The store's side of splits and merges: it proposes their commands, and moves keys, clocks and histories between
 //! replicas when those commands are applied.
 
-use super::split;
+use super::{
+    absorb::Claims,
+    merge::{self, Advanced},
+    split,
+};
 use crate::{
-    engine::{Batch, EngineError, View},
+    engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
-    store::{Store, budget::Budget, feature::context, lifecycle::replica::FirstLeader, tokens::Proposer},
-    types::{Fact, ReplicaId, Shard, ShardId},
+    store::{
+        Send, Store,
+        budget::{Budget, clear},
+        feature::context,
+        lifecycle::replica::FirstLeader,
+        tokens::Proposer,
+    },
+    types::{Epoch, Fact, ReplicaId, Shard, ShardId},
+    wire::{BorderOrder, RangeAnswer, Removal},
 };
 
 impl Store {
@@ -73,5 +84,132 @@ impl Store {
         self.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
         Ok(())
+    }
+
+    /// Whether `shard` is frozen, or about to be.
+    #[inline]
+    pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
+        let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
+        self.merges.has(shard) || self.unsettled.contains(&shard) && is_frozen()
+    }
+
+    /// Reads the rows for the jobs that need them. `view` has all that the groups have applied.
+    pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
+        let mut budget = Budget::of_bytes(merge::SLICE_BYTES);
+        let due: Vec<_> = self.merges.due(&self.replicas, self.cuts.is_paused()).collect();
+        for shard in due {
+            if budget.is_over() {
+                break;
+            }
+            let time = self.lifetimes.time_for_followers(shard, &self.replicas, self.now);
+            match self.merges.advance(shard, time, view, &mut budget, &mut context!(self)) {
+                Ok(Advanced::Done) => {}
+                Ok(Advanced::TooLarge) => self.activity.forget(shard),
+                Ok(Advanced::Freeze { epoch_version, sums }) => {
+                    let token = self.propose(shard, &Command::Freeze { epoch_version, sums }, Proposer::Freeze);
+                    self.merges.proposed(shard, token, &mut context!(self));
+                }
+                Err(EngineError::Damaged(why)) => {
+                    self.merges.end(shard, "is damaged here", &mut self.out);
+                    self.quarantine(shard, why);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// The left shard's answer to [`Send::Absorb`]. Once the merge is confirmed, the replicas of `shard` are removed.
+    pub(in crate::store) fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>) {
+        for peer in self.merges.hear_absorbed(shard, answer, &mut context!(self)) {
+            let removal = Removal { shard, replica: peer.replica, epoch: Epoch::ENDED };
+            match peer.store == self.id {
+                true => self.hear_removal(removal),
+                false => self.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
+            }
+        }
+    }
+
+    pub(in crate::store) fn claims(&self) -> Claims<'_> {
+        Claims { replicas: &self.replicas, keys: &self.keys, recoveries: &self.recoveries }
+    }
+
+    /// Frees the keys that replicas wait for. Each of those that gets them has its turn in this batch.
+    pub(in crate::store) fn work_on_claims(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
+        for shard in self.absorptions.claiming(&self.replicas) {
+            let Some(right) = self.claims().claim_of(shard).cloned() else { continue };
+            let owners = self.claims().old_owners(&right);
+            probe!(!owners.is_empty(), "a store destroys the replica of a shard that is merged");
+            self.absorptions.report_claim(shard, &right, &mut self.out);
+            owners.into_iter().for_each(|owner| self.mark_removed(owner));
+            for owner in self.receiving.older_in(&right) {
+                self.receiving.stop(owner, &mut self.keys);
+            }
+            // Rows without a known owner are left of a replica whose range could not be read.
+            if self.claims().are_keys_free(shard, &right)
+                && clear(Table::Data, &right.range.start, &right.range.end, batch, &mut budget)?.is_none()
+            {
+                self.with_group(shard, Group::grant_claim);
+                self.touch(shard);
+            }
+        }
+        Ok(())
+    }
+
+    /// A replica has applied a merge. `revision` is the last one of `right`.
+    pub(in crate::store) fn grow(&mut self, left: Shard, right: Shard, revision: u64) {
+        let replica = self.replicas.group(left.id).expect("it has just applied its merge").replica();
+        self.keys.hold(left.id, &left.range);
+        self.histories.merge(left.id, &right.range.start, revision);
+        self.lifetimes.walk_from(left.id, &right.range.start, &context!(self));
+        self.activity.keep_idle(left.id);
+        self.out.facts.push(Fact::Merged { replica, left, right });
+    }
+
+    /// On the leader of a grown shard: confirms its merge, or keeps it awake until that is possible.
+    fn confirm_merge(&mut self, shard: ShardId) {
+        let Some(grown) = self.replicas.led_machine(shard).map(KvMachine::shard) else { return };
+        if self.absorptions.check_members(grown, self.id) && !self.cuts.is_paused() {
+            self.absorptions.stop_watching(shard);
+            self.propose(shard, &Command::Confirm { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
+        } else {
+            self.with_group(shard, Group::wake);
+        }
+    }
+
+    /// An order has no answer: the next heartbeats show its effect.
+    pub(in crate::store) fn move_border(&mut self, BorderOrder { shard, version, split_key }: BorderOrder) {
+        let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
+        let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
+        if self.merges.has(shard) || self.splits.has(shard) {
+            return;
+        }
+        let is_idle = self.activity.is_unchanged(shard, machine.sums());
+        match split_key {
+            Some(key) if machine.shard().range.contains(&key) => {
+                drop(self.splits.split_at(None, shard, key, &mut context!(self)))
+            }
+            None if is_idle && !machine.shard().range.start.is_empty() => {
+                self.merges.begin(shard, None, &context!(self))
+            }
+            _ => {}
+        }
+    }
+
+    /// Goes on with the merges and deletions in the shards that this store leads.
+    pub(in crate::store) fn settle_shards(&mut self) {
+        for shard in self.unsettled.clone() {
+            let machine = self.replicas.group(shard).and_then(Group::machine);
+            if !machine.is_some_and(KvMachine::is_unsettled) {
+                self.unsettled.remove(&shard);
+            }
+            match self.replicas.led_machine(shard) {
+                Some(machine) if machine.is_frozen() => self.merges.begin(shard, None, &context!(self)),
+                Some(machine) if machine.is_grown() => self.confirm_merge(shard),
+                _ => self.absorptions.stop_watching(shard),
+            }
+        }
+        self.sweep();
     }
 }

@@ -13,15 +13,15 @@ use crate::{
     engine::{EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
-    raft::{Group, Machine, Outcome},
-    shard::{Command, KvMachine, Reply},
-    store::{Send, Store, Ticket, budget::Budget, route, tokens::Proposer},
-    types::{Epoch, Instant, KeyRange, Shard, ShardId},
-    wire::{DataReply, Frozen, Op, RangeAnswer, Refusal, Removal},
+    raft::{Machine, Outcome},
+    shard::{KvMachine, Reply, Sums},
+    store::{Send, StoreReady, Ticket, budget::Budget, feature::Context, lifecycle::replica::Replicas, route},
+    types::{Instant, KeyRange, Peer, Shard, ShardId},
+    wire::{DataReply, Frozen, Op, RangeAnswer, Refusal},
 };
 
 /// Bytes of rows that one turn reads, and one shard more.
-const SLICE_BYTES: u64 = 256 << 10;
+pub const SLICE_BYTES: u64 = 256 << 10;
 /// Bytes of a row beside its key and its content.
 const ROW_BYTES: usize = 8;
 /// An administrator's merge holds back writes for at most this time before the shard is frozen.
@@ -56,6 +56,16 @@ struct Job {
     ticket: Option<Ticket>,
 }
 
+/// The store's part after [`Merges::advance`].
+pub enum Advanced {
+    /// There is none.
+    Done,
+    /// The job is dropped, and the shard should not be reported as idle again soon.
+    TooLarge,
+    /// It proposes to freeze the shard, and calls [`Merges::proposed`].
+    Freeze { epoch_version: u64, sums: Sums },
+}
+
 /// The merges of the shards that this store leads, or has led.
 #[derive(Default)]
 pub struct Merges {
@@ -70,12 +80,17 @@ impl Merges {
     pub fn has(&self, shard: ShardId) -> bool {
         self.jobs.contains_key(&shard)
     }
-}
 
-impl Store {
     /// Merges `shard`, which begins at `key`, for an administrator.
-    pub(in crate::store) fn merge_at(&mut self, ticket: Ticket, shard: ShardId, key: &[u8]) -> Result<(), Refusal> {
-        let group = self.replicas.group(shard).expect("the caller has looked");
+    pub fn merge_at(
+        &mut self,
+        ticket: Ticket,
+        shard: ShardId,
+        key: &[u8],
+        is_splitting: bool,
+        cx: &Context,
+    ) -> Result<(), Refusal> {
+        let group = cx.replicas.group(shard).expect("the caller has looked");
         let machine = group.machine().ok_or(Refusal::NoSuchShard(shard))?;
         if !group.leads() {
             return Err(Refusal::NotLeader(Box::new(route(group).expect("it has a machine"))));
@@ -83,196 +98,169 @@ impl Store {
         if machine.shard().range.start != key {
             return Err(Refusal::Invalid(format!("key: no shard begins there; it lies within {shard}")));
         }
-        if machine.has_deleted_ranges() || self.splits.has(shard) {
+        if machine.has_deleted_ranges() || is_splitting {
             return Err(Refusal::Overloaded(format!("{shard} is being split, or sweeps deleted rows")));
         }
-        self.begin_merge(shard, Some(ticket));
+        self.begin(shard, Some(ticket), cx);
         Ok(())
     }
 
     /// Begins the merge of a shard that this store leads, or goes on with that of an earlier leader.
-    pub(in crate::store) fn begin_merge(&mut self, shard: ShardId, ticket: Option<Ticket>) {
-        let Some(machine) = self.replicas.led_machine(shard).filter(|_| !self.merges.has(shard)).cloned() else {
-            return;
-        };
+    pub fn begin(&mut self, shard: ShardId, ticket: Option<Ticket>, cx: &Context) {
+        let Some(machine) = cx.replicas.led_machine(shard).filter(|_| !self.has(shard)).cloned() else { return };
         probe!(machine.is_frozen(), "a leader goes on with a merge that another one has begun");
         let stage = if machine.is_frozen() { Stage::Sending } else { Stage::Measuring };
-        self.merges.jobs.insert(shard, Job { stage, since: self.now, machine, absorbed: None, ticket });
+        self.jobs.insert(shard, Job { stage, since: cx.now, machine, absorbed: None, ticket });
     }
 
-    /// Whether `shard` is frozen, or about to be.
-    #[inline]
-    pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
-        let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.merges.has(shard) || self.unsettled.contains(&shard) && is_frozen()
-    }
-
-    fn enter(&mut self, shard: ShardId, stage: Stage) {
-        if let Some(job) = self.merges.jobs.get_mut(&shard) {
-            (job.stage, job.since) = (stage, self.now);
+    fn enter(&mut self, shard: ShardId, stage: Stage, now: Instant) {
+        if let Some(job) = self.jobs.get_mut(&shard) {
+            (job.stage, job.since) = (stage, now);
         }
     }
 
-    fn answer_merge(&mut self, shard: ShardId, reply: DataReply) {
-        let ticket = self.merges.jobs.get_mut(&shard).and_then(|job| job.ticket.take());
-        ticket.into_iter().for_each(|ticket| self.out.reply(ticket, reply.clone()));
+    fn answer(&mut self, shard: ShardId, reply: DataReply, out: &mut StoreReady) {
+        let ticket = self.jobs.get_mut(&shard).and_then(|job| job.ticket.take());
+        ticket.into_iter().for_each(|ticket| out.reply(ticket, reply.clone()));
     }
 
     /// Ends a job. A shard that may be frozen is merged all the same.
-    fn end_merge(&mut self, shard: ShardId, why: &str) {
-        let reply = match self.merges.jobs.get(&shard).map(|job| &job.stage) {
+    pub fn end(&mut self, shard: ShardId, why: &str, out: &mut StoreReady) {
+        let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
             Some(Stage::Measuring) => DataReply::Refused(Refusal::Unavailable(format!("{shard} {why}"))),
             _ => DataReply::Unknown(format!("{shard} {why}; if it is frozen, the merge goes on")),
         };
-        self.answer_merge(shard, reply);
-        self.merges.jobs.remove(&shard);
+        self.answer(shard, reply, out);
+        self.jobs.remove(&shard);
     }
 
-    /// Whether the job of `shard` can go on in this turn. An administrator's waits for the writes under way, which
-    /// would make the `Freeze` void.
-    fn is_due(&self, shard: ShardId, job: &Job) -> bool {
+    /// The shards whose jobs can go on in this turn. An administrator's job waits for the writes under way, which would
+    /// make the `Freeze` a no-op.
+    pub fn due(&self, replicas: &Replicas, are_writes_paused: bool) -> impl Iterator<Item = ShardId> {
         let has_writes =
-            || self.replicas.group(shard).is_some_and(|group| group.leads() && group.applied_log().is_none());
-        match job.stage {
-            Stage::Measuring => !self.cuts.is_paused() && (job.ticket.is_none() || !has_writes()),
+            |shard| replicas.group(shard).is_some_and(|group| group.leads() && group.applied_log().is_none());
+        let due = self.jobs.iter().filter(move |(shard, job)| match job.stage {
+            Stage::Measuring => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
             Stage::Sending => true,
             Stage::Freezing(_) | Stage::Sent | Stage::Pausing => false,
-        }
+        });
+        due.map(|(shard, _)| *shard)
     }
 
-    pub(in crate::store) fn has_work_on_merges(&self) -> bool {
-        self.merges.jobs.iter().any(|(shard, job)| self.is_due(*shard, job))
-    }
-
-    /// Reads the rows for the jobs that need them. `view` has all that the groups have applied.
-    pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(SLICE_BYTES);
-        let due = self.merges.jobs.iter().filter(|(shard, job)| self.is_due(**shard, job));
-        for shard in due.map(|(shard, _)| *shard).collect::<Vec<_>>() {
-            if budget.is_over() {
-                break;
-            }
-            match self.advance_merge(shard, view, &mut budget) {
-                Err(EngineError::Damaged(why)) => {
-                    self.end_merge(shard, "is damaged here");
-                    self.quarantine(shard, why);
-                }
-                other => other?,
-            }
-        }
-        Ok(())
-    }
-
-    fn advance_merge(&mut self, shard: ShardId, view: &View, budget: &mut Budget) -> Result<(), EngineError> {
-        let job = &self.merges.jobs[&shard];
+    /// Measures or sends the rows of a shard that is due. `time` is the shard's, as its leader counts it.
+    pub fn advance(
+        &mut self,
+        shard: ShardId,
+        time: u64,
+        view: &View,
+        budget: &mut Budget,
+        cx: &mut Context,
+    ) -> Result<Advanced, EngineError> {
+        let job = &self.jobs[&shard];
+        assert!(matches!(job.stage, Stage::Measuring | Stage::Sending), "{shard}: its merge is not due");
         if job.absorbed.is_some() {
             let right = Frozen { machine: job.machine.row().into(), rows: Vec::new() };
-            self.send_frozen(shard, right, true);
-            return Ok(());
+            self.send_frozen(shard, right, true, cx);
+            return Ok(Advanced::Done);
         }
         let version = job.machine.shard().epoch.version;
-        let Some(machine) =
-            self.replicas.led_machine(shard).filter(|own| own.shard().epoch.version == version).cloned()
+        let Some(machine) = cx.replicas.led_machine(shard).filter(|own| own.shard().epoch.version == version).cloned()
         else {
-            self.end_merge(shard, "has another leader or range");
-            return Ok(());
+            self.end(shard, "has another leader or range", cx.out);
+            return Ok(Advanced::Done);
         };
-        let is_pinned = || machine.is_pinned() || self.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
+        let is_pinned = || machine.is_pinned() || cx.waiting.ops_of(shard).any(|op| matches!(op, Op::Split { .. }));
         let stays = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         let stays = if planted(Bug::MergePinned) { false } else { stays };
         if stays {
-            self.end_merge(shard, "has the border of an administrator");
-            return Ok(());
+            self.end(shard, "has the border of an administrator", cx.out);
+            return Ok(Advanced::Done);
         }
         let bytes_max = if machine.is_frozen() { usize::MAX } else { Frozen::BYTES_MAX as usize };
         let Some(rows) = rows_of(view, &machine.shard().range, bytes_max, budget)? else {
             let why = format!("{shard} has over {bytes_max} bytes of rows; only a smaller shard is merged");
-            self.answer_merge(shard, DataReply::Refused(Refusal::Invalid(why)));
-            self.merges.jobs.remove(&shard);
-            self.activity.forget(shard);
-            return Ok(());
+            self.answer(shard, DataReply::Refused(Refusal::Invalid(why)), cx.out);
+            self.jobs.remove(&shard);
+            return Ok(Advanced::TooLarge);
         };
         if !machine.is_frozen() {
-            match self.propose(
-                shard,
-                &Command::Freeze { epoch_version: version, sums: machine.sums() },
-                Proposer::Freeze,
-            ) {
-                Some(token) => self.enter(shard, Stage::Freezing(token)),
-                None => self.end_merge(shard, "takes no proposals just now"),
-            }
-            return Ok(());
+            return Ok(Advanced::Freeze { epoch_version: version, sums: machine.sums() });
         }
         // Lifetimes go on while the shard is frozen.
-        let time = machine.time().max(self.lifetimes.time_for_followers(shard, &self.replicas, self.now));
+        let time = machine.time().max(time);
         let right = Frozen { machine: machine.clone().at(time).row().into(), rows };
         if KvMachine::of_frozen(&right).is_none() {
             return Err(EngineError::Damaged(format!("the rows of {shard} are not those that it has counted")));
         }
-        self.merges.jobs.get_mut(&shard).expect("looked at just now").machine = machine;
-        self.send_frozen(shard, right, false);
-        Ok(())
+        self.jobs.get_mut(&shard).expect("looked at just now").machine = machine;
+        self.send_frozen(shard, right, false, cx);
+        Ok(Advanced::Done)
     }
 
-    fn send_frozen(&mut self, shard: ShardId, right: Frozen, only_asks: bool) {
-        let start = Bytes::from(self.merges.jobs[&shard].machine.shard().range.start.clone());
-        self.out.send_before_commit.push(Send::Absorb { shard, start, right: Box::new(right), only_asks });
-        self.enter(shard, Stage::Sent);
+    /// The `Freeze` was proposed under `token`, or refused.
+    pub fn proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
+        match token {
+            Some(token) => self.enter(shard, Stage::Freezing(token), cx.now),
+            None => self.end(shard, "takes no proposals just now", cx.out),
+        }
     }
 
-    /// The result of a proposal. False if it was no `Freeze`.
-    pub(in crate::store) fn merge_outcome(&mut self, token: u64, outcome: &Outcome<Reply>) -> bool {
+    fn send_frozen(&mut self, shard: ShardId, right: Frozen, only_asks: bool, cx: &mut Context) {
+        assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
+        let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
+        cx.out.send_before_commit.push(Send::Absorb { shard, start, right: Box::new(right), only_asks });
+        self.enter(shard, Stage::Sent, cx.now);
+    }
+
+    /// The result of a `Freeze`.
+    pub fn outcome(&mut self, shard: ShardId, token: u64, outcome: &Outcome<Reply>, cx: &mut Context) {
         let is_its = |job: &Job| matches!(job.stage, Stage::Freezing(own) if own == token);
-        let Some(shard) = self.merges.jobs.iter().find(|(_, job)| is_its(job)).map(|(shard, _)| *shard) else {
-            return false;
-        };
+        if !self.jobs.get(&shard).is_some_and(is_its) {
+            return;
+        }
         match outcome {
-            Outcome::Applied(Reply::Done) => self.enter(shard, Stage::Sending),
-            Outcome::Unknown => self.end_merge(shard, "has lost its leader"),
+            Outcome::Applied(Reply::Done) => self.enter(shard, Stage::Sending, cx.now),
+            Outcome::Unknown => self.end(shard, "has lost its leader", cx.out),
             _ => {
-                self.enter(shard, Stage::Measuring);
-                self.end_merge(shard, "has changed before it was frozen");
+                self.enter(shard, Stage::Measuring, cx.now);
+                self.end(shard, "has changed before it was frozen", cx.out);
             }
         }
-        true
     }
 
-    /// The left shard's answer to [`Send::Absorb`], if it has given one.
-    pub(in crate::store) fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>) {
-        let Some(job) = self.merges.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Sent)) else { return };
+    /// The left shard's answer to [`Send::Absorb`], if it has given one. Gives the replicas that may go now.
+    pub fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>, cx: &mut Context) -> Vec<Peer> {
+        let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, Stage::Sent)) else {
+            return Vec::new();
+        };
         let is_taken = matches!(answer, Some(RangeAnswer::Done | RangeAnswer::Unconfirmed));
-        job.absorbed = is_taken.then(|| job.absorbed.unwrap_or(self.now));
-        let Shard { peers, .. } = self.replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
+        job.absorbed = is_taken.then(|| job.absorbed.unwrap_or(cx.now));
+        let Shard { peers, .. } = cx.replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
         let unknown = || DataReply::Unknown(format!("{shard} is frozen, and its left neighbour does not answer yet"));
-        self.answer_merge(shard, if is_taken { RangeAnswer::Done.into() } else { unknown() });
+        self.answer(shard, if is_taken { RangeAnswer::Done.into() } else { unknown() }, cx.out);
         if answer != Some(RangeAnswer::Done) {
-            return self.enter(shard, Stage::Pausing);
+            self.enter(shard, Stage::Pausing, cx.now);
+            return Vec::new();
         }
-        self.merges.jobs.remove(&shard);
-        for peer in peers {
-            let removal = Removal { shard, replica: peer.replica, epoch: Epoch::ENDED };
-            match peer.store == self.id {
-                true => self.hear_removal(removal),
-                false => self.out.send_before_commit.push(Send::Removed { to: peer.store, removal }),
-            }
-        }
+        self.jobs.remove(&shard);
+        peers
     }
 
     /// Ends pauses, and jobs that take too long. Prophet removes the replicas that these leave behind.
-    pub(in crate::store) fn tick_merges(&mut self) {
+    pub fn tick(&mut self, cx: &mut Context) {
         let mut late = Vec::new();
-        for (shard, job) in &mut self.merges.jobs {
-            let is_orphan = job.absorbed.is_some_and(|since| self.now.since(since) > PATIENCE);
-            match (&job.stage, self.now.since(job.since)) {
-                _ if is_orphan && self.replicas.group(*shard).is_none_or(|group| !group.leads()) => late.push(*shard),
+        for (shard, job) in &mut self.jobs {
+            let is_orphan = job.absorbed.is_some_and(|since| cx.now.since(since) > PATIENCE);
+            match (&job.stage, cx.now.since(job.since)) {
+                _ if is_orphan && cx.replicas.group(*shard).is_none_or(|group| !group.leads()) => late.push(*shard),
                 (Stage::Pausing, age) if age >= PAUSE => job.stage = Stage::Sending,
                 (Stage::Measuring, age) if age > DRAIN_MAX => late.push(*shard),
-                (Stage::Freezing(_), _) if self.replicas.group(*shard).is_none() => late.push(*shard),
+                (Stage::Freezing(_), _) if cx.replicas.group(*shard).is_none() => late.push(*shard),
                 (Stage::Sent, age) if age > PATIENCE => late.push(*shard),
                 _ => {}
             }
         }
-        late.into_iter().for_each(|shard| self.end_merge(shard, "was not merged in time"));
+        late.into_iter().for_each(|shard| self.end(shard, "was not merged in time", cx.out));
     }
 }
 

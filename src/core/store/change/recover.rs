@@ -159,7 +159,7 @@ impl Store {
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
-                Some(group) => !group.has_applied_all() && !self.ends_before_merge(shard),
+                Some(group) => !group.has_applied_all() && !self.claims().ends_before_merge(shard),
                 None => self.replicas.get(shard).is_some(),
             };
             // A split in the log may have made shards that Prophet does not know.

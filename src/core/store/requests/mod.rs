@@ -19,7 +19,9 @@ use self::{
     read::{Reader, Unread, bytes_of, read},
     waiting::{Turn, Waiting},
 };
-use super::{Send, Store, Ticket, contained::contained, feature::context, tokens::Proposer};
+use super::{
+    Send, Store, Ticket, change::absorb::judge_absorb, contained::contained, feature::context, tokens::Proposer,
+};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
@@ -119,14 +121,19 @@ impl Store {
             Op::Split { key } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
             Op::Split { key } => return self.splits.split_at(Some(ticket), shard, key.clone(), &mut context!(self)),
             Op::Range(op) => match &**op {
-                RangeOp::Merge(key) => return self.merge_at(ticket, shard, key),
-                RangeOp::Absorb { right, only_asks, .. } => match self.judge_absorb(shard, right, *only_asks) {
-                    Some(reply) => {
-                        self.out.reply(ticket, reply);
-                        Ok(())
+                RangeOp::Merge(key) => {
+                    let is_splitting = self.splits.has(shard);
+                    return self.merges.merge_at(ticket, shard, key, is_splitting, &context!(self));
+                }
+                RangeOp::Absorb { right, only_asks, .. } => {
+                    match judge_absorb(shard, right, *only_asks, &self.replicas) {
+                        Some(reply) => {
+                            self.out.reply(ticket, reply);
+                            Ok(())
+                        }
+                        None => self.begin_write(request, epoch_version),
                     }
-                    None => self.begin_write(request, epoch_version),
-                },
+                }
                 RangeOp::Delete(_) => self.begin_write(request, epoch_version),
                 RangeOp::List { .. } => self.begin_read(request),
             },
@@ -269,7 +276,7 @@ impl Store {
             match proposer {
                 Proposer::Expiry => self.lifetimes.outcome(shard, token, &outcome, &context!(self)),
                 Proposer::Split => self.splits.outcome(shard, token, &outcome, &mut context!(self)),
-                Proposer::Freeze => _ = self.merge_outcome(token, &outcome),
+                Proposer::Freeze => self.merges.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // A shard that is still unconfirmed proposes again at a later tick.
                 Proposer::ConfirmMerge => {}
