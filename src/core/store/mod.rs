@@ -33,7 +33,7 @@ mod status;
 mod tokens;
 mod turn;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use disk_space::bytes_held;
 pub use inspect::{
@@ -52,6 +52,7 @@ use self::{
     requests::{cuts::Cuts, exports, holds::Holds, polls::Polls, throttle::Throttle, waiting::WaitingRequests},
     snapshot::{receive::Receivings, send::Sending},
     tokens::{Proposer, Tokens},
+    turn::Turns,
 };
 use crate::{
     engine::{EngineError, Table, View},
@@ -93,12 +94,7 @@ pub struct Store {
     early_messages: early::EarlyMessages,
     /// Shards whose group may have work.
     dirty: BTreeSet<ShardId>,
-    /// Shards whose group has output in the batch under way.
-    turned: Vec<ShardId>,
-    /// The same of the turn before.
-    last_turned: Vec<ShardId>,
-    /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
-    unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
+    turns: Turns,
     confirmations: confirm::Confirmations,
     copying: Copying,
     /// See [`Store::omit_proofs`].
@@ -111,10 +107,6 @@ pub struct Store {
     cluster_version: ClusterVersion,
     /// Bytes that reads have found in this turn.
     answered_bytes: u64,
-    /// Bytes of old rows that this turn may still read to apply entries.
-    row_bytes_left: u64,
-    /// The shard that used up the last turn's bytes of old rows. The shards after it go first, so that none starves.
-    used_up_by: Option<ShardId>,
     /// Messages and facts since the last turn, in the order in which they arose.
     out: StoreReady,
     now: Instant,
@@ -161,9 +153,7 @@ impl Store {
             creations: Vec::new(),
             early_messages: early::EarlyMessages::default(),
             dirty: BTreeSet::new(),
-            turned: Vec::new(),
-            last_turned: Vec::new(),
-            unsynced: VecDeque::new(),
+            turns: Turns::default(),
             confirmations: confirm::Confirmations::default(),
             copying: Copying::default(),
             has_observer: true,
@@ -172,8 +162,6 @@ impl Store {
             newest_used: ClusterVersion::FIRST,
             cluster_version: ClusterVersion::FIRST,
             answered_bytes: 0,
-            row_bytes_left: 0,
-            used_up_by: None,
             out: StoreReady::default(),
             now: Instant::default(),
             due: heartbeat::Due::default(),

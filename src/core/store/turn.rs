@@ -1,5 +1,7 @@
 //! The three verbs of a store: step, ready and advance. A turn fills one batch for all shards that have work.
 
+use std::collections::VecDeque;
+
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
@@ -23,6 +25,21 @@ const LOG_BYTES_READ: u64 = 2 << 20;
 const ROW_BYTES_READ: u64 = 2 << 20;
 /// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
 const ROW_BYTES_ENTRIES: u64 = 64;
+
+/// The state that passes from one phase of a turn to another, or to the next turn.
+#[derive(Default)]
+pub(super) struct Turns {
+    /// Shards whose group has output in the batch under way. Empty from `advance` to the next `ready`.
+    turned: Vec<ShardId>,
+    /// Shards whose group had output in the last committed batch.
+    last_turned: Vec<ShardId>,
+    /// Entries of leaders that are not durable here yet: their batch and shard, and term and index of the last one.
+    unsynced: VecDeque<(u64, ShardId, (u64, u64))>,
+    /// Bytes of old rows that this turn may still read to apply entries.
+    row_bytes_left: u64,
+    /// The shard that used up the last turn's bytes of old rows. The shards after it go first, so that none starves.
+    used_up_by: Option<ShardId>,
+}
 
 impl Store {
     /// Takes an input. It never blocks and never reads the disk.
@@ -138,17 +155,27 @@ impl Store {
 
     /// Whether a leader of the last turn has entries that a majority has not acknowledged yet.
     pub fn awaits_followers(&self) -> bool {
-        self.last_turned.iter().filter_map(|shard| self.replicas.group(*shard)).any(|group| group.awaits_followers())
+        self.turns
+            .last_turned
+            .iter()
+            .filter_map(|shard| self.replicas.group(*shard))
+            .any(|group| group.awaits_followers())
     }
 
     /// Fills `batch`, and gives the messages. The batch must be committed and [`Self::advance`] called before the next
     /// input.
     pub fn ready(&mut self, batch: &mut Batch) -> Result<StoreReady, EngineError> {
-        assert!(self.turned.is_empty(), "ready before advance");
+        assert!(self.turns.turned.is_empty(), "ready before advance");
         self.answered_bytes = 0;
+
+        // 1. Replicas. They are opened from the view, so the last batch's come before this batch creates more.
         self.open_created(batch.view())?;
         let view = batch.view().clone();
         self.write_creations(batch)?;
+
+        // 2. Features that compare the view with the machines in memory, or propose. View and machines agree only
+        // until a group applies entries in phase 4, which also appends these proposals. Cuts go first: a shard with a
+        // pending proposal cannot be part of a cut.
         self.work_on_cuts(&view)?;
         if !self.cuts.is_paused() {
             self.work_on_holds(&view)?;
@@ -156,7 +183,11 @@ impl Store {
         self.work_on_splits(&view)?;
         self.work_on_merges(&view)?;
         self.work_on_lifetimes(&view)?;
+        // Expired keys have fenced the reads by now, so no read index is handed out ahead of an overdue removal.
         self.confirm();
+
+        // 3. Rows that groups wait for. A finished installation and a granted claim each need their group's turn in
+        // this same batch.
         self.copy(batch, Store::work_on_receiving)?;
         let mut installed = Vec::new();
         self.copy(batch, |store, batch| {
@@ -164,9 +195,11 @@ impl Store {
             Ok(Commit::Deferred)
         })?;
         self.work_on_claims(batch)?;
+
+        // 4. The raft groups append and apply entries, and answer requests.
         let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
-        self.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
-        if let Some(last) = self.used_up_by.take() {
+        self.turns.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
+        if let Some(last) = self.turns.used_up_by.take() {
             for shard in self.dirty.split_off(&ShardId(last.0 + 1)) {
                 self.turn(shard, read_bytes_max, batch)?;
             }
@@ -174,6 +207,9 @@ impl Store {
         while let Some(shard) = self.dirty.pop_first() {
             self.turn(shard, read_bytes_max, batch)?;
         }
+
+        // 5. Transfers. Phase 4 has announced new snapshots, and its reads had the first share of the memory for
+        // answers.
         let broken = self.sending.work(&self.config, &mut self.out)?;
         self.quarantine_all(broken);
         while self.may_answer_more()
@@ -183,10 +219,17 @@ impl Store {
             let page = self.exports.serve(export, &pinned, &context!(self))?;
             self.send_page(page);
         }
+        // A reservation ends only now that raft has taken the snapshot, and the replica holds the keys.
         self.acknowledge_installed(installed, batch);
+
+        // 6. Removals. They follow the groups, which would otherwise write rows of an erased replica. A recovery takes
+        // its rows before they can become garbage.
         self.work_on_recoveries(batch)?;
         self.destroy_removed(batch)?;
         self.copy(batch, |store, batch| store.sweep_garbage(batch).map(|()| Commit::Deferred))?;
+
+        // 7. Reports on all of the above. Confirmations follow the appends, so that a follower has the entries up to
+        // its read index.
         let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
         self.polls.work(&sources, &mut self.out);
         self.send_confirmations();
@@ -204,7 +247,7 @@ impl Store {
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
-        group.limit_row_reads(self.row_bytes_left);
+        group.limit_row_reads(self.turns.row_bytes_left);
         group.set_has_observer(self.has_observer);
         // The changes of a group that fails are left out.
         batch.begin_part();
@@ -213,14 +256,14 @@ impl Store {
         match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
-                if group.row_bytes_left() == 0 && self.row_bytes_left > 0 {
-                    self.used_up_by = Some(shard);
+                if group.row_bytes_left() == 0 && self.turns.row_bytes_left > 0 {
+                    self.turns.used_up_by = Some(shard);
                 }
-                self.row_bytes_left = group.row_bytes_left();
+                self.turns.row_bytes_left = group.row_bytes_left();
                 if group.take_has_news() {
                     self.status.touch(shard);
                 }
-                self.turned.push(shard);
+                self.turns.turned.push(shard);
                 let has_claim = group.claim().is_some();
                 if let Some(machine) = group.machine_mut() {
                     self.unsettled.extend(machine.is_unsettled().then_some(shard));
@@ -334,7 +377,7 @@ impl Store {
     /// The batch of the last [`Self::ready`] is committed. Gives messages that may leave now.
     pub fn advance(&mut self) -> Vec<Send> {
         let mut sends = Vec::new();
-        let turned = std::mem::take(&mut self.turned);
+        let turned = std::mem::take(&mut self.turns.turned);
         for &shard in &turned {
             let Some((released, has_work)) = self.with_group(shard, |group| (group.advance(), group.has_work())) else {
                 continue;
@@ -346,23 +389,23 @@ impl Store {
         }
         self.assert_invariants(&turned);
         self.go_on_sweeping();
-        self.last_turned = turned;
+        self.turns.last_turned = turned;
         sends
     }
 
     /// As [`Self::advance`], for a batch that [need not be waited for](Batch::must_wait), and that has this number.
     /// Views show it, but it is not durable before [`Self::synced`]. Until then the messages wait that must follow it.
     pub fn advance_staged(&mut self, batch: u64) -> Vec<Send> {
-        for &shard in &self.turned {
+        for &shard in &self.turns.turned {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::stage);
-            self.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
+            self.turns.unsynced.extend(own_entries.map(|last| (batch, shard, last)));
         }
         self.advance()
     }
 
     /// All batches up to this one are durable.
     pub fn synced(&mut self, batch: u64) {
-        while let Some((_, shard, last)) = self.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
+        while let Some((_, shard, last)) = self.turns.unsynced.pop_front_if(|(number, ..)| *number <= batch) {
             if self.with_group(shard, |group| group.synced(last)) == Some(true) {
                 self.dirty.insert(shard);
             }
