@@ -6,7 +6,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Send, feature::Context};
+use super::{
+    Send,
+    feature::{Context, Feature},
+};
 use crate::{
     planted::{Bug, planted},
     shard::Sums,
@@ -140,5 +143,11 @@ impl Meter {
         idle.truncate(Activity::IDLE_MAX);
         self.last_idle = idle.last().map(|(shard, _)| *shard).unwrap_or_default();
         idle
+    }
+}
+
+impl Feature for Meter {
+    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+        self.forget(shard);
     }
 }

@@ -41,7 +41,9 @@ pub enum Commit {
 
 impl Store {
     pub(super) fn has_rows_to_copy(&self) -> bool {
-        self.may_sweep() || self.receiving.has_work() || !self.replicas.in_state(State::Installing).is_empty()
+        self.may_sweep()
+            || self.features.receiving.has_rows_to_copy()
+            || !self.replicas.in_state(State::Installing).is_empty()
     }
 
     /// Pauses or resumes the work on incoming snapshots and on garbage. Says whether such work waits.

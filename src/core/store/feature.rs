@@ -5,9 +5,10 @@
 //! or the damage that it found, and the store acts on that.
 
 use super::{
-    StoreConfig, StoreReady, keyspace::KeySpace, lifecycle::replica::Replicas, requests::waiting::WaitingRequests,
+    StoreConfig, StoreReady, change::recover::Recoveries, keyspace::KeySpace, lifecycle::replica::Replicas,
+    requests::waiting::WaitingRequests,
 };
-use crate::types::{Incarnation, Instant, StoreId};
+use crate::types::{Incarnation, Instant, ShardId, StoreId};
 
 /// The parts of a store that a feature borrows for one call.
 pub struct Context<'a> {
@@ -37,3 +38,27 @@ macro_rules! context {
     };
 }
 pub(super) use context;
+
+/// The state outside a feature that decides whether it can work.
+pub struct Conditions<'a> {
+    pub config: &'a StoreConfig,
+    pub replicas: &'a Replicas,
+    pub keys: &'a KeySpace,
+    pub recoveries: &'a Recoveries,
+    /// Whether a cut has paused writes.
+    pub are_writes_paused: bool,
+}
+
+/// The hooks that the store calls on each feature in [`super::features::Features`].
+pub trait Feature {
+    /// Whether the feature needs a turn. That turn must make progress, or the store spins.
+    fn has_work(&self, _when: &Conditions) -> bool {
+        false
+    }
+
+    /// The replica of `shard` was destroyed or quarantined.
+    fn replica_gone(&mut self, _shard: ShardId, _cx: &mut Context) {}
+
+    /// Follows [`Self::replica_gone`] after a quarantine: the rows of `shard` in pinned views may be damaged too.
+    fn distrust(&mut self, _shard: ShardId, _cx: &mut Context) {}
+}

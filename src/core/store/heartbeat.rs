@@ -38,11 +38,11 @@ pub(super) struct Due {
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.tick_peer_stores();
-        for late in self.sending.tick(&self.replicas, &self.config) {
+        for late in self.features.sending.tick(&self.replicas, &self.config) {
             self.end_snapshot(late, false);
         }
-        self.exports.tick();
-        self.receiving.tick(&self.config, &mut self.keys);
+        self.features.exports.tick();
+        self.features.receiving.tick(&self.config, &mut self.keys);
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
         self.with_each_active_group(|group| {
@@ -53,18 +53,18 @@ impl Store {
         if one_gave_up {
             self.check_leaderships();
         }
-        self.splits.tick(|shard| self.merges.has(shard), &mut context!(self));
-        self.merges.tick(&mut context!(self));
+        self.features.splits.tick(|shard| self.features.merges.has(shard), &mut context!(self));
+        self.features.merges.tick(&mut context!(self));
         self.settle_shards();
-        self.activity.report(self.shard_heartbeat_interval(), self.cluster_version, &mut context!(self));
-        let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
-        self.polls.tick(now, &sources, &mut self.out);
+        self.features.activity.report(self.shard_heartbeat_interval(), self.cluster_version, &mut context!(self));
+        let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
+        self.features.polls.tick(now, &sources, &mut self.out);
         self.tick_lifetimes();
-        self.holds.tick(&mut context!(self));
-        if let Some(cut) = self.cuts.late_pause(now) {
+        self.features.holds.tick(&mut context!(self));
+        if let Some(cut) = self.features.cuts.late_pause(now) {
             self.end_pause(cut);
         }
-        self.cuts.tick(now, self.is_disk_full(), &mut self.out);
+        self.features.cuts.tick(now, self.is_disk_full(), &mut self.out);
         self.ask_membership(now);
         self.count_rows();
         self.send_store_heartbeats(now);
@@ -136,16 +136,16 @@ impl Store {
             ("requests", self.waiting.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.waiting()).sum()),
             ("reserved ranges", self.keys.reserved().len()),
-            ("snapshots received", self.receiving.len()),
-            ("snapshots sent", self.sending.len()),
-            ("exports", self.exports.len()),
-            ("held keys", self.holds.len()),
-            ("cuts", self.cuts.len()),
+            ("snapshots received", self.features.receiving.len()),
+            ("snapshots sent", self.features.sending.len()),
+            ("exports", self.features.exports.len()),
+            ("held keys", self.features.holds.len()),
+            ("cuts", self.features.cuts.len()),
             ("snapshots installed", self.replicas.in_state(State::Installing).len()),
             ("replicas to be created", self.creations.len() + self.replicas.in_state(State::Creating).len()),
             ("replicas to be destroyed", self.replicas.removed().count()),
-            ("splits", self.splits.len()),
-            ("merges", self.merges.len() + self.absorptions.len()),
+            ("splits", self.features.splits.len()),
+            ("merges", self.features.merges.len() + self.features.absorptions.len()),
             ("frozen replicas", unsettled(KvMachine::is_frozen)),
             ("grown replicas", unsettled(KvMachine::is_grown)),
             ("replicas with deleted ranges", unsettled(KvMachine::has_deleted_ranges)),

@@ -6,7 +6,10 @@
 
 use std::collections::VecDeque;
 
-use super::by_shard::ByShard;
+use super::{
+    by_shard::ByShard,
+    feature::{Context, Feature},
+};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
@@ -170,5 +173,11 @@ impl Histories {
         }
         let revision = if planted(Bug::MergeWithoutFloor) { 0 } else { revision };
         history.floors.push((start.to_vec(), revision));
+    }
+}
+
+impl Feature for Histories {
+    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+        self.forget(shard);
     }
 }

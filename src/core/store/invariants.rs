@@ -25,7 +25,10 @@ impl Store {
                 Some(Replica::Quarantined(quarantined)) => quarantined.stage.is_some(),
                 _ => false,
             };
-            assert!(is_installing || self.receiving.has(shard), "{shard}: keys are reserved without a snapshot");
+            assert!(
+                is_installing || self.features.receiving.has(shard),
+                "{shard}: keys are reserved without a snapshot"
+            );
         }
     }
 

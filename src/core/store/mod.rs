@@ -1,6 +1,9 @@
 //! All replicas of a node, as one value. [`Store::step`] takes an input, [`Store::ready`] fills one batch for all
 //! shards that have work, [`Store::advance`] confirms that the batch is committed.
 //!
+//! Locks, cuts, exports, watches, TTLs, snapshots, splits and merges are types of their own: see [`feature`]. The
+//! `drive.rs` of a folder connects its features to the raft groups and to each other.
+//!
 //! Invariants:
 //! - a shard has one replica on a store ([`lifecycle`]), and each key has one owner ([`keyspace`]);
 //! - a message is for one replica id: another replica of the same shard does not process it, but may learn from it that
@@ -16,6 +19,7 @@ mod contained;
 mod copying;
 mod disk_space;
 mod feature;
+mod features;
 mod heartbeat;
 mod history;
 mod inspect;
@@ -44,13 +48,14 @@ pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreS
 pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 
 use self::{
-    change::{absorb::Absorptions, early, merge::Merges, recover::Recoveries, split::Splits},
+    change::{early, recover::Recoveries},
     contained::contained,
     copying::Copying,
+    features::Features,
     keyspace::{KeySpace, garbage::Garbage},
     lifecycle::replica::{Replicas, State},
-    requests::{cuts::Cuts, exports, holds::Holds, polls::Polls, throttle::Throttle, waiting::WaitingRequests},
-    snapshot::{receive::Receivings, send::Sending},
+    requests::{throttle::Throttle, waiting::WaitingRequests},
+    snapshot::receive::Receivings,
     tokens::{Proposer, Tokens},
     turn::Turns,
 };
@@ -69,25 +74,14 @@ pub struct Store {
     rng: Rng,
     replicas: Replicas,
     keys: KeySpace,
-    sending: Sending,
-    exports: exports::Exports,
-    holds: Holds,
-    cuts: Cuts,
+    features: Features,
     throttle: Throttle,
-    receiving: Receivings,
     /// By shard: the lowest replica id that may still be created here.
     tombstones: BTreeMap<ShardId, ReplicaId>,
-    splits: Splits,
-    merges: Merges,
-    absorptions: Absorptions,
     /// Whether a range deletion or a sweep was applied in this turn.
     is_sweep_due: bool,
     /// Replicas whose leader may have to finish a merge or a deletion.
     unsettled: BTreeSet<ShardId>,
-    activity: activity::Meter,
-    histories: history::Histories,
-    polls: Polls,
-    lifetimes: lifetimes::Lifetimes,
     recoveries: Recoveries,
     /// Orders for replicas, which the next turn writes.
     creations: Vec<lifecycle::PendingCreation>,
@@ -133,22 +127,11 @@ impl Store {
             rng: rng.fork(),
             replicas: Replicas::default(),
             keys: KeySpace::new(Garbage::open(view)?),
-            sending: Sending::default(),
-            exports: exports::Exports::default(),
-            holds: Holds::default(),
-            cuts: Cuts::default(),
+            features: Features::default(),
             throttle: Throttle::default(),
-            receiving: Receivings::default(),
             tombstones: BTreeMap::new(),
-            splits: Splits::default(),
-            merges: Merges::default(),
-            absorptions: Absorptions::default(),
             is_sweep_due: false,
             unsettled: BTreeSet::new(),
-            activity: activity::Meter::default(),
-            histories: history::Histories::default(),
-            polls: Polls::default(),
-            lifetimes: lifetimes::Lifetimes::default(),
             recoveries: Recoveries::default(),
             creations: Vec::new(),
             early_messages: early::EarlyMessages::default(),
@@ -177,7 +160,7 @@ impl Store {
             store.open_replica(ShardId(id), view)?;
         }
         let installing = store.read_installing(view)?;
-        store.receiving = Receivings::open(view, &installing)?;
+        store.features.receiving = Receivings::open(view, &installing)?;
         Ok(store)
     }
 

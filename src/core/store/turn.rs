@@ -6,8 +6,13 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{
-    Input, Send, Store, StoreReady, contained::contained_rows, copying::Commit, disk_space, feature::context,
-    lifecycle::replica::State, requests::polls::Sources,
+    Input, Send, Store, StoreReady,
+    contained::contained_rows,
+    copying::Commit,
+    disk_space,
+    feature::{Conditions, context},
+    lifecycle::replica::State,
+    requests::polls::Sources,
 };
 use crate::{
     engine::{Batch, EngineError, View},
@@ -62,24 +67,24 @@ impl Store {
             }
             Input::ShardOrders(orders) => self.follow_orders(orders),
             Input::SplitIds { shard, ids } => {
-                if let Some(command) = self.splits.take_ids(shard, ids, &mut context!(self)) {
+                if let Some(command) = self.features.splits.take_ids(shard, ids, &mut context!(self)) {
                     self.propose_split(shard, &command);
                 }
             }
             Input::Removed(removal) => self.hear_removal(removal),
             Input::Alive { store, without } => self.hear_alive(store, without),
             Input::Confirm { store, confirmations } => self.take_confirmations(store, confirmations),
-            Input::ReadAhead(id) => self.sending.has_read_ahead(id),
+            Input::ReadAhead(id) => self.features.sending.has_read_ahead(id),
             Input::Cut(ticket, cut, step) => self.step_cut(ticket, cut, *step),
             Input::CutTime { cut, is_over } => {
-                let must_end = self.cuts.note_time(cut, is_over);
+                let must_end = self.features.cuts.note_time(cut, is_over);
                 if must_end {
                     self.end_pause(cut);
                 }
             }
             Input::Poll(ticket, poll) => {
-                let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
-                self.polls.poll(ticket, *poll, &sources, &mut context!(self));
+                let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
+                self.features.polls.poll(ticket, *poll, &sources, &mut context!(self));
             }
             Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
             Input::Absorbed { shard, answer } => self.hear_absorbed(shard, answer.map(|answer| *answer)),
@@ -89,7 +94,7 @@ impl Store {
             Input::Gone(store) => self.gone(store),
             Input::Space { capacity, available } => self.set_disk_space(capacity, available),
             Input::HandOver => {
-                self.lifetimes.demand_times();
+                self.features.lifetimes.demand_times();
                 self.tick_lifetimes();
                 self.with_each_active_group(|group| {
                     group.hand_over();
@@ -119,8 +124,8 @@ impl Store {
             probe!("a follower on a full disk drops entries");
             return;
         }
-        self.absorptions.hear(&message);
-        self.lifetimes.pass_time(shard, &mut inner, &mut context!(self));
+        self.features.absorptions.hear(&message);
+        self.features.lifetimes.pass_time(shard, &mut inner, &mut context!(self));
         let now = self.now;
         let has_work = self.with_group(shard, |group| {
             group.note_arrival(&inner, now);
@@ -128,7 +133,7 @@ impl Store {
             group.has_work()
         });
         // A turn also looks for keys that have expired.
-        if has_work == Some(true) || self.lifetimes.has_clock(shard) {
+        if has_work == Some(true) || self.features.lifetimes.has_clock(shard) {
             self.dirty.insert(shard);
         }
     }
@@ -141,15 +146,13 @@ impl Store {
             || !self.replicas.in_state(State::Creating).is_empty()
             || self.replicas.removed().next().is_some()
             || !self.copying.is_paused() && self.has_rows_to_copy()
-            || self.splits.has_work()
-            || self.merges.due(&self.replicas, self.cuts.is_paused()).next().is_some()
-            || self.absorptions.has_work(&self.claims())
-            || self.polls.has_work()
-            || self.lifetimes.has_work()
-            || self.sending.has_work(self.config.snapshot_chunks_max)
-            || self.exports.has_work()
-            || self.holds.has_work() && !self.cuts.is_paused()
-            || self.cuts.has_work(&self.replicas)
+            || self.features.has_work(&Conditions {
+                config: &self.config,
+                replicas: &self.replicas,
+                keys: &self.keys,
+                recoveries: &self.recoveries,
+                are_writes_paused: self.features.cuts.is_paused(),
+            })
             || !self.out.is_empty()
     }
 
@@ -177,7 +180,7 @@ impl Store {
         // until a group applies entries in phase 4, which also appends these proposals. Cuts go first: a shard with a
         // pending proposal cannot be part of a cut.
         self.work_on_cuts(&view)?;
-        if !self.cuts.is_paused() {
+        if !self.features.cuts.is_paused() {
             self.work_on_holds(&view)?;
         }
         self.work_on_splits(&view)?;
@@ -210,13 +213,13 @@ impl Store {
 
         // 5. Transfers. Phase 4 has announced new snapshots, and its reads had the first share of the memory for
         // answers.
-        let broken = self.sending.work(&self.config, &mut self.out)?;
+        let broken = self.features.sending.work(&self.config, &mut self.out)?;
         self.quarantine_all(broken);
         while self.may_answer_more()
-            && let Some((export, pinned)) = self.exports.next_asked()
+            && let Some((export, pinned)) = self.features.exports.next_asked()
         {
             let pinned = if planted(Bug::ExportFromNewest) { view.clone() } else { pinned };
-            let page = self.exports.serve(export, &pinned, &context!(self))?;
+            let page = self.features.exports.serve(export, &pinned, &context!(self))?;
             self.send_page(page);
         }
         // A reservation ends only now that raft has taken the snapshot, and the replica holds the keys.
@@ -230,8 +233,8 @@ impl Store {
 
         // 7. Reports on all of the above. Confirmations follow the appends, so that a follower has the entries up to
         // its read index.
-        let sources = Sources::new(&self.replicas, &self.histories, self.tokens.last());
-        self.polls.work(&sources, &mut self.out);
+        let sources = Sources::new(&self.replicas, &self.features.histories, self.tokens.last());
+        self.features.polls.work(&sources, &mut self.out);
         self.send_confirmations();
         self.status.report(&self.replicas, &mut self.out);
         Ok(std::mem::take(&mut self.out))
@@ -271,12 +274,12 @@ impl Store {
                     if news.len() > 0 {
                         self.copying.note_client(self.now);
                     }
-                    self.histories.record(shard, news, self.config.history_bytes_max);
+                    self.features.histories.record(shard, news, self.config.history_bytes_max);
                 }
                 if has_claim {
-                    self.absorptions.note_claim(shard);
+                    self.features.absorptions.note_claim(shard);
                 }
-                self.polls.stir(shard);
+                self.features.polls.stir(shard);
                 self.collect(shard, ready, batch)?;
             }
             Err(why) => self.quarantine(shard, why),
@@ -299,7 +302,7 @@ impl Store {
         }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
         for entry in ready.timed {
-            self.lifetimes.set_clock(shard, entry, &self.replicas, self.now);
+            self.features.lifetimes.set_clock(shard, entry, &self.replicas, self.now);
         }
         let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
         for token in ready.refused_reads {
@@ -316,12 +319,12 @@ impl Store {
             }
         }
         self.out.facts.extend(ready.facts);
-        self.lifetimes.begin_walk(shard, &context!(self));
-        self.holds.check_lines(shard, &mut context!(self));
+        self.features.lifetimes.begin_walk(shard, &context!(self));
+        self.features.holds.check_lines(shard, &mut context!(self));
         ready.events.into_iter().try_for_each(|event| self.event(shard, event, batch))?;
         // These may quarantine the replica. The output of its turn is in the batch and stays valid.
         for snapshot in snapshots {
-            if let Err(to) = self.sending.begin(snapshot, batch.view(), &mut context!(self)) {
+            if let Err(to) = self.features.sending.begin(snapshot, batch.view(), &mut context!(self)) {
                 self.end_snapshot(to, false);
             }
         }

@@ -15,6 +15,7 @@ use crate::{
     shard::KvMachine,
     store::{
         StoreReady,
+        feature::{Conditions, Feature},
         keyspace::KeySpace,
         lifecycle::replica::{Replica, Replicas},
     },
@@ -53,11 +54,6 @@ impl Absorptions {
         self.claims.entry(shard).or_default();
     }
 
-    pub fn has_work(&self, claims: &Claims) -> bool {
-        let may_go_on = |shard, right| claims.are_keys_free(shard, right) || !claims.old_owners(right).is_empty();
-        self.claims.keys().any(|shard| claims.claim_of(*shard).is_some_and(|right| may_go_on(*shard, right)))
-    }
-
     /// The shards whose replicas still wait for keys. The others are dropped.
     pub fn claiming(&mut self, replicas: &Replicas) -> Vec<ShardId> {
         self.claims.retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.claim().is_some()));
@@ -82,6 +78,15 @@ impl Absorptions {
             return lagging == 0 || 2 * lagging < peers.len();
         }
         lagging == 0
+    }
+}
+
+impl Feature for Absorptions {
+    #[inline]
+    fn has_work(&self, when: &Conditions) -> bool {
+        let claims = Claims { replicas: when.replicas, keys: when.keys, recoveries: when.recoveries };
+        let may_go_on = |shard, right| claims.are_keys_free(shard, right) || !claims.old_owners(right).is_empty();
+        self.claims.keys().any(|shard| claims.claim_of(*shard).is_some_and(|right| may_go_on(*shard, right)))
     }
 }
 

@@ -27,11 +27,11 @@ impl Store {
     /// Reads rows for all splits that need some.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(split::SLICE_BYTES);
-        for shard in self.splits.scanning() {
+        for shard in self.features.splits.scanning() {
             if budget.is_over() {
                 break;
             }
-            match self.splits.scan(shard, view, &mut budget, self.can_pin(), &mut context!(self)) {
+            match self.features.splits.scan(shard, view, &mut budget, self.can_pin(), &mut context!(self)) {
                 Ok(Some(command)) => self.propose_split(shard, &command),
                 Ok(None) => {}
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
@@ -43,7 +43,7 @@ impl Store {
 
     pub(in crate::store) fn propose_split(&mut self, shard: ShardId, command: &Command) {
         let token = self.propose(shard, command, Proposer::Split);
-        self.splits.proposed(shard, token, &mut context!(self));
+        self.features.splits.proposed(shard, token, &mut context!(self));
     }
 
     /// A replica has applied a split: the right half becomes a shard of its own.
@@ -58,19 +58,19 @@ impl Store {
         let shard = right.shard().clone();
         probe!(!leads && self.waiting.count_of(left.id) > 0, "a follower applies a split while reads wait");
         // A snapshot from before the split reserves the keys of both halves, and is useless now.
-        self.receiving.stop(left.id, &mut self.keys);
+        self.features.receiving.stop(left.id, &mut self.keys);
         self.keys.hold(left.id, &left.range);
-        self.activity.forget(left.id);
+        self.features.activity.forget(left.id);
         let kept = left.range.clone();
         self.out.facts.push(Fact::Split { replica, left, right: shard.clone() });
         let here = shard.peer_on(self.id).map(|peer| peer.replica);
-        let was_proposed_here = self.splits.take_decided(shard.id);
+        let was_proposed_here = self.features.splits.take_decided(shard.id);
         let newer = |id| self.replicas.group(shard.id).is_some_and(|group| group.replica() > id);
         let is_quarantined = self.replicas.quarantined(shard.id).is_some();
         let Some(replica) = here.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
             // The replica was destroyed before the split, or is quarantined without data. The rows have no owner.
-            self.histories.split((left_id, &kept), None);
+            self.features.histories.split((left_id, &kept), None);
             self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
             return Ok(());
         };
@@ -80,8 +80,8 @@ impl Store {
             if planted(Bug::ManyFirstLeaders) { was_proposed_here || leads } else { was_proposed_here };
         let first_leader =
             if was_proposed_here { Some(FirstLeader::Inherit) } else { leads.then_some(FirstLeader::Campaign) };
-        self.lifetimes.split_clock(left_id, shard.id);
-        self.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
+        self.features.lifetimes.split_clock(left_id, shard.id);
+        self.features.histories.split((left_id, &kept), Some((shard.id, &shard.range)));
         self.create_with_data(shard, first_leader);
         Ok(())
     }
@@ -90,27 +90,27 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.merges.has(shard) || self.unsettled.contains(&shard) && is_frozen()
+        self.features.merges.has(shard) || self.unsettled.contains(&shard) && is_frozen()
     }
 
     /// Reads the rows for the jobs that need them. `view` has all that the groups have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(merge::SLICE_BYTES);
-        let due: Vec<_> = self.merges.due(&self.replicas, self.cuts.is_paused()).collect();
+        let due: Vec<_> = self.features.merges.due(&self.replicas, self.features.cuts.is_paused()).collect();
         for shard in due {
             if budget.is_over() {
                 break;
             }
-            let time = self.lifetimes.time_for_followers(shard, &self.replicas, self.now);
-            match self.merges.advance(shard, time, view, &mut budget, &mut context!(self)) {
+            let time = self.features.lifetimes.time_for_followers(shard, &self.replicas, self.now);
+            match self.features.merges.advance(shard, time, view, &mut budget, &mut context!(self)) {
                 Ok(Advanced::Done) => {}
-                Ok(Advanced::TooLarge) => self.activity.forget(shard),
+                Ok(Advanced::TooLarge) => self.features.activity.forget(shard),
                 Ok(Advanced::Freeze { epoch_version, sums }) => {
                     let token = self.propose(shard, &Command::Freeze { epoch_version, sums }, Proposer::Freeze);
-                    self.merges.proposed(shard, token, &mut context!(self));
+                    self.features.merges.proposed(shard, token, &mut context!(self));
                 }
                 Err(EngineError::Damaged(why)) => {
-                    self.merges.end(shard, "is damaged here", &mut self.out);
+                    self.features.merges.end(shard, "is damaged here", &mut self.out);
                     self.quarantine(shard, why);
                 }
                 Err(error) => return Err(error),
@@ -121,7 +121,7 @@ impl Store {
 
     /// The left shard's answer to [`Send::Absorb`]. Once the merge is confirmed, the replicas of `shard` are removed.
     pub(in crate::store) fn hear_absorbed(&mut self, shard: ShardId, answer: Option<RangeAnswer>) {
-        for peer in self.merges.hear_absorbed(shard, answer, &mut context!(self)) {
+        for peer in self.features.merges.hear_absorbed(shard, answer, &mut context!(self)) {
             let removal = Removal { shard, replica: peer.replica, epoch: Epoch::ENDED };
             match peer.store == self.id {
                 true => self.hear_removal(removal),
@@ -137,14 +137,14 @@ impl Store {
     /// Frees the keys that replicas wait for. Each of those that gets them has its turn in this batch.
     pub(in crate::store) fn work_on_claims(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
-        for shard in self.absorptions.claiming(&self.replicas) {
+        for shard in self.features.absorptions.claiming(&self.replicas) {
             let Some(right) = self.claims().claim_of(shard).cloned() else { continue };
             let owners = self.claims().old_owners(&right);
             probe!(!owners.is_empty(), "a store destroys the replica of a shard that is merged");
-            self.absorptions.report_claim(shard, &right, &mut self.out);
+            self.features.absorptions.report_claim(shard, &right, &mut self.out);
             owners.into_iter().for_each(|owner| self.mark_removed(owner));
-            for owner in self.receiving.older_in(&right) {
-                self.receiving.stop(owner, &mut self.keys);
+            for owner in self.features.receiving.older_in(&right) {
+                self.features.receiving.stop(owner, &mut self.keys);
             }
             // Rows without a known owner are left of a replica whose range could not be read.
             if self.claims().are_keys_free(shard, &right)
@@ -161,17 +161,17 @@ impl Store {
     pub(in crate::store) fn grow(&mut self, left: Shard, right: Shard, revision: u64) {
         let replica = self.replicas.group(left.id).expect("it has just applied its merge").replica();
         self.keys.hold(left.id, &left.range);
-        self.histories.merge(left.id, &right.range.start, revision);
-        self.lifetimes.walk_from(left.id, &right.range.start, &context!(self));
-        self.activity.keep_idle(left.id);
+        self.features.histories.merge(left.id, &right.range.start, revision);
+        self.features.lifetimes.walk_from(left.id, &right.range.start, &context!(self));
+        self.features.activity.keep_idle(left.id);
         self.out.facts.push(Fact::Merged { replica, left, right });
     }
 
     /// On the leader of a grown shard: confirms its merge, or keeps it awake until that is possible.
     fn confirm_merge(&mut self, shard: ShardId) {
         let Some(grown) = self.replicas.led_machine(shard).map(KvMachine::shard) else { return };
-        if self.absorptions.check_members(grown, self.id) && !self.cuts.is_paused() {
-            self.absorptions.stop_watching(shard);
+        if self.features.absorptions.check_members(grown, self.id) && !self.features.cuts.is_paused() {
+            self.features.absorptions.stop_watching(shard);
             self.propose(shard, &Command::Confirm { epoch_version: grown.epoch.version }, Proposer::ConfirmMerge);
         } else {
             self.with_group(shard, Group::wake);
@@ -182,16 +182,16 @@ impl Store {
     pub(in crate::store) fn move_border(&mut self, BorderOrder { shard, version, split_key }: BorderOrder) {
         let machine = self.replicas.led_machine(shard).filter(|machine| machine.shard().epoch.version == version);
         let Some(machine) = machine.filter(|machine| !machine.is_unsettled()) else { return };
-        if self.merges.has(shard) || self.splits.has(shard) {
+        if self.features.merges.has(shard) || self.features.splits.has(shard) {
             return;
         }
-        let is_idle = self.activity.is_unchanged(shard, machine.sums());
+        let is_idle = self.features.activity.is_unchanged(shard, machine.sums());
         match split_key {
             Some(key) if machine.shard().range.contains(&key) => {
-                drop(self.splits.split_at(None, shard, key, &mut context!(self)))
+                drop(self.features.splits.split_at(None, shard, key, &mut context!(self)))
             }
             None if is_idle && !machine.shard().range.start.is_empty() => {
-                self.merges.begin(shard, None, &context!(self))
+                self.features.merges.begin(shard, None, &context!(self))
             }
             _ => {}
         }
@@ -205,9 +205,9 @@ impl Store {
                 self.unsettled.remove(&shard);
             }
             match self.replicas.led_machine(shard) {
-                Some(machine) if machine.is_frozen() => self.merges.begin(shard, None, &context!(self)),
+                Some(machine) if machine.is_frozen() => self.features.merges.begin(shard, None, &context!(self)),
                 Some(machine) if machine.is_grown() => self.confirm_merge(shard),
-                _ => self.absorptions.stop_watching(shard),
+                _ => self.features.absorptions.stop_watching(shard),
             }
         }
         self.sweep();

@@ -183,7 +183,7 @@ impl Store {
             return;
         }
         self.due.membership_ask = now + self.config.membership_check;
-        let all = self.replicas.groups().filter(|(shard, group)| !group.leads() || self.merges.has(*shard));
+        let all = self.replicas.groups().filter(|(shard, group)| !group.leads() || self.features.merges.has(*shard));
         let asks =
             all.map(|(shard, group)| MembershipAsk { shard, replica: group.replica(), conf_ver: group.conf_ver() });
         let mut asks: Vec<_> = asks.chain(self.replicas.quarantine_asks()).collect();

@@ -15,7 +15,13 @@ use crate::{
     probe::probe,
     raft::{Machine, Outcome},
     shard::{KvMachine, Reply, Sums},
-    store::{Send, StoreReady, Ticket, budget::Budget, feature::Context, lifecycle::replica::Replicas, route},
+    store::{
+        Send, StoreReady, Ticket,
+        budget::Budget,
+        feature::{Conditions, Context, Feature},
+        lifecycle::replica::Replicas,
+        route,
+    },
     types::{Instant, KeyRange, Peer, Shard, ShardId},
     wire::{DataReply, Frozen, Op, RangeAnswer, Refusal},
 };
@@ -261,6 +267,14 @@ impl Merges {
             }
         }
         late.into_iter().for_each(|shard| self.end(shard, "was not merged in time", cx.out));
+    }
+}
+
+/// A job outlives its replica here, which the merge itself may destroy.
+impl Feature for Merges {
+    #[inline]
+    fn has_work(&self, when: &Conditions) -> bool {
+        self.due(when.replicas, when.are_writes_paused).next().is_some()
     }
 }
 

@@ -94,7 +94,7 @@ impl Store {
     /// Whether the replica of `shard` has data, will have some soon, or cannot be asked.
     pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
         match self.replicas.active(shard) {
-            Some(group) => group.machine().is_some() || self.receiving.has(shard),
+            Some(group) => group.machine().is_some() || self.features.receiving.has(shard),
             None => self.replicas.get(shard).is_some(),
         }
     }

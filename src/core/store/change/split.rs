@@ -20,7 +20,12 @@ use crate::{
     probe::probe,
     raft::{Group, GroupRow, Outcome},
     shard::{Command, Head, KvMachine, Reply, Sums},
-    store::{Send, Ticket, budget::Budget, feature::Context, route},
+    store::{
+        Send, Ticket,
+        budget::Budget,
+        feature::{Conditions, Context, Feature},
+        route,
+    },
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
@@ -134,11 +139,6 @@ impl Splits {
     /// Whether `shard` is being split.
     pub fn has(&self, shard: ShardId) -> bool {
         self.jobs.contains_key(&shard)
-    }
-
-    /// Whether a job has rows to read.
-    pub fn has_work(&self) -> bool {
-        self.jobs.values().any(|job| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)))
     }
 
     /// Begins to split shards over their capacity, and drops jobs that take too long.
@@ -355,9 +355,15 @@ impl Splits {
     pub fn take_decided(&mut self, new: ShardId) -> bool {
         self.decided.remove(&new)
     }
+}
 
-    /// The replica of `shard` is gone.
-    pub fn forget(&mut self, shard: ShardId, cx: &mut Context) {
+impl Feature for Splits {
+    #[inline]
+    fn has_work(&self, _: &Conditions) -> bool {
+        self.jobs.values().any(|job| matches!(job.stage, Stage::Searching(_) | Stage::Counting(..)))
+    }
+
+    fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
         self.single.remove(&shard);
         self.end(shard, Refusal::Unavailable(format!("the replica of {shard} is gone")), cx);
     }

@@ -89,7 +89,7 @@ impl Store {
     /// whose vote stays on disk.
     pub(super) fn create_with_data(&mut self, shard: Shard, first_leader: Option<FirstLeader>) {
         self.replicas.take(shard.id);
-        self.receiving.stop(shard.id, &mut self.keys);
+        self.features.receiving.stop(shard.id, &mut self.keys);
         self.keys.hold(shard.id, &shard.range);
         self.replicas.put(shard.id, Replica::Creating(Box::new(Creating { shard: Some(shard), first_leader })));
     }
@@ -131,7 +131,7 @@ impl Store {
                 return Ok(());
             }
         }
-        self.lifetimes.open_clock(shard, &self.replicas, self.now);
+        self.features.lifetimes.open_clock(shard, &self.replicas, self.now);
         self.touch(shard);
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Store {
             return Err(format!("its keys {:?} belong to another replica as well", descriptor.range));
         }
         self.keys.hold(shard, &descriptor.range);
-        self.histories.open(shard, machine.revision());
+        self.features.histories.open(shard, machine.revision());
         // Its own log may have removed it before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.out.facts.push(Fact::Described { replica, shard: descriptor, voters: Some(open.group.voters()) });
@@ -162,7 +162,7 @@ impl Store {
     pub(super) fn begin_install(&mut self, shard: ShardId, installing: Installing) {
         let open = self.replicas.take_active(shard);
         self.replicas.put(shard, Replica::Installing(open, Box::new(installing)));
-        self.polls.stir(shard);
+        self.features.polls.stir(shard);
     }
 
     /// All rows of the snapshot are in place, so the group can take raft's message of the snapshot.
@@ -204,8 +204,7 @@ impl Store {
         self.replicas.put(shard, Replica::Quarantined(Box::new(quarantined)));
         self.quarantine_changed();
         self.forget(shard, "the replica was quarantined");
-        self.exports.distrust(shard, &mut self.out);
-        self.cuts.distrust(shard);
+        self.features.distrust(shard, &mut context!(self));
     }
 }
 
@@ -272,7 +271,7 @@ impl Store {
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
-        stage.into_iter().for_each(|stage| self.receiving.discard(stage));
+        stage.into_iter().for_each(|stage| self.features.receiving.discard(stage));
         self.keys.hold_reserved(shard);
         self.quarantine_changed();
         Ok(replica)
@@ -312,16 +311,8 @@ impl Store {
     fn forget(&mut self, shard: ShardId, why: &str) {
         self.status.touch(shard);
         self.early_messages.take(shard);
-        self.receiving.stop(shard, &mut self.keys);
-        self.sending.forget(shard);
-        self.splits.forget(shard, &mut context!(self));
-        self.lifetimes.forget(shard);
         self.tokens.forget(shard);
-        self.activity.forget(shard);
-        self.histories.forget(shard);
-        self.polls.stir(shard);
-        self.holds.check_lines(shard, &mut context!(self));
-        self.cuts.forget(shard, &mut self.out);
+        self.features.replica_gone(shard, &mut context!(self));
         for token in self.waiting.tokens_of(shard) {
             probe!("a replica is destroyed or quarantined while requests wait");
             self.answer_unknown(token, why);

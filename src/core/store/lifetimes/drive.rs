@@ -14,35 +14,36 @@ impl Store {
     /// Goes on with the scans for TTLs, and removes expired keys.
     pub(in crate::store) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = Budget::of_bytes(SLICE_BYTES);
-        for shard in self.lifetimes.walking() {
+        for shard in self.features.lifetimes.walking() {
             let mut holds = Vec::new();
-            let walked = self.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));
+            let walked = self.features.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));
             for (key, holder) in holds {
-                self.holds.learn(shard, key, &holder, &mut context!(self));
+                self.features.holds.learn(shard, key, &holder, &mut context!(self));
             }
             match walked {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
                 other => other?,
             }
         }
-        self.lifetimes.mark_due(&self.dirty);
-        while let Some(shard) = self.lifetimes.next_due() {
+        self.features.lifetimes.mark_due(&self.dirty);
+        while let Some(shard) = self.features.lifetimes.next_due() {
             self.remove_expired_of(shard);
         }
         Ok(())
     }
 
     pub(in crate::store) fn tick_lifetimes(&mut self) {
-        for shard in self.lifetimes.tick(self.now) {
+        for shard in self.features.lifetimes.tick(self.now) {
             self.remove_expired_of(shard);
         }
     }
 
     fn remove_expired_of(&mut self, shard: ShardId) {
-        let may_propose = !self.has_no_space_for_entries() && !self.cuts.is_paused() && !self.is_merging(shard);
+        let may_propose =
+            !self.has_no_space_for_entries() && !self.features.cuts.is_paused() && !self.is_merging(shard);
         let group = self.replicas.group_mut(shard).filter(|group| group.has_applied_own_term() && may_propose);
         let has_newcomer = group.map(Group::take_has_newcomer);
-        let Some(plan) = self.lifetimes.plan(shard, has_newcomer, &context!(self)) else { return };
+        let Some(plan) = self.features.lifetimes.plan(shard, has_newcomer, &context!(self)) else { return };
         if let Some(keys) = plan.removal {
             self.propose_removal(shard, keys);
         }
@@ -53,9 +54,9 @@ impl Store {
 
     /// Proposes to remove those of these keys that have expired by now. False if the proposal is refused.
     pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
-        let Some(command) = self.lifetimes.command(shard, &keys, &context!(self)) else { return false };
+        let Some(command) = self.features.lifetimes.command(shard, &keys, &context!(self)) else { return false };
         let token = self.propose(shard, &command, Proposer::Expiry);
-        self.lifetimes.proposed(shard, token, keys);
+        self.features.lifetimes.proposed(shard, token, keys);
         token.is_some()
     }
 

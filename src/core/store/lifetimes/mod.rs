@@ -20,7 +20,11 @@ use self::{
     clock::{Clock, applied_time},
     known::{KNOWN_BYTES, Known},
 };
-use super::{budget::Budget, feature::Context, lifecycle::replica::Replicas};
+use super::{
+    budget::Budget,
+    feature::{Conditions, Context, Feature},
+    lifecycle::replica::Replicas,
+};
 use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
@@ -171,19 +175,6 @@ impl Lifetimes {
     /// Whether a key of `shard` ever had a lifetime.
     pub fn has_clock(&self, shard: ShardId) -> bool {
         self.clocks.contains_key(&shard)
-    }
-
-    /// Whether there are rows to look at, or keys to remove.
-    pub fn has_work(&self) -> bool {
-        let may_walk = |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_jammed());
-        !self.next.is_empty() || self.walks.keys().any(may_walk)
-    }
-
-    /// The replica of `shard` is gone.
-    pub fn forget(&mut self, shard: ShardId) {
-        self.clocks.remove(&shard);
-        self.expiries.remove(&shard);
-        self.walks.remove(&shard);
     }
 
     /// The expiries of a shard that this store leads, as of now. They are found anew in each term.
@@ -347,5 +338,19 @@ impl Lifetimes {
         };
         left.iter().for_each(|(key, due)| expiries.known.insert(key.clone(), *due, expiries.known_max));
         self.next.insert(shard);
+    }
+}
+
+impl Feature for Lifetimes {
+    #[inline]
+    fn has_work(&self, _: &Conditions) -> bool {
+        let may_walk = |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_jammed());
+        !self.next.is_empty() || self.walks.keys().any(may_walk)
+    }
+
+    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+        self.clocks.remove(&shard);
+        self.expiries.remove(&shard);
+        self.walks.remove(&shard);
     }
 }

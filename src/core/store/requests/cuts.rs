@@ -21,7 +21,10 @@ use crate::{
     probe::probe,
     shard::{self, ShardView},
     store::{
-        Send, StoreReady, Ticket, contained::contained, feature::Context, lifecycle::replica::Replicas,
+        Send, StoreReady, Ticket,
+        contained::contained,
+        feature::{Conditions, Context, Feature},
+        lifecycle::replica::Replicas,
         pinned_view::PinnedView,
     },
     types::{Fact, Instant, KeyRange, ShardId},
@@ -236,10 +239,6 @@ impl Cuts {
         self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.is_impatient || is_applied()))
     }
 
-    pub fn has_work(&self, replicas: &Replicas) -> bool {
-        !self.asked.is_empty() || self.is_view_due(replicas)
-    }
-
     /// Pins `view`, which has all that the groups have applied. `time_of` gives the time of a led shard.
     pub fn take_view(&mut self, view: &View, time_of: impl Fn(ShardId) -> u64, cx: &mut Context) {
         let led = cx.replicas.groups().filter(|(shard, _)| cx.replicas.active(*shard).is_some());
@@ -319,20 +318,25 @@ impl Cuts {
         });
         over.collect::<Vec<_>>().into_iter().for_each(|id| self.end(id, out));
     }
+}
 
-    /// The replica's rows cannot be trusted any more.
-    pub fn distrust(&mut self, shard: ShardId) {
-        self.held.values_mut().for_each(|cut| cut.pieces.retain(|_, piece| piece.shard != shard));
+impl Feature for Cuts {
+    #[inline]
+    fn has_work(&self, when: &Conditions) -> bool {
+        !self.asked.is_empty() || self.is_view_due(when.replicas)
     }
 
-    /// The replica of `shard` is gone, and confirms nothing.
-    pub fn forget(&mut self, shard: ShardId, out: &mut StoreReady) {
+    fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
         let confirming = self.held.values().flat_map(|cut| &cut.confirming);
         let tokens: Vec<u64> = confirming.filter(|(_, piece)| piece.shard == shard).map(|(token, _)| *token).collect();
         for token in tokens {
             let answer = self.confirm_piece(token, false);
-            out.send_before_commit.extend(answer);
+            cx.out.send_before_commit.extend(answer);
         }
+    }
+
+    fn distrust(&mut self, shard: ShardId, _: &mut Context) {
+        self.held.values_mut().for_each(|cut| cut.pieces.retain(|_, piece| piece.shard != shard));
     }
 }
 

@@ -23,20 +23,20 @@ impl Store {
     /// Reports the locks that are due, and moves the wait queues of released keys.
     pub(in crate::store) fn work_on_holds(&mut self, view: &View) -> Result<(), EngineError> {
         let mut broken = Vec::new();
-        let reports = self.holds.take_overdue(view, self.now, &mut broken)?;
+        let reports = self.features.holds.take_overdue(view, self.now, &mut broken)?;
         self.quarantine_all(broken);
         self.out.send_before_commit.extend(reports);
-        while let Some((shard, key, reads)) = self.holds.next_moving(&mut context!(self)) {
+        while let Some((shard, key, reads)) = self.features.holds.next_moving(&mut context!(self)) {
             for read in reads {
                 self.take_up(read);
             }
-            while let Some(write) = self.holds.next_write(shard, &key) {
+            while let Some(write) = self.features.holds.next_write(shard, &key) {
                 let is_hold = matches!(&write.op, Op::Txn(op) if matches!(**op, TxnOp::Hold(_)));
                 let (ticket, before) = (write.ticket, self.waiting.count_of(shard));
                 self.take_up(write);
                 // The count rises only if the write was proposed, and neither refused nor queued for another key.
                 if is_hold && self.waiting.count_of(shard) > before {
-                    self.holds.stop_line_behind(shard, &key, ticket);
+                    self.features.holds.stop_line_behind(shard, &key, ticket);
                 }
             }
         }
@@ -58,17 +58,21 @@ impl Store {
     }
 
     pub(in crate::store) fn step_cut(&mut self, ticket: Ticket, id: CutId, step: CutStep) {
-        self.cuts.keep_alive(id, self.now);
+        self.features.cuts.keep_alive(id, self.now);
         let reply = match step {
-            CutStep::Pause(length, is_admin) => self.cuts.begin_pause(ticket, id, length, is_admin, &context!(self)),
+            CutStep::Pause(length, is_admin) => {
+                self.features.cuts.begin_pause(ticket, id, length, is_admin, &context!(self))
+            }
             CutStep::Resume => self.resume(ticket, id),
-            CutStep::Pieces => Some(self.cuts.pieces(id)),
+            CutStep::Pieces => Some(self.features.cuts.pieces(id)),
             CutStep::End => {
                 self.end_pause(id);
-                self.cuts.end(id, &mut self.out);
+                self.features.cuts.end(id, &mut self.out);
                 Some(CutReply::Over)
             }
-            CutStep::Page { .. } | CutStep::Effects(_) => self.cuts.ask(ticket, id, step, self.config.requests_max),
+            CutStep::Page { .. } | CutStep::Effects(_) => {
+                self.features.cuts.ask(ticket, id, step, self.config.requests_max)
+            }
         };
         if let Some(reply) = reply {
             self.out.send_before_commit.push(Send::Cut { ticket, reply });
@@ -76,14 +80,14 @@ impl Store {
     }
 
     pub(in crate::store) fn end_pause(&mut self, cut: CutId) {
-        for write in self.cuts.end_pause(cut, self.now, &mut self.out) {
+        for write in self.features.cuts.end_pause(cut, self.now, &mut self.out) {
             self.take_up(write);
         }
     }
 
     /// Asks a majority of each unchanged shard to confirm its leader, and ends the pause.
     fn resume(&mut self, ticket: Ticket, id: CutId) -> Option<CutReply> {
-        let Some(candidates) = self.cuts.take_candidates(id) else {
+        let Some(candidates) = self.features.cuts.take_candidates(id) else {
             return Some(CutReply::Over);
         };
         let mut confirming = BTreeMap::new();
@@ -108,20 +112,20 @@ impl Store {
         }
         // The paused writes change the logs, so they go on only after the comparison.
         self.end_pause(id);
-        self.cuts.await_confirmations(ticket, id, confirming)
+        self.features.cuts.await_confirmations(ticket, id, confirming)
     }
 
     /// Takes the view of a pause, and reads pages. `view` has all that the groups have applied.
     pub(in crate::store) fn work_on_cuts(&mut self, view: &View) -> Result<(), EngineError> {
-        if self.cuts.is_view_due(&self.replicas) {
-            let time_of = |shard| self.lifetimes.leader_time(shard, self.now);
-            self.cuts.take_view(view, time_of, &mut context!(self));
+        if self.features.cuts.is_view_due(&self.replicas) {
+            let time_of = |shard| self.features.lifetimes.leader_time(shard, self.now);
+            self.features.cuts.take_view(view, time_of, &mut context!(self));
         }
         while self.may_answer_more()
-            && let Some((asked, pinned)) = self.cuts.next_asked()
+            && let Some((asked, pinned)) = self.features.cuts.next_asked()
         {
             let pinned = if planted(Bug::CutFromNewest) { Some(view.clone()) } else { pinned };
-            let page = self.cuts.serve(asked, pinned, &mut self.out)?;
+            let page = self.features.cuts.serve(asked, pinned, &mut self.out)?;
             self.send_page(page);
         }
         Ok(())

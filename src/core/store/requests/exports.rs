@@ -14,7 +14,12 @@ use crate::{
     engine::{EngineError, View},
     probe::probe,
     shard::{NotOwned, ShardView},
-    store::{Send, StoreConfig, StoreReady, Ticket, contained::contained, feature::Context, pinned_view::PinnedView},
+    store::{
+        Send, StoreConfig, Ticket,
+        contained::contained,
+        feature::{Conditions, Context, Feature},
+        pinned_view::PinnedView,
+    },
     types::{Incarnation, ShardId, StoreId},
     wire::{Answer, DataReply, HeldView, Refusal},
 };
@@ -49,11 +54,6 @@ impl Exports {
     /// The number of views that are held.
     pub fn len(&self) -> usize {
         self.under_way.len()
-    }
-
-    /// Whether a page is asked for.
-    pub fn has_work(&self) -> bool {
-        self.under_way.values().any(|export| export.asked.is_some())
     }
 
     /// The name of the view that the next export will hold.
@@ -153,21 +153,27 @@ impl Exports {
         Ok(Served { bytes: bytes_of(&reply), reply: Send::Reply { ticket, reply }, damage })
     }
 
-    /// The replica's rows cannot be trusted any more.
-    pub fn distrust(&mut self, shard: ShardId, out: &mut StoreReady) {
-        let ended = self.under_way.extract_if(.., |_, export| export.shard == shard);
-        let asked: Vec<_> = ended.filter_map(|(_, export)| export.asked).collect();
-        for Asked { ticket, .. } in asked {
-            out.reply(ticket, DataReply::Refused(Refusal::Unavailable("the replica was quarantined".into())));
-        }
-    }
-
     /// Gives up views that were held for too long.
     pub fn tick(&mut self) {
         self.under_way.retain(|_, export| {
             export.view.tick();
             export.asked.is_some() || !export.view.is_expired() && export.view.idle_ticks() < SILENT_TICKS_MAX
         });
+    }
+}
+
+impl Feature for Exports {
+    #[inline]
+    fn has_work(&self, _: &Conditions) -> bool {
+        self.under_way.values().any(|export| export.asked.is_some())
+    }
+
+    fn distrust(&mut self, shard: ShardId, cx: &mut Context) {
+        let ended = self.under_way.extract_if(.., |_, export| export.shard == shard);
+        let asked: Vec<_> = ended.filter_map(|(_, export)| export.asked).collect();
+        for Asked { ticket, .. } in asked {
+            cx.out.reply(ticket, DataReply::Refused(Refusal::Unavailable("the replica was quarantined".into())));
+        }
     }
 }
 

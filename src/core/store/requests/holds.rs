@@ -22,7 +22,11 @@ use crate::{
     probe::probe,
     raft::Refused,
     shard::{self, ShardView},
-    store::{Overdue, Send, Ticket, feature::Context, lifecycle::replica::Replicas},
+    store::{
+        Overdue, Send, Ticket,
+        feature::{Conditions, Context, Feature},
+        lifecycle::replica::Replicas,
+    },
     types::{Instant, KeyRange, ShardId},
     wire::{DataReply, Holder, LongHold, Op, Refusal, Take, TxnAnswer, TxnId, TxnOp},
 };
@@ -109,10 +113,6 @@ impl Holds {
     /// The number of keys that are held or waited for.
     pub fn len(&self) -> usize {
         self.shards.values().map(|lines| lines.by_key.len()).sum()
-    }
-
-    pub fn has_work(&self) -> bool {
-        !self.moving.is_empty() || !self.due.is_empty()
     }
 
     /// The first key of `range` that is known to be held. No transaction reads the value of its anchor.
@@ -357,6 +357,17 @@ impl Holds {
             }
         }
         Ok(overdue.into_values().map(|overdue| Send::Overdue(Box::new(overdue))).collect())
+    }
+}
+
+impl Feature for Holds {
+    #[inline]
+    fn has_work(&self, when: &Conditions) -> bool {
+        (!self.moving.is_empty() || !self.due.is_empty()) && !when.are_writes_paused
+    }
+
+    fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+        self.check_lines(shard, cx);
     }
 }
 

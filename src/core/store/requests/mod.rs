@@ -70,14 +70,14 @@ impl Store {
             // A later page whose view is lost becomes the first page of another export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
-                *view = view.filter(|held| self.exports.has(*held, &context!(self)));
+                *view = view.filter(|held| self.features.exports.has(*held, &context!(self)));
             }
             op
         } else {
             op
         };
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
-            return self.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
+            return self.features.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
         }
         self.check_disk_space(&op)?;
         if let Some(bad) = self.replicas.quarantined(shard) {
@@ -119,11 +119,13 @@ impl Store {
         let request = Waiting { ticket, shard, op, since: self.now, until, turn };
         let taken = match &request.op {
             Op::Split { key } if self.may_pin(shard, key) => self.begin_write(request, epoch_version),
-            Op::Split { key } => return self.splits.split_at(Some(ticket), shard, key.clone(), &mut context!(self)),
+            Op::Split { key } => {
+                return self.features.splits.split_at(Some(ticket), shard, key.clone(), &mut context!(self));
+            }
             Op::Range(op) => match &**op {
                 RangeOp::Merge(key) => {
-                    let is_splitting = self.splits.has(shard);
-                    return self.merges.merge_at(ticket, shard, key, is_splitting, &context!(self));
+                    let is_splitting = self.features.splits.has(shard);
+                    return self.features.merges.merge_at(ticket, shard, key, is_splitting, &context!(self));
                 }
                 RangeOp::Absorb { right, only_asks, .. } => {
                     match judge_absorb(shard, right, *only_asks, &self.replicas) {
@@ -158,15 +160,15 @@ impl Store {
 
     /// Proposes a write or a step of a transaction, unless it has to wait.
     fn begin_write(&mut self, mut request: Waiting, epoch_version: u64) -> Result<(), Refused> {
-        if self.cuts.is_paused() {
-            self.cuts.pause_write(request, &mut self.waiting);
+        if self.features.cuts.is_paused() {
+            self.features.cuts.pause_write(request, &mut self.waiting);
             return Ok(());
         }
-        match self.holds.way_of(&mut request, &mut context!(self)) {
+        match self.features.holds.way_of(&mut request, &mut context!(self)) {
             Way::Free => return self.propose_write(request, epoch_version),
             Way::Conflict => self.out.reply(request.ticket, TxnAnswer::Conflict.into()),
             Way::Wait(key) => {
-                let refusal = self.holds.wait_in_line(request, key, &mut context!(self));
+                let refusal = self.features.holds.wait_in_line(request, key, &mut context!(self));
                 self.out.send_before_commit.extend(refusal);
             }
         }
@@ -178,14 +180,15 @@ impl Store {
         let proposal = Proposal { epoch_version, value_bytes_max: self.config.value_bytes_max as u64, time: 0 };
         let command = match op {
             Op::Write(write) => {
-                if let Some(due) = self.lifetimes.expiry_before(shard, &write, &context!(self))? {
+                if let Some(due) = self.features.lifetimes.expiry_before(shard, &write, &context!(self))? {
                     self.propose_removal(shard, vec![(write.key.clone(), due)]);
                 }
-                let time = if write.needs_time() { self.lifetimes.shard_time(shard, &context!(self)) } else { 0 };
+                let time =
+                    if write.needs_time() { self.features.lifetimes.shard_time(shard, &context!(self)) } else { 0 };
                 Command::Write(write, Proposal { time, ..proposal })
             }
             Op::Txn(op) => {
-                let time = self.lifetimes.transaction_time(shard, &op, &context!(self))?;
+                let time = self.features.lifetimes.transaction_time(shard, &op, &context!(self))?;
                 Command::Txn(op, Proposal { time, ..proposal })
             }
             Op::Range(_) | Op::Split { .. } => {
@@ -209,7 +212,7 @@ impl Store {
             Command::Txn(op, _) => Op::Txn(op),
             _ => unreachable!("made just now"),
         };
-        self.activity.count(shard, &op);
+        self.features.activity.count(shard, &op);
         self.waiting.insert(token, Waiting { ticket, shard, op, since, until, turn });
         Ok(())
     }
@@ -250,7 +253,7 @@ impl Store {
     fn await_read(&mut self, token: u64, request: Waiting) {
         let shard = request.shard;
         self.dirty.insert(shard);
-        self.activity.count(shard, &request.op);
+        self.features.activity.count(shard, &request.op);
         if self.has_observer {
             self.out.facts.push(Fact::ReadTaken { shard, token });
         }
@@ -274,32 +277,32 @@ impl Store {
         let Some(request) = self.waiting.remove(token) else {
             let (shard, proposer) = self.tokens.take(token)?;
             match proposer {
-                Proposer::Expiry => self.lifetimes.outcome(shard, token, &outcome, &context!(self)),
-                Proposer::Split => self.splits.outcome(shard, token, &outcome, &mut context!(self)),
-                Proposer::Freeze => self.merges.outcome(shard, token, &outcome, &mut context!(self)),
+                Proposer::Expiry => self.features.lifetimes.outcome(shard, token, &outcome, &context!(self)),
+                Proposer::Split => self.features.splits.outcome(shard, token, &outcome, &mut context!(self)),
+                Proposer::Freeze => self.features.merges.outcome(shard, token, &outcome, &mut context!(self)),
                 Proposer::Sweep => self.is_sweep_due |= matches!(outcome, Outcome::Applied(_)),
                 // A shard that is still unconfirmed proposes again at a later tick.
                 Proposer::ConfirmMerge => {}
             }
             return None;
         };
-        self.holds.wake_line_of(&request);
+        self.features.holds.wake_line_of(&request);
         let (ticket, shard, op) = (request.ticket, request.shard, &request.op);
         let reply = match outcome {
             Outcome::Applied(Reply::Held(key, holder)) => {
-                return self.holds.meet(request, key, &holder, &mut context!(self));
+                return self.features.holds.meet(request, key, &holder, &mut context!(self));
             }
             Outcome::Applied(Reply::Transacted(transacted)) => {
                 let Transacted { answer, released, dues } = *transacted;
-                self.holds.learn_transacted(&request, &answer, released, &mut context!(self));
+                self.features.holds.learn_transacted(&request, &answer, released, &mut context!(self));
                 for (key, due) in dues {
-                    self.lifetimes.learn_due(shard, key, due, &context!(self));
+                    self.features.lifetimes.learn_due(shard, key, due, &context!(self));
                 }
                 answer.into()
             }
             Outcome::Applied(Reply::Written(written, due)) => {
                 if let Some(due) = due {
-                    self.lifetimes.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
+                    self.features.lifetimes.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
                 }
                 DataReply::Done(Answer::Written(written))
             }
@@ -333,7 +336,7 @@ impl Store {
     ) -> Result<Option<Send>, EngineError> {
         // On an error the request goes on waiting: it is answered when the replica is quarantined.
         let Some(request @ Waiting { ticket, shard, op, turn, .. }) = self.waiting.get(token) else {
-            return Ok(self.cuts.confirm_piece(token, true));
+            return Ok(self.features.cuts.confirm_piece(token, true));
         };
         let (ticket, shard) = (*ticket, *shard);
         if !self.may_answer_more() {
@@ -345,9 +348,9 @@ impl Store {
         // would panic over it as well.
         let leader_time = || self.waiting.leader_time(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times = self.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
+        let times = self.features.lifetimes.read_times(request, leader_time, is_disk_full, &self.replicas, self.now);
         let waited = if let Turn::Past(id) = turn { Some(*id) } else { None };
-        let held = self.exports.next_view(self.id, self.incarnation);
+        let held = self.features.exports.next_view(self.id, self.incarnation);
         let reader = Reader { replicas: &self.replicas, shard, held, times, waited };
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
@@ -355,7 +358,7 @@ impl Store {
             .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
         if let Err(Unread::Held(blocked)) = read {
             let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
-            return Ok(self.holds.meet(request, key, &holder, &mut context!(self)));
+            return Ok(self.features.holds.meet(request, key, &holder, &mut context!(self)));
         }
         if let Err(Unread::Expired(due)) = read {
             let is_waiting = self.remove_and_read_again(shard, token, Bytes::copy_from_slice(op.key()), due);
@@ -377,8 +380,9 @@ impl Store {
             self.out.facts.push(Fact::ReadAnswered { shard, replica: group.replica(), token, applied });
         }
         let Waiting { op, .. } = self.waiting.remove(token).expect("looked at just now");
-        let read =
-            read.map(|reply| self.exports.hold_view(reply, shard, rows.view, times.now.unwrap_or(0), &self.config));
+        let read = read.map(|reply| {
+            self.features.exports.hold_view(reply, shard, rows.view, times.now.unwrap_or(0), &self.config)
+        });
         self.answered_bytes += read.as_ref().map_or(0, bytes_of);
         let reply = read.unwrap_or_else(|_not_owned| {
             let named = self.replicas.descriptor(shard);
@@ -390,7 +394,7 @@ impl Store {
     /// The answer to a read that raft refused.
     pub(super) fn answer_refused_read(&mut self, token: u64) -> Option<Send> {
         let Some(Waiting { ticket, shard, .. }) = self.waiting.remove(token) else {
-            return self.cuts.confirm_piece(token, false);
+            return self.features.cuts.confirm_piece(token, false);
         };
         Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.refusal_of(shard, Refused::NotLeader)) })
     }

@@ -17,7 +17,7 @@ use crate::{
     shard::KvMachine,
     store::{
         Send, StoreReady, Ticket,
-        feature::Context,
+        feature::{Conditions, Context, Feature},
         history::{Histories, History},
         lifecycle::replica::Replicas,
     },
@@ -63,10 +63,6 @@ pub struct Polls {
 }
 
 impl Polls {
-    pub fn has_work(&self) -> bool {
-        !self.stirred.is_empty()
-    }
-
     fn of(&self, shard: ShardId) -> impl Iterator<Item = Ticket> {
         self.by_shard.range((shard, Ticket(0))..=(shard, Ticket(u64::MAX))).map(|(_, ticket)| *ticket)
     }
@@ -158,6 +154,17 @@ impl Polls {
         over.into_iter().for_each(|(ticket, poll)| self.answer(ticket, poll, sources, out));
         assert!(self.by_ticket.len() <= WAITING_MAX, "too many polls wait");
         assert!(!self.by_ticket.is_empty() || self.by_shard.is_empty(), "a shard lists a poll that was answered");
+    }
+}
+
+impl Feature for Polls {
+    #[inline]
+    fn has_work(&self, _: &Conditions) -> bool {
+        !self.stirred.is_empty()
+    }
+
+    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+        self.stir(shard);
     }
 }
 

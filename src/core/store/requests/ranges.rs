@@ -43,7 +43,7 @@ impl Store {
         let command = match op {
             None => Command::Pin { epoch_version },
             Some(RangeOp::Absorb { right, .. }) => Command::Absorb {
-                time: self.lifetimes.absorb_time(shard, right, &context!(self))?,
+                time: self.features.lifetimes.absorb_time(shard, right, &context!(self))?,
                 right: Box::new(right.clone()),
             },
             Some(RangeOp::Delete(range)) => match self.deletable(shard, range) {
@@ -64,7 +64,7 @@ impl Store {
     }
 
     fn deletable(&self, shard: ShardId, range: &KeyRange) -> Deletable {
-        let unseen = self.lifetimes.first_key_not_walked(shard, &self.replicas);
+        let unseen = self.features.lifetimes.first_key_not_walked(shard, &self.replicas);
         if unseen.is_some_and(|unseen| *unseen <= *range.start) {
             return Deletable::Unknown;
         }
@@ -73,7 +73,7 @@ impl Store {
             let TxnOp::Hold(take) = &**op else { return None };
             op.keys().find(|key| range.contains(key) && **key != take.holder.anchor)
         });
-        let held = proposed.chain(self.holds.first_held(shard, range)).map(|key| &key[..]);
+        let held = proposed.chain(self.features.holds.first_held(shard, range)).map(|key| &key[..]);
         let held = held.min();
         let held = if planted(Bug::DeleteHeld) { None } else { held };
         let end = held.into_iter().chain(unseen).filter(|key| range.contains(key)).min();
@@ -93,7 +93,7 @@ impl Store {
 
     /// Proposes the next sweeps, unless the store has other things to do.
     pub(in crate::store) fn sweep(&mut self) {
-        if self.copying.is_paused() || self.cuts.is_paused() || self.has_no_space_for_entries() {
+        if self.copying.is_paused() || self.features.cuts.is_paused() || self.has_no_space_for_entries() {
             return;
         }
         let sweeping: Vec<_> = self.tokens.pending(Proposer::Sweep).collect();

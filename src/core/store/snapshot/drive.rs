@@ -29,12 +29,12 @@ impl Store {
     /// The driver answers [`Send::ReadAhead`](crate::store::Send::ReadAhead), so that no turn waits for the disk to
     /// read a chunk.
     pub fn let_driver_read_ahead(&mut self) {
-        self.sending.enable_read_ahead();
+        self.features.sending.enable_read_ahead();
     }
 
     /// Ends an outgoing snapshot, and reports its result to raft.
     pub(in crate::store) fn end_snapshot(&mut self, (shard, replica): (ShardId, ReplicaId), has_arrived: bool) {
-        self.sending.end(shard, replica);
+        self.features.sending.end(shard, replica);
         self.with_group(shard, |group| group.snapshot_ended(replica, has_arrived));
         self.touch(shard);
     }
@@ -42,7 +42,7 @@ impl Store {
     /// The receiver answered a chunk.
     pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
         let (shard, replica) = (ack.shard, ack.replica.replica);
-        match self.sending.acknowledge(&ack) {
+        match self.features.sending.acknowledge(&ack) {
             Some(Progress::Moved) => _ = self.with_group(shard, |group| group.snapshot_moves(replica)),
             Some(Progress::Ended { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
             None => {}
@@ -78,7 +78,7 @@ impl Store {
             Some(SnapshotUse::Useless) => return answer(&chunk, SnapshotState::Done, &mut self.out),
             Some(SnapshotUse::Outdated) | None => return answer(&chunk, SnapshotState::Refused, &mut self.out),
         }
-        if let Err(Occupied) = self.receiving.take(chunk, &mut self.keys, &mut self.out) {
+        if let Err(Occupied) = self.features.receiving.take(chunk, &mut self.keys, &mut self.out) {
             self.ask_membership_soon();
         }
     }
@@ -87,8 +87,8 @@ impl Store {
     pub(in crate::store) fn work_on_receiving(&mut self, batch: &mut Batch) -> Result<Commit, EngineError> {
         let mut commit = Commit::Deferred;
         let mut budget = Budget::of_bytes(self.config.snapshot_chunk_bytes);
-        for shard in self.receiving.with_chunks() {
-            match self.receiving.stage_chunks(shard, batch, &mut budget, &mut context!(self)) {
+        for shard in self.features.receiving.with_chunks() {
+            match self.features.receiving.stage_chunks(shard, batch, &mut budget, &mut context!(self)) {
                 Ok(Some(complete)) => {
                     let has_begun = self.check_and_install(complete, batch)?;
                     if has_begun {
@@ -99,7 +99,7 @@ impl Store {
                 Err(why) => self.quarantine(shard, why),
             }
         }
-        self.receiving.sweep_stages(batch, &mut budget)?;
+        self.features.receiving.sweep_stages(batch, &mut budget)?;
         Ok(commit)
     }
 
@@ -139,7 +139,7 @@ impl Store {
         if !may_install {
             probe!("a snapshot is not needed any more when its last chunk is staged");
             self.keys.end_reservation(shard);
-            self.receiving.discard(receiving.stage);
+            self.features.receiving.discard(receiving.stage);
             self.out.send_after_commit.push(ack(&receiving.head, receiving.id, SnapshotState::Refused));
             return Ok(false);
         }
@@ -191,7 +191,7 @@ impl Store {
             }
             self.keys.end_reservation(head.shard);
             let machine = self.replicas.group(head.shard).and_then(Group::machine);
-            machine.into_iter().for_each(|machine| self.histories.restart(head.shard, machine.revision()));
+            machine.into_iter().for_each(|machine| self.features.histories.restart(head.shard, machine.revision()));
             batch.delete(Table::Install, group_key(head.shard));
             self.out.send_after_commit.push(ack(&head, id, SnapshotState::Done));
         }

@@ -21,7 +21,7 @@ use crate::{
         Send, StoreConfig, StoreReady,
         budget::{Budget, clear},
         contained::contained,
-        feature::Context,
+        feature::{Context, Feature},
         keyspace::KeySpace,
     },
     types::{Fact, Shard, ShardId},
@@ -140,7 +140,7 @@ impl Receivings {
     }
 
     /// Whether there are rows to stage or to remove.
-    pub fn has_work(&self) -> bool {
+    pub fn has_rows_to_copy(&self) -> bool {
         !self.stale.is_empty() || self.by_shard.values().any(Receiving::has_next)
     }
 
@@ -262,6 +262,13 @@ impl Receivings {
             }
         }
         Ok(())
+    }
+}
+
+/// Staging is copying, which the store paces by [`Receivings::has_rows_to_copy`].
+impl Feature for Receivings {
+    fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+        self.stop(shard, cx.keys);
     }
 }
 

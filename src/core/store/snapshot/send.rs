@@ -14,7 +14,10 @@ use crate::{
     probe::probe,
     raft::Outgoing,
     store::{
-        Send, StoreConfig, StoreReady, contained::contained_rows, feature::Context, lifecycle::replica::Replicas,
+        Send, StoreConfig, StoreReady,
+        contained::contained_rows,
+        feature::{Conditions, Context, Feature},
+        lifecycle::replica::Replicas,
         pinned_view::PinnedView,
     },
     types::{KeyRange, ReplicaId, ShardId},
@@ -150,11 +153,6 @@ impl Sending {
         most.saturating_sub(self.jobs.values().map(Job::under_way).sum())
     }
 
-    /// Whether a chunk may leave now.
-    pub fn has_work(&self, chunks_max: u32) -> bool {
-        self.jobs.values().any(|job| job.may_send(chunks_max)) && self.window_left(chunks_max) > 0
-    }
-
     pub fn enable_read_ahead(&mut self) {
         self.reads_ahead = true;
     }
@@ -219,11 +217,6 @@ impl Sending {
         Ok(broken)
     }
 
-    /// The replica of `shard` here leads no more.
-    pub fn forget(&mut self, shard: ShardId) {
-        self.jobs.retain(|(other, _), _| *other != shard);
-    }
-
     /// The receiver answered a chunk. `None` for an answer that is stale or repeated.
     pub fn acknowledge(&mut self, ack: &SnapshotAck) -> Option<Progress> {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
@@ -262,5 +255,17 @@ impl Sending {
             }
         }
         late
+    }
+}
+
+impl Feature for Sending {
+    #[inline]
+    fn has_work(&self, when: &Conditions) -> bool {
+        let chunks_max = when.config.snapshot_chunks_max;
+        self.jobs.values().any(|job| job.may_send(chunks_max)) && self.window_left(chunks_max) > 0
+    }
+
+    fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
+        self.jobs.retain(|(other, _), _| *other != shard);
     }
 }

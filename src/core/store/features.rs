@@ -1,0 +1,54 @@
+//! The list of a store's features. An entry here constructs a feature and calls its [`Feature`] hooks. Its inputs, and
+//! its place in `Store::ready` and `Store::tick`, stay explicit, since their order matters.
+
+use super::{
+    activity::Meter,
+    change::{absorb::Absorptions, merge::Merges, split::Splits},
+    feature::{Conditions, Context, Feature},
+    history::Histories,
+    lifetimes::Lifetimes,
+    requests::{cuts::Cuts, exports::Exports, holds::Holds, polls::Polls},
+    snapshot::{receive::Receivings, send::Sending},
+};
+use crate::types::ShardId;
+
+/// A list of trait objects would cost an indirect call for each feature, whenever the driver asks for work.
+macro_rules! features {
+    ($($name:ident: $feature:ty,)*) => {
+        /// All features of a store. Hooks run in the order of the fields.
+        #[derive(Default)]
+        pub(super) struct Features {
+            $(pub $name: $feature,)*
+        }
+
+        impl Features {
+            #[inline]
+            pub fn has_work(&self, when: &Conditions) -> bool {
+                $(Feature::has_work(&self.$name, when))||*
+            }
+
+            pub fn replica_gone(&mut self, shard: ShardId, cx: &mut Context) {
+                $(Feature::replica_gone(&mut self.$name, shard, cx);)*
+            }
+
+            pub fn distrust(&mut self, shard: ShardId, cx: &mut Context) {
+                $(Feature::distrust(&mut self.$name, shard, cx);)*
+            }
+        }
+    };
+}
+
+features! {
+    receiving: Receivings,
+    sending: Sending,
+    splits: Splits,
+    merges: Merges,
+    absorptions: Absorptions,
+    lifetimes: Lifetimes,
+    activity: Meter,
+    histories: Histories,
+    polls: Polls,
+    holds: Holds,
+    cuts: Cuts,
+    exports: Exports,
+}
