@@ -29,7 +29,7 @@ pub struct KvMachine {
     pub(super) sums: Sums,
     pub(super) preparation: Option<Preparation>,
     /// Grows with each write. A value's version is the revision of its write.
-    pub(super) revision: u64,
+    pub(crate) revision: u64,
     /// The time of the shard in milliseconds: the latest that an applied entry had. Zero until a key gets a lifetime:
     /// then there is no field, as older builds have it.
     #[serde(deserialize_with = "zero_if_missing")]
@@ -217,11 +217,6 @@ impl KvMachine {
     pub(super) fn learn_time(&mut self, time: u64) {
         self.time = self.time.max(time);
         self.is_timed |= time > 0;
-    }
-
-    /// For a planted bug: this machine, going on with the versions of `other`.
-    pub fn with_revision_of(self, other: &KvMachine) -> KvMachine {
-        KvMachine { revision: other.revision, ..self }
     }
 
     /// Whether the counters are what the rows say.

@@ -158,7 +158,7 @@ pub struct Group<M: Machine> {
     /// Boxed, since it is a third of a group, and needed only within a turn.
     outstanding: Option<Box<raft::Ready>>,
     /// Output that arose between turns.
-    next_ready: GroupReady<M::Reply, M::Event>,
+    pub(crate) next_ready: GroupReady<M::Reply, M::Event>,
     /// Stores of replicas that sent a message, so that a replica without a descriptor can answer.
     heard: BTreeMap<ReplicaId, Peer>,
     /// Ticks of the store.

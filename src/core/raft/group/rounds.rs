@@ -122,11 +122,6 @@ impl<M: Machine> Group<M> {
         if has_index { &[] } else { self.reads.of_round(context) }
     }
 
-    /// For a planted bug: a read that no quorum confirms.
-    pub fn read_without_asking(&mut self, token: Token) {
-        self.next_ready.reads.push(token);
-    }
-
     /// Whether queued reads can start a ReadIndex. Before the term's first commit raft-rs drops that of a leader
     /// silently. A follower asks its leader for one at a time, so that the next has all reads that came meanwhile.
     pub(super) fn may_ask(&self) -> bool {

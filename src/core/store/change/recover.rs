@@ -223,7 +223,13 @@ impl Store {
             }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
             let successor = successor.with_tail_of(machine);
-            let successor = if planted(Bug::ReuseVersions) { successor.with_revision_of(machine) } else { successor };
+            let successor = if planted(Bug::ReuseVersions) {
+                let mut reusing = successor;
+                reusing.revision = machine.revision;
+                reusing
+            } else {
+                successor
+            };
             old.write_successor(id, peer, &successor, batch);
             self.create_with_data(shard, None);
             ranges.push(shared);

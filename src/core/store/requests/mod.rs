@@ -232,7 +232,7 @@ impl Store {
                 if may_be_direct {
                     group.allow_direct_reads();
                 }
-                group.read_without_asking(token);
+                group.next_ready.reads.push(token);
                 self.await_read(token, request);
                 return Ok(());
             }
