@@ -16,7 +16,7 @@ use std::{
 };
 
 #[doc(hidden)]
-pub use inventory;
+pub use inventory::submit;
 
 /// Declares a situation that seeds must reach: `probe!("a read waits")`, or `probe!(is_late, "a read waits")`.
 #[macro_export]
@@ -25,7 +25,7 @@ macro_rules! declare_probe {
         $crate::probe::probe!(true, $situation)
     };
     ($condition:expr, $situation:expr) => {{
-        $crate::probe::inventory::submit!($crate::probe::Probe { situation: $situation, file: file!(), line: line!() });
+        $crate::probe::submit!($crate::probe::Probe { situation: $situation, file: file!(), line: line!() });
         if $crate::probe::is_listening() && $condition {
             $crate::probe::reach($situation);
         }
@@ -38,7 +38,7 @@ pub use declare_probe as probe;
 #[macro_export]
 macro_rules! declare_probes {
     ($condition:expr, $title:literal, $member:expr, $members:expr) => {{
-        $crate::probe::inventory::submit!($crate::probe::Family {
+        $crate::probe::submit!($crate::probe::Family {
             title: $title,
             members: || $members.into_iter().map(|member| member.to_string()).collect(),
             file: file!(),

@@ -4,6 +4,7 @@
 
 mod crates;
 mod docs;
+mod planted;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -278,7 +279,8 @@ fn modules_import_only_those_below_them() {
 fn home(item: &Path, modules: &BTreeMap<PathBuf, String>) -> Option<PathBuf> {
     let (module, code) = item.ancestors().find_map(|module| modules.get_key_value(module))?;
     let name = item.strip_prefix(module).unwrap().iter().next();
-    let is_export = |export: &PathBuf| name.is_some() && export.file_name() == name;
+    // A path of one name exports a crate or a macro, and leads to no other module.
+    let is_export = |export: &PathBuf| export.iter().count() > 1 && export.file_name() == name;
     let export = paths_after(&code.replace("self::", ""), "pub use ").into_iter().find(is_export);
     export.map_or(Some(module.clone()), |export| home(&module.join(export), modules))
 }
