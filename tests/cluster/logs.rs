@@ -1,5 +1,5 @@
 //! A node keeps serving when its log output is blocked, a read panics or SIGHUP arrives, and exits when one of its
-//! tasks panics.
+//! tasks panics. The targets of its log lines keep their names.
 
 use std::{fs, io::Write};
 
@@ -93,6 +93,60 @@ fn slow_requests_are_logged_in_json() {
     let slow = lines.iter().find(|line| line["message"] == "a slow request").unwrap();
     assert!(["kind", "took", "last_try", "shard"].iter().all(|field| !slow[field].is_null()), "{slow}");
     node.stop();
+}
+
+/// A target, and a message that each node of [`log_with_filter`] has for it. The store's is a warning, and the others
+/// have the level `info`. `matrixkv::raft` and `matrixkv::shard` log nothing.
+const NODE: (&str, &str) = ("matrixkv::node", "a new cluster is founded");
+const PROPHET: (&str, &str) = ("matrixkv::prophet", "this node leads Prophet");
+const ROUTER: (&str, &str) = ("matrixkv::router", "a store is known");
+const STORE: (&str, &str) = ("matrixkv::store", "the disk is full");
+
+/// Runs a new node with `MATRIXKV_LOG=filter` until it has logged the expected messages, and returns its log.
+fn log_with_filter(format: &'static str, filter: &str, expected: &[(&str, &str)]) -> String {
+    let folder = Folder::new();
+    // No disk has this reserve, so the store has something to log.
+    let plan = Plan::member(&folder.0, &next_host(), "", "limits.disk-reserve = \"1024TB\"");
+    let log = fs::File::create(plan.folder.join("log")).unwrap();
+    let mut node = Plan { arguments: vec!["--log-format", format], ..plan }.start_with_log(log, filter);
+    for (_, message) in expected {
+        node.wait_for_log(message);
+    }
+    // The last line may be half written.
+    let mut log = String::new();
+    within("the log ends with a whole line", || {
+        log = node.log();
+        log.ends_with('\n')
+    });
+    log
+}
+
+/// Filters and log collectors name these targets. By default a target is the module's path, which changes when the
+/// module moves to another crate.
+#[test]
+fn log_targets_are_modules_of_matrixkv_in_text_and_json() {
+    let expected = [NODE, PROPHET, ROUTER, STORE];
+    for (format, before_target) in [("text", " "), ("json", r#""target":""#)] {
+        let log = log_with_filter(format, "debug", &expected);
+        for (target, message) in expected {
+            let line = log.lines().find(|line| line.contains(message)).unwrap();
+            assert!(line.contains(&format!("{before_target}{target}")), "the target is not in {target}: {line}");
+        }
+        assert!(!log.contains(&format!("{before_target}matrixkv_")), "a target names another crate: {log}");
+    }
+}
+
+#[test]
+fn a_log_filter_selects_by_the_modules_of_matrixkv() {
+    // Each hidden message would come before one of the shown ones, so its absence is no matter of timing.
+    for (filter, shown, (_, hidden)) in [
+        ("warn,matrixkv::raft=debug,matrixkv::prophet=debug", [PROPHET, STORE], NODE),
+        ("off,matrixkv::node=info,matrixkv::store=debug", [NODE, STORE], PROPHET),
+        ("info,matrixkv::prophet=off", [ROUTER, STORE], PROPHET),
+    ] {
+        let log = log_with_filter("text", filter, &shown);
+        assert!(!log.contains(hidden), "{filter}: {log}");
+    }
 }
 
 #[test]
