@@ -7,6 +7,8 @@
 mod checker_28b82ad;
 #[path = "../../../tests/releases/abd7be7/checker.rs"]
 mod checker_abd7be7;
+#[path = "../../../tests/releases/c0d92ee7/checker.rs"]
+mod checker_c0d92ee7;
 #[path = "../../../tests/support/transcript.rs"]
 mod transcript;
 
@@ -57,6 +59,11 @@ fn commands_and_a_program_of_abd7be7_work() {
 #[test]
 fn commands_and_a_program_of_28b82ad_work() {
     replay("28b82ad", checker_28b82ad::main);
+}
+
+#[test]
+fn commands_and_a_program_of_c0d92ee7_work() {
+    replay("c0d92ee7", checker_c0d92ee7::main);
 }
 
 #[test]

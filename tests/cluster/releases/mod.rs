@@ -5,7 +5,11 @@
 mod client_28b82ad;
 #[path = "../../releases/abd7be7/client.rs"]
 mod client_abd7be7;
+#[path = "../../releases/c0d92ee7/client.rs"]
+mod client_c0d92ee7;
 mod session;
+#[path = "../../releases/c0d92ee7/tokens.rs"]
+mod tokens_c0d92ee7;
 #[path = "../../support/transcript.rs"]
 mod transcript;
 
@@ -17,7 +21,7 @@ use std::{
 };
 
 use self::session::{replay, runtime};
-use crate::support::{Folder, Node, Plan, next_host};
+use crate::support::{Folder, Node, PATIENCE, Plan, next_host};
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(name)
@@ -67,6 +71,16 @@ fn requests_commands_and_a_program_of_28b82ad_work() {
 }
 
 #[test]
+fn requests_commands_and_programs_of_c0d92ee7_work() {
+    let folder = Folder::new();
+    let node = serve("c0d92ee7", &folder);
+    let address = node.plan.address();
+    tokens_c0d92ee7::main(&address, env!("CARGO_BIN_EXE_matrixkv"));
+    // A watch that misses an event would wait for ever.
+    runtime().block_on(async { tokio::time::timeout(PATIENCE, client_c0d92ee7::main(&address)).await.unwrap() });
+}
+
+#[test]
 fn a_configuration_of_abd7be7_binds_all_interfaces_without_a_security_section() {
     let folder = Folder::new();
     let mut plan = first_node("abd7be7", &folder);
@@ -85,27 +99,47 @@ fn unpack(archive: &str, folder: &Folder) {
     assert!(Command::new("tar").arg("-xzf").arg(file(archive)).arg("-C").arg(&folder.0).status().unwrap().success());
 }
 
-#[test]
-fn a_killed_cluster_of_format_11_opens_whole() {
+/// Starts the three nodes in the format's `killed.tar.gz`, and replays its `killed.txt`.
+fn open_killed_cluster(format: u8) {
     // The addresses are in the data, so two runs on one machine take turns.
-    let lock = fs::File::create(env::temp_dir().join("matrixkv-format11.lock")).unwrap();
+    let lock = fs::File::create(env::temp_dir().join(format!("matrixkv-format{format}.lock"))).unwrap();
     lock.lock().unwrap();
     let folder = Folder::new();
-    unpack("format11/killed.tar.gz", &folder);
+    unpack(&format!("format{format}/killed.tar.gz"), &folder);
     let mut nodes = [1, 2, 3].map(|number| {
-        let plan = Plan::new(&folder.0, &format!("127.11.9.{number}"), "", "");
+        let plan = Plan::new(&folder.0, &format!("127.{format}.9.{number}"), "", "");
         let config = fs::read_to_string(plan.folder.join("cube.toml")).unwrap();
         start(Plan { config: config.replace("\"data\"", &format!("{:?}", plan.data())), ..plan })
     });
     nodes.iter_mut().for_each(Node::wait_until_ready);
-    replay(&file("format11/killed.txt"), &nodes, &folder.0);
+    replay(&file(&format!("format{format}/killed.txt")), &nodes, &folder.0);
+}
+
+/// Replays the format's `backup.txt` on a new node, beside the unpacked `backup.tar.gz`.
+fn restore_backup(format: u8) {
+    let folder = Folder::new();
+    unpack(&format!("format{format}/backup.tar.gz"), &folder);
+    let mut node = start(Plan::member(&folder.0, &next_host(), "", ""));
+    node.wait_until_ready();
+    replay(&file(&format!("format{format}/backup.txt")), &[node], &folder.0);
+}
+
+#[test]
+fn a_killed_cluster_of_format_11_opens_whole() {
+    open_killed_cluster(11);
 }
 
 #[test]
 fn a_backup_of_format_11_is_restored_whole() {
-    let folder = Folder::new();
-    unpack("format11/backup.tar.gz", &folder);
-    let mut node = start(Plan::member(&folder.0, &next_host(), "", ""));
-    node.wait_until_ready();
-    replay(&file("format11/backup.txt"), &[node], &folder.0);
+    restore_backup(11);
+}
+
+#[test]
+fn a_killed_cluster_of_format_12_opens_whole() {
+    open_killed_cluster(12);
+}
+
+#[test]
+fn a_backup_of_format_12_is_restored_whole() {
+    restore_backup(12);
 }
