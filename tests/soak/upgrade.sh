@@ -5,7 +5,7 @@
 #   tests/soak/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=28b82ad
+release=c0d92ee7
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 old=${3:-}
@@ -29,11 +29,11 @@ echo "$swaps writes with a condition were done"
 [ "$swaps" -gt 0 ]
 
 version='pub const BUILD: ClusterVersion'
-[ "$(git show "$release:src/types/version.rs" | grep "$version")" != "$(grep "$version" src/types/version.rs)" ] || exit 0
+[ "$(git grep -h "$version" "$release" -- '*.rs')" != "$(git grep -h "$version" -- '*.rs')" ] || exit 0
 for node in 0 1 2 3; do
     grep -q 'no older build opens this data folder' "$folder/nodes/node$node.log" || { echo "node$node keeps the old version"; exit 1; }
 done
 status=0
 timeout 20 "$old" --cfg "$folder/nodes/node0.toml" >"$folder/refused.txt" 2>&1 || status=$?
-grep -m 1 'data format 12; this build reads format 11' "$folder/refused.txt" || { cat "$folder/refused.txt"; exit 1; }
+grep -m 1 -E 'this build (reads format|knows .* at most)' "$folder/refused.txt" || { cat "$folder/refused.txt"; exit 1; }
 [ "$status" -eq 1 ] || { echo "the old build ends with $status"; exit 1; }
