@@ -3,9 +3,10 @@
 # write. The history must be linearizable, and have writes with a condition. If this build has a higher cluster version, all nodes
 # reach it, and the release opens no data folder any more.
 #   tests/soak/upgrade.sh [SIMULATOR SERVER [OLD_SERVER]]
+#   RELEASE=COMMIT   an earlier release than the last
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-release=c0d92ee7
+release=${RELEASE:-c0d92ee7}
 sim=${1:-target/release/matrixkv-sim}
 server=${2:-target/release/matrixkv}
 old=${3:-}
