@@ -301,7 +301,7 @@ impl Store {
             }
         }
         self.out.send_after_commit.extend(ready.send_after_commit.into_iter().map(send));
-        for entry in ready.timed {
+        if let Some(entry) = ready.timed {
             self.features.lifetimes.set_clock(shard, entry, &self.replicas, self.now);
         }
         let damage = self.answer_reads(shard, ready.reads, batch.view(), false)?;
