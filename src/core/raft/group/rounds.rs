@@ -171,6 +171,10 @@ impl<M: Machine> Group<M> {
         let asked = Reads::asked_at(self.row.replica.0, self.incarnation.0, &message.context).filter(|_| is_current);
         if let Some(asked) = asked {
             self.quorum.rounds.insert(message.from, self.now().since(asked));
+            if self.is_slow(message.from) {
+                // A majority ends a round, so the group may be quiet by now. Only a new round can clear the sender.
+                self.tick_again();
+            }
         }
     }
 
