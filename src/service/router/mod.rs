@@ -55,7 +55,7 @@ use crate::{
     types::{
         ClusterId, ClusterVersion, Instant, KeyRange, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
     },
-    wire::{DataReply, DataRequest, Forwarded, Op, ProphetReply, ProphetRequest, Refusal, Response},
+    wire::{DataReply, DataRequest, Forwarded, Op, ProphetReply, ProphetRequest, RangeAnswer, Refusal, Response},
 };
 
 pub use crate::wire::Answer;
@@ -321,6 +321,11 @@ impl<E: Env> Router<E> {
         };
         if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
             lock(&self.state).answers.note(peer.store, now);
+        }
+        if matches!(next, Next::Done(Answer::Range(RangeAnswer::Listed { .. }))) {
+            // Only a leader lists, and watches rely on that to find it. If their lists and polls both took replicas in
+            // rotation, each list could reach the leader and each poll miss it.
+            lock(&self.state).cache.learn_leader(route.shard.id, peer.replica);
         }
         let is_refused = matches!(next, Next::Again(_) | Next::Later(_));
         probe!(

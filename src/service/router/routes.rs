@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use crate::types::{KeyRange, ShardId, ShardRoute, SortKey};
+use crate::types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey};
 
 /// Routes by the start of their range.
 #[derive(Clone, Debug, Default)]
@@ -84,6 +84,15 @@ impl RouteCache {
         self.find(&route.shard.range.start).is_some_and(|known| known.shard == route.shard && known.term == route.term)
     }
 
+    /// `replica` has answered as the leader of `shard`. The answer has no term, so it replaces no known leader.
+    pub(super) fn learn_leader(&mut self, shard: ShardId, replica: ReplicaId) {
+        let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
+        if let Some(route) = route.filter(|route| route.leader.is_none()) {
+            let route = Arc::make_mut(route);
+            route.leader = route.shard.peer(replica).copied();
+        }
+    }
+
     /// The leader of `shard` did not answer, or leads no more.
     pub fn forget_leader(&mut self, shard: ShardId) {
         let route = self.starts.get(&shard).and_then(|start| self.routes.get_mut(&start[..]));
@@ -159,6 +168,17 @@ mod tests {
         assert_eq!(cache.cut(&KeyRange::all()), pieces);
         assert_eq!([b"a", b"d", b"f", b"m", b"z"].map(|key| cache.around(key)), pieces);
         assert_eq!(cache.cut(&range(("d", "g"))), [("d", "f"), ("f", "g")].map(range));
+    }
+
+    #[test]
+    fn a_member_that_answers_replaces_only_an_unknown_leader() {
+        let mut cache = RouteCache::default();
+        cache.learn(&route(1, "", "", 1, 5, None));
+        let leaders = [3, 2, 1].map(|replica| {
+            cache.learn_leader(ShardId(1), ReplicaId(replica));
+            cache.find(b"k").unwrap().leader.map(|leader| leader.replica.0)
+        });
+        assert_eq!(leaders, [None, Some(2), Some(2)]);
     }
 
     #[test]
