@@ -399,7 +399,7 @@ mod switch {
         hash::RandomState,
         sync::{
             OnceLock,
-            atomic::{AtomicU64, Ordering},
+            atomic::{AtomicBool, AtomicU64, Ordering},
         },
         time::{Duration, SystemTime},
     };
@@ -410,6 +410,9 @@ mod switch {
 
     thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZERO) });
 
+    /// Whether any thread has planted a bug. A request passes dozens of bugs, and most processes plant none.
+    static IS_ANY_PLANTED: AtomicBool = AtomicBool::new(false);
+
     /// The bug of the whole process.
     static EVERYWHERE: OnceLock<Bug> = OnceLock::new();
 
@@ -418,6 +421,7 @@ mod switch {
     #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
     pub fn plant(bug: Option<Bug>) {
         PLANTED.set(bug);
+        IS_ANY_PLANTED.fetch_or(bug.is_some(), Ordering::Relaxed);
         match bug {
             // The standard library draws its keys once for each thread.
             Some(Bug::LeakHashOrder) => drop(RandomState::new()),
@@ -433,11 +437,17 @@ mod switch {
         let found = Bug::ALL.iter().find(|bug| bug.name() == name);
         let bug = found.ok_or_else(|| format!("MATRIXKV_PLANT: there is no bug {name:?}"))?;
         EVERYWHERE.get_or_init(|| *bug);
+        IS_ANY_PLANTED.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Whether `bug` is planted on this thread or in this process.
+    #[inline]
     pub fn planted(bug: Bug) -> bool {
+        IS_ANY_PLANTED.load(Ordering::Relaxed) && is_planted_here(bug)
+    }
+
+    fn is_planted_here(bug: Bug) -> bool {
         PLANTED.get() == Some(bug) || EVERYWHERE.get() == Some(&bug)
     }
 
