@@ -24,7 +24,7 @@ COPY . .
 RUN cargo build --release --locked --package matrixkv \
     && objcopy --only-keep-debug target/release/matrixkv matrixkv.debug && strip --strip-debug target/release/matrixkv
 
-# What a debugger or profiler wants: `docker build --target debug`, and copy the file out.
+# The names of functions, for a profiler: `docker build --target debug`, and copy the file out.
 FROM scratch AS debug
 COPY --from=build /source/matrixkv.debug /
 

@@ -27,6 +27,6 @@ trap 'rm -f docker/prebuilt/matrixkv' EXIT
 stripped docker/prebuilt/matrixkv
 # git keeps no mode of a folder.
 chmod 1777 docker/rootfs/tmp
-echo "docker: what a debugger wants is in $static.debug"
+echo "docker: the names of its functions, for a profiler, are also in $static.debug"
 # Without BuildKit, which would want to look base images up that this stage does not use.
 DOCKER_BUILDKIT=0 docker build --target prebuilt -t "$image" -f docker/Dockerfile .

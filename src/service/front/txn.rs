@@ -1,4 +1,4 @@
-//! Coordinates transactions: gets their keys, lets the caller evaluate, and commits. `router::settle` ends them.
+//! Coordinates transactions: gets their keys, lets the caller evaluate, and commits. `coordinator::txn` ends them.
 //!
 //! Invariant: rights and limits are checked for all keys before one is held.
 

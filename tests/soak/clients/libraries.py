@@ -20,10 +20,9 @@ import aiocache.lock
 import cashews
 import dogpile.cache
 import limits
+import redis
 from django.conf import settings
 from django.core.cache import caches
-
-import redis
 
 PORT, STOP = int(sys.argv[1]), Path(sys.argv[2])
 URL = f"redis://127.0.0.1:{PORT}"
