@@ -26,6 +26,7 @@ pub mod node;
 #[cfg(feature = "server")]
 pub mod redis;
 #[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod router;
 
 pub use matrixkv_base::{config, log, planted, probe, text, types, wire};

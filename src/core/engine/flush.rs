@@ -4,8 +4,8 @@
 //!
 //! In format 12 a flush has four steps; in format 11 only the last one.
 //! 1. It reads [extents](super::extents) that are mostly garbage, and adds their live values to its rows.
-//! 2. It writes the long [values](super::values), and syncs them.
-//! 3. It exchanges its users' keys for a slice of the [deferred](super::deferred) ones.
+//! 2. It writes the long [values], and syncs them.
+//! 3. It exchanges its users' keys for a slice of the [deferred] ones.
 //! 4. It writes its rows to redb. Only the first and the last part are durable commits, whose cost grows with the file:
 //!    the first frees the pages that the flush before has replaced.
 

@@ -251,6 +251,7 @@ pub(super) fn failure(answer: &Answer) -> Failure {
 }
 
 /// The page in an answer to `GET /scan`.
+#[doc(hidden)]
 pub fn page(body: &[u8]) -> Option<Page> {
     let Scanned { rows, next, next_base64, .. } = serde_json::from_slice(body).ok()?;
     let row = |row: Row| Some((exact(row.key, row.key_base64)?, exact(row.value, row.value_base64)?));

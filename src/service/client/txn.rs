@@ -204,6 +204,7 @@ fn forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 /// The result in an answer to `POST /txn`.
+#[doc(hidden)]
 pub fn txn_result(body: &[u8]) -> Option<TxnResult> {
     let Transacted { branch, results, .. } = serde_json::from_slice(body).ok()?;
     let results = match results {
