@@ -45,8 +45,11 @@ impl ClusterVersion {
     /// Transactions share their last writes: `wire::TxnOp::SettleMany`.
     pub const SHARED_ENDS: ClusterVersion = ClusterVersion(11);
 
+    /// Client sessions, whose retries are recognised by a sequence number.
+    pub const SESSIONS: ClusterVersion = ClusterVersion(12);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::SHARED_ENDS;
+    pub const BUILD: ClusterVersion = ClusterVersion::SESSIONS;
 }
 
 impl Default for ClusterVersion {
