@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Content, Head, Row, Sums, removals::Removals, tail::Tail};
+use super::{Content, Head, Row, Sums, removals::Removals, row::value_of, tail::Tail};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
@@ -292,9 +292,9 @@ impl KvMachine {
             self.removals.add(key, self.revision);
         }
         let happened = match content {
-            // The history shares the bytes of the row with the engine.
+            // The history shares the bytes of most rows with the engine.
             Some((Content { version, expiry, value }, row)) => Happened::Put {
-                value: row.slice(row.len() - value.len()..),
+                value: value_of(row, row.len() - value.len()),
                 version: *version,
                 millis_left: expiry.map(|expiry| expiry.saturating_sub(self.time).max(1)),
             },

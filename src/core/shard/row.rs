@@ -131,7 +131,7 @@ impl Row {
     /// The row with these bytes.
     pub fn decode(row: &Bytes) -> Result<Row, EngineError> {
         let (mut decoded, head_bytes) = Row::decode_head(row)?;
-        decoded.content.iter_mut().for_each(|content| content.value = row.slice(head_bytes..));
+        decoded.content.iter_mut().for_each(|content| content.value = value_of(row, head_bytes));
         Ok(decoded)
     }
 
@@ -141,6 +141,18 @@ impl Row {
         let ((known, writes, hold, named_end), value) = parts(start)?;
         let content = known.map(|(version, expiry)| Content { version, expiry, value: Bytes::new() });
         Ok((Row { content, writes, hold, named_end }, start.len() - value.len()))
+    }
+}
+
+/// The value after the head of `row`. A slice keeps the whole row in memory, while histories, pages and answers count
+/// only the value. So the value is copied unless the head is negligible beside it.
+#[inline]
+pub(super) fn value_of(row: &Bytes, head_bytes: usize) -> Bytes {
+    let value = &row[head_bytes..];
+    if head_bytes <= HEAD_BYTES_MAX + value.len() / 16 {
+        row.slice(head_bytes..)
+    } else {
+        Bytes::copy_from_slice(value)
     }
 }
 
@@ -216,6 +228,18 @@ mod tests {
         for damaged in [&b""[..], b"\0", b"\0\xff", b"\x01\x01", b"\x02\x01value", b"\x03\x01value", b"\x04\x01value"] {
             assert!(Row::decode(&Bytes::from(damaged)).is_err(), "{damaged:?}");
         }
+    }
+
+    #[test]
+    fn a_short_value_does_not_keep_a_long_head_in_memory() {
+        let is_shared = |row: Row| {
+            let bytes = row.encode().unwrap();
+            let value = Row::decode(&bytes).unwrap().content.unwrap().value;
+            bytes.as_ptr_range().contains(&value.as_ptr())
+        };
+        assert!(is_shared(row(u64::MAX, Some(u64::MAX), b"1")));
+        assert!(is_shared(Row { hold: hold(), ..row(1, None, &[0; 4096]) }));
+        assert!(!is_shared(Row { hold: hold(), ..row(1, None, b"1") }));
     }
 
     #[test]
