@@ -159,6 +159,7 @@ fn a_script_ends_at_its_limits_and_leaves_nothing() {
         ("table.insert({}, -2^30, 1)", more),
         (&format!("{sparse} table.remove(t, 1)"), more),
         ("local t, s = {}, ('x'):rep(2^22) for i = 1, 99999 do t[i] = s end table.sort(t)", more),
+        ("return ('a'):rep(2^19):find(('a?'):rep(2^19))", "pattern too complex"),
         ("local t = {} t[1] = t return t", "the script's reply has more than 100 levels"),
         ("local t = {('x'):rep(999)} for i = 1, 50 do t = {t, t} end return t", "the script's reply is too long"),
         ("for i = 1, 99 do redis.call('setrange', 'a', 8e6, 1) redis.call('del', 'a') end", "the commands would fill"),
@@ -171,7 +172,6 @@ fn a_script_ends_at_its_limits_and_leaves_nothing() {
     for (script, reply) in [
         ("return (''):rep(2^31 - 1)", "$0"),
         ("local first = unpack({}, 0, 2^31 - 2)", "-ERR user_script:1: too many results"),
-        ("return ('a'):rep(2^19):find(('a?'):rep(2^19))", "-ERR pattern too complex"),
         ("local function f() return 1 + f() end f()", "-ERR user_script:1: stack overflow"),
         ("local function f() return table.sort({1, 2}, f) end f()", "-ERR C stack overflow"),
         (&"(".repeat(60_000), "-ERR Error compiling script"),

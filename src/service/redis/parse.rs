@@ -28,6 +28,7 @@ pub(super) enum Command {
 }
 
 pub(super) const SYNTAX: &str = "ERR syntax error";
+pub(super) const NO_DATABASE: &str = "ERR DB index is out of range";
 pub(super) const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 
 /// The arguments of a command.
@@ -96,7 +97,7 @@ pub(super) fn integer(text: &Bytes) -> Result<i64, String> {
 
 /// Whether this is the number of the only database.
 pub(super) fn check_database(text: &Bytes) -> Result<(), String> {
-    if integer(text)? == 0 { Ok(()) } else { Err("ERR DB index is out of range".into()) }
+    if integer(text)? == 0 { Ok(()) } else { Err(NO_DATABASE.into()) }
 }
 
 impl Args<'_> {

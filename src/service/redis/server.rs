@@ -12,6 +12,8 @@ use super::{
 
 /// The version of Redis whose commands are known. Clients ask for it before they use newer ones.
 pub(super) const REDIS_VERSION: &str = "7.0.0";
+/// The same version with a byte for each part.
+pub(super) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 
 /// The reply to a command that needs nothing but the Unix time; `None` for any other.
 pub(super) fn plain(name: Name, args: &[Bytes], now: Duration) -> Option<Reply> {

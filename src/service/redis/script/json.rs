@@ -1,78 +1,161 @@
 //! `cjson.decode`. It makes Lua's values directly, so that they count as the script's memory.
+//!
+//! serde_json cannot do this, because cjson takes more than JSON: any number of `tonumber`, such as the `Infinity` and
+//! `NaN` that Python writes, and strings of any bytes, which `cjson.encode` writes itself.
 
-use std::fmt;
-
-use mlua::{Lua, Value};
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use mlua::{Lua, Table, Value};
 
 use super::budget::Budget;
 
-/// The value of a JSON text, in which `null` is `cjson.null`.
-pub(super) fn decode(lua: &Lua, budget: &Budget, text: &[u8]) -> Result<Value, serde_json::Error> {
-    let mut reader = serde_json::Deserializer::from_slice(text);
-    let value = Maker { lua, budget }.deserialize(&mut reader)?;
-    reader.end().map(|()| value)
+/// Arrays and objects within each other, as in cjson.
+const DEPTH_MAX: usize = 1000;
+
+/// The reason why a text has no value.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DecodeError {
+    /// The script may catch this error.
+    #[error("cjson.decode: expected {expected} at character {}", .at + 1)]
+    Syntax { expected: &'static str, at: usize },
+    /// The script has exceeded a limit.
+    #[error(transparent)]
+    Limit(#[from] mlua::Error),
 }
 
-#[derive(Clone, Copy)]
-struct Maker<'a> {
+/// The value of a JSON text, in which `null` is `cjson.null`.
+pub(super) fn decode(lua: &Lua, budget: &Budget, text: &[u8]) -> Result<Value, DecodeError> {
+    let mut parser = Parser { lua, budget, text, at: 0 };
+    let value = parser.value(0)?;
+    // cjson reads a C string, which ends at a zero byte.
+    if matches!(parser.peek(), None | Some(0)) { Ok(value) } else { Err(parser.expected("the end")) }
+}
+
+struct Parser<'a> {
     lua: &'a Lua,
     budget: &'a Budget,
+    text: &'a [u8],
+    /// The offset of the next byte.
+    at: usize,
 }
 
-impl<'de> DeserializeSeed<'de> for Maker<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
-        self.budget.spend(1).map_err(Error::custom)?;
-        reader.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Maker<'_> {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
-        f.write_str("JSON")
-    }
-
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::NULL)
-    }
-
-    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
-        Ok(Value::Boolean(value))
-    }
-
-    fn visit_i64<E>(self, number: i64) -> Result<Value, E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_u64<E>(self, number: u64) -> Result<Value, E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_f64<E>(self, number: f64) -> Result<Value, E> {
-        Ok(Value::Number(number))
-    }
-
-    fn visit_str<E: Error>(self, text: &str) -> Result<Value, E> {
-        self.lua.create_string(text).map(Value::String).map_err(E::custom)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let table = self.lua.create_table().map_err(Error::custom)?;
-        while let Some(item) = items.next_element_seed(self)? {
-            table.raw_push(item).map_err(Error::custom)?;
+impl<'a> Parser<'a> {
+    fn value(&mut self, depth: usize) -> Result<Value, DecodeError> {
+        self.budget.spend(1)?;
+        match self.peek() {
+            Some(b'[' | b'{') if depth >= DEPTH_MAX => Err(self.expected("fewer nested data structures")),
+            Some(b'[') => self.table(b']', depth).map(Value::Table),
+            Some(b'{') => self.table(b'}', depth).map(Value::Table),
+            Some(b'"') => self.string(),
+            _ => self.literal(),
         }
-        Ok(Value::Table(table))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
-        let table = self.lua.create_table().map_err(Error::custom)?;
-        while let Some((name, value)) = fields.next_entry_seed(self, self)? {
-            table.raw_set(name, value).map_err(Error::custom)?;
+    /// An array or an object, from its opening bracket to `end`.
+    fn table(&mut self, end: u8, depth: usize) -> Result<Table, DecodeError> {
+        self.at += 1;
+        let table = self.lua.create_table()?;
+        let mut count = 0;
+        while !self.skip(end) {
+            if count > 0 && !self.skip(b',') {
+                return Err(self.expected("a comma or a closing bracket"));
+            }
+            count += 1;
+            let key = if end == b'}' { self.field_name()? } else { Value::Integer(count) };
+            table.raw_set(key, self.value(depth + 1)?)?;
         }
-        Ok(Value::Table(table))
+        Ok(table)
+    }
+
+    fn field_name(&mut self) -> Result<Value, DecodeError> {
+        let name = self.string()?;
+        if self.skip(b':') { Ok(name) } else { Err(self.expected("a colon")) }
+    }
+
+    fn literal(&mut self) -> Result<Value, DecodeError> {
+        let invalid = self.expected("a value");
+        match self.take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte)) {
+            b"null" => Ok(Value::NULL),
+            b"true" => Ok(Value::Boolean(true)),
+            b"false" => Ok(Value::Boolean(false)),
+            [b'.', ..] => Err(invalid),
+            word => {
+                let number = match str::from_utf8(word).ok().and_then(|word| word.parse().ok()) {
+                    Some(decimal) => Some(decimal),
+                    // Lua also reads hexadecimal numbers.
+                    None => self.lua.coerce_number(Value::String(self.lua.create_string(word)?))?,
+                };
+                number.map(Value::Number).ok_or(invalid)
+            }
+        }
+    }
+
+    fn string(&mut self) -> Result<Value, DecodeError> {
+        if !self.skip(b'"') {
+            return Err(self.expected("a string"));
+        }
+        let mut bytes = Vec::new();
+        loop {
+            bytes.extend_from_slice(self.take_while(|byte| !matches!(byte, b'"' | b'\\' | 0)));
+            match self.take(1) {
+                Some(b"\"") => return Ok(Value::String(self.lua.create_string(bytes)?)),
+                Some(b"\\") => {
+                    let letter = self.escape().ok_or_else(|| self.expected("a valid escape"))?;
+                    bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                }
+                _ => return Err(self.expected("the end of the string")),
+            }
+        }
+    }
+
+    /// The letter for the bytes after a backslash.
+    fn escape(&mut self) -> Option<char> {
+        match self.take(1)?[0] {
+            byte @ (b'"' | b'\\' | b'/') => Some(byte.into()),
+            b'b' => Some('\x08'),
+            b'f' => Some('\x0c'),
+            b'n' => Some('\n'),
+            b'r' => Some('\r'),
+            b't' => Some('\t'),
+            b'u' => {
+                let first = self.code_unit()?;
+                char::from_u32(first.into()).or_else(|| {
+                    self.take(2).filter(|mark| *mark == b"\\u")?;
+                    char::decode_utf16([first, self.code_unit()?]).next()?.ok()
+                })
+            }
+            _ => None,
+        }
+    }
+
+    fn code_unit(&mut self) -> Option<u16> {
+        self.take(4)?.iter().try_fold(0, |unit, digit| Some(unit * 16 + char::from(*digit).to_digit(16)? as u16))
+    }
+
+    /// Skips white space, and gives the byte after it.
+    fn peek(&mut self) -> Option<u8> {
+        self.take_while(|byte| b" \t\r\n".contains(&byte));
+        self.text.get(self.at).copied()
+    }
+
+    /// Skips `byte` if it is the next token.
+    fn skip(&mut self, byte: u8) -> bool {
+        let is_next = self.peek() == Some(byte);
+        self.at += usize::from(is_next);
+        is_next
+    }
+
+    fn take(&mut self, count: usize) -> Option<&'a [u8]> {
+        let bytes = self.text.get(self.at..self.at + count)?;
+        self.at += count;
+        Some(bytes)
+    }
+
+    fn take_while(&mut self, test: impl Fn(u8) -> bool) -> &'a [u8] {
+        let start = self.at;
+        self.at += self.text[start..].iter().take_while(|byte| test(**byte)).count();
+        &self.text[start..self.at]
+    }
+
+    fn expected(&self, expected: &'static str) -> DecodeError {
+        DecodeError::Syntax { expected, at: self.at }
     }
 }

@@ -25,6 +25,8 @@ pub(super) enum Stop {
     /// The pattern is wrong. These are the words of Lua.
     Wrong(&'static str),
     OutOfSteps,
+    /// The match needs more than [`DEPTH_MAX`] frames. Lua 5.1 has no such limit.
+    TooDeep,
 }
 
 /// A search in one text.
@@ -77,7 +79,7 @@ impl<'a> Search<'a> {
     /// The end of the match of `pattern` that begins `at` this place.
     fn rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, Stop> {
         if depth > DEPTH_MAX {
-            return Err(Stop::Wrong("pattern too complex"));
+            return Err(Stop::TooDeep);
         }
         loop {
             self.spend(1)?;
@@ -270,6 +272,6 @@ mod tests {
         let text = [b'a'; 1000];
         let find = |pattern: String| Search::new(&text, &|_| false).find(pattern.as_bytes(), 0, false);
         assert_eq!(find("a*".repeat(20) + "b"), Err(Stop::OutOfSteps));
-        assert_eq!(find("a?".repeat(300_000)), Err(Stop::Wrong("pattern too complex")));
+        assert_eq!(find("a?".repeat(300_000)), Err(Stop::TooDeep));
     }
 }

@@ -10,13 +10,29 @@ local spend, search = host.spend, host.search
 
 -- A coroutine or a finalizer would run without the hook that counts instructions.
 coroutine, dofile, getfenv, load, loadfile, loadstring, newproxy, print, setfenv = nil
-string.dump, string.gfind, table.foreach, table.foreachi = nil
+string.dump = nil
+
+-- A script for Redis does not expect that these are missing, so their use ends its transaction and leaves no half of it.
+local missing_globals = { bit = 1, cmsgpack = 1, coroutine = 1, load = 1, loadstring = 1, os = 1, struct = 1 }
+
+-- A missing function of a library is nil, since scripts test for those of newer versions. Only its call ends the transaction.
+local missing_function
+local function lacks(library, prefix, names)
+    setmetatable(library, {
+        __index = function(_, name)
+            if names[name] then missing_function = prefix .. name end
+        end,
+    })
+end
 
 -- No script catches the end of its steps, its time or its memory.
 local function caught(is_done, ...)
     if is_done then return true, ... end
     local why = ...
     host.check(why == "not enough memory" or type(why) == "userdata" and why ~= host.null)
+    if missing_function and type(why) == "string" and select(2, search(why, "attempt to call .*a nil value", 0, "first")) then
+        host.lack(missing_function)
+    end
     return false, why
 end
 
@@ -46,11 +62,16 @@ local function raised(is_done, ...)
     error((...), 0)
 end
 
-local function whole(value, default)
+-- Lua's own functions take a C int, which must not overflow.
+local function whole(value, default, most)
     local number = value == nil and default or tonumber(value)
-    if not number or not (abs(number) < 2 ^ 31 - 1) then error("bad argument (number expected, below 2^31)", 3) end
+    if not number or number ~= number then error("bad argument (number expected, got " .. type(value) .. ")", 3) end
+    most = most or 2 ^ 31 - 2
+    if abs(number) > most then return number < 0 and -most or most end
     return number < 0 and -floor(-number) or floor(number)
 end
+
+local function is_text(value) return type(value) == "string" or type(value) == "number" end
 
 local function text_of(value)
     if type(value) == "number" then return tostring(value) end
@@ -77,6 +98,20 @@ end
 
 function table.sort(list, is_less)
     return sort(list, is_less and function(a, b) return is_less(a, b) end or function(a, b) return a < b end)
+end
+
+function table.foreach(list, visit)
+    for key, value in next, list do
+        local result = visit(key, value)
+        if result ~= nil then return result end
+    end
+end
+
+function table.foreachi(list, visit)
+    for place = 1, #list do
+        local result = visit(place, rawget(list, place))
+        if result ~= nil then return result end
+    end
 end
 
 function string.rep(text, times) return text == "" and "" or rep(text, times) end
@@ -116,6 +151,8 @@ function string.gmatch(text, pattern)
         if at <= #text then return go_on(raised(search(text, pattern, at, "each"))) end
     end
 end
+
+string.gfind = string.gmatch
 
 local function expand(template, text, first, last, ...)
     local parts, at = {}, 0
@@ -163,7 +200,7 @@ end
 function math.random(low, high)
     if low == nil then return host.random() end
     if high == nil then low, high = 1, low end
-    low, high = whole(low), whole(high)
+    low, high = whole(low, nil, 2 ^ 53), whole(high, nil, 2 ^ 53)
     if low > high then error("bad argument to 'random' (interval is empty)", 2) end
     return low + floor(host.random() * (high - low + 1))
 end
@@ -196,6 +233,7 @@ local function encode(value, depth)
 end
 
 cjson = {
+    _NAME = "cjson", _VERSION = "2.1.0",
     null = host.null,
     encode = function(value) return encode(value, 0) end,
     decode = function(text) return raised(host.decode(text_of(text))) end,
@@ -217,9 +255,12 @@ end
 
 redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_REPLICA = 2, REPL_SLAVE = 2, REPL_ALL = 3,
+    REDIS_VERSION = host.version, REDIS_VERSION_NUM = host.version_number,
     pcall = function(...) return command(false, ...) end,
-    status_reply = function(text) return { ok = text_of(text) } end,
-    sha1hex = function(text) return host.sha1(text_of(text)) end,
+    -- Redis ignores these two outside of its debugger.
+    breakpoint = function() return false end,
+    debug = function() end,
     -- Scripts for Redis before 5 begin with this.
     replicate_commands = function() return true end,
 }
@@ -233,8 +274,24 @@ function redis.call(...)
     return reply
 end
 
+function redis.sha1hex(...)
+    if select("#", ...) == 0 then error({ err = "ERR wrong number of arguments" }) end
+    return host.sha1(is_text((...)) and text_of((...)) or "")
+end
+
+-- Every write is replicated, whatever the script asks for.
+function redis.set_repl(flags)
+    flags = whole(flags)
+    if flags < 0 or flags > 3 then error({ err = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE." }) end
+end
+
+function redis.status_reply(text)
+    return is_text(text) and { ok = text_of(text) } or { err = "ERR wrong number or type of arguments" }
+end
+
 -- An error of one word gets the usual name.
 function redis.error_reply(text)
+    if not is_text(text) then return { err = "ERR wrong number or type of arguments" } end
     text = text_of(text)
     if byte(text) == 45 then text = sub(text, 2) end
     return { err = raised(search(text, " ", 0, "plain")) and text or "ERR " .. text }
@@ -244,12 +301,26 @@ function redis.log(level, ...)
     if select("#", ...) == 0 then error({ err = "ERR redis.log() requires two arguments or more." }) end
     level = whole(level)
     if level < 0 or level > 3 then error({ err = "ERR Invalid debug level." }) end
-    host.log(concat({ ... }, " "))
+    local values, texts = { ... }, {}
+    for place = 1, select("#", ...) do
+        if is_text(values[place]) then texts[#texts + 1] = values[place] end
+    end
+    host.log(concat(texts, " "))
 end
+
+lacks(string, "string.", { dump = 1 })
+lacks(redis, "redis.", { acl_check_cmd = 1, setresp = 1 })
+lacks(cjson, "cjson.", {
+    decode_invalid_numbers = 1, decode_max_depth = 1, encode_invalid_numbers = 1, encode_keep_buffer = 1, encode_max_depth = 1,
+    encode_number_precision = 1, encode_sparse_array = 1, new = 1,
+})
 
 KEYS, ARGV = host.keys, host.args
 setmetatable(_G, {
-    __index = function(_, name) error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end,
+    __index = function(_, name)
+        if missing_globals[name] then host.lack(name) end
+        error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+    end,
     __newindex = function() error("Attempt to modify a readonly table", 2) end,
     __metatable = false,
 })

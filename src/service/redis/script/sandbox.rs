@@ -10,7 +10,7 @@ use mlua::{
 use super::{
     budget::Budget,
     convert::{Replier, sha1_hex, to_lua},
-    json,
+    json::{self, DecodeError},
     pattern::{Capture, Search, Stop},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
         draft::{Draft, KeyCommand},
         empty_key,
         name::Name,
-        parse::{Command, parse, shown},
+        parse::{Command, NO_DATABASE, parse, shown},
         resp::Reply,
         server,
     },
@@ -109,10 +109,14 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> 
         host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
     }
     host.raw_set("null", Value::NULL)?;
+    host.raw_set("version", server::REDIS_VERSION)?;
+    host.raw_set("version_number", server::REDIS_VERSION_NUMBER)?;
     let functions = Functions { lua, host: &host, budget };
     functions.add("spend", |_, budget, steps: f64| budget.spend(steps as u64))?;
     functions
         .add("check", |_, budget, is_fatal| if is_fatal { Err(budget.lacks_memory()) } else { budget.spend(0) })?;
+    functions
+        .add("lack", |_, budget, name: String| Err::<(), _>(budget.give_up(format!("scripts have no '{name}'"))))?;
     functions.add("search", search)?;
     functions.add("random", |_, budget, ()| Ok(budget.rng.borrow_mut().below(1 << 53) as f64 / 2f64.powi(53)))?;
     functions.add("seed", |_, budget, seed| {
@@ -124,8 +128,8 @@ fn host(lua: &Lua, script: &Script, budget: &Rc<Budget>) -> mlua::Result<Table> 
     functions.add("quote", quote)?;
     functions.add("decode", |lua, budget, text: mlua::String| match json::decode(lua, budget, &text.as_bytes()) {
         Ok(value) => (true, value).into_lua_multi(lua),
-        Err(error) if error.is_data() => Err(budget.lacks_memory()),
-        Err(error) => (false, format!("cjson.decode: {error}")).into_lua_multi(lua),
+        Err(DecodeError::Limit(_)) => Err(budget.lacks_memory()),
+        Err(error) => (false, error.to_string()).into_lua_multi(lua),
     })?;
     functions.add("log", |_, _, text: mlua::String| {
         // At a higher level any client could fill the log.
@@ -182,6 +186,7 @@ fn search(
     let range = match found {
         Ok(Some(range)) => range,
         Err(Stop::Wrong(why)) => return (false, why).into_lua_multi(lua),
+        Err(Stop::TooDeep) => return Err(budget.give_up("pattern too complex".into())),
         Ok(None) | Err(Stop::OutOfSteps) => return (true, Value::Nil).into_lua_multi(lua),
     };
     let mut values = (true, range.start + 1, range.end).into_lua_multi(lua)?;
@@ -222,12 +227,12 @@ struct Commands<'a> {
 }
 
 impl Commands<'_> {
-    /// A script for Redis does not expect that a command is missing. So a command that `must_be_known` ends the
-    /// transaction then, and leaves no half of it.
+    /// A script for Redis does not expect that a command or a database is missing. So a command that `must_be_known`
+    /// ends the transaction then, and leaves no half of it.
     fn run(&mut self, words: &Table, must_be_known: bool) -> mlua::Result<Reply> {
         let request = self.request(words)?;
         let error = |why: &str| Ok(Reply::Error(why.into()));
-        match parse(&request, self.draft.clock.unix) {
+        let reply = match parse(&request, self.draft.clock.unix) {
             Ok(Command::OnKeys(_, command)) => self.on_keys(&command),
             Ok(Command::Invalid(why)) => error(&why),
             Ok(Command::Other(name, args)) => {
@@ -241,7 +246,11 @@ impl Commands<'_> {
                 }
             }
             Err(_) => error("ERR Wrong number of args calling Redis command from script"),
+        }?;
+        if must_be_known && matches!(&reply, Reply::Error(why) if why == NO_DATABASE) {
+            return Err(self.budget.give_up("the script uses a database other than 0".into()));
         }
+        Ok(reply)
     }
 
     fn request(&self, words: &Table) -> mlua::Result<Vec<Bytes>> {
