@@ -12,6 +12,7 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
+use strum::IntoEnumIterator;
 
 use crate::{
     types::{DiskFact, Fact, ShardId},
@@ -50,6 +51,20 @@ struct CodeLabel {
     code: &'static str,
 }
 
+/// Trouble on the Redis port that its clients may not report.
+#[derive(Clone, Copy, strum::EnumIter, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum RedisEvent {
+    /// A connection has asked for a database other than 0.
+    SelectRefused,
+    /// Such a connection has tried to delete all keys.
+    FlushRefused,
+    /// A command on several keys ran one key at a time.
+    NotAtomic,
+    /// The node could serve nothing, and has closed the port.
+    PortClosed,
+}
+
 type Times = Family<RequestLabels, Histogram, fn() -> Histogram>;
 type States = Family<StateLabel, Gauge>;
 
@@ -80,6 +95,7 @@ pub struct Metrics {
     cluster_problems: Family<SeverityLabel, Gauge>,
     operators: Family<OperatorLabels, Counter>,
     transactions: Family<EventLabel, Counter>,
+    redis_events: Family<EventLabel, Counter>,
     watchers: Gauge,
     watch_events: Counter,
     read_agains: Counter,
@@ -123,6 +139,7 @@ impl Default for Metrics {
             cluster_problems: Family::default(),
             operators: Family::default(),
             transactions: Family::default(),
+            redis_events: Family::default(),
             watchers: Gauge::default(),
             watch_events: Counter::default(),
             read_agains: Counter::default(),
@@ -188,6 +205,14 @@ impl Metrics {
         for event in ["conflict", "finished", "aborted"] {
             self.transactions.get_or_create(&EventLabel { event }).inc_by(0);
         }
+        all.register(
+            "redis_events",
+            "Trouble on the Redis port that clients may not report",
+            self.redis_events.clone(),
+        );
+        for event in RedisEvent::iter() {
+            self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc_by(0);
+        }
         all.register("watchers", "Watches that are open on this node", self.watchers.clone());
         all.register("watch_events", "Changes and listed keys that were sent to watchers", self.watch_events.clone());
         all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.read_agains.clone());
@@ -216,6 +241,11 @@ impl Metrics {
     /// Counts an event of a transaction.
     pub(crate) fn transaction(&self, event: &'static str) {
         self.transactions.get_or_create(&EventLabel { event }).inc();
+    }
+
+    /// Counts an event of the Redis port.
+    pub(crate) fn redis(&self, event: RedisEvent) {
+        self.redis_events.get_or_create(&EventLabel { event: event.into() }).inc();
     }
 
     /// A request of a client has ended.

@@ -23,7 +23,7 @@ use crate::{
     coordinator::{cut::CutCoordinator, health::HealthChecker, recovery::RecoveryCoordinator, txn::TxnCoordinator},
     env::{Env, Signal},
     log,
-    metrics::{Metrics, Scrape},
+    metrics::{Metrics, RedisEvent, Scrape},
     planted::{Bug, planted},
     probe::probe,
     router::{Answer, Router},
@@ -205,6 +205,16 @@ impl<E: Env> Front<E> {
     /// As the same caller, who may have been removed meanwhile.
     pub fn again(&self) -> Front<E> {
         self.for_token(self.token.as_ref())
+    }
+
+    /// The host of the client, for logs.
+    pub(crate) fn client_address(&self) -> &str {
+        &self.client.address
+    }
+
+    /// Counts an event of the Redis port.
+    pub(crate) fn count_redis(&self, event: RedisEvent) {
+        self.metrics.redis(event);
     }
 
     /// Logs a command that changes the cluster.

@@ -16,6 +16,8 @@ use crate::{
     client::Failure,
     env::Env,
     front::{Pool, Tally},
+    log,
+    metrics::RedisEvent,
     probe::probe,
     wire::{KEYS_MAX, Op, Write, WriteDetail},
 };
@@ -39,10 +41,41 @@ impl<E: Env> Batch<E> {
                     .or_else(|halt| if command.is_read() { Err(halt) } else { Ok(()) })?;
                 vec![reply]
             }
-            keys if keys.iter().all(|(_, command)| command.is_read()) => self.read_keys(keys, &mut memory).await?,
-            keys => self.write_keys(keys).await?,
+            keys if keys.iter().all(|(_, command)| command.is_read()) => {
+                // A read that lacks memory runs again, and must count once.
+                let replies = self.read_keys(keys, &mut memory).await?;
+                self.report_not_atomic(&keys[0].1);
+                replies
+            }
+            keys => {
+                self.report_not_atomic(&keys[0].1);
+                self.write_keys(keys).await?
+            }
         };
         Ok(Held { reply: combine.replies(replies), memory })
+    }
+
+    /// The reply does not show that a command ran key by key, so the administrator is told. The line leaves out the
+    /// number of keys, since the log folds only equal lines.
+    fn report_not_atomic(&self, part: &OnKey) {
+        let command = match part {
+            OnKey::Set { .. } => "MSET",
+            OnKey::Get => "MGET",
+            OnKey::Remove => "DEL or UNLINK",
+            _ => "EXISTS or TOUCH",
+        };
+        let advice = if self.has_transactions() {
+            format!("send at most {KEYS_MAX} keys at once, and no more bytes than a transaction takes")
+        } else {
+            "finish the upgrade of the cluster".into()
+        };
+        self.front.count_redis(RedisEvent::NotAtomic);
+        log::warn!(
+            from = self.front.client_address(),
+            user = self.front.caller.name(),
+            command,
+            "a Redis command runs one key at a time and is not atomic; {advice}"
+        );
     }
 
     /// `None` if no transaction takes so many keys or bytes. Then nothing has happened.
