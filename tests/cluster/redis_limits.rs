@@ -224,6 +224,15 @@ fn rights_are_checked_before_anything_is_done() {
     ] {
         begins(&line.ask(command), "-NOPERM");
     }
+    // One of them was a `WATCH`.
+    assert_eq!(["MULTI", "SET web/a v", "EXEC"].map(|command| line.ask(command))[2], "*-1\r\n");
+    for (early, late, reply) in [("WATCH web/a", &["MULTI", "EXEC"][..], "*-1"), ("SELECT 1", &["FLUSHDB"], "-NOPERM")]
+    {
+        let mut line = connect(&node);
+        begins(&line.ask(early), "-NOAUTH");
+        assert_eq!(ask(&mut line, &["AUTH", &app]), OK);
+        begins(&late.iter().fold(String::new(), |_, command| line.ask(command)), reply);
+    }
     assert_eq!(line.ask("KEYS *"), format!("*2\r\n{}{}", text("shared/a"), text("web/long")));
     assert_eq!(line.ask("FLUSHDB"), OK);
     assert_eq!(line.ask("KEYS *"), format!("*1\r\n{}", text("shared/a")));

@@ -138,10 +138,34 @@ fn a_watch_that_fails_lets_no_transaction_pass() {
     let folder = Folder::new();
     let node = start_with(&folder, SHARDS);
     let mut line = connect(&node);
-    line.send(format!("WATCH a {}\r\nMULTI\r\nSET a 1\r\nEXEC\r\n", "k".repeat(5000)).as_bytes());
-    assert!(line.reply().starts_with("-ERR key: 5000 bytes"));
-    assert_eq!([line.reply(), line.reply(), line.reply()], ["+OK\r\n", "+QUEUED\r\n", "*-1\r\n"]);
+    for (keys, error) in [(vec!["a", &"k".repeat(5000)], "-ERR key: 5000"), (vec!["a"; 70_000], "-ERR the request has")]
+    {
+        let watch = encoded(&[vec!["WATCH"], keys].concat());
+        line.send(format!("{watch}MULTI\r\nSET a 1\r\nEXEC\r\n").as_bytes());
+        assert!(line.reply().starts_with(error));
+        assert_eq!([line.reply(), line.reply(), line.reply()], ["+OK\r\n", "+QUEUED\r\n", "*-1\r\n"]);
+    }
     assert_eq!(line.ask("EXISTS a"), ":0\r\n");
+    node.stop();
+}
+
+#[test]
+fn the_administrator_learns_what_a_client_does_not_notice() {
+    let folder = Folder::new();
+    let mut node = start_with(&folder, SHARDS);
+    let mut line = connect(&node);
+    line.send(b"SELECT 1\r\nSELECT 2\r\nFLUSHDB\r\n");
+    assert!([line.reply(), line.reply(), line.reply()][2].contains("REDIS_CACHE_DB"));
+    let words = |count, value| (0..count).map(|key| format!(" k{key} {value}")).collect::<String>();
+    assert_eq!(line.ask(&format!("MSET{}", words(1024, "v"))), "+OK\r\n");
+    assert_eq!(line.ask(&format!("MSET{}", words(1025, "v"))), "+OK\r\n");
+    assert_eq!(line.ask(&format!("EXISTS{}", words(1025, ""))), ":1025\r\n");
+    let metrics = node.request("GET", "/metrics", b"").body;
+    for (event, count) in [("select_refused", 1), ("flush_refused", 1), ("not_atomic", 2)] {
+        assert!(metrics.contains(&format!("matrixkv_redis_events_total{{event=\"{event}\"}} {count}\n")), "{metrics}");
+    }
+    node.wait_for_log("selects a database other than 0");
+    node.wait_for_log("is not atomic");
     node.stop();
 }
 

@@ -11,7 +11,7 @@ use super::{
     draft::KeyCommand,
     info::Stats,
     parse::{Command, parse},
-    resp::{Allowed, Malformed, Reader, Reply, Request},
+    resp::{Allowed, Malformed, Reader, Reply, Request, Skip},
     script::Scripts,
     sentinel::Address,
     session::{Session, Shared},
@@ -102,11 +102,11 @@ impl Arrived {
             self.bytes += bytes;
             let fits = self.count(front);
             match request {
-                Some(_) if !fits && bytes > FREE_BYTES => self.requests.push(Request::NoMemory),
+                Some(request) if !fits && bytes > FREE_BYTES => self.requests.push(request.skip(Skip::NoMemory)),
                 Some(request) => self.requests.push(request),
                 None if self.requests.is_empty() => {
                     if !fits && self.reader.memory() > FREE_BYTES {
-                        self.reader.skip(Request::NoMemory);
+                        self.reader.skip(Skip::NoMemory);
                         self.count(front);
                     }
                     break;
@@ -173,7 +173,7 @@ async fn answer<E: Env>(
 ) -> io::Result<()> {
     let mut together = Together::default();
     for request in requests {
-        match command_of(request, batch) {
+        match command_of(request, session, batch) {
             Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
                 if !together.may_take(&on_keys) {
                     std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
@@ -200,16 +200,20 @@ async fn answer<E: Env>(
 }
 
 /// The command of a request, or the error that answers it.
-fn command_of<E: Env>(request: Request, batch: &Batch<E>) -> Result<Command, Reply> {
+fn command_of<E: Env>(request: Request, session: &mut Session<E>, batch: &Batch<E>) -> Result<Command, Reply> {
     let max = batch.front.limits.body_bytes_max;
-    let failure = match request {
+    let (name, why) = match request {
         Request::Args(args) => {
             return parse(&args, batch.front.env.unix_time().as_millis() as u64).map_err(Reply::Error);
         }
-        Request::TooLong => Failure::Invalid(format!(
+        Request::Skipped(name, why) => (name, why),
+    };
+    let failure = match why {
+        Skip::TooLong => Failure::Invalid(format!(
             "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
         )),
-        Request::NoMemory => Failure::NotNow(Full.to_string()),
+        Skip::NoMemory => Failure::NotNow(Full.to_string()),
     };
+    session.note_failure(name, &failure);
     Err(batch.error(&batch.front.caller.demand(Role::Client).err().unwrap_or(failure)))
 }

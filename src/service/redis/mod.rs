@@ -14,6 +14,7 @@ mod all_keys;
 mod batch;
 mod connection;
 mod cursors;
+mod database;
 mod decimal;
 mod draft;
 mod empty_key;

@@ -79,14 +79,17 @@ impl Watch {
         let keys = || keys.iter().map(stored);
         keys().try_for_each(|key| batch.front.caller.demand_key(&key, true))?;
         let new = keys().filter(|key| !self.seen.contains_key(key)).map(|key| (key, false)).collect();
-        let seen = self.see(new, batch).await;
-        self.is_broken |= seen.is_err();
-        for (key, seen) in seen.map_err(Halt::into_failure)? {
+        for (key, seen) in self.see(new, batch).await.map_err(Halt::into_failure)? {
             let found = seen.found.map(|found| Found { value: Bytes::new(), ..found });
             self.memory += ARG_MEMORY + key.len();
             self.seen.insert(key, Seen { found, ..seen });
         }
         Ok(())
+    }
+
+    /// A `WATCH` has failed, so `EXEC` will run nothing.
+    pub fn fail(&mut self) {
+        self.is_broken = true;
     }
 
     async fn see<E: Env>(&self, keys: BTreeMap<Bytes, bool>, batch: &Batch<E>) -> Result<Sight, Halt> {

@@ -96,7 +96,16 @@ type Arity = RangeInclusive<usize>;
 
 const ANY: usize = usize::MAX;
 
+/// Each name of a command is shorter.
+pub(super) const NAME_BYTES_MAX: usize = 32;
+
 impl Name {
+    /// The command whose first word this is.
+    pub fn of(word: &[u8]) -> Name {
+        let word = String::from_utf8_lossy(&word[..word.len().min(NAME_BYTES_MAX)]);
+        word.to_ascii_uppercase().parse().unwrap_or(Name::Unknown)
+    }
+
     /// The numbers of arguments that it may have. After `MULTI` any other number spoils the transaction, while a
     /// command with wrong arguments is queued and fails alone.
     pub fn arity(self) -> Arity {

@@ -4,7 +4,11 @@ use std::borrow::Cow;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{inline, output::Output};
+use super::{
+    inline,
+    name::{NAME_BYTES_MAX, Name},
+    output::Output,
+};
 use crate::wire::number;
 
 /// Arguments of one request. One with more cannot even be skipped.
@@ -42,13 +46,26 @@ fn malformed(why: impl Into<String>) -> Malformed {
 pub(super) enum Request {
     /// A command with its arguments.
     Args(Vec<Bytes>),
-    /// It had more bytes or arguments than are valid, and was skipped.
+    /// A command whose arguments were dropped.
+    Skipped(Name, Skip),
+}
+
+/// The reason why a request is skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Skip {
+    /// It has more bytes or arguments than are valid.
     TooLong,
-    /// The node had no memory for it, and it was skipped.
+    /// The node has no memory for it.
     NoMemory,
 }
 
 impl Request {
+    /// Drops the arguments.
+    pub fn skip(self, why: Skip) -> Request {
+        let Request::Args(args) = &self else { return self };
+        Request::Skipped(args.first().map_or(Name::Unknown, |word| Name::of(word)), why)
+    }
+
     /// The memory that it takes until it is answered.
     pub fn memory(&self) -> usize {
         let Request::Args(args) = self else { return ARG_MEMORY };
@@ -70,8 +87,10 @@ pub(super) struct Reader {
     bytes: usize,
     /// The memory of `args`.
     memory: usize,
-    /// The result, if the request is being skipped.
-    skipped: Option<Request>,
+    /// The reason, if the request is being skipped.
+    skipped: Option<Skip>,
+    /// The command of a request that is being skipped, once its first argument has arrived.
+    name: Option<Name>,
 }
 
 impl Reader {
@@ -85,11 +104,12 @@ impl Reader {
         self.memory + self.part.len()
     }
 
-    /// Drops the request that is arriving. It ends as `result`.
-    pub fn skip(&mut self, result: Request) {
-        if self.is_waiting() {
-            (self.args, self.part, self.memory) = (Vec::new(), Vec::new(), 0);
-            self.skipped.get_or_insert(result);
+    /// Drops the request that is arriving, except for the name of its command.
+    pub fn skip(&mut self, why: Skip) {
+        if self.is_waiting() && self.skipped.is_none() {
+            self.name = self.args.first().map(|word| Name::of(word));
+            self.part = self.part[..self.part.len().min(NAME_BYTES_MAX)].to_vec();
+            (self.args, self.memory, self.skipped) = (Vec::new(), 0, Some(why));
         }
     }
 
@@ -103,14 +123,15 @@ impl Reader {
                     let count = count.ok_or_else(|| malformed("invalid multibulk length"))?;
                     (self.missing, self.bytes) = (count.max(0) as usize, 0);
                     if self.missing > allowed.args {
-                        self.skip(Request::TooLong);
+                        self.skip(Skip::TooLong);
                     }
                 }
                 None => {
                     let words = inline::words(&line).ok_or_else(|| malformed("unbalanced quotes in request"))?;
                     if !words.is_empty() {
                         let is_long = words.len() > allowed.args || line.len() > allowed.bytes;
-                        return Ok(Some(if is_long { Request::TooLong } else { Request::Args(words) }));
+                        let request = Request::Args(words);
+                        return Ok(Some(if is_long { request.skip(Skip::TooLong) } else { request }));
                     }
                 }
             }
@@ -122,7 +143,10 @@ impl Reader {
             self.missing -= 1;
         }
         self.memory = 0;
-        Ok(Some(self.skipped.take().unwrap_or_else(|| Request::Args(std::mem::take(&mut self.args)))))
+        Ok(Some(match self.skipped.take() {
+            Some(why) => Request::Skipped(self.name.take().unwrap_or(Name::Unknown), why),
+            None => Request::Args(std::mem::take(&mut self.args)),
+        }))
     }
 
     /// Whether the next argument has arrived.
@@ -138,21 +162,27 @@ impl Reader {
                 let length = length.ok_or_else(|| malformed("invalid bulk length"))? as usize;
                 self.bytes += length;
                 if self.bytes > bytes_max {
-                    self.skip(Request::TooLong);
+                    self.skip(Skip::TooLong);
                 }
                 length + 2
             }
         };
         let there = left.min(input.len());
-        if self.skipped.is_none() {
-            let missing = left.saturating_sub(2);
-            self.keep(&input[..there.min(missing)], missing);
+        let mut wanted = left.saturating_sub(2);
+        if self.skipped.is_some() {
+            wanted = if self.name.is_some() { 0 } else { wanted.min(NAME_BYTES_MAX - self.part.len()) };
         }
+        self.keep(&input[..there.min(wanted)], wanted);
         input.advance(there);
         self.left = Some(left - there).filter(|left| *left > 0);
-        if self.left.is_none() && self.skipped.is_none() {
-            self.memory += ARG_MEMORY + self.part.len();
-            self.args.push(std::mem::take(&mut self.part).into());
+        if self.left.is_none() {
+            let arg = std::mem::take(&mut self.part);
+            if self.skipped.is_some() {
+                self.name.get_or_insert_with(|| Name::of(&arg));
+            } else {
+                self.memory += ARG_MEMORY + arg.len();
+                self.args.push(arg.into());
+            }
         }
         Ok(self.left.is_none())
     }
@@ -274,7 +304,12 @@ mod tests {
             }
             assert_eq!(
                 found,
-                [words(&[b"GET", b"a\r\nb\0"]), words(&[b"PING", b"x"]), Request::TooLong, words(&[b""])],
+                [
+                    words(&[b"GET", b"a\r\nb\0"]),
+                    words(&[b"PING", b"x"]),
+                    Request::Skipped(Name::Unknown, Skip::TooLong),
+                    words(&[b""])
+                ],
                 "{cut}"
             );
         }
@@ -297,14 +332,18 @@ mod tests {
 
     #[test]
     fn a_request_counts_as_it_arrives_and_may_be_skipped_at_any_point() {
-        let whole = b"*3\r\n$0\r\n\r\n$4\r\nabcd\r\n$1\r\ne\r\n";
+        let whole = b"*3\r\n$3\r\nset\r\n$4\r\nabcd\r\n$1\r\ne\r\n";
         for cut in 4..whole.len() {
             let (mut reader, mut input) = (Reader::default(), BytesMut::from(&whole[..cut]));
             assert_eq!(read(&mut reader, &mut input), Ok(None));
-            assert!(cut != 16 || reader.memory() == ARG_MEMORY + 2);
-            reader.skip(Request::NoMemory);
-            input.extend_from_slice(&[&whole[cut..], b"a b c d\r\nPING\r\n"].concat());
-            for expected in [Request::NoMemory, Request::TooLong, Request::Args(vec!["PING".into()])] {
+            assert!(cut != 19 || reader.memory() == ARG_MEMORY + 5);
+            reader.skip(Skip::NoMemory);
+            input.extend_from_slice(&[&whole[cut..], b"del b c d\r\nPING\r\n"].concat());
+            for expected in [
+                Request::Skipped(Name::Set, Skip::NoMemory),
+                Request::Skipped(Name::Del, Skip::TooLong),
+                Request::Args(vec!["PING".into()]),
+            ] {
                 assert_eq!((read(&mut reader, &mut input), reader.memory()), (Ok(Some(expected)), 0), "{cut}");
             }
         }

@@ -8,6 +8,7 @@ use super::{
     all_keys,
     batch::{Batch, FREE_BYTES, Halt, Held},
     cursors::Cursors,
+    database::Database,
     empty_key,
     glob::Pattern,
     info::{self, Stats},
@@ -53,6 +54,7 @@ pub(super) struct Session<E: Env> {
     /// The token of `AUTH`.
     token: Option<Token>,
     watch: Watch,
+    database: Database,
     is_over: bool,
 }
 
@@ -75,6 +77,7 @@ impl<E: Env> Session<E> {
             queue: None,
             token: None,
             watch: Watch::default(),
+            database: Database::default(),
             is_over: false,
         }
     }
@@ -127,9 +130,24 @@ impl<E: Env> Session<E> {
         error
     }
 
+    /// Keeps a client safe that ignores the failure of this command, or has sent the next ones without waiting.
+    pub fn note_failure(&mut self, name: Name, failure: &Failure) {
+        match name {
+            Name::Watch => self.watch.fail(),
+            // The node may be ready a moment later, and would run the commands of the transaction one by one.
+            Name::Multi if matches!(failure, Failure::NotNow(_)) => self.is_over = true,
+            // For the client the transaction is over. Its commands must not run with the next one.
+            Name::Exec | Name::Discard if self.is_queueing() => (self.queue, self.watch) = (None, Watch::default()),
+            _ => {}
+        }
+    }
+
     /// Runs a command that does not run together with others, or queues it. Without a reply the connection is over.
     pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Option<Held> {
         use Name::{Discard, Exec, Multi, Quit, Reset};
+        if let Command::Other(Name::Select, args) = &command {
+            self.database.note_request(&args[0], &batch.front);
+        }
         let is_urgent = matches!(command, Command::Other(Exec | Discard | Multi | Name::Watch | Reset | Quit, _));
         if self.is_queueing() && !is_urgent {
             return Some(self.enqueue(command, batch).into());
@@ -146,6 +164,9 @@ impl<E: Env> Session<E> {
         if name.runs_script() && matches!(result, Err(Failure::Unknown(_))) {
             self.is_over = true;
             return None;
+        }
+        if let Err(failure) = &result {
+            self.note_failure(name, failure);
         }
         let held = result.unwrap_or_else(|failure| batch.error(&failure).into());
         name.probe(&held.reply);
@@ -180,6 +201,9 @@ impl<E: Env> Session<E> {
 
     /// Answers a command without keys, or finds the script that it names.
     async fn job(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Job, Failure> {
+        if name == Name::Select {
+            self.database.select(&args[0], &batch.front);
+        }
         let Shared { scripts, address, stats, .. } = &*self.shared;
         Ok(Job::Answered(match name {
             _ if name.runs_script() => match scripts.call(name, args, batch).await.map_err(Halt::into_failure)? {
@@ -221,6 +245,7 @@ impl<E: Env> Session<E> {
         };
         let Some(watched) = watched else { return Ok(Reply::NilList.into()) };
         let name = self.name.clone();
+        let is_other_database = self.database.is_other;
         let replies_max = self.front.limits.body_bytes_max;
         let result = async {
             let mut memory = Tally::default();
@@ -231,6 +256,7 @@ impl<E: Env> Session<E> {
         let result = result.await;
         if !matches!(result, Ok(Held { reply: Reply::List(_), .. })) {
             self.name = name;
+            self.database.is_other = is_other_database;
         }
         result
     }
@@ -276,6 +302,7 @@ impl<E: Env> Session<E> {
             }
             (Name::Scan, [cursor, options @ ..]) => batch.with_memory(|| self.scan(batch, cursor, options)).await,
             (Name::FlushDb | Name::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
+                self.database.check_flush(&batch.front)?;
                 all_keys::flush(&batch.front).await.map(Held::from)
             }
             _ => Ok(Reply::Error(SYNTAX.into()).into()),
@@ -297,6 +324,7 @@ impl<E: Env> Session<E> {
             (Name::Reset, _) => {
                 (self.queue, self.watch) = (None, Watch::default());
                 (self.token, self.protocol, self.name) = (None, 2, Bytes::new());
+                self.database.is_other = false;
                 Reply::status("RESET")
             }
             (Name::Client, [subcommand, rest @ ..]) => self.client(&word_of(subcommand), rest),

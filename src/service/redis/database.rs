@@ -1,0 +1,54 @@
+//! The database that a client believes it has selected. There is only database 0, but Laravel and ioredis go on after a
+//! refused `SELECT 1`. Clearing their cache would then delete the keys of all other programs.
+
+use bytes::Bytes;
+
+use crate::{client::Failure, env::Env, front::Front, log, metrics::RedisEvent, wire::number};
+
+/// The effect of the `SELECT` commands of a connection.
+#[derive(Default)]
+pub(super) struct Database {
+    /// Whether the client may believe that it uses another database.
+    pub is_other: bool,
+    /// A connection is counted and logged once.
+    is_reported: bool,
+}
+
+impl Database {
+    /// Notes a `SELECT` that is run.
+    pub fn select<E: Env>(&mut self, index: &Bytes, front: &Front<E>) {
+        self.is_other = false;
+        self.note_request(index, front);
+    }
+
+    /// Notes a `SELECT` that may be refused before it is run, for instance because the node is starting.
+    pub fn note_request<E: Env>(&mut self, index: &Bytes, front: &Front<E>) {
+        if number(index) == Some(0) {
+            return;
+        }
+        self.is_other = true;
+        if !std::mem::replace(&mut self.is_reported, true) {
+            front.count_redis(RedisEvent::SelectRefused);
+            log::warn!(
+                from = front.client_address(),
+                user = front.caller.name(),
+                "a Redis client selects a database other than 0, and may go on in database 0; set its database to 0"
+            );
+        }
+    }
+
+    /// Whether the connection may delete all keys.
+    pub fn check_flush<E: Env>(&self, front: &Front<E>) -> Result<(), Failure> {
+        if !self.is_other {
+            return Ok(());
+        }
+        front.count_redis(RedisEvent::FlushRefused);
+        // phpredis raises an exception for `NOPERM`. For `ERR` it returns false, and nobody would read the advice.
+        Err(Failure::Denied(
+            "nothing is deleted: SELECT was refused, so this would flush database 0, which all clients share. Give \
+             this client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in \
+             Laravel, db in ioredis, or /0 in the URL), or send SELECT 0"
+                .into(),
+        ))
+    }
+}
