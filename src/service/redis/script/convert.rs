@@ -66,6 +66,14 @@ impl Replier<'_> {
         if let Some(text) = self.field(table, "ok")? {
             return Ok(Reply::Status(text.into()));
         }
+        if let Some(digits) = self.field(table, "big_number")? {
+            return Ok(Reply::text(digits));
+        }
+        if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
+            && let text @ Value::String(_) = verbatim.raw_get("string")?
+        {
+            return self.reply(&text, depth);
+        }
         let double: Value = table.raw_get("double")?;
         if let Some(number) = double.as_number().or(double.as_integer().map(|number| number as f64)) {
             return Ok(Reply::text(number.to_string().to_ascii_lowercase()));

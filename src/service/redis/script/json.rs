@@ -24,7 +24,7 @@ pub(super) enum DecodeError {
 /// The value of a JSON text, in which `null` is `cjson.null`.
 pub(super) fn decode(lua: &Lua, budget: &Budget, text: &[u8]) -> Result<Value, DecodeError> {
     let mut parser = Parser { lua, budget, text, at: 0 };
-    let value = parser.value(0)?;
+    let value = parser.value()?;
     // cjson reads a C string, which ends at a zero byte.
     if matches!(parser.peek(), None | Some(0)) { Ok(value) } else { Err(parser.expected("the end")) }
 }
@@ -37,32 +37,51 @@ struct Parser<'a> {
     at: usize,
 }
 
-impl<'a> Parser<'a> {
-    fn value(&mut self, depth: usize) -> Result<Value, DecodeError> {
-        self.budget.spend(1)?;
-        match self.peek() {
-            Some(b'[' | b'{') if depth >= DEPTH_MAX => Err(self.expected("fewer nested data structures")),
-            Some(b'[') => self.table(b']', depth).map(Value::Table),
-            Some(b'{') => self.table(b'}', depth).map(Value::Table),
-            Some(b'"') => self.string(),
-            _ => self.literal(),
-        }
-    }
+/// An array or an object whose closing bracket is still to come.
+struct OpenTable {
+    table: Table,
+    /// That bracket.
+    end: u8,
+    items: i64,
+}
 
-    /// An array or an object, from its opening bracket to `end`.
-    fn table(&mut self, end: u8, depth: usize) -> Result<Table, DecodeError> {
-        self.at += 1;
-        let table = self.lua.create_table()?;
-        let mut count = 0;
-        while !self.skip(end) {
-            if count > 0 && !self.skip(b',') {
+impl<'a> Parser<'a> {
+    /// This is a loop, because [`DEPTH_MAX`] recursive calls can overflow the stack of the thread.
+    fn value(&mut self) -> Result<Value, DecodeError> {
+        let mut open = Vec::new();
+        let root = self.begin_value(&mut open)?;
+        while let Some(innermost) = open.last_mut() {
+            if self.skip(innermost.end) {
+                open.pop();
+                continue;
+            }
+            if innermost.items > 0 && !self.skip(b',') {
                 return Err(self.expected("a comma or a closing bracket"));
             }
-            count += 1;
-            let key = if end == b'}' { self.field_name()? } else { Value::Integer(count) };
-            table.raw_set(key, self.value(depth + 1)?)?;
+            innermost.items += 1;
+            let key = if innermost.end == b'}' { self.field_name()? } else { Value::Integer(innermost.items) };
+            let table = innermost.table.clone();
+            table.raw_set(key, self.begin_value(&mut open)?)?;
         }
-        Ok(table)
+        Ok(root)
+    }
+
+    /// The next value. A table is still empty, and is added to `open`.
+    fn begin_value(&mut self, open: &mut Vec<OpenTable>) -> Result<Value, DecodeError> {
+        self.budget.spend(1)?;
+        let end = match self.peek() {
+            Some(b'[') => b']',
+            Some(b'{') => b'}',
+            Some(b'"') => return self.string(),
+            _ => return self.literal(),
+        };
+        if open.len() >= DEPTH_MAX {
+            return Err(self.expected("fewer nested data structures"));
+        }
+        self.at += 1;
+        let table = self.lua.create_table()?;
+        open.push(OpenTable { table: table.clone(), end, items: 0 });
+        Ok(Value::Table(table))
     }
 
     fn field_name(&mut self) -> Result<Value, DecodeError> {

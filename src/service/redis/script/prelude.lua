@@ -87,12 +87,16 @@ function unpack(list, first, last)
 end
 
 function table.insert(list, ...)
-    if select("#", ...) == 2 then spend(abs(#list - whole((...)))) end
-    return insert(list, ...)
+    if select("#", ...) ~= 2 then return insert(list, ...) end
+    local at, value = ...
+    at = whole(at)
+    if at < #list then spend(#list - at) end
+    return insert(list, at, value)
 end
 
 function table.remove(list, at)
-    if at ~= nil then spend(abs(#list - whole(at))) end
+    at = whole(at, #list)
+    if at < #list then spend(#list - at) end
     return remove(list, at)
 end
 
