@@ -23,7 +23,7 @@ if [ "${1:-}" = soak ]; then
     command -v tclsh >/dev/null || missing+=(tcl)
     # Stores that the simulator finds stale, or not.
     command -v etcd >/dev/null || missing+=(etcd-server)
-    for package in libhiredis-dev libredis-perl php-cli php-redis ruby-redis node-redis; do
+    for package in libhiredis-dev libredis-perl make php-cli php-dev php-redis ruby-redis node-redis; do
         dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package")
     done
     # Run the programs of the documentation.
