@@ -15,6 +15,15 @@ pub(super) struct Growth {
     tick: Option<u64>,
 }
 
+impl Growth {
+    /// The group ticks again. The time for which it was quiet must not count as latency of its followers.
+    pub fn count_anew(&mut self, now: Instant) {
+        for (_, time) in &mut self.at_ticks {
+            *time = now;
+        }
+    }
+}
+
 impl<M: Machine> Group<M> {
     /// After raft-rs has had a tick: takes its heartbeats back while appends stand for them.
     pub(super) fn spare_heartbeats(&mut self) {

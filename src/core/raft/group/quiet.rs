@@ -60,6 +60,7 @@ impl<M: Machine> Group<M> {
         self.quorum.heard_at.iter_mut().filter(|(id, _)| !absent.contains(id)).for_each(|(_, at)| *at = ticks);
         self.quiescence.is_quiet = false;
         self.reads.count_anew(self.now());
+        self.growth.count_anew(self.now());
         if self.leads() {
             self.raft.raft.election_elapsed = 0;
         }
