@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Edit;
+use super::{Edit, WriteId};
 
 /// A value: any bytes.
 pub type Value = Bytes;
@@ -39,17 +39,6 @@ impl When {
             When::Present => version.is_some(),
             When::Version(wanted) => version == Some(wanted),
         }
-    }
-}
-
-/// The id of a write and its copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteId(pub(super) [u8; 16]);
-
-impl WriteId {
-    /// Its bytes.
-    pub fn bytes(self) -> [u8; 16] {
-        self.0
     }
 }
 

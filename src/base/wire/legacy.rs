@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     Answer, DataReply, Edit, Exported, Found, HeldView, Judged, Lifetime, Op, RangeAnswer, RangeOp, Read, ReadDetail,
-    Refusal, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
+    Refusal, Sequence, TxnAnswer, TxnOp, When, Write, WriteDetail, WriteId, Written, encode,
 };
 use crate::types::{ClusterVersion, KeyRange};
 
@@ -127,7 +127,13 @@ impl Write {
     pub fn once(self, name: &[u8]) -> Write {
         // A copy may come through a node of another build, which must find the same id.
         let hash = xxh3_128(&encode(&(name, self.when, self.change_with_id(), self.lifetime)));
-        Write { id: Some(WriteId(hash.to_be_bytes())), ..self }
+        Write { id: Some(WriteId::named(hash.to_be_bytes())), ..self }
+    }
+
+    /// As [`Self::once`], for a write at this place in a client session.
+    pub fn in_session(self, sequence: Sequence) -> Write {
+        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.change_with_id(), self.lifetime));
+        Write { id: Some(id), ..self }
     }
 
     fn change_with_id(&self) -> Change<'_> {
@@ -160,6 +166,7 @@ impl Op {
     #[inline]
     pub fn since(&self) -> ClusterVersion {
         match OpForm::of(self) {
+            OpForm::Once(Once(.., id)) if id.sequence().is_some() => ClusterVersion::SESSIONS,
             OpForm::Update(Update(_, _, _, Lifetime::Until { .. }, _))
             | OpForm::Once(Once(_, _, _, Lifetime::Until { .. }, _)) => ClusterVersion::TRANSACTIONS,
             OpForm::Txn(op) => op.since(),
@@ -376,7 +383,8 @@ mod tests {
         let op = |when, edit, lifetime, detail| Op::Write(write(when, edit, lifetime, detail));
         let export = |view, wants_lifetimes| Op::Export { from: "k".into(), view, bytes_max: 9, wants_lifetimes };
         let range = KeyRange { start: "a".into(), end: "z".into() };
-        let once = Write { id: Some(WriteId(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
+        let once =
+            Write { id: Some(WriteId::named(*b"0123456789abcdef")), ..write(When::Absent, put(), Millis(9), Number) };
         let requests: [(Op, &[u8], u16); 17] = [
             (read(ReadDetail::Value), b"\x00\x01k", 1),
             (Op::set("k".into(), "v".into()), b"\x01\x01k\x01v", 1),
@@ -437,7 +445,7 @@ mod tests {
     #[test]
     fn an_id_is_the_hash_that_the_releases_compute() {
         let id = |edit| write(When::Version(7), edit, Lifetime::Millis(9), WriteDetail::Version).once(b"id").id;
-        let hash = |bytes: &[u8]| Some(WriteId(xxh3_128(bytes).to_be_bytes()));
+        let hash = |bytes: &[u8]| Some(WriteId::named(xxh3_128(bytes).to_be_bytes()));
         assert_eq!(id(put()), hash(b"\x0b\x02id\x03\x07\x00\x01v\x02\x09"));
         assert_eq!(id(Edit::Remove), hash(b"\x0b\x02id\x03\x07\x01\x02\x09"));
     }

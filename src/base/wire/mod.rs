@@ -28,6 +28,7 @@ mod sound;
 mod traffic;
 mod txn;
 mod watch;
+mod write_id;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -41,9 +42,7 @@ pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
 pub use health::{Health, Oversight, Problem, Severity};
-pub use key::{
-    Found, Judged, Lifetime, Read, ReadDetail, Value, Versioned, When, Write, WriteDetail, WriteId, Written,
-};
+pub use key::{Found, Judged, Lifetime, Read, ReadDetail, Value, Versioned, When, Write, WriteDetail, Written};
 pub use knowledge::{Inventory, Knowledge, Policy};
 pub use nodes::{MemberInfo, StoreInfo, StoreState};
 pub use program::{Change, KEYS_MAX, KeyUse, Program, Ran, Slot, Step, StepResult, Test};
@@ -57,6 +56,7 @@ pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, Snapshot
 pub use traffic::Traffic;
 pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
+pub use write_id::{Sequence, StaleNumber, WriteId};
 
 use crate::types::{
     CallId, Epoch, FolderVersion, Incarnation, KeyRange, NodeToken, Peer, ReplicaId, ShardId, ShardRoute, StoreId,

@@ -243,7 +243,7 @@ impl Program {
 
     /// Its id, where a client calls it `name`. Under the same name another program has another id.
     pub fn id(&self, name: &[u8]) -> WriteId {
-        WriteId(xxh3_128(&encode(&(name, self))).to_be_bytes())
+        WriteId::named(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
     /// Evaluates it on one slot for each of [`Self::keys`]. After an error, no slot counts.

@@ -147,6 +147,9 @@ impl TxnOp {
     /// The first version of a cluster whose nodes know it.
     pub fn since(&self) -> ClusterVersion {
         match self {
+            TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. }) if id.sequence().is_some() => {
+                ClusterVersion::SESSIONS
+            }
             TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
             TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
             TxnOp::Run(..)
@@ -234,7 +237,7 @@ impl TxnOp {
     /// removed and none stays held.
     pub fn may_grow(&self) -> bool {
         match self {
-            TxnOp::Run(program, id) => id.is_some() || !program.only_removes(),
+            TxnOp::Run(program, id) => id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(),
             TxnOp::Hold(take) => take.may_grow,
             TxnOp::Commit(_, program, _) => !program.only_removes(),
             _ => false,

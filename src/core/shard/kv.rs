@@ -3,7 +3,13 @@
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Content, Head, Row, Sums, removals::Removals, row::value_of, tail::Tail};
+use super::{
+    Content, Head, Row, Sums,
+    removals::Removals,
+    row::value_of,
+    sessions::{SessionTable, Sessions},
+    tail::Tail,
+};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
@@ -40,6 +46,11 @@ pub struct KvMachine {
     pub(super) fence: u64,
     #[serde(deserialize_with = "zero_if_missing")]
     pub(super) tail: Option<Box<Tail>>,
+    #[serde(deserialize_with = "zero_if_missing")]
+    pub(super) sessions: Sessions,
+    /// The entries of `sessions`, only while the machine travels in a snapshot, a split or a merge.
+    #[serde(deserialize_with = "zero_if_missing")]
+    pub(super) packed_sessions: SessionTable,
     #[serde(skip)]
     pub(super) removals: Removals,
     /// Whether a command had a time since the last call of `take_is_timed`.
@@ -139,6 +150,8 @@ impl KvMachine {
             time: 0,
             fence: 0,
             tail: None,
+            sessions: Sessions::default(),
+            packed_sessions: SessionTable::default(),
             removals: Removals::since(revision),
             is_timed: false,
             bytes_read: 0,

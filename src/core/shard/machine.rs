@@ -35,7 +35,8 @@ impl Machine for KvMachine {
             Command::RemovePeer { conf_ver, replica } => Ok(self.remove_peer(conf_ver, replica)),
             Command::PrepareSplit { epoch_version, key, shard } => Ok(self.prepare_split(epoch_version, key, shard)),
             Command::Split { epoch, shard, replicas, left, is_pinned } => {
-                self.split(epoch, shard, &replicas, left, is_pinned)
+                let sessions = self.sessions.load(self.shard.id, batch)?;
+                self.split(epoch, shard, &replicas, left, is_pinned, sessions)
             }
             Command::DeleteRange { epoch_version, range } => self.delete_range(epoch_version, &range, batch),
             Command::Pin { epoch_version } => Ok(self.pin(epoch_version)),
@@ -134,13 +135,14 @@ impl Machine for KvMachine {
         std::mem::take(&mut self.is_timed)
     }
 
-    /// The row alone. Keys and values travel in chunks.
-    fn snapshot(row: &[u8], _view: &View) -> Result<Vec<u8>, EngineError> {
-        Ok(row.to_vec())
+    /// The row and the client sessions. Keys and values travel in chunks.
+    fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
+        Ok(decode::<KvMachine>(row)?.pack_sessions(view)?.row())
     }
 
-    fn install(snapshot: &[u8], _batch: &mut Batch) -> Result<KvMachine, EngineError> {
+    fn install(snapshot: &[u8], batch: &mut Batch) -> Result<KvMachine, EngineError> {
         let mut machine = decode::<KvMachine>(snapshot)?.opened();
+        machine.unpack_sessions(batch)?;
         machine.events.push(Event::DescriptorChanged { shard: machine.shard.clone(), removed: None });
         Ok(machine)
     }
@@ -151,7 +153,7 @@ impl Machine for KvMachine {
 }
 
 fn row_use(write: &Write) -> RowUse {
-    match (write.id, write.when, &write.edit) {
+    match (write.id.filter(|id| id.is_kept_in_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowUse::Reads,
         // The row is written again to remember the id, also where the condition fails and the value stays.
         (Some(_), ..) => RowUse::Copies,

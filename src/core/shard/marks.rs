@@ -8,13 +8,25 @@ use crate::types::ShardId;
 /// The row ends after the last field that is in use.
 impl Serialize for KvMachine {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let optional = [self.time > 0, self.fence > 0, self.tail.is_some()];
+        let optional = [
+            self.time > 0,
+            self.fence > 0,
+            self.tail.is_some(),
+            self.sessions.is_used(),
+            !self.packed_sessions.is_empty(),
+        ];
         let used = optional.iter().rposition(|is_used| *is_used).map_or(0, |last| last + 1);
         let mut row = serializer.serialize_tuple(1 + used)?;
         row.serialize_element(&(&self.shard, self.sums, &self.preparation, self.revision))?;
         [self.time, self.fence].iter().take(used).try_for_each(|number| row.serialize_element(number))?;
-        if self.tail.is_some() {
+        if used > 2 {
             row.serialize_element(&self.tail)?;
+        }
+        if used > 3 {
+            row.serialize_element(&self.sessions)?;
+        }
+        if used > 4 {
+            row.serialize_element(&self.packed_sessions)?;
         }
         row.end()
     }

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::{Event, KvMachine, Preparation, Reply, Sums, tail::Tail};
+use super::{Event, KvMachine, Preparation, Reply, Sums, sessions::SessionTable, tail::Tail};
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
@@ -35,6 +35,7 @@ impl KvMachine {
         replicas: &[ReplicaId],
         left: Sums,
         is_pinned: bool,
+        sessions: SessionTable,
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         let is_stale = if planted(Bug::DropEpochCheck) { false } else { is_stale };
@@ -59,6 +60,9 @@ impl KvMachine {
             revision,
             time: self.time,
             fence,
+            // A session does not know the key of its last write, so both halves keep all of them.
+            sessions: self.sessions,
+            packed_sessions: sessions,
             ..KvMachine::new(self.right_of(&key, shard, replicas), self.sums.minus(left))
         }
         .opened();
@@ -130,10 +134,16 @@ mod tests {
         machine.prepare_split(4, Bytes::from_static(b"c\xff"), ShardId(2));
         let epoch = machine.shard.epoch;
         assert!(
-            matches!(machine.split(epoch, ShardId(3), &[], Sums::default(), false), Ok(Reply::StaleEpoch(_))),
+            matches!(
+                machine.split(epoch, ShardId(3), &[], Sums::default(), false, SessionTable::default()),
+                Ok(Reply::StaleEpoch(_))
+            ),
             "another job's"
         );
-        assert!(matches!(machine.split(epoch, ShardId(2), &[], Sums::default(), false), Ok(Reply::Changed(_))));
+        assert!(matches!(
+            machine.split(epoch, ShardId(2), &[], Sums::default(), false, SessionTable::default()),
+            Ok(Reply::Changed(_))
+        ));
         let [Event::Split { left, right }] = &machine.events[..] else { panic!() };
         let right = &right.shard;
         assert_eq!(
@@ -142,7 +152,10 @@ mod tests {
         );
         assert_eq!((left.epoch.version, right.epoch.version), (5, 5));
         assert!(
-            matches!(machine.split(epoch, ShardId(2), &[], Sums::default(), false), Ok(Reply::StaleEpoch(_))),
+            matches!(
+                machine.split(epoch, ShardId(2), &[], Sums::default(), false, SessionTable::default()),
+                Ok(Reply::StaleEpoch(_))
+            ),
             "it is done once"
         );
     }

@@ -120,13 +120,6 @@ impl Applying<'_> {
         }
     }
 
-    /// The result of the earlier request with this id, if the key remembers one.
-    fn remembered(&self, open: &Open, id: WriteId) -> Result<Option<Judged>, Reply> {
-        let mut writes = open.row.writes.clone();
-        writes.forget(self.machine.time);
-        writes.find(id).map_err(Reply::KeyIsBusy)
-    }
-
     fn found(&self, open: &Open, needs_value: bool) -> Option<Found> {
         open.row.content.as_ref().map(|content| content.found(self.machine.time, needs_value))
     }
@@ -148,13 +141,15 @@ impl Applying<'_> {
                 probe!("a program does not fit the shard of its first key");
                 return Ok(Ok(TxnAnswer::Spans));
             }
-            let open = self.open(key, key_use.needs_value || id.is_some_and(|(_, of)| of == key))?;
+            let open =
+                self.open(key, key_use.needs_value || id.is_some_and(|(id, of)| of == key && id.is_kept_in_row()))?;
             let held = open.held();
             let held = if planted(Bug::RunOverHold) { None } else { held };
             if let Some(held) = held {
                 return Ok(Err(held));
             }
-            match id.filter(|(_, of)| *of == key).map_or(Ok(None), |(id, _)| self.remembered(&open, id)) {
+            let own_id = id.filter(|(_, of)| *of == key).map(|(id, _)| id);
+            match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
                 Ok(Some(judged)) => return Ok(Ok(TxnAnswer::Ran(Ran { is_then: judged.is_done, results: None }))),
                 Err(busy) => return Ok(Err(busy)),
@@ -174,10 +169,13 @@ impl Applying<'_> {
             Err(why) => return Ok(Err(Reply::Invalid(why))),
         };
         self.machine.revision = version;
+        if let Some((id, _)) = id {
+            self.machine.record_in_session(id, Judged { is_done: ran.is_then, version: None }, self.batch)?;
+        }
         let mut slots = slots.drain(..);
         for (open, Slot { change, .. }) in rows.iter_mut().zip(&mut slots) {
             let remember = id.filter(|(_, of)| *of == open.key).map(|(id, _)| (id, ran.is_then));
-            if change.is_some() || remember.is_some() {
+            if change.is_some() || remember.is_some_and(|(id, _)| id.is_kept_in_row()) {
                 self.batch.applies_part(program.bytes_after(open.key));
                 self.write(open, Some(Effect { version, change, remember }));
             }
@@ -247,7 +245,8 @@ impl Applying<'_> {
             } else if *key == holder.anchor && self.is_fenced(holder.id) {
                 return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
             }
-            match write_id.iter().find(|(of, _)| of == key).map_or(Ok(None), |(_, id)| self.remembered(&open, *id)) {
+            let own_id = write_id.iter().find(|(of, _)| of == key).map(|(_, id)| *id);
+            match self.machine.earlier_try(own_id, &open.row.writes, self.batch)? {
                 Ok(None) => rows.push(open),
                 Ok(Some(judged)) => return Ok(Ok(TxnAnswer::Remembered(judged))),
                 Err(busy) => return Ok(Err(busy)),
@@ -323,6 +322,9 @@ impl Applying<'_> {
             let Some(hold) = open.row.hold.as_ref().filter(|hold| hold.holder.id == id) else { continue };
             let reserved = effect.filter(|effect| hold.reserved == Some(effect.version));
             let reserved = if planted(Bug::SettleAnyVersion) { effect } else { reserved };
+            if let Some((id, is_done)) = reserved.and_then(|effect| effect.remember) {
+                self.machine.record_in_session(id, Judged { is_done, version: None }, self.batch)?;
+            }
             self.release(open, reserved);
         }
         Ok(keys.len())
@@ -383,7 +385,7 @@ fn apply(Effect { version, change, remember }: Effect, row: &mut Row, time: u64)
         None => {}
     }
     row.writes.forget(time);
-    if let Some((id, is_done)) = remember {
+    if let Some((id, is_done)) = remember.filter(|(id, _)| id.is_kept_in_row()) {
         row.writes.add(id, Judged { is_done, version: row.content.as_ref().map(|content| content.version) }, time);
     }
 }

@@ -30,14 +30,14 @@ impl KvMachine {
             return Ok(Reply::Held(key, hold.holder.clone()));
         }
         writes.forget(self.time);
-        match id.map_or(Ok(None), |id| writes.find(id)) {
+        match self.earlier_try(id, &writes, batch)? {
             Ok(None) => {}
             Ok(Some(judged)) => {
                 probe!("a retry meets the result of its first try");
                 probe!(old.map(|old| old.version) != judged.version, "a retry arrives after its key has changed again");
                 return Ok(Reply::Written(written(detail, judged, 0, None), None));
             }
-            Err(why) => return Ok(Reply::KeyIsBusy(why)),
+            Err(refusal) => return Ok(refusal),
         }
         probe!(
             old.as_ref().is_some_and(|old| old.expiry.is_some_and(|expiry| expiry < self.time)),
@@ -50,13 +50,15 @@ impl KvMachine {
             Err(why) => return Ok(Reply::Invalid(why)),
         };
         let judged = Judged { is_done, version: content.as_ref().map(|content| content.version) };
-        if let Some(id) = id {
-            writes.add(id, judged, self.time);
+        match id {
+            Some(id) if id.is_kept_in_row() => writes.add(id, judged, self.time),
+            Some(id) => self.record_in_session(id, judged, batch)?,
+            None => {}
         }
         probe!(!is_done && id.is_some(), "a write with an id is remembered although its condition fails");
         let row =
             Row { content, writes, hold, named_end: if is_done { lifetime.named_end(named_end) } else { named_end } };
-        if is_done || id.is_some() {
+        if is_done || id.is_some_and(WriteId::is_kept_in_row) {
             let stored = Stored::with_sums(sums, old.as_ref());
             self.replace(key, stored, &row, Cause::Write { id: id.map(WriteId::bytes), is_done }, batch);
         }
@@ -130,7 +132,7 @@ impl KvMachine {
 
 /// Whether the write or its answer may have the old value in it.
 pub(crate) fn needs_old_value(write: &Write) -> bool {
-    let keeps_row = write.id.is_some() && write.when != When::Always;
+    let keeps_row = write.id.is_some_and(WriteId::is_kept_in_row) && write.when != When::Always;
     !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.detail == WriteDetail::OldValue || keeps_row
 }
 

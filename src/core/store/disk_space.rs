@@ -87,7 +87,11 @@ impl Store {
     pub(super) fn check_disk_space(&self, op: &Op) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_grow() && !op.is_read());
         let is_harmless = is_harmless || matches!(op, Op::Range(op) if matches!(**op, RangeOp::Absorb { .. }));
-        let is_refused = if is_harmless || op.only_removes() && !op.may_repeat() {
+        let leaves_row = match op {
+            Op::Write(write) => write.id.is_some_and(|id| id.is_kept_in_row()),
+            _ => op.may_repeat(),
+        };
+        let is_refused = if is_harmless || op.only_removes() && !leaves_row {
             // Deletions free space in the end, unless the key has to remember them.
             self.has_no_space_for_entries()
         } else {

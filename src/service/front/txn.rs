@@ -49,6 +49,11 @@ impl<E: Env> Front<E> {
     /// Runs a program. With a `name`, a copy of the request changes nothing.
     pub async fn transact(&self, program: Program, name: Option<&[u8]>) -> Result<Ran, Failure> {
         let id = name.map(|name| program.id(name));
+        self.transact_as(program, id).await
+    }
+
+    /// Runs a program. With an `id`, a copy of the request changes nothing.
+    pub(crate) async fn transact_as(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
         let run = Arc::new(TxnOp::Run(program, id));
         let is_one_command = self.check_program(program_of(&run))?;
         self.measured("txn", self.run(&run, id, is_one_command)).await
@@ -139,7 +144,8 @@ impl<E: Env> Front<E> {
             let seen = Box::pin(self.read_at_once(&keys)).await?;
             return Ok(self.evaluate(program, &keys, &seen)?.0);
         };
-        let (may_grow, id) = (id.is_some() || !program.only_removes(), id.map(|id| (place_of_id, id)));
+        let (may_grow, id) =
+            (id.is_some_and(WriteId::is_kept_in_row) || !program.only_removes(), id.map(|id| (place_of_id, id)));
         let mut wanted = Wanted { uses: &uses, id, may_grow, waits: false, deadline };
         let mut may_be_done = false;
         if let Some(tried) = tried {

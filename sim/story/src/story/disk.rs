@@ -77,9 +77,9 @@ impl Drop for Disk {
     }
 }
 
-/// All rows of a store. The table `Meta` belongs to the engine and the node.
+/// All rows of a store. Except for client sessions, the table `Meta` belongs to the engine and the node.
 fn rows(view: &View) -> Rows {
-    let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Meta);
     let rows_of = |table| view.scan(table, &[], &[]).unwrap().map(move |row| (table, row.unwrap()));
-    tables.flat_map(rows_of).map(|(table, (key, value))| (table, key, value)).collect()
+    let all = Table::ALL.iter().copied().flat_map(rows_of).map(|(table, (key, value))| (table, key, value));
+    all.filter(|(table, key, _)| *table != Table::Meta || key.starts_with(b"session/")).collect()
 }

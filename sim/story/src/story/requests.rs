@@ -5,7 +5,7 @@ use matrixkv::{
     store::{Input, Ticket},
     types::{Epoch, Incarnation, KeyRange, ShardRoute, StoreId},
     wire::{
-        Answer, DataReply, DataRequest, Edit, HeldView, Lifetime, Op, Read, ReadDetail, Refusal, When, Write,
+        Answer, DataReply, DataRequest, Edit, HeldView, Lifetime, Op, Read, ReadDetail, Refusal, Sequence, When, Write,
         WriteDetail,
     },
 };
@@ -110,7 +110,13 @@ impl Cluster {
             "once" => {
                 let edit = if words.word(3) == "remove" { Edit::Remove } else { put() };
                 let write = write(edit, lifetime.unwrap_or(Lifetime::Forever), WriteDetail::Version);
-                Op::Write(write.once(words.word(5).as_bytes()))
+                let id = words.word(5);
+                Op::Write(
+                    match id.split_once(':').and_then(|(session, number)| Some((session, number.parse().ok()?))) {
+                        Some((session, number)) => write.in_session(Sequence::new("", session.as_bytes(), number)),
+                        None => write.once(id.as_bytes()),
+                    },
+                )
             }
             "edit" => Op::Write(write(edit(words), lifetime.unwrap_or(Lifetime::Keep), WriteDetail::OldValue)),
             "scan" => {

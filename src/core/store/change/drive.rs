@@ -50,7 +50,7 @@ impl Store {
     pub(in crate::store) fn split_off(
         &mut self,
         left: Shard,
-        right: KvMachine,
+        mut right: KvMachine,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let parent = self.replicas.group(left.id).expect("it has just applied its split");
@@ -74,6 +74,7 @@ impl Store {
             self.keys.discard(shard.id, ReplicaId::NONE, shard.range, batch);
             return Ok(());
         };
+        right.unpack_sessions(batch)?;
         Group::write_first(shard.id, replica, &shard.peers, &right, batch)?;
         probe!(leads && !was_proposed_here, "a leader applies a split that an earlier leader proposed");
         let was_proposed_here =

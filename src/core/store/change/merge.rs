@@ -194,7 +194,7 @@ impl Merges {
         }
         // Lifetimes go on while the shard is frozen.
         let time = machine.time().max(time);
-        let right = Frozen { machine: machine.clone().at(time).row().into(), rows };
+        let right = Frozen { machine: machine.clone().at(time).pack_sessions(view)?.row().into(), rows };
         if KvMachine::of_frozen(&right).is_none() {
             return Err(EngineError::Damaged(format!("the rows of {shard} are not those that it has counted")));
         }

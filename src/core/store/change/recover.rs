@@ -15,7 +15,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::Group,
-    shard::{KvMachine, Sums},
+    shard::{KvMachine, Sums, erase_sessions},
     store::{Store, StoreConfig, lifecycle::replica::State},
     types::{Epoch, Fact, Instant, KeyRange, Shard, ShardId},
     wire::{Leaderless, RaftMessage, Recovery},
@@ -202,6 +202,7 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let old = self.erase(source, batch);
+        erase_sessions(source, batch)?;
         let machine = old.machine().expect("a source has data");
         let held = self.keys.release(source).expect("a replica with data holds its keys");
         let mut ranges = Vec::new();
@@ -222,7 +223,7 @@ impl Store {
                 self.write_tombstone(id, replica, batch);
             }
             let successor = KvMachine::new(shard.clone(), sums).at(machine.time()).with_fence_of(machine);
-            let successor = successor.with_tail_of(machine);
+            let successor = successor.with_tail_of(machine).after_sessions_of(machine);
             let successor = if planted(Bug::ReuseVersions) {
                 let mut reusing = successor;
                 reusing.revision = machine.revision;

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     engine::{EngineError, Table, View, shard_of},
     raft::GroupRow,
-    shard::{KvMachine, Sums},
+    shard::{KvMachine, Sums, shards_with_sessions},
     types::{KeyRange, ShardId, brief},
     wire::decode,
 };
@@ -79,7 +79,32 @@ pub fn inspect(view: &View) -> Result<Inspection, EngineError> {
     let owners = owners(view, &mut found)?;
     inspect_rows(view, &owners, &mut found)?;
     inspect_logs(view, &mut found)?;
+    inspect_sessions(view, &mut found)?;
     Ok(found)
+}
+
+/// Each replica has the client sessions that it has counted, and no others are left.
+fn inspect_sessions(view: &View, found: &mut Inspection) -> Result<(), EngineError> {
+    let mut unowned = std::collections::BTreeSet::from_iter(shards_with_sessions(view)?);
+    for row in view.scan(Table::Group, &[], &[])? {
+        let (key, row) = row?;
+        let shard = shard_of(&key)?;
+        match replica(shard, &row) {
+            Ok(Some(machine)) if machine.has_sessions() => {
+                if let Err(why) = machine.pack_sessions(view) {
+                    found.fault(why.to_string());
+                }
+            }
+            Ok(_) => continue,
+            // The unreadable replica is a fault already.
+            Err(_) => {}
+        }
+        unowned.remove(&shard);
+    }
+    for shard in unowned {
+        found.fault(format!("client sessions of {shard} are left without a replica that counts them"));
+    }
+    Ok(())
 }
 
 fn count(view: &View, table: Table) -> Result<u64, EngineError> {

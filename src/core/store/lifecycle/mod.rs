@@ -35,7 +35,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::Group,
-    shard::KvMachine,
+    shard::{KvMachine, erase_sessions},
     types::{Epoch, Fact, ReplicaId, Shard, ShardId},
 };
 
@@ -245,6 +245,7 @@ impl Store {
             }
             let replica =
                 if is_quarantined { self.erase_quarantined(shard, batch)? } else { self.erase(shard, batch).replica() };
+            erase_sessions(shard, batch)?;
             match self.keys.release(shard) {
                 Some(range) => self.keys.discard(shard, replica, range, batch),
                 None if is_quarantined => self.keys.garbage.add_unknown(shard, replica, batch),

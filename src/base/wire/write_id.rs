@@ -1,0 +1,144 @@
+//! How a shard recognises the retry of a write: by an `Idempotency-Key`, or by a number in a client session.
+
+use std::{fmt, num::NonZeroU64};
+
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{Error, SeqAccess, Visitor},
+};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use super::encode;
+
+/// Released commands and rows have an id as 16 bytes without a tag. This value in their place announces a session.
+const SESSION_FOLLOWS: [u8; 16] = [0xff; 16];
+
+/// The id of a write and its retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteId {
+    /// Of the request, and of the name or number that its client gave it.
+    hash: [u8; 16],
+    sequence: Option<Sequence>,
+}
+
+/// The place of a write in a client session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sequence {
+    /// A hash of the user's name. No user can reach the sessions of another one.
+    pub user: u64,
+    /// A hash of the session's name.
+    pub session: NonZeroU64,
+    /// Grows with each write of the session, and acknowledges all lower numbers.
+    pub number: u64,
+}
+
+impl Sequence {
+    /// The write `number` in the session that `user` calls `session`.
+    pub fn new(user: &str, session: &[u8], number: u64) -> Sequence {
+        let session = NonZeroU64::new(xxh3_64(session)).unwrap_or(NonZeroU64::MIN);
+        Sequence { user: xxh3_64(user.as_bytes()), session, number }
+    }
+}
+
+impl WriteId {
+    /// The id with this hash, which the written key remembers.
+    pub(super) fn named(hash: [u8; 16]) -> WriteId {
+        WriteId { hash: if hash == SESSION_FOLLOWS { [0; 16] } else { hash }, sequence: None }
+    }
+
+    /// The id of `request` at its place in a session, which the shard remembers.
+    pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
+        WriteId { hash: xxh3_128(&encode(&(sequence, request))).to_be_bytes(), sequence: Some(sequence) }
+    }
+
+    /// Its hash, which differs for any other write of the same key.
+    pub fn bytes(self) -> [u8; 16] {
+        self.hash
+    }
+
+    /// Its place in a session; `None` for an `Idempotency-Key`.
+    pub fn sequence(self) -> Option<Sequence> {
+        self.sequence
+    }
+
+    /// Whether the row of the written key remembers it, so that even a deletion leaves a row.
+    pub fn is_kept_in_row(self) -> bool {
+        self.sequence.is_none()
+    }
+}
+
+impl Serialize for WriteId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.sequence {
+            None => self.hash.serialize(serializer),
+            Some(sequence) => (SESSION_FOLLOWS, (self.hash, sequence)).serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for WriteId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<WriteId, D::Error> {
+        // postcard writes no length for a tuple, so the second element may be absent.
+        deserializer.deserialize_tuple(2, EitherForm)
+    }
+}
+
+struct EitherForm;
+
+impl<'de> Visitor<'de> for EitherForm {
+    type Value = WriteId;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the id of a write")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<WriteId, A::Error> {
+        let hash = fields.next_element()?.ok_or_else(|| Error::missing_field("hash"))?;
+        if hash != SESSION_FOLLOWS {
+            return Ok(WriteId { hash, sequence: None });
+        }
+        let (hash, sequence) = fields.next_element()?.ok_or_else(|| Error::missing_field("sequence"))?;
+        Ok(WriteId { hash, sequence: Some(sequence) })
+    }
+}
+
+/// A shard has refused a number of a session, because it may have executed that number before.
+///
+/// The refusal travels as the text of an invalid request, since programs match on all variants of the client's
+/// `Failure`. [`Self::parse`] recovers it, so the text must stay as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StaleNumber {
+    /// The lowest number that the shard would have executed.
+    pub next: u64,
+}
+
+impl StaleNumber {
+    const TEXT: &str = "client-session: this attempt changed nothing, since its number is acknowledged, expired or \
+                        that of another request; the next valid number is ";
+
+    /// The refusal with this text, if it is one.
+    pub fn parse(text: &str) -> Option<StaleNumber> {
+        Some(StaleNumber { next: text.strip_prefix(Self::TEXT)?.parse().ok()? })
+    }
+}
+
+impl fmt::Display for StaleNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", Self::TEXT, self.next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::decode;
+
+    #[test]
+    fn both_forms_of_an_id_leave_the_next_field_alone() {
+        let in_session = WriteId::in_session(Sequence::new("user", b"session", 7), &"request");
+        for id in [WriteId::named([1; 16]), WriteId::named(SESSION_FOLLOWS), in_session] {
+            assert_eq!(decode(&encode(&(id, 9_u8))), Ok((id, 9_u8)));
+        }
+        assert_eq!(encode(&WriteId::named([1; 16])), encode(&[1_u8; 16]), "the released form");
+    }
+}

@@ -1,0 +1,75 @@
+//! The rows of a shard's sessions. Each entry has its own, so that a write costs the same with any number of clients.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::table::{Entry, Owner, SessionTable};
+use crate::{
+    engine::{Batch, EngineError, Table, View},
+    types::ShardId,
+    wire::{decode, encode},
+};
+
+/// Shard, user and session follow this in [`Table::Meta`], which files of all formats have.
+const PREFIX: &[u8] = b"session/";
+
+fn key(shard: ShardId, owner: Owner) -> Vec<u8> {
+    [PREFIX, [shard.0, owner.user, owner.session].map(u64::to_be_bytes).as_flattened()].concat()
+}
+
+fn parse(key: &[u8]) -> Result<(ShardId, Owner), EngineError> {
+    let Some((&[shard, user, session], [])) = key.strip_prefix(PREFIX).map(<[u8]>::as_chunks) else {
+        return Err(EngineError::Damaged(format!("the key of a client session has {} bytes", key.len())));
+    };
+    let [shard, user, session] = [shard, user, session].map(u64::from_be_bytes);
+    Ok((ShardId(shard), Owner { user, session }))
+}
+
+/// The first key of a shard, and one behind its last.
+fn bounds(shard: ShardId) -> [Vec<u8>; 2] {
+    let last = key(shard, Owner { user: u64::MAX, session: u64::MAX });
+    [key(shard, Owner { user: 0, session: 0 }), [&last[..], &[0]].concat()]
+}
+
+pub(super) fn hash(owner: Owner, entry: Entry) -> u64 {
+    xxh3_64(&encode(&(owner, entry)))
+}
+
+pub(super) fn get(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Option<Entry>, EngineError> {
+    Ok(batch.get(Table::Meta, &key(shard, owner))?.map(|row| decode(&row)).transpose()?)
+}
+
+pub(super) fn put(shard: ShardId, owner: Owner, entry: Option<Entry>, batch: &mut Batch) {
+    batch.write(Table::Meta, &key(shard, owner), entry.map(|entry| encode(&entry).into()));
+}
+
+pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
+    let [start, end] = bounds(shard);
+    let mut table = SessionTable::default();
+    for row in batch.scan(Table::Meta, &start, &end)? {
+        let (key, row) = row?;
+        table.0.insert(parse(&key)?.1, decode(&row)?);
+    }
+    Ok(table)
+}
+
+/// Removes the sessions of a replica. It decodes nothing, since a damaged replica is removed too.
+pub(crate) fn erase_sessions(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+    let [start, end] = bounds(shard);
+    let rows: Vec<_> = batch.scan(Table::Meta, &start, &end)?.collect::<Result<_, _>>()?;
+    for (key, _) in rows {
+        batch.delete(Table::Meta, key);
+    }
+    Ok(())
+}
+
+/// The shards that have rows of sessions, ascending.
+pub(crate) fn shards_with_sessions(view: &View) -> Result<Vec<ShardId>, EngineError> {
+    let mut shards = Vec::new();
+    for row in view.scan(Table::Meta, PREFIX, &bounds(ShardId(u64::MAX))[1])? {
+        let (shard, _) = parse(&row?.0)?;
+        if shards.last() != Some(&shard) {
+            shards.push(shard);
+        }
+    }
+    Ok(shards)
+}

@@ -1,0 +1,116 @@
+//! Random histories of sessions, and the limits that no story reaches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    table::{IDLE_MILLIS, SESSIONS_KEPT},
+    *,
+};
+use crate::{engine::Engine, env::MemoryDisk, types::Rng, wire::WriteId};
+
+const DONE: Judged = Judged { is_done: true, version: None };
+
+#[derive(Clone, Copy, Default)]
+struct Shard {
+    id: ShardId,
+    sessions: Sessions,
+}
+
+impl Shard {
+    fn find(&self, sequence: Sequence, batch: &Batch) -> Result<Option<Judged>, StaleNumber> {
+        self.sessions.find(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
+    }
+
+    fn record(&mut self, sequence: Sequence, time: u64, batch: &mut Batch) {
+        let hash = WriteId::in_session(sequence, &()).bytes();
+        self.sessions.record(self.id, sequence, (hash, DONE), time, batch).unwrap();
+    }
+}
+
+fn engine() -> Engine {
+    Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap()
+}
+
+/// Requests arrive late and often. Each locks its key, and is recorded at any later time, as a transaction is.
+#[test]
+fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
+    let engine = engine();
+    let (mut retries, mut refusals) = (0, 0);
+    for seed in 0..100 {
+        let mut rng = Rng::new(seed);
+        let batch = &mut Batch::new(engine.view());
+        let mut by_first_key = BTreeMap::from([(0, Shard::default())]);
+        let (mut sent, mut locks, mut executed) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let mut time = 1;
+        for step in 1..300 {
+            if step % 4 == 1 {
+                sent.push((rng.below(4), Sequence::new("user", &[rng.below(3) as u8], step)));
+            }
+            let (key, sequence) = sent[sent.len().saturating_sub(1 + rng.below(8) as usize)];
+            let (&first, shard) = by_first_key.range_mut(..=key).next_back().unwrap();
+            match rng.below(8) {
+                0 => time += rng.below(2 * IDLE_MILLIS),
+                1 if first < key => {
+                    let right = Shard { id: ShardId(step), ..*shard };
+                    right.sessions.install(right.id, shard.sessions.load(shard.id, batch).unwrap(), batch).unwrap();
+                    by_first_key.insert(key, right);
+                }
+                1 if first > 0 => {
+                    let right = by_first_key.remove(&first).unwrap();
+                    let table = right.sessions.load(right.id, batch).unwrap();
+                    let (_, left) = by_first_key.range_mut(..key).next_back().unwrap();
+                    left.sessions.absorb(left.id, right.sessions, table, time, batch).unwrap();
+                }
+                _ if locks.contains_key(&key) => shard.record(locks.remove(&key).unwrap(), time, batch),
+                _ => match shard.find(sequence, batch) {
+                    Ok(None) => {
+                        assert!(executed.insert(sequence.number), "seed {seed}: {sequence:?} runs twice");
+                        locks.insert(key, sequence);
+                    }
+                    Ok(Some(_)) => {
+                        assert!(executed.contains(&sequence.number), "seed {seed}: {sequence:?} never ran");
+                        retries += 1;
+                    }
+                    Err(StaleNumber { next }) => {
+                        assert_eq!(shard.find(Sequence { number: next, ..sequence }, batch), Ok(None));
+                        refusals += 1;
+                    }
+                },
+            }
+        }
+    }
+    assert!(retries > 1000 && refusals > 1000, "{retries} retries, {refusals} refusals");
+}
+
+#[test]
+fn a_flood_of_sessions_expires_only_those_of_its_user() {
+    let engine = engine();
+    let batch = &mut Batch::new(engine.view());
+    let mut shard = Shard::default();
+    let modest = Sequence::new("modest", &1_u64.to_be_bytes(), 1);
+    shard.record(modest, 1, batch);
+    let greedy = |number: u64| Sequence::new("greedy", &number.to_be_bytes(), number);
+    let last = u64::from(ENTRIES_MAX) + 10;
+    for number in 1..=last {
+        shard.record(greedy(number), 2, batch);
+        assert!(shard.sessions.entries < ENTRIES_MAX);
+    }
+    assert!(shard.find(greedy(1), batch).is_err());
+    assert_eq!(shard.find(greedy(last - SESSIONS_KEPT as u64), batch), Ok(Some(DONE)));
+    assert_eq!(shard.find(modest, batch), Ok(Some(DONE)));
+    assert_eq!(shard.find(Sequence::new("modest", b"new", 1), batch), Ok(None));
+}
+
+#[test]
+fn the_floors_of_many_users_become_one_and_still_refuse() {
+    let engine = engine();
+    let batch = &mut Batch::new(engine.view());
+    let mut shard = Shard::default();
+    let of_user = |number: u64| Sequence::new(&number.to_string(), b"session", number);
+    for number in 1..1000 {
+        shard.record(of_user(number), 1, batch);
+    }
+    shard.record(of_user(1000), 2 + IDLE_MILLIS, batch);
+    assert_eq!(shard.sessions.entries, 513);
+    assert!((1..1000).all(|number| shard.find(of_user(number), batch).is_err()));
+}
