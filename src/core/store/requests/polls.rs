@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - a replica answers only for its own keys, since the revisions of different shards do not compare;
+//! - a frozen replica hands out its last changes, and never says that there are none: its keys change in another shard;
 //! - a poll wakes no group and reads no row;
 //! - a poll that waits follows the revisions of its shards, so the loss of changes of other keys does not concern it.
 
@@ -96,6 +97,11 @@ impl Polls {
                     });
                     continue;
                 };
+                if machine.is_frozen() && asked.revision >= machine.revision() {
+                    // The route of this shard would send the next poll here again.
+                    unknown.push(Polled { span, range, news: News::Elsewhere(None) });
+                    continue;
+                }
                 let (version, asked) = (machine.shard().epoch.version, asked.revision);
                 for (range, is_known) in history.parts(&range, asked) {
                     probe!(!is_known, "a poll asks for changes that a replica has forgotten");
@@ -154,6 +160,12 @@ impl Polls {
         over.into_iter().for_each(|(ticket, poll)| self.answer(ticket, poll, sources, out));
         assert!(self.by_ticket.len() <= WAITING_MAX, "too many polls wait");
         assert!(!self.by_ticket.is_empty() || self.by_shard.is_empty(), "a shard lists a poll that was answered");
+        debug_assert!(
+            self.by_shard.iter().all(|(shard, _)| {
+                self.stirred.contains(shard) || sources.replicas.led_machine(*shard).is_none_or(|own| !own.is_frozen())
+            }),
+            "a poll waits for changes of a frozen shard"
+        );
     }
 }
 
@@ -202,7 +214,7 @@ impl<'a> Sources<'a> {
         if is_same {
             part.seen = part.seen.max(machine.revision());
         }
-        is_same
+        is_same && !machine.is_frozen()
     }
 
     /// The news for all parts. A part that has lost its source gets none: the next poll learns the reason.
