@@ -5,6 +5,7 @@
 mod crates;
 mod docs;
 mod planted;
+mod reads;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

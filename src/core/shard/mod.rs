@@ -10,6 +10,7 @@
 
 mod command;
 mod deletion;
+mod guard;
 mod head;
 mod kv;
 mod legacy;
@@ -30,10 +31,11 @@ mod write;
 mod writes;
 
 pub use command::{Command, Proposal, Reply, Transacted};
+pub(crate) use guard::{Current, OVERDUE_MILLIS, Pinned, Since};
+pub use guard::{NotOwned, ShardView};
 pub(crate) use head::Head;
 pub use kv::{Event, KvMachine, Preparation};
-pub(crate) use read::{Blocked, list, look, read_row, scan_rows, scan_to_writer};
-pub use read::{NotOwned, Page, ShardView, read, scan, scan_with_expiries};
+pub(crate) use read::{Blocked, Page, Unread, export, list, look, read_row, scan};
 pub use row::{Content, Hold, Row};
 pub(crate) use sessions::{erase_sessions, shards_with_sessions};
 pub use sums::Sums;

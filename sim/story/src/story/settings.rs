@@ -86,6 +86,7 @@ impl Settings {
             "appends" => config.group.max_size_per_msg = value,
             "inflight" => config.group.max_inflight_msgs = value as usize,
             "batch" => config.group.batch_bytes_max = value,
+            "entry" => config.group.max_entry_bytes = value,
             "compact" => config.group.compact_threshold = value,
             "compact-bytes" => config.group.compact_bytes = value,
             "keep" => config.group.keep_replicated = value,

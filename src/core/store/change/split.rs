@@ -96,7 +96,7 @@ impl Scan {
         for row in Head::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, Head { row, sums, bytes }) = row?;
             // Each transaction has another anchor, so splits at anchors would leave empty shards without end.
-            let is_anchor = row.hold.is_some_and(|hold| hold.holder.anchor == key);
+            let is_anchor = row.is_anchor(&key);
             if !is_anchor && stop(self) {
                 self.last = key;
                 return Ok(Progress::Stopped);

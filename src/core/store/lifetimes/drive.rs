@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::SLICE_BYTES;
+use super::{SLICE_BYTES, entry_bytes, known::KEY_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::Group,
@@ -38,6 +38,23 @@ impl Store {
         }
     }
 
+    /// Before the pause of a cut: each led shard that may have overdue keys removes them, and writes its time for those
+    /// that it does not know yet or that do not fit into the entry.
+    pub(in crate::store) fn expire_before_cut(&mut self) {
+        if self.has_no_space_for_entries() {
+            return;
+        }
+        for shard in self.features.lifetimes.tick(self.now) {
+            if self.features.lifetimes.may_show_overdue(shard, self.now, &self.replicas)
+                && self.replicas.group(shard).is_some_and(Group::has_applied_own_term)
+                && !self.is_merging(shard)
+            {
+                self.remove_expired_of(shard);
+                self.propose_removal(shard, Vec::new());
+            }
+        }
+    }
+
     fn remove_expired_of(&mut self, shard: ShardId) {
         let may_propose =
             !self.has_no_space_for_entries() && !self.features.cuts.is_paused() && !self.is_merging(shard);
@@ -60,10 +77,22 @@ impl Store {
         token.is_some()
     }
 
-    /// The read of `token` has found a value that expired at `due`: the leader does not know that key yet, or has many
-    /// others to remove. A leader proposes the removal and reads again. False if the read is to be refused.
-    pub(in crate::store) fn remove_and_read_again(&mut self, shard: ShardId, token: u64, key: Bytes, due: u64) -> bool {
-        self.propose_removal(shard, vec![(key, due)])
+    /// The read of `token` has found expired values: the leader does not know their keys yet, or has many others to
+    /// remove. A leader proposes to remove the first of them, and reads again. False if the read is to be refused.
+    pub(in crate::store) fn remove_and_read_again(
+        &mut self,
+        shard: ShardId,
+        token: u64,
+        mut keys: Vec<(Bytes, u64)>,
+    ) -> bool {
+        let mut bytes = 0;
+        keys.retain(|(key, _)| {
+            let fits = bytes < entry_bytes(&self.config);
+            bytes += key.len() + KEY_BYTES;
+            fits
+        });
+        keys.sort_by_key(|(_, due)| *due);
+        self.propose_removal(shard, keys)
             && self.with_group(shard, |group| {
                 group.fence_reads();
                 group.read(token, false)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 /// Bytes of a key in an entry beside its own, about.
-const KEY_BYTES: usize = 16;
+pub(super) const KEY_BYTES: usize = 16;
 /// Memory of a known key, about. A longer one counts as several.
 pub(super) const KNOWN_BYTES: usize = 256;
 

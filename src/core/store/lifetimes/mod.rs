@@ -21,6 +21,7 @@ use self::{
     known::{KNOWN_BYTES, Known},
 };
 use super::{
+    StoreConfig,
     budget::Budget,
     feature::{Conditions, Context, Feature},
     lifecycle::replica::Replicas,
@@ -30,7 +31,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome},
-    shard::{Command, Head, KvMachine, Reply},
+    shard::{Command, Head, KvMachine, OVERDUE_MILLIS, Reply},
     types::{Instant, ShardId},
     wire::Holder,
 };
@@ -44,11 +45,13 @@ const KNOWN_MIN: usize = 1024;
 /// The leader writes the time down after so many milliseconds without another entry that has one. A shard loses that
 /// much at most if all its replicas restart.
 const TIME_MAX: u64 = 60_000;
-/// Reads wait for the removal of a key that expired more than so many milliseconds ago. Without this margin each read
-/// of a shard in which keys expire all the time would wait for a commit.
-const OVERDUE_MILLIS: u64 = 10;
 /// A shard proposes no further batch while so many keys are being removed, so that many expiries do not fill its turns.
 const REMOVING_MAX: usize = 128;
+
+/// Bytes of keys that one entry of this store removes, and one key more.
+fn entry_bytes(config: &StoreConfig) -> usize {
+    ENTRY_BYTES.min(config.group.max_entry_bytes as usize / 2)
+}
 
 /// The keys of a shard that expire next, as its leader knows them.
 struct Expiries {
@@ -94,8 +97,13 @@ impl Expiries {
 
     /// Whether reads have to wait for a removal.
     fn has_overdue(&self) -> bool {
+        self.has_due_before(self.time.saturating_sub(OVERDUE_MILLIS))
+    }
+
+    /// Whether a known key that is not removed yet was due before `time`.
+    fn has_due_before(&self, time: u64) -> bool {
         let removing = self.removing.values().filter_map(|keys| Some(keys.first()?.1));
-        removing.chain(self.known.first_due()).any(|due| self.is_overdue(due))
+        removing.chain(self.known.first_due()).any(|due| due < time)
     }
 
     /// The keys of the next proposal, if one is due; none where it only writes the time. Keys wait for the proposal
@@ -296,7 +304,7 @@ impl Lifetimes {
     /// while the shard may not propose.
     fn plan(&mut self, shard: ShardId, has_newcomer: Option<bool>, cx: &Context) -> Option<Plan> {
         let is_walking = self.walks.contains_key(&shard);
-        let entry_bytes = ENTRY_BYTES.min(cx.config.group.max_entry_bytes as usize / 2);
+        let entry_bytes = entry_bytes(cx.config);
         // This call forgets the expiries of a replica that leads no more.
         let ((expiries, machine), has_newcomer) = self.expiries(shard, cx).zip(has_newcomer)?;
         expiries.must_write_time |= has_newcomer;

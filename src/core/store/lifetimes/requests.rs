@@ -1,18 +1,21 @@
 //! No request finds a key whose lifetime is over. A replica that hid such a key could be contradicted by the next
 //! leader, whose clock lags. So the leader proposes the removal first, and the request follows it in the log.
+//!
+//! A cut or an export cannot wait for removals once its view is pinned. The leader writes its time into the log before,
+//! which binds all later leaders, and the view hides the keys that are overdue by that time.
 
-use super::{Lifetimes, OVERDUE_MILLIS};
+use super::{Lifetimes, clock::applied_time};
 use crate::{
     probe::probe,
     raft::{Group, Refused},
-    shard::KvMachine,
+    shard::{KvMachine, OVERDUE_MILLIS},
     store::{
         feature::Context,
         lifecycle::replica::Replicas,
         requests::{read::Times, waiting::Waiting},
     },
     types::{Instant, ShardId},
-    wire::{Frozen, TxnOp, Write, decode},
+    wire::{Frozen, Op, TxnOp, Write, decode},
 };
 
 impl Lifetimes {
@@ -62,6 +65,24 @@ impl Lifetimes {
         self.clocks.get(&shard).copied().map_or(0, |mut clock| clock.at(now))
     }
 
+    /// The time that the log of `shard` must have before its view is pinned for a request that `arrived` then. Zero if
+    /// the leader knows that no key was overdue.
+    fn time_for_view(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> u64 {
+        let time = self.leader_time(shard, arrived);
+        let overdue = time.saturating_sub(OVERDUE_MILLIS);
+        let has_none = self.first_key_not_walked(shard, replicas).is_none()
+            && self
+                .expiries
+                .get(&shard)
+                .is_none_or(|own| !own.has_due_before(overdue) && !own.known.lacks_some_at(overdue));
+        if has_none { 0 } else { time }
+    }
+
+    /// Whether a view of all that `shard` has applied may show a key that was overdue when a cut `arrived`.
+    pub fn may_show_overdue(&self, shard: ShardId, arrived: Instant, replicas: &Replicas) -> bool {
+        applied_time(shard, replicas).is_some_and(|time| time < self.time_for_view(shard, arrived, replicas))
+    }
+
     /// The times of its shard for `read`. On a follower, `leader_time` came with the read index.
     #[inline]
     pub fn read_times(
@@ -79,6 +100,10 @@ impl Lifetimes {
         let now = if leads { Some(clock.at(now)) } else { leader_time };
         let overdue = clock.at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(OVERDUE_MILLIS);
         // A full disk takes no removal, and its leader still serves reads.
-        Times { now, overdue: if leads && is_disk_full { 0 } else { overdue } }
+        if leads && is_disk_full {
+            return Times { now, ..Times::default() };
+        }
+        let is_export = matches!(read.op, Op::Export { .. });
+        Times { now, overdue, logged_min: if is_export { self.time_for_view(shard, arrived, replicas) } else { 0 } }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     engine::{EngineError, View},
     planted::{Bug, planted},
     probe::probe,
-    shard::{self, ShardView},
+    shard::{Pinned, ShardView},
     store::{
         Send, StoreReady, Ticket,
         contained::contained,
@@ -142,15 +142,8 @@ impl Cuts {
         self.held.get(&id).map_or(CutReply::Over, Cut::ranges)
     }
 
-    /// Pauses writes, or gives the refusal.
-    pub fn begin_pause(
-        &mut self,
-        ticket: Ticket,
-        cut: CutId,
-        length: Duration,
-        is_admin: bool,
-        cx: &Context,
-    ) -> Option<CutReply> {
+    /// The refusal, unless writes may pause for this cut now.
+    pub fn admit(&mut self, cut: CutId, is_admin: bool, cx: &Context) -> Option<CutReply> {
         if self.is_paused() || cx.now < self.not_before || self.held.contains_key(&cut) {
             return Some(CutReply::Later(format!("{} has just paused for another cut", cx.id)));
         }
@@ -158,9 +151,14 @@ impl Cuts {
         if self.held.len() >= most {
             return Some(CutReply::Later(format!("{} has {most} cuts already (limits.memory-max)", cx.id)));
         }
-        let (since, until) = (cx.now, cx.now + length);
-        self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes: Vec::new() });
         None
+    }
+
+    /// Pauses writes for a cut that is admitted.
+    pub fn begin_pause(&mut self, ticket: Ticket, cut: CutId, length: Duration, now: Instant) {
+        assert!(!self.is_paused(), "cut {cut} pauses during another pause");
+        let (since, until) = (now, now + length);
+        self.pause = Some(Pause { cut, ticket: Some(ticket), is_impatient: false, since, until, writes: Vec::new() });
     }
 
     /// Half of the pause for this cut is over, or all of it. Says whether the pause has to end.
@@ -239,17 +237,15 @@ impl Cuts {
         self.pause.as_ref().is_some_and(|pause| pause.ticket.is_some() && (pause.is_impatient || is_applied()))
     }
 
-    /// Pins `view`, which has all that the groups have applied. `time_of` gives the time of a led shard.
-    pub fn take_view(&mut self, view: &View, time_of: impl Fn(ShardId) -> u64, cx: &mut Context) {
+    /// Pins `view`, which has all that the groups have applied. `time_of` gives the time of a led shard, unless the
+    /// shard may show a key that was overdue when the pause began.
+    pub fn take_view(&mut self, view: &View, time_of: impl Fn(ShardId, Instant) -> Option<u64>, cx: &mut Context) {
+        let pause = self.pause.as_mut().expect("its view is due");
         let led = cx.replicas.groups().filter(|(shard, _)| cx.replicas.active(*shard).is_some());
         let candidates = led.filter_map(|(shard, group)| {
-            let (log, machine) = (group.applied_log()?, group.machine()?);
-            let is_frozen = machine.is_frozen();
-            let is_frozen = if planted(Bug::FrozenReads) { false } else { is_frozen };
-            if is_frozen {
-                return None;
-            }
-            let time = time_of(shard).max(machine.time());
+            let log = group.applied_log()?;
+            let machine = group.machine().filter(|machine| machine.is_serving())?;
+            let time = time_of(shard, pause.since)?.max(machine.time());
             Some(Piece { shard, range: machine.shard().range.clone(), log, time })
         });
         let cut = Cut {
@@ -260,7 +256,6 @@ impl Cuts {
             ticket: None,
             asked: cx.now,
         };
-        let pause = self.pause.as_mut().expect("its view is due");
         let ticket = pause.ticket.take().expect("its view is due");
         let before = self.held.insert(pause.cut, cut);
         assert!(before.is_none(), "cut {} has two views", pause.cut);
@@ -343,18 +338,18 @@ impl Feature for Cuts {
 /// Reads a page or an anchor of a piece whose shard had this time, and counts its bytes.
 fn read(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Result<CutReply, EngineError> {
     let reply = match step {
-        CutStep::Effects(holder) => shard::read_row(shard, &holder.anchor)?.map(|row| {
-            let effects = row.hold.filter(|hold| hold.holder == *holder).and_then(|hold| hold.effects);
+        CutStep::Effects(holder) => shard.row(&holder.anchor)?.map(|row| {
+            let effects = row.hold().filter(|hold| hold.holder == *holder).and_then(|hold| hold.effects.clone());
             let effects = effects.unwrap_or_default();
             *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.bytes())).sum();
             CutReply::Effects(effects)
         }),
         CutStep::Page { range, rows_max, bytes_max } => {
             let mut rows = Vec::new();
-            let scanned = shard::scan_rows(shard, range, SCAN_BYTES_MAX.min(*bytes_max as usize), |key, row| {
+            let scanned = shard.scan(range, SCAN_BYTES_MAX.min(*bytes_max as usize), |key, row| {
                 let is_taken = rows.len() < *rows_max as usize;
-                let writer = row.writer().map(|(holder, version)| (holder.clone(), version));
-                let content = row.content.map(|content| content.found(time, true));
+                let Pinned { content, writer } = row.pinned();
+                let content = content.map(|content| content.found(time, true));
                 if is_taken && (content.is_some() || writer.is_some()) {
                     *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
                     let content = content.map(|found| (found.value, found.millis_left));

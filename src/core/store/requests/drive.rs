@@ -61,7 +61,13 @@ impl Store {
         self.features.cuts.keep_alive(id, self.now);
         let reply = match step {
             CutStep::Pause(length, is_admin) => {
-                self.features.cuts.begin_pause(ticket, id, length, is_admin, &context!(self))
+                let refusal = self.features.cuts.admit(id, is_admin, &context!(self));
+                if refusal.is_none() {
+                    // No removal is proposed during the pause.
+                    self.expire_before_cut();
+                    self.features.cuts.begin_pause(ticket, id, length, self.now);
+                }
+                refusal
             }
             CutStep::Resume => self.resume(ticket, id),
             CutStep::Pieces => Some(self.features.cuts.pieces(id)),
@@ -118,7 +124,13 @@ impl Store {
     /// Takes the view of a pause, and reads pages. `view` has all that the groups have applied.
     pub(in crate::store) fn work_on_cuts(&mut self, view: &View) -> Result<(), EngineError> {
         if self.features.cuts.is_view_due(&self.replicas) {
-            let time_of = |shard| self.features.lifetimes.leader_time(shard, self.now);
+            // A full disk takes no removal, and can still be backed up.
+            let is_disk_full = self.has_no_space_for_entries();
+            let lifetimes = &self.features.lifetimes;
+            let time_of = |shard, arrived| {
+                let is_fit = is_disk_full || !lifetimes.may_show_overdue(shard, arrived, &self.replicas);
+                is_fit.then(|| lifetimes.leader_time(shard, self.now))
+            };
             self.features.cuts.take_view(view, time_of, &mut context!(self));
         }
         while self.may_answer_more()

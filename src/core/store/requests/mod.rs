@@ -16,7 +16,7 @@ use bytes::Bytes;
 use self::{
     holds::Way,
     limits::{check_limits, check_load},
-    read::{Reader, Unread, bytes_of, read},
+    read::{Reader, bytes_of, read},
     waiting::{Turn, Waiting},
 };
 use super::{
@@ -27,7 +27,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome, Refused},
-    shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted},
+    shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardRoute, Stale},
     wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, Written},
 };
@@ -360,8 +360,8 @@ impl Store {
             let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
             return Ok(self.features.holds.meet(request, key, &holder, &mut context!(self)));
         }
-        if let Err(Unread::Expired(due)) = read {
-            let is_waiting = self.remove_and_read_again(shard, token, Bytes::copy_from_slice(op.key()), due);
+        if let Err(Unread::Expired(keys)) = read {
+            let is_waiting = self.remove_and_read_again(shard, token, keys);
             return Ok(if is_waiting { None } else { self.answer_refused_read(token) });
         }
         if let Err(Unread::NoTime) = read {

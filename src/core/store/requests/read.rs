@@ -5,11 +5,10 @@ use bytes::Bytes;
 use crate::{
     engine::EngineError,
     planted::{Bug, planted},
-    probe::probe,
     raft::Group,
-    shard::{self, Blocked, Content, NotOwned, Page, ShardView},
+    shard::{self, Blocked, Content, Current, NotOwned, Page, ShardView, Since, Unread},
     store::{Send, lifecycle::replica::Replicas},
-    types::{KeyRange, ShardId},
+    types::ShardId,
     wire::{
         Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnId,
         TxnOp,
@@ -26,18 +25,8 @@ pub struct Times {
     pub now: Option<u64>,
     /// The read must not answer with a value that expires before this one.
     pub overdue: u64,
-}
-
-/// The reason why a view cannot answer a read.
-pub enum Unread {
-    /// The shard does not own the key.
-    NotOwned,
-    /// The value has expired at this time of the shard, and is not removed yet.
-    Expired(u64),
-    /// The read asks for the rest of a lifetime, and this follower lacks its leader's time.
-    NoTime,
-    /// A transaction holds the key, and has to release it first.
-    Held(Box<Blocked>),
+    /// An export may pin only a view whose log has reached this time.
+    pub logged_min: u64,
 }
 
 /// The answer to a request for a page of a cut or an export.
@@ -63,18 +52,18 @@ pub struct Reader<'a> {
 /// Reads the rows of `op`, if the shard owns them in this view.
 pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
     let Reader { held, times, waited, .. } = *reader;
-    let page = match op {
+    let since = Since { overdue: times.overdue, waited };
+    Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
         Op::Scan { range, rows_max, bytes_max } => {
             let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX));
-            match shard::scan_to_writer(shard, range, limits, waited)? {
-                Ok(Ok(page)) => Ok(DataReply::Done(Answer::Rows { rows: page.rows, next: page.next })),
-                Ok(Err(blocked)) => return Ok(Err(Unread::Held(Box::new(blocked)))),
-                Err(not_owned) => Err(not_owned),
-            }
+            let page = shard::scan(shard, range, limits, since)?;
+            page.map(|Page { rows, next, .. }| DataReply::Done(Answer::Rows { rows, next }))
         }
+        Op::Export { .. } if shard.time()? < times.logged_min => Err(Unread::Expired(Vec::new())),
         Op::Export { from, bytes_max, wants_lifetimes, .. } => {
-            read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now.unwrap_or(0)))?
+            let page = read_page(shard, from, *bytes_max, held, wants_lifetimes.then_some(times.now.unwrap_or(0)))?;
+            page.map_err(|NotOwned| Unread::NotOwned)
         }
         Op::Txn(op) => {
             let TxnOp::Look(keys) = &**op else { unreachable!("only reads wait for a read index") };
@@ -87,39 +76,27 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
         Op::Range(op) => {
             let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("only a list is a read") };
             let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX));
-            match shard::list(shard, range, limits, waited, times.now.unwrap_or(0).max(shard.time()?))? {
-                Ok(Ok(listed)) => Ok(listed.into()),
-                Ok(Err(blocked)) => return Ok(Err(Unread::Held(Box::new(blocked)))),
-                Err(not_owned) => Err(not_owned),
-            }
+            shard::list(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?.map(Into::into)
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
-    };
-    Ok(page.map_err(|NotOwned| Unread::NotOwned))
+    })
 }
 
 fn read_key(shard: &ShardView, read: &Read, reader: &Reader) -> Result<Result<DataReply, Unread>, EngineError> {
-    let Ok(row) = shard::read_row(shard, &read.key)? else { return Ok(Err(Unread::NotOwned)) };
-    let (found, times) = (row.content, reader.times);
-    let expired = found.as_ref().and_then(|found| found.expiry).filter(|expiry| *expiry < times.overdue);
-    if let Some(hold) = row.hold {
-        // The write of a hold that was there when the read began may be acknowledged already.
-        let is_later = reader.waited.is_some_and(|id| id != hold.holder.id);
-        probe!(is_later && hold.reserved.is_some(), "a read passes a hold that began during it");
-        let must_wait = hold.reserved.is_some() && !is_later;
-        let must_wait = if planted(Bug::ReadPastHold) { false } else { must_wait };
-        let must_wait = if planted(Bug::FollowerReadsPastHold) {
-            must_wait && reader.replicas.group(reader.shard).is_none_or(Group::leads)
-        } else {
-            must_wait
-        };
-        if must_wait || expired.is_some() {
-            return Ok(Err(Unread::Held(Box::new(Blocked(read.key.clone(), hold.holder)))));
-        }
-    }
-    if let Some(expiry) = expired {
-        return Ok(Err(Unread::Expired(expiry)));
-    }
+    let Ok(row) = shard.row(&read.key)? else { return Ok(Err(Unread::NotOwned)) };
+    let times = reader.times;
+    let waited = reader.waited;
+    let waited = if planted(Bug::FollowerReadsPastHold) {
+        let leads = reader.replicas.group(reader.shard).is_none_or(Group::leads);
+        if leads { waited } else { row.hold().map(|hold| TxnId { number: u64::MAX, ..hold.holder.id }) }
+    } else {
+        waited
+    };
+    let found = match row.current(Since { overdue: times.overdue, waited }) {
+        Current::Free(found) | Current::BeforeLock(found) => found,
+        Current::Locked(holder) => return Ok(Err(Unread::Held(Box::new(Blocked(read.key.clone(), holder))))),
+        Current::Expired(due) => return Ok(Err(Unread::Expired(vec![(Bytes::copy_from_slice(&read.key), due)]))),
+    };
     let expiry = found.as_ref().and_then(|found| found.expiry).filter(|_| read.detail == ReadDetail::Lifetime);
     let millis_left = match (expiry, times.now) {
         (None, _) => None,
@@ -143,10 +120,9 @@ pub fn read_page(
     held: HeldView,
     time: Option<u64>,
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
-    let (range, bytes_max) = (KeyRange { start: from.to_vec(), end: Vec::new() }, bytes_max as usize);
     let mut lifetimes = Vec::new();
     let on_expiry = |row, expiry: u64| lifetimes.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
-    let page = shard::scan_with_expiries(shard, &range, usize::MAX, bytes_max.min(SCAN_BYTES_MAX), on_expiry)?;
+    let page = shard::export(shard, from, SCAN_BYTES_MAX.min(bytes_max as usize), on_expiry)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
         DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes: time.map(|_| lifetimes) }))

@@ -1,0 +1,276 @@
+//! The guard between stored rows and all reads. docs/internals/read-paths.md has the table of paths and guards.
+//!
+//! A [`ShardView`] gives rows only of a shard that serves them, and only as [`Guarded`] rows. Their fields are private
+//! to this file, so a read gets a value in one of three ways, each of which deals with locks and TTLs:
+//! [`Guarded::current`], [`Guarded::pinned`] and [`Guarded::seen`]. The `tidy` test keeps reads from the table itself.
+//!
+//! Invariants:
+//! - view and descriptor are of the same commit, so a read never returns a key that the shard did not own;
+//! - no read finds a value in a deleted range, and no page lists a primary lock (anchor) or ends at one.
+
+use std::cell::OnceCell;
+
+use bytes::Bytes;
+
+use super::{Content, Hold, KvMachine, Row};
+use crate::{
+    engine::{EngineError, Table, View},
+    planted::{Bug, planted},
+    probe::probe,
+    raft::GroupRow,
+    types::{KeyRange, ShardId},
+    wire::{Holder, Seen, TxnId, decode},
+};
+
+/// No read finds a key that expired more than so many milliseconds ago. Without this margin each read of a shard in
+/// which keys expire all the time would wait for a commit.
+pub(crate) const OVERDUE_MILLIS: u64 = 10;
+
+/// The shard does not own the key in this view, or there is no such replica.
+#[derive(Debug, PartialEq, Eq)]
+pub struct NotOwned;
+
+impl KvMachine {
+    /// Whether reads and cuts may take this shard's keys for current. Those of a frozen shard may have changed
+    /// in its left neighbour.
+    #[inline]
+    pub(crate) fn is_serving(&self) -> bool {
+        if planted(Bug::FrozenReads) {
+            return true;
+        }
+        !self.is_frozen()
+    }
+}
+
+/// A shard in a view. Its descriptor is read once, for all reads of a turn.
+pub struct ShardView<'a> {
+    /// The view.
+    pub view: &'a View,
+    shard: ShardId,
+    /// The applied index, and the machine.
+    machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
+    /// The same, if the caller has them.
+    known: Option<(u64, &'a KvMachine)>,
+}
+
+impl<'a> ShardView<'a> {
+    /// The shard of `machine` in `view`, which has the same applied index.
+    pub(crate) fn known(view: &'a View, applied: u64, machine: &'a KvMachine) -> ShardView<'a> {
+        ShardView { known: Some((applied, machine)), ..ShardView::new(view, machine.shard().id) }
+    }
+
+    /// `shard` in `view`.
+    pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
+        ShardView { view, shard, machine: OnceCell::new(), known: None }
+    }
+
+    /// `None` if the view has no replica with data, or a frozen one.
+    #[inline]
+    fn serving(&self) -> Result<Option<&KvMachine>, EngineError> {
+        Ok(self.machine()?.map(|(_, machine)| machine).filter(|machine| machine.is_serving()))
+    }
+
+    /// The machine, if the shard serves `key` in this view.
+    pub(super) fn owner_of(&self, key: &[u8]) -> Result<Option<&KvMachine>, EngineError> {
+        Ok(self.serving()?.filter(|machine| machine.shard().range.contains(key)))
+    }
+
+    pub(crate) fn is_frozen(&self) -> bool {
+        matches!(self.machine(), Ok(Some((_, machine))) if machine.is_frozen())
+    }
+
+    /// The applied index of the replica in this view; zero if it has no data there.
+    pub fn applied(&self) -> Result<u64, EngineError> {
+        Ok(self.machine()?.map_or(0, |(applied, _)| applied))
+    }
+
+    /// The time of the shard in this view, see [`KvMachine::time`].
+    pub fn time(&self) -> Result<u64, EngineError> {
+        Ok(self.machine()?.map_or(0, |(_, machine)| machine.time()))
+    }
+
+    fn machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
+        if self.known.is_some() {
+            return Ok(self.known);
+        }
+        let machine = self.machine.get_or_init(|| {
+            let row = GroupRow::read(self.view, self.shard)?.filter(GroupRow::is_initialised);
+            row.map(|row| Ok((row.applied, decode(&row.machine)?))).transpose()
+        });
+        Ok(machine.as_ref().map_err(Clone::clone)?.as_ref().map(|(applied, machine)| (*applied, machine)))
+    }
+
+    /// The row of `key`.
+    #[inline]
+    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<Guarded, NotOwned>, EngineError> {
+        let machine = self.serving()?;
+        let owned = machine.is_some_and(|machine| machine.shard().range.contains(key));
+        let owned = if planted(Bug::DropRangeCheck) { true } else { owned };
+        let owned = if planted(Bug::ReadAcrossSplit) { true } else { owned };
+        if !owned {
+            probe!("a split takes a key away while its read waits");
+            return Ok(Err(NotOwned));
+        }
+        let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
+        Ok(Ok(Guarded::new(machine, key, row.unwrap_or_default())))
+    }
+
+    /// Gives the rows from `range.start` on to `take` until it refuses one, or they have about `bytes_max` bytes. Gives
+    /// the start of the next page, which may be in the next shard, and the end of this shard.
+    pub(crate) fn scan(
+        &self,
+        range: &KeyRange,
+        bytes_max: usize,
+        mut take: impl FnMut(&Bytes, Guarded) -> bool,
+    ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
+        if planted(Bug::PanicOverScan) {
+            panic!("a scan panics on purpose");
+        }
+        let Some(machine) = self.owner_of(&range.start)? else { return Ok(Err(NotOwned)) };
+        let own = &machine.shard().range;
+        let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
+        let end = if ends_here { &range.end } else { &own.end };
+        let shard_end = Bytes::from(own.end.clone());
+        let (mut last, mut bytes) = (None, 0);
+        for row in self.view.scan(Table::Data, &range.start, end)? {
+            let (key, stored) = row?;
+            let key = Bytes::from(key);
+            let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
+            assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);
+            let guarded = Guarded::new(Some(machine), &key, Row::decode(&stored)?);
+            let row = &guarded.row;
+            // Rows of missing keys count, so that a page ends among many of them.
+            let length = key.len() + row.content.as_ref().map_or(stored.len(), |content| content.value.len());
+            let is_deleted = row.content.is_none() && !row.writes.is_empty();
+            // A client's key may happen to have the name of an anchor.
+            let is_private = row.content.is_none() && row.is_anchor(&key);
+            if !is_private && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
+                return Ok(Ok((Some(key), shard_end)));
+            }
+            probe!(is_deleted, "a scan passes a deleted key that remembers write ids");
+            (last, bytes) = (Some(key), bytes + length);
+        }
+        let is_over = ends_here || own.end.is_empty();
+        Ok(Ok(((!is_over).then(|| shard_end.clone()), shard_end)))
+    }
+}
+
+impl Row {
+    /// Whether this row of `key` has the primary lock of a transaction.
+    pub(crate) fn is_anchor(&self, key: &[u8]) -> bool {
+        self.hold.as_ref().is_some_and(|hold| hold.holder.anchor == key)
+    }
+}
+
+/// The start of a linearizable read, as locks and TTLs see it.
+#[derive(Clone, Copy)]
+pub(crate) struct Since {
+    /// The read must not answer with a value that expires before this time of the shard.
+    pub overdue: u64,
+    /// The transaction that the read has waited for at its key. Any other has locked that key during the read.
+    pub waited: Option<TxnId>,
+}
+
+/// A key as a linearizable read finds it.
+pub(crate) enum Current {
+    /// The content at the moment of the view.
+    Free(Option<Content>),
+    /// The content under a lock that was taken during the read. It may be older than the view.
+    BeforeLock(Option<Content>),
+    /// The read has to wait until this transaction releases the key.
+    Locked(Holder),
+    /// The value expired at this time of the shard. The read has to wait for its removal.
+    Expired(u64),
+}
+
+/// A key in a pinned view, whose reader can wait for nothing.
+pub(crate) struct Pinned {
+    pub content: Option<Content>,
+    /// The transaction that may have committed another content, and the version that it has reserved.
+    pub writer: Option<(Holder, u64)>,
+}
+
+/// A row of a shard that serves it, without the value if that lies in a deleted range.
+pub(crate) struct Guarded {
+    row: Row,
+    /// The revision of the range deletion that has removed the value, or zero.
+    deleted_at: u64,
+    /// The latest time in the shard's log.
+    logged_time: u64,
+}
+
+impl Guarded {
+    #[inline]
+    fn new(machine: Option<&KvMachine>, key: &[u8], mut row: Row) -> Guarded {
+        let deleted_at = machine.and_then(|machine| machine.deleted_at(key, &row));
+        let deleted_at = if planted(Bug::ReadDeleted) { None } else { deleted_at };
+        if deleted_at.is_some() {
+            row.content = None;
+        }
+        Guarded { row, deleted_at: deleted_at.unwrap_or(0), logged_time: machine.map_or(0, KvMachine::time) }
+    }
+
+    /// The lock on the key.
+    pub fn hold(&self) -> Option<&Hold> {
+        self.row.hold.as_deref()
+    }
+
+    pub fn value_bytes(&self) -> usize {
+        self.row.content.as_ref().map_or(0, |content| content.value.len())
+    }
+
+    #[inline]
+    fn expiry_before(&self, time: u64) -> Option<u64> {
+        self.row.content.as_ref()?.expiry.filter(|expiry| *expiry < time)
+    }
+
+    /// For gets, scans and lists.
+    #[inline]
+    pub fn current(self, since: Since) -> Current {
+        let expired = self.expiry_before(since.overdue);
+        let Row { content, hold, .. } = self.row;
+        let Some(hold) = hold else {
+            return match expired {
+                Some(expiry) => Current::Expired(expiry),
+                None => Current::Free(content),
+            };
+        };
+        let may_write = hold.reserved.is_some();
+        let may_write = if planted(Bug::ReadPastHold) { false } else { may_write };
+        // The write of a lock that was there when the read began may be acknowledged already.
+        let is_later = since.waited.is_some_and(|id| id != hold.holder.id);
+        probe!(is_later && may_write, "a read passes a hold that began during it");
+        // No lock lets its key be removed, not even one that only reads.
+        if may_write && !is_later || expired.is_some() {
+            Current::Locked(hold.holder)
+        } else if may_write {
+            Current::BeforeLock(content)
+        } else {
+            Current::Free(content)
+        }
+    }
+
+    /// For cuts and exports. A value is left out if it is overdue by the time in the log: no later leader's clock is
+    /// behind that time, so no later read finds the value. A locked value stays, since its transaction may renew it.
+    pub fn pinned(self) -> Pinned {
+        let overdue = self.logged_time.saturating_sub(OVERDUE_MILLIS);
+        let is_gone = self.row.hold.is_none() && self.expiry_before(overdue).is_some();
+        let writer = self.row.writer().map(|(holder, version)| (holder.clone(), version));
+        Pinned { content: self.row.content.filter(|_| !is_gone), writer }
+    }
+
+    /// For a transaction that reads without locks, and takes them if a key is in doubt. `revision` is that of the view,
+    /// and `removed` that of the last known removal of the key.
+    pub(super) fn seen(&self, needs_value: bool, (time, overdue): (u64, u64), revision: u64, removed: u64) -> Seen {
+        let is_over = self.expiry_before(overdue).is_some();
+        let is_in_doubt = is_over || self.row.writer().is_some();
+        let is_in_doubt = if planted(Bug::LookPastHold) { is_over } else { is_in_doubt };
+        Seen {
+            found: self.row.content.as_ref().map(|content| content.found(time, needs_value)),
+            unix_end: self.row.unix_end(),
+            revision,
+            removed: removed.max(self.deleted_at),
+            is_in_doubt,
+        }
+    }
+}

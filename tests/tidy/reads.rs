@@ -1,0 +1,70 @@
+//! No path reads keys past the guards of docs/internals/read-paths.md.
+
+use std::path::PathBuf;
+
+use super::{code, files};
+
+/// The code that reaches stored rows without `shard::ShardView`.
+const RAW_ACCESS: [&str; 4] = ["Table::Data", "Head::scan(", "Head::read(", "Row::decode("];
+
+/// The files that may have such code. None of them but the guard answers a read.
+const UNGUARDED: [&str; 18] = [
+    "shard/guard.rs",
+    // They apply commands.
+    "shard/deletion.rs",
+    "shard/head.rs",
+    "shard/kv.rs",
+    "shard/machine.rs",
+    "shard/merge.rs",
+    "shard/write.rs",
+    // They copy, count or erase rows as they are.
+    "store/change/drive.rs",
+    "store/change/merge.rs",
+    "store/change/recover.rs",
+    "store/change/split.rs",
+    "store/keyspace/garbage.rs",
+    "store/snapshot/install.rs",
+    "store/snapshot/send.rs",
+    // They look for TTLs, and prefetch.
+    "store/lifetimes/mod.rs",
+    "store/rows_needed.rs",
+    // They read a stopped store.
+    "store/inspect/mod.rs",
+    "store/inspect/rescue.rs",
+];
+
+/// The methods of the router that reach keys. They check no rights.
+const ROUTED: [&str; 6] = [
+    "router.execute",
+    "router.scan(",
+    "router.list(",
+    "router.ask_shard(",
+    "router.catch_up(",
+    "router.delete_ranges(",
+];
+
+/// The files of the product in `folders` whose code has one of `parts`.
+fn files_with(folders: &[&str], parts: &[&str]) -> Vec<PathBuf> {
+    let mut found: Vec<_> = folders.iter().flat_map(|folder| files(folder, "rs")).collect();
+    found.retain(|path| {
+        let code = code(path).replace(' ', "");
+        !path.ends_with("tests.rs") && parts.iter().any(|part| code.contains(part))
+    });
+    found
+}
+
+#[test]
+fn rows_are_read_through_the_guard() {
+    let mut raw = files_with(&["src/core/shard", "src/core/store", "src/service"], &RAW_ACCESS);
+    for name in UNGUARDED {
+        let place = raw.iter().position(|path| path.ends_with(name));
+        raw.remove(place.unwrap_or_else(|| panic!("{name} needs its exception no more")));
+    }
+    assert!(raw.is_empty(), "{raw:?}: use shard::ShardView, or add the path to docs/internals/read-paths.md and here");
+}
+
+#[test]
+fn protocols_reach_keys_through_the_check_of_rights() {
+    let direct = files_with(&["src/service/http", "src/service/redis"], &ROUTED);
+    assert!(direct.is_empty(), "{direct:?}: use the methods of Front, which check the caller's rights");
+}
