@@ -38,6 +38,20 @@ fn the_described_routes_are_the_served_ones() {
     assert!(different.is_empty(), "the node and src/service/api/reference/routes.rs differ in {different:?}");
 }
 
+/// `tests/soak/generated-client.sh` tries a real generator.
+#[test]
+fn the_description_has_no_form_that_generated_clients_misread() {
+    fn check(part: &Value) {
+        assert!(list(&part["oneOf"]).iter().all(|choice| choice["const"].is_null()), "it needs an enum: {part}");
+        assert!(part["format"].as_str().is_none_or(|format| matches!(format, "int64" | "binary")), "{part}");
+        if part["name"] == "consistent" || part["name"] == "list" {
+            assert!(part["schema"]["default"].is_null(), "a client would send it beside a cut or a token: {part}");
+        }
+        list(part).iter().chain(entries(part).map(|(_, inner)| inner)).for_each(check);
+    }
+    check(&description());
+}
+
 /// A node, and its description.
 struct Described {
     node: Node,
@@ -111,7 +125,10 @@ impl Described {
         };
         let media_type = answer.head.lines().find_map(|line| line.strip_prefix("content-type: ")?.split(';').next());
         let media = content.get(media_type.unwrap_or_default()).ok_or("the media type is not described")?;
-        let Some(schema) = media.get("schema") else { return Ok(()) };
+        let schema = media.get("schema").ok_or("the body has no schema, so a generated client drops it")?;
+        if schema["type"] == "string" {
+            return Ok(());
+        }
         fit(&self.api, schema, &serde_json::from_str(&answer.body).map_err(|error| error.to_string())?)
     }
 

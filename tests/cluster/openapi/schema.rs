@@ -4,7 +4,8 @@
 use serde_json::{Value, json};
 
 /// Keywords that say nothing about the shape of a value.
-const IGNORED: [&str; 7] = ["description", "default", "format", "minimum", "maximum", "pattern", "minLength"];
+const IGNORED: [&str; 8] =
+    ["description", "x-enum-descriptions", "default", "format", "minimum", "maximum", "pattern", "minLength"];
 
 pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
@@ -27,6 +28,7 @@ pub fn fit(api: &Value, schema: &Value, value: &Value) -> Result<(), String> {
             "$ref" => fit(api, resolve(api, schema), value).map(|()| true)?,
             "type" => rule == kind(value) || list(rule).iter().any(|one| one == kind(value)),
             "const" => rule == value,
+            "enum" => list(rule).contains(value),
             "anyOf" => fitting(rule) > 0,
             "oneOf" => fitting(rule) == 1,
             "required" => list(rule).iter().all(|name| value.get(name.as_str().unwrap()).is_some()),

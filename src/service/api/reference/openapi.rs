@@ -35,7 +35,10 @@ pub(super) struct Route<'a> {
 
 impl Description {
     pub fn new() -> Description {
-        let mut settings = SchemaSettings::draft2020_12().with_transform(RecursiveTransform(unwrap_lines));
+        let mut settings = SchemaSettings::draft2020_12()
+            .with_transform(RecursiveTransform(unwrap_lines))
+            .with_transform(RecursiveTransform(constants_as_enum))
+            .with_transform(RecursiveTransform(integers_as_int64));
         settings.definitions_path = "/components/schemas".into();
         Description {
             requests: settings.clone().for_deserialize().into_generator(),
@@ -93,6 +96,27 @@ impl Description {
 fn unwrap_lines(schema: &mut Schema) {
     if let Some(Value::String(text)) = schema.get_mut("description") {
         *text = text.replace('\n', " ");
+    }
+}
+
+/// schemars describes an enum with doc comments as a `oneOf` of constants. Generated clients take only the first.
+fn constants_as_enum(schema: &mut Schema) {
+    let Some(Value::Array(choices)) = schema.get("oneOf") else { return };
+    if !choices.iter().all(|choice| choice["const"].is_string()) {
+        return;
+    }
+    let [values, meanings] =
+        ["const", "description"].map(|keyword| Value::from_iter(choices.iter().map(|choice| choice[keyword].clone())));
+    schema.remove("oneOf");
+    schema.insert("type".into(), "string".into());
+    schema.insert("enum".into(), values);
+    schema.insert("x-enum-descriptions".into(), meanings);
+}
+
+/// OpenAPI 3.1 defines only signed formats. A generator may take 32 bits for `uint64`, too few for the size of a disk.
+fn integers_as_int64(schema: &mut Schema) {
+    if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
+        schema.insert("format".into(), "int64".into());
     }
 }
 
@@ -172,9 +196,17 @@ impl Route<'_> {
         self.response(status, json!({ "description": text, "content": content }))
     }
 
-    /// An answer whose body has no schema.
+    /// An answer whose body is none of our JSON types. Generated clients drop a body that has no schema.
     pub fn sends(self, status: u16, media_type: &str, text: &str) -> Self {
-        self.response(status, json!({ "description": text, "content": { media_type: {} } }))
+        let string = json!({ "schema": { "type": "string" } });
+        let content = match media_type {
+            "application/json" => json!({ media_type: { "schema": { "type": "object" } } }),
+            "application/octet-stream" => json!({ media_type: { "schema": { "type": "string", "format": "binary" } } }),
+            _ if media_type.starts_with("text/") => json!({ media_type: string }),
+            // A generator that knows none of the media types takes the status for an error.
+            _ => json!({ media_type: string, "text/plain": string }),
+        };
+        self.response(status, json!({ "description": text, "content": content }))
     }
 
     /// An answer without a body.

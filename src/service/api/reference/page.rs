@@ -79,7 +79,7 @@ impl<'a> Page<'a> {
     fn body(&mut self, content: &'a Value) -> String {
         match entries(content).next() {
             None => "none".into(),
-            Some((media_type, media)) if media["schema"].is_null() => format!("`{media_type}`"),
+            Some((media_type, media)) if media["schema"]["type"].is_string() => format!("`{media_type}`"),
             Some((_, media)) => self.kind(&media["schema"]),
         }
     }
@@ -88,11 +88,10 @@ impl<'a> Page<'a> {
         let schema = &self.schemas[name];
         self.text += &format!("\n#### {name}\n\n{}\n", text(&schema["description"]));
         self.fields(schema);
-        let (words, commands): (Vec<_>, Vec<_>) =
-            list(&schema["oneOf"]).iter().partition(|one| one["type"] == "string");
-        let word = |one: &&Value| [format!("`{}`", one["const"]), text(&one["description"]).into()];
-        self.table(["value", "meaning"], words.iter().map(word).collect());
-        for command in commands {
+        let words = list(&schema["enum"]).iter().zip(list(&schema["x-enum-descriptions"]));
+        let rows = words.map(|(word, meaning)| [format!("`{word}`"), text(meaning).into()]).collect();
+        self.table(["value", "meaning"], rows);
+        for command in list(&schema["oneOf"]) {
             let tag = &command["properties"]["command"]["const"];
             self.text += &format!("\n`\"command\":{tag}`: {}\n", text(&command["description"]));
             self.fields(command);

@@ -52,6 +52,11 @@ fn key() -> Value {
     json!({ "type": "string", "minLength": 1 })
 }
 
+/// It has no default. Generated clients would send `false`, which contradicts a cut, or the token of a list.
+fn flag() -> Value {
+    json!({ "type": "boolean" })
+}
+
 fn count(maximum: u64, default: u64) -> Value {
     json!({ "type": "integer", "minimum": 1, "maximum": maximum, "default": default })
 }
@@ -122,12 +127,7 @@ fn text_keys(api: &mut Description) {
         .optional("query", "start-base64", text(), "The first key, in base64.")
         .optional("query", "end", text(), "The first key beyond the range; empty for the end of all keys.")
         .optional("query", "limit", count(10_000, 100), "The most rows in the page.")
-        .optional(
-            "query",
-            "consistent",
-            json!({ "type": "boolean", "default": false }),
-            "Shows one moment of all shards.",
-        )
+        .optional("query", "consistent", flag(), "Shows one moment of all shards.")
         .optional("query", "cut", text(), "Shows the moment of this cut: of `POST /cuts`, or of the page before.")
         .answers::<Scanned>(200, "A page.");
 }
@@ -214,14 +214,12 @@ fn ranges(api: &mut Description) {
         route = route.optional("query", name, text(), &format!("{meaning}."));
         route = route.optional("query", &format!("{name}-base64"), text(), &format!("{meaning}, in base64."));
     }
-    watches(route)
-        .optional("query", "list", json!({ "type": "boolean", "default": false }), "Sends the present keys first.")
-        .optional(
-            "query",
-            "token",
-            text(),
-            "The `id` of the last event that has arrived. The watch goes on behind it.",
-        );
+    watches(route).optional("query", "list", flag(), "Sends the present keys first.").optional(
+        "query",
+        "token",
+        text(),
+        "The `id` of the last event that has arrived. The watch goes on behind it.",
+    );
     let route = api.route("POST /watch", "watchFrom", "Sends these changes for a token that is too long for a URL.");
     watches(route.takes(Watch { prefix: Some("jobs/".into()), list: Some(true), ..Watch::default() }));
     api.route("POST /delete-range", "deleteRange", "Removes the keys of a prefix or a range, or all keys.")
@@ -257,9 +255,15 @@ fn cluster(api: &mut Description) {
         .needs(Role::Viewer)
         .answers::<Operators>(200, "The operators and decisions.");
     api.route("GET /explain", "explain", "Says why the replicas of a shard are where they are.")
-        .details("A shard that Prophet does not know gets 400.")
+        .details("A shard that does not exist gets 400, and one that has not reported to Prophet yet gets 503.")
         .needs(Role::Viewer)
-        .required("query", "shard", json!({ "type": "integer", "minimum": 0 }), 1, "The number of the shard.")
+        .required(
+            "query",
+            "shard",
+            json!({ "type": "integer", "format": "int64", "minimum": 0 }),
+            1,
+            "The number of the shard.",
+        )
         .answers::<Explained>(200, "The reasons.");
 }
 
