@@ -67,6 +67,32 @@ fn prophet_merges_emptied_shards_and_leaves_the_borders_of_an_administrator() {
     node.stop();
 }
 
+/// Prophet hears of a split and of a deletion only with the next heartbeat.
+#[test]
+fn a_merge_right_after_a_split_or_a_deletion_is_not_refused_for_good() {
+    let folder = Folder::new();
+    let node = single(&folder, HEARTBEATS);
+    let post = |path: &str, body: &str| {
+        within(path, || {
+            let answer = node.request("POST", path, body.as_bytes());
+            assert!(matches!(answer.status, 200 | 503), "{path}: {answer:?}");
+            answer.status == 200
+        });
+    };
+    let key = r#"{"key":"m"}"#;
+    for path in ["/split", "/merge", "/split", "/merge", "/split"] {
+        post(path, key);
+    }
+    done(&node, &["config", "set", "shard-capacity", "1KB"]);
+    assert!(node.writes("m", &"v".repeat(2047)));
+    within("the shard is listed", || has_borders(&node, &["m"]));
+    let explain = format!("/explain?shard={}", id(&shard_at(&node, "m")));
+    within("Prophet knows the size", || node.request("GET", &explain, b"").body.contains("KiB"));
+    within("it is too large", || node.request("POST", "/merge", key.as_bytes()).status == 400);
+    post("/delete", key);
+    post("/merge", key);
+}
+
 /// The backup ends at a border that is gone when it goes on.
 #[test]
 fn a_backup_per_shard_goes_on_after_a_merge() {

@@ -105,7 +105,7 @@ fn ctl_waits_until_each_command_has_taken_effect() {
     // A store that is drained for good may be removed for good, and its node then ends by itself.
     done(node, &["drain", &drained.to_string()]);
     // Prophet may learn that the last replica is gone one heartbeat later than `ctl` does.
-    within("it is taken out", || ctl(node, &["remove-store", &drained.to_string()]).0 == 0);
+    done(node, &["remove-store", &drained.to_string()]);
     assert_eq!(state(node, drained), "removed");
     let mut nodes = nodes;
     assert!(nodes[3].ends_with(1).contains("removed from the cluster"));
@@ -236,7 +236,7 @@ fn the_last_voter_stays_and_a_learner_does_not_lead() {
     let (code, _, error) = ctl(node, &["add-replica", &shard, &other, "--wait", "1"]);
     assert!(code == 1 && error.contains("has no voter on"), "{code}: {error}");
     within("there is a learner", || replicas(&shard_at(node, "")).any(|replica| replica["learner"] == true));
-    refused(node, &["transfer-leader", &shard, &other], 1, "is a learner and cannot lead");
+    refused(node, &["transfer-leader", &shard, &other, "--wait", "0"], 1, "is a learner and cannot lead");
     assert!(node.reads("k", "v"));
     // It may go again, and the shard is as it was.
     done(node, &["remove-replica", &shard, &other]);

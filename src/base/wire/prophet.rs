@@ -161,6 +161,12 @@ impl ProphetRequest {
     }
 }
 
+impl ProphetReply {
+    /// The beginning of the refusal of [`ProphetRequest::MayMerge`] for a key inside a shard. Routers recognize this
+    /// text, which all releases with merges send.
+    pub const NO_BOUNDARY: &str = "key: no border between two shards is there";
+}
+
 /// A response of Prophet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ProphetReply {

@@ -8,6 +8,9 @@ use crate::{
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, StoreState},
 };
 
+/// Splits whose new shards Prophet expects to report.
+const SPLIT_IDS_MAX: usize = 1024;
+
 impl Prophet {
     /// `None` if the answer follows when the command is decided.
     pub(super) fn admin(&mut self, ticket: Ticket, request: AdminRequest) -> Option<ProphetReply> {
@@ -59,8 +62,59 @@ impl Prophet {
                 }
                 self.propose_for_admin(ticket, &Command::SetStoreState { store, state })
             }
-            Err(why) => Some(ProphetReply::Refused(why)),
+            Err(why) => Some(self.refusal(request, why)),
         }
+    }
+
+    /// The reply to a command that cannot begin. It is final unless the obstacle ends by itself.
+    fn refusal(&self, request: AdminRequest, why: String) -> ProphetReply {
+        use AdminRequest::*;
+        if let TransferLeader(shard, store) | AddReplica(shard, store) | RemoveReplica(shard, store) = request
+            && self.known_store(store).is_ok()
+            && let Some(why) = self.unreported(shard)
+        {
+            return ProphetReply::Later(why);
+        }
+        let is_transient = match request {
+            TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
+            AddReplica(shard, store) => self.takes_replica_soon(shard, store),
+            RemoveStore(store) => self.known_store(store) == Ok(StoreState::Draining),
+            // A repeated `GiveUp` would succeed at the first pause of a store that lives.
+            Drain(_) | Undrain(_) | GiveUp(_) | RemoveMember(_) => false,
+        };
+        if is_transient { ProphetReply::Later(why) } else { ProphetReply::Refused(why) }
+    }
+
+    /// Notes that a split may create `shard`.
+    pub(super) fn expect_shard(&mut self, shard: ShardId) {
+        self.view.split_ids.insert(shard, self.now);
+        if self.view.split_ids.len() > SPLIT_IDS_MAX {
+            self.view.split_ids.pop_first();
+        }
+    }
+
+    /// The reason to ask about `shard` later, if it exists or is being split off, and has not reported to this leader.
+    pub(super) fn unreported(&self, shard: ShardId) -> Option<String> {
+        let meta = self.meta()?;
+        if self.view.shards.contains_key(&shard) || meta.dropped(shard).is_some() {
+            return None;
+        }
+        let is_new = self.view.split_ids.get(&shard).is_some_and(|given| self.now.since(*given) < self.patience());
+        (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
+    }
+
+    /// Whether an operator promotes the shard's learner on `store`, or an administrator has just asked for one there.
+    fn is_being_added(&self, shard: ShardId, store: StoreId) -> bool {
+        let Some(operator) = self.view.operators.get(shard) else { return false };
+        let peer = operator.puts().filter(|peer| peer.store == store);
+        peer.is_some_and(|peer| peer.role == PeerRole::Voter || operator.kind == Kind::Admin)
+    }
+
+    /// Whether only a transient obstacle, such as snapshots under way, can keep a new replica from `store`.
+    fn takes_replica_soon(&self, shard: ShardId, store: StoreId) -> bool {
+        self.last_heartbeat(shard).is_ok_and(|heartbeat| heartbeat.route.shard.peer_on(store).is_none())
+            && self.known_store(store) == Ok(StoreState::Up)
+            && self.look().is_some_and(|cluster| !cluster.is_full(store))
     }
 
     /// The refusal of a command with an id that Prophet has not given yet, which no heartbeat can change.

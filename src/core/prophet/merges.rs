@@ -142,7 +142,7 @@ impl Prophet {
             return ProphetReply::Later("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
-            return ProphetReply::Refused(format!("key: no border between two shards is there; it is in {}", right.id));
+            return ProphetReply::Refused(format!("{}; it is in {}", ProphetReply::NO_BOUNDARY, right.id));
         }
         let capacity = meta.settings().shard_capacity;
         match self.pair(right) {

@@ -67,7 +67,7 @@ impl Prophet {
             }
             ProphetRequest::Explain(shard) => match self.explain(shard) {
                 Ok(lines) => ProphetReply::Explained(lines),
-                Err(why) => ProphetReply::Refused(why),
+                Err(why) => self.unreported(shard).map_or(ProphetReply::Refused(why), ProphetReply::Later),
             },
             ProphetRequest::PutUser(user) => return self.change_users(ticket, &Command::PutUser(user)),
             ProphetRequest::RemoveUser(name) => return self.change_users(ticket, &Command::RemoveUser(name)),
@@ -255,6 +255,7 @@ impl Prophet {
         }
         let first = self.ids.start;
         self.ids.start += wanted;
+        self.expect_shard(ShardId(first));
         self.refill_ids();
         let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
         ProphetReply::SplitIds { shard: ShardId(first), replicas }

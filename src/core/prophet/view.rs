@@ -66,6 +66,8 @@ pub struct ClusterView {
     pub decisions: VecDeque<(Instant, String)>,
     /// The stores that this leader has registered, with the times. They were not silent before.
     pub(super) registered: BTreeMap<StoreId, Instant>,
+    /// The ids that this leader has lately given to splits, with the times. Their shards may be yet to report.
+    pub(super) split_ids: BTreeMap<ShardId, Instant>,
     /// The requests of shards.
     pub(super) traffic: Traffic,
     /// The merges that are ordered, and the shards that they have ended.

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use super::{Answer, Router, lock};
+use super::{Answer, PAUSE_MAX, PAUSE_MIN, Router, lock};
 use crate::{
     client::Failure,
-    env::Env,
+    env::{Backoff, Env},
     types::{ClusterVersion, KeyRange},
     wire::{Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp},
 };
@@ -70,9 +70,35 @@ impl<E: Env> Router<E> {
     /// Merges the shard that begins at `key` into the one before it.
     pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Failure> {
         self.demand_version(ClusterVersion::RANGES)?;
-        match self.ask_prophet_for(ProphetRequest::MayMerge(key.to_vec())).await? {
-            ProphetReply::Accepted => self.execute(RangeOp::Merge(key).into()).await.map(drop),
-            _ => Err(Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
+        // Prophet hears of a split or a deletion one heartbeat later. Half of the deadline is enough to wait for that.
+        let deadline = self.env.now() + self.deadline / 2;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        loop {
+            match self.may_merge(&key).await {
+                Ok(()) => return self.execute(RangeOp::Merge(key).into()).await.map(drop),
+                Err(Failure::NotNow(_)) if self.env.now() < deadline => self.env.sleep(backoff.next_delay()).await,
+                Err(failure) => return Err(failure),
+            }
         }
+    }
+
+    /// Asks Prophet for leave to merge at `key`. Its refusal is final only if the shard does not show it to be stale.
+    async fn may_merge(&self, key: &[u8]) -> Result<(), Failure> {
+        let why = match self.ask_prophet_for(ProphetRequest::MayMerge(key.to_vec())).await {
+            Ok(ProphetReply::Accepted) => return Ok(()),
+            Ok(_) => return Err(Failure::NotNow("Prophet sent a reply of an unexpected type".into())),
+            Err(Failure::Invalid(why)) => why,
+            Err(failure) => return Err(failure),
+        };
+        let range = KeyRange { start: key.to_vec(), end: Vec::new() };
+        let page = self.execute(Op::Scan { range, rows_max: 1, bytes_max: 1 }).await?;
+        // Only the present owner of the key answers a scan, so the cache has its route now.
+        let is_inside = lock(&self.state).cache.find(key).is_some_and(|route| route.shard.range.start != key);
+        let is_empty = matches!(page, Answer::Rows { rows, .. } if rows.is_empty());
+        // Prophet's other refusal is of the size, and no empty shard is too large.
+        if !is_inside && (why.starts_with(ProphetReply::NO_BOUNDARY) || is_empty) {
+            return Err(Failure::NotNow("Prophet waits for the next heartbeat of the shard at this key".into()));
+        }
+        Err(Failure::Invalid(why))
     }
 }

@@ -265,3 +265,42 @@ fn planted_bugs_fail_these_tests() {
         assert!(result.is_err(), "{} is not noticed", bug.name());
     }
 }
+
+#[test]
+fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
+    let mut cluster = Cluster::new();
+    let (shard, store) = (cluster.new_id(), cluster.stores[0]);
+    let commands = [AdminRequest::TransferLeader, AdminRequest::AddReplica, AdminRequest::RemoveReplica];
+    let mut requests = commands.map(|command| ProphetRequest::Admin(command(shard, store))).to_vec();
+    requests.push(ProphetRequest::Explain(shard));
+    for request in &requests {
+        assert!(matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Later(_)), "{request:?}");
+    }
+    // The split has failed.
+    (0..20).for_each(|_| cluster.pass(2));
+    for request in &requests {
+        assert!(matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::Refused(_)), "{request:?}");
+    }
+}
+
+#[test]
+fn a_command_that_follows_an_unfinished_one_may_be_repeated() {
+    let mut cluster = Cluster::new();
+    let (shard, old) = (cluster.shards[0].id, cluster.stores[0]);
+    let register = ProphetRequest::Register(StoreInfo { build: ClusterVersion::BUILD, ..store(0, 40, 1) });
+    let ProphetReply::Registered { store: new, .. } = cluster.prophet.ask(40, register) else { panic!() };
+    cluster.prophet.report(new, 40, &[]);
+    let mut ask = |command| cluster.prophet.ask(1, ProphetRequest::Admin(command));
+    for (first, second) in [
+        (AdminRequest::AddReplica(shard, new), AdminRequest::TransferLeader(shard, new)),
+        (AdminRequest::Drain(old), AdminRequest::RemoveStore(old)),
+    ] {
+        assert!(matches!(ask(second), ProphetReply::Refused(_)), "{second:?}");
+        assert_eq!(ask(first), ProphetReply::Accepted);
+        assert!(matches!(ask(second), ProphetReply::Later(_)), "{second:?}");
+    }
+    // The new store misses some heartbeats.
+    (0..20).for_each(|_| cluster.pass(2));
+    let reply = cluster.prophet.ask(1, ProphetRequest::Admin(AdminRequest::AddReplica(cluster.shards[1].id, new)));
+    assert!(matches!(&reply, ProphetReply::Later(why) if why.contains("silent")), "{reply:?}");
+}
