@@ -1,10 +1,13 @@
 //! The headers of RFC 9110 on all routes: each is obeyed or refused.
 
-use std::{io::Read, net::Shutdown};
+use std::{
+    io::Read,
+    net::{Shutdown, TcpStream},
+};
 
 use crate::{
     conditions::{ask, tag},
-    support::{Folder, Line, Node, single, within},
+    support::{Folder, Line, Node, Plan, next_host, single, within},
 };
 
 /// All that a node sends to a client that closes its side after this request.
@@ -92,4 +95,83 @@ fn writes_refuse_headers_that_they_cannot_obey() {
     let answers = half_closed(&node, &format!("{delete}GET /get?key=k HTTP/1.1\r\nhost: x\r\n\r\n"));
     assert!(answers.matches("200 OK").count() == 2 && answers.ends_with("\"found\":false}"), "{answers}");
     node.stop();
+}
+
+#[test]
+fn an_unknown_parameter_is_named_unless_it_resembles_one_of_ours() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("it serves", || node.writes("other", "v"));
+    let (set, key) = (r#"{"key":"k","value":"v"}"#, r#"{"key":"k"}"#);
+    for name in ["tll", "TTL", "tl", "%74ll", "ttl_ms", "ifMatch", "if-none-mtach", "idempotency_key", "nx"] {
+        assert_eq!(ask(&node, "POST", &format!("/set?_=1&{name}=1s"), "", set).status, 400, "{name}");
+    }
+    assert_eq!(ask(&node, "POST", "/delete-range?prefx=a", "", r#"{"all":true}"#).status, 400);
+    assert_eq!(ask(&node, "PUT", "/kv/k?t=1", "", "v").status, 400, "it may be the rest of the key");
+    assert!(node.has_nothing_at("k") && node.reads("other", "v"));
+
+    for (method, target, body, names) in [
+        ("POST", "/set?_=123&trace=%ff&version=2&ts=100%&pretty", set, "_, trace, version, ts, pretty"),
+        ("POST", "/delete?tag=a&tag=b", key, "tag, tag"),
+        ("POST", "/txn?t=1", r#"{"then":[{"op":"delete","key":"k"}]}"#, "t"),
+        ("POST", "/import?source=a&key-bytes=1", "kv", "source"),
+        ("POST", "/delete-range?a\\b", r#"{"prefix":"k"}"#, "a%5Cb"),
+        ("POST", "/split?_=123", key, "_"),
+        ("POST", "/config?by=ops", r#"{"key":"max-replicas","value":"1"}"#, "by"),
+        ("POST", "/prophet?_=123", r#"{"lost":[]}"#, "_"),
+        ("GET", "/status?format=json", "", "format"),
+        ("GET", "/get?key=k&_=123", "", "_"),
+        ("PUT", "/kv/k?_=123", "v", "_"),
+        ("POST", "/set?a=1&ttl=1h&b=2", set, "a, b"),
+    ] {
+        let answer = ask(&node, method, target, "", body);
+        let warning = format!("warning: 299 - \"unknown parameters had no effect: {names}\"\r\n");
+        assert!(answer.status == 200 && answer.head.contains(&warning), "{target}: {answer:?}");
+    }
+    assert!(ask(&node, "GET", "/kv/k", "", "").head.contains("\r\nttl: 3"));
+    let many = ask(&node, "POST", &format!("/set?{}", vec!["n".repeat(200); 30].join("&")), "", set);
+    assert!(many.status == 200 && many.head.len() < 2048, "{many:?}");
+}
+
+#[test]
+fn an_event_source_gets_a_transient_refusal_as_a_stream_that_ends() {
+    let folder = Folder::new();
+    let full = single(&folder, "[limits]\nwatchers-max = 0\n");
+    let lonely = Plan::store(&folder.0, &next_host(), &[&next_host()]).start();
+    within("it listens", || TcpStream::connect(lonely.plan.address()).is_ok());
+    let browser = "accept: text/event-stream\r\n";
+    for (node, path) in [(&full, "/watch?key=k"), (&lonely, "/watch?key=k"), (&lonely, "/ui/events")] {
+        let answer = ask(node, "GET", path, browser, "");
+        assert!(answer.status == 200 && answer.head.contains("content-type: text/event-stream"), "{path}: {answer:?}");
+        assert!(answer.body.starts_with("retry: 1000\nevent: error\ndata: {\"error\":"), "{answer:?}");
+        assert!(answer.body.ends_with("\"code\":\"unavailable\"}\n\n"), "{answer:?}");
+        for program in ["", "accept: */*\r\n", "accept: text/event-stream, application/json\r\n"] {
+            assert_eq!(ask(node, "GET", path, program, "").status, 503, "{path} {program}");
+        }
+    }
+    let resumed = ask(&lonely, "GET", "/watch", &format!("{browser}last-event-id: AQID\r\n"), "");
+    assert!(resumed.body.ends_with("}\nid: AQID\n\n"), "{resumed:?}");
+    assert_eq!(ask(&full, "GET", "/watch?token=AQID", browser, "").status, 400);
+    assert_eq!(ask(&full, "POST", "/watch", browser, "{}").status, 503);
+}
+
+/// `tests/soak/nginx.sh` tries a real proxy and a real browser.
+#[test]
+fn the_console_and_pools_of_connections_work_behind_a_proxy() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("it serves", || node.writes("k", "v"));
+    let from_page = |method, headers: &str| {
+        ask(&node, method, "/delete", &format!("origin: http://proxy.example\r\n{headers}"), r#"{"key":"k"}"#)
+    };
+    assert_eq!(from_page("POST", "").status, 403);
+    assert_eq!(from_page("POST", "matrixkv-same-origin: 1\r\nsec-fetch-site: cross-site\r\n").status, 403);
+    let preflight = from_page("OPTIONS", "access-control-request-headers: matrixkv-same-origin\r\n");
+    assert!(preflight.status == 405 && !preflight.head.contains("access-control"), "{preflight:?}");
+    assert_eq!(from_page("POST", "matrixkv-same-origin: 1\r\n").status, 200);
+
+    for path in ["/ui/events", "/watch"] {
+        assert!(ask(&node, "GET", path, "", "").head.contains("x-accel-buffering: no\r\n"), "{path}");
+    }
+    assert!(ask(&node, "GET", "/health", "connection: Keep-Alive\r\n", "").head.contains("keep-alive: timeout=9\r\n"));
 }

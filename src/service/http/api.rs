@@ -9,11 +9,14 @@ use axum::{
 };
 
 use super::{
-    answers::{get_error, json, json_body, plain_error},
+    answers::{get_error, json, json_body, plain_error, refused},
     authorized::{Authorized, authorize, unauthorized},
-    console, cuts, export, json_keys, kv, operate, parse,
+    console, cuts,
+    event_source::EventSource,
+    export, json_keys, kv, operate, parse,
     places::Places,
     ranges, recovery,
+    request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
     settings, txn, users,
@@ -24,6 +27,7 @@ use crate::{
         cluster::{Prophet, Shards, Stores},
         status::{Alive, Ready, Status, Version},
     },
+    client::Failure,
     env::Env,
     front::Front,
     probe::probe_each,
@@ -82,9 +86,17 @@ impl<E: Env> Handler for Api<E> {
         }
     }
 
-    async fn answer(&self, request: Request) -> Response {
+    async fn answer(&self, mut request: Request) -> Response {
         let has_token = request.headers().contains_key(header::AUTHORIZATION);
-        let answer = self.route(request).await;
+        let warning = unknown::remove(&mut request);
+        let event_source = EventSource::of(&request);
+        let mut answer = self.route(request).await;
+        if let Some(event_source) = event_source {
+            answer = Box::pin(event_source.keep_trying(answer)).await;
+        }
+        if let Some(warning) = warning {
+            answer.headers_mut().append(header::WARNING, warning);
+        }
         if has_token && answer.status() == StatusCode::UNAUTHORIZED {
             self.front.fail_login().await;
         }
@@ -177,6 +189,9 @@ async fn status<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response 
     };
     match Status::new(&front.health.diagnose().await, to_stop) {
         Ok(status) => json(StatusCode::OK, &status),
+        Err(_) if front.router.store().is_none() => {
+            refused(&Failure::NotNow("this node has not joined its cluster yet, so it may not know that node".into()))
+        }
         Err(error) => plain_error(&error),
     }
 }

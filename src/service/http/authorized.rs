@@ -19,6 +19,10 @@ use crate::{
     types::Role,
 };
 
+/// The console sends this header. A page of another origin can add it only after a CORS preflight, which no node
+/// grants. `X-Requested-With` would not do, since Android's WebView adds that to the requests of every page.
+const SAME_ORIGIN: &str = "matrixkv-same-origin";
+
 /// The node, for the sender of a request. Handlers get it in no other way, so they cannot forget to ask.
 pub(super) struct Authorized<E: Env>(pub Front<E>);
 
@@ -71,7 +75,9 @@ fn is_of_another_site(headers: &HeaderMap) -> bool {
     if let Some(site) = text("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
-    text("origin").is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != text("host"))
+    // Over plain HTTP a browser sends only `Origin`, and a proxy may have replaced the `Host` to compare it with.
+    let is_other_host = |origin: &str| origin.split_once("://").map(|(_, host)| host) != text("host");
+    text("origin").is_some_and(is_other_host) && !headers.contains_key(SAME_ORIGIN)
 }
 
 /// The role that a request needs; `None` if every client may send it. The keys of a client's request are checked later.

@@ -13,7 +13,7 @@ use futures_util::{StreamExt, future::join3, stream};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{authorized::Authorized, operate, routing};
+use super::{authorized::Authorized, event_source, operate, routing};
 use crate::{
     api::{
         cluster::{Shards, Stores},
@@ -80,8 +80,7 @@ async fn events<E: Env>(Authorized(front): Authorized<E>) -> Response {
         let nodes: Vec<_> = front.health.traffic().await.into_iter().map(NodeTraffic::new).collect();
         Some((event("traffic", &nodes), (front, false)))
     });
-    let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
-    (headers, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
+    (event_source::HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
 }
 
 /// Waits until the next look is due. `None` if the user was removed, or if the node stops: it waits for no page.

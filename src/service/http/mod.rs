@@ -15,6 +15,7 @@ mod console;
 mod cuts;
 mod discovery;
 mod escaped;
+mod event_source;
 pub mod export;
 mod json_keys;
 pub mod kv;

@@ -19,9 +19,6 @@ use crate::{
 /// The header of an answer with the rest of a lifetime.
 pub(super) const TTL: HeaderName = HeaderName::from_static("ttl");
 
-/// Parameters that browsers and scripts add to get past a cache.
-const CACHE_BUSTERS: [&str; 4] = ["_", "t", "ts", "nocache"];
-
 /// With this header a write may be sent again.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -80,14 +77,10 @@ pub(super) fn delete(body: &[u8], limits: &Limits) -> Result<(String, Edit), Api
     Ok((key_field(&mut fields(body, &["key"])?, limits)?, Edit::Remove))
 }
 
-/// The parameter `ttl`, if the request `takes_ttl`. Any other parameter but a cache buster is refused with `hint`.
+/// The parameter `ttl`, if the request `takes_ttl`. Any other parameter is refused with `hint`.
 pub(super) fn lifetime(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Lifetime, ApiError> {
     let mut lifetime = Lifetime::Forever;
     for (name, value) in parameters(uri)? {
-        // After a key in the path, it may be the rest of that key.
-        if CACHE_BUSTERS.contains(&name.as_str()) && matches!(uri.path(), "/set" | "/delete") {
-            continue;
-        }
         if name != "ttl" || !takes_ttl {
             return Err(ApiError::bad("", format!("?{name}: {hint}")));
         }
@@ -190,7 +183,6 @@ pub(super) fn node_to_stop(uri: &Uri) -> Result<Option<String>, ApiError> {
                 return Err(ApiError::bad("", "can-stop takes one node: stop one after the other"));
             }
             "can-stop" => node = Some(value),
-            other if CACHE_BUSTERS.contains(&other) => {}
             other => return Err(ApiError::bad("", format!("unknown parameter {other:?}; /status takes can-stop"))),
         }
     }
@@ -296,12 +288,6 @@ mod tests {
     fn error_of(result: Result<(String, Edit), ApiError>) -> (u16, String, String) {
         let error = result.unwrap_err();
         (error.status.as_u16(), error.key, error.error)
-    }
-
-    #[test]
-    fn a_cache_buster_passes_unless_it_may_be_part_of_a_key() {
-        let passes = |uri: &str| lifetime(&uri.parse().unwrap(), true, "").is_ok();
-        assert_eq!(["/set?_=1", "/delete?t=1", "/set?tll=1s", "/kv/a?t=1"].map(passes), [true, true, false, false]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use super::{
     answers::{answer_data, json, plain_error},
     authorized::{Authorized, demand_writer},
     bodies::read_body,
+    event_source,
     parse::ApiError,
     request::{json::BYTE_ORDER_MARK, keys},
     serve::Events,
@@ -38,13 +39,7 @@ pub(super) async fn watch<E: Env>(
         let _in_flight = front.admit("watch").map_err(|full| ApiError::overloaded("", &full))?;
         let watcher = front.measured("watch", front.watch(start)).await?;
         let events = (method != Method::HEAD).then(|| Extension(Events::new(watcher)));
-        let head = [
-            (header::CONTENT_TYPE, "text/event-stream"),
-            (header::CACHE_CONTROL, "no-store"),
-            (header::CONNECTION, "close"),
-        ];
-        // Without the last header nginx holds events back.
-        Ok::<_, ApiError>((head, [("x-accel-buffering", "no")], events, ()).into_response())
+        Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
     };
     answer.await.unwrap_or_else(|error| plain_error(&error))
 }
@@ -79,7 +74,8 @@ pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) 
 
 /// An older node answers 404 too. After a 503 a client would wait for the end of the upgrade.
 fn demand_version<E: Env>(front: &Front<E>, feature: &str) -> Result<(), ApiError> {
-    if front.router.knows(ClusterVersion::RANGES) || front.router.cluster().is_none() {
+    // A node learns the version when its store is registered. Until then its router answers 503.
+    if front.router.knows(ClusterVersion::RANGES) || front.router.store().is_none() {
         return Ok(());
     }
     let why = format!("{feature} need {}, which comes when all nodes run a newer build", ClusterVersion::RANGES);

@@ -1,4 +1,4 @@
-//! The parts of a request beside its path and parameters. Each is obeyed or refused, as RFC 9110 describes it.
+//! The parts of a request beside its path. Each that has a meaning is obeyed or refused, as RFC 9110 describes it.
 
 pub(super) mod conditions;
 pub(super) mod head;
@@ -6,3 +6,4 @@ pub(super) mod json;
 pub(super) mod keys;
 pub(super) mod program;
 pub(super) mod ranges;
+pub(super) mod unknown;

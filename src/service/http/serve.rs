@@ -94,9 +94,12 @@ async fn connection<E: Env>(
 ) {
     let progress = Progress::default();
     let streamed = OnceLock::new();
+    let keep_alive = keep_alive(&limits);
     let mut metered = Metered::new(&mut stream, buffers, &progress);
     let ended = {
-        let service = service_fn(|request| answer(&env, &app, &progress, &streamed, request).map(Ok::<_, Infallible>));
+        let service = service_fn(|request| {
+            answer(&env, &app, &progress, &streamed, &keep_alive, request).map(Ok::<_, Infallible>)
+        });
         let connection = http1::Builder::new()
             .timer(EnvTimer(env.clone()))
             .header_read_timeout(limits.header_timeout)
@@ -120,7 +123,8 @@ async fn connection<E: Env>(
     if let Err(error) = &ended {
         log::debug!(%error, "an HTTP connection ended early");
     }
-    let is_full = metered.is_full;
+    // An `EventSource` tries again after a closed connection, but not after the 503 of `linger`.
+    let is_full = metered.is_full && !metered.may_be_event_source;
     drop(metered);
     if let Some(streamed) = streamed.into_inner() {
         return env.spawn("watch", streamed.run(env.clone(), stream).map(move |()| drop(streaming)));
@@ -129,6 +133,13 @@ async fn connection<E: Env>(
         let lingering = within(&env, limits.request_deadline, linger(&mut stream, is_full));
         select(Box::pin(lingering), pin!(stop.raised())).await;
     }
+}
+
+/// The header `Keep-Alive`, which makes a pool drop an idle connection a second before this node closes it. A write
+/// that crosses the close has an unknown outcome for its client. Some pools take a timeout of zero for none.
+fn keep_alive(limits: &Limits) -> HeaderValue {
+    let seconds = limits.header_timeout.as_secs().saturating_sub(1).max(1);
+    format!("timeout={seconds}").try_into().expect("it has only letters, digits and an equals sign")
 }
 
 /// Runs `connection` until it ends, or until its handler has set `cell`.
@@ -147,12 +158,15 @@ async fn answer<E: Env>(
     app: &impl Handler,
     progress: &Progress,
     streamed: &OnceLock<Streamed<E>>,
+    keep_alive: &HeaderValue,
     request: Request<Incoming>,
 ) -> Response {
     progress.begin_request();
     let (head, body) = request.into_parts();
     let is_read = is_read(&head.method);
     let knows_chunks = head.version != Version::HTTP_10;
+    let asks_to_stay =
+        head.headers.get(header::CONNECTION).is_some_and(|wish| wish.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
     // A read of the body would ask such a client to send it.
     let awaits_leave = head.headers.contains_key(header::EXPECT);
     let lent = (!body.is_end_stream()).then(|| Lent::new(body));
@@ -165,6 +179,10 @@ async fn answer<E: Env>(
         progress.end_request();
     } else {
         answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    if asks_to_stay && !answer.headers().contains_key(header::CONNECTION) {
+        answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("keep-alive"));
+        answer.headers_mut().insert("keep-alive", keep_alive.clone());
     }
     if is_read {
         // An answer from a cache would not be linearizable.

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The header with which a browser resumes server-sent events.
-const LAST_EVENT_ID: &str = "last-event-id";
+pub const LAST_EVENT_ID: &str = "last-event-id";
 
 /// The parameters of `GET /watch`.
 pub fn watch_of(uri: &Uri) -> Result<Watch, ApiError> {

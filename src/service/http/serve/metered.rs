@@ -13,7 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
     config::Limits,
-    http::budget::{Budget, Taken},
+    http::{
+        budget::{Budget, Taken},
+        event_source,
+    },
 };
 
 /// Bytes of hyper's first buffer, which is also its smallest.
@@ -72,12 +75,23 @@ pub struct Metered<'a, S> {
     head_bytes_max: usize,
     /// Whether a head was refused.
     pub is_full: bool,
+    /// Whether the last head may be that of a browser's `EventSource`.
+    pub may_be_event_source: bool,
 }
 
 impl<'a, S> Metered<'a, S> {
     pub fn new(stream: &'a mut S, buffers: Buffers, progress: &'a Progress) -> Self {
         let head = Vec::new();
-        Metered { stream, buffers, progress, long_reads: None, head, head_bytes_max: BUFFER_MIN, is_full: false }
+        Metered {
+            stream,
+            buffers,
+            progress,
+            long_reads: None,
+            head,
+            head_bytes_max: BUFFER_MIN,
+            is_full: false,
+            may_be_event_source: false,
+        }
     }
 
     /// hyper reads again only if the head is incomplete, so no byte of a body is counted here.
@@ -114,7 +128,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<'_, S> {
                 let _ = Pin::new(&mut self.stream).poll_read(context, out);
             }
         }
-        self.progress.head_bytes.fetch_add(out.filled().len() - before, Relaxed);
+        let read = &out.filled()[before..];
+        if self.progress.head_bytes.fetch_add(read.len(), Relaxed) == 0 {
+            self.may_be_event_source = event_source::may_have_sent(read);
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -85,14 +85,17 @@ function listen() {
   for (const [name, update] of Object.entries(show)) {
     events.addEventListener(name, event => update(JSON.parse(event.data)));
   }
-  events.onopen = () => { at("link").textContent = `live from ${location.host}`; };
-  events.addEventListener("status", () => showAway(false));
+  // A refusal opens a stream too, so only an event shows that the page is live.
+  events.addEventListener("status", () => {
+    at("link").textContent = `live from ${location.host}`;
+    showAway(false);
+  });
   events.onerror = () => showAway(true);
   expectEvent();
   return events;
 }
 
-// A frozen node breaks no connection, and a browser gives up on one that was refused with a status.
+// A frozen node breaks no connection, and a browser gives up on one that a proxy has refused with a status.
 function expectEvent() {
   clearTimeout(silence);
   silence = setTimeout(() => {
@@ -103,10 +106,15 @@ function expectEvent() {
 }
 
 async function ask(action, key, value) {
-  const send = (path, body) => fetch(`../${path}`, { method: "POST", body: JSON.stringify(body) });
+  // Behind a proxy, only this header shows the node that the request comes from its own page.
+  const headers = { "MatrixKV-Same-Origin": "1" };
+  const send = (path, body) => fetch(`../${path}`, { method: "POST", headers, body: JSON.stringify(body) });
   const answer = action === "get" ? await fetch(`../get?key=${encodeURIComponent(key)}`)
     : action === "set" ? await send("set", { key, value }) : await send("delete", { key });
-  const said = await answer.json();
+  // A proxy answers with a page of its own when it loses the node, perhaps after the write.
+  const said = await answer.json().catch(() => {
+    throw new Error(`status ${answer.status} without an answer of the node${action === "get" ? "" : "; the key may have changed"}`);
+  });
   if (!answer.ok) throw new Error(said.error);
   if (action === "get") return said.found ? said.value : `${key} is missing`;
   return action === "set" ? `${key} is written` : `${key} is deleted`;
