@@ -20,7 +20,7 @@ use crate::{
 /// `POST /cuts`.
 pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response {
     // An older node answers so too. After a 503 a backup would wait for the end of the upgrade.
-    if !front.router.knows(ClusterVersion::TRANSACTIONS) && !front.router.cluster().is_none() {
+    if front.router.lacks(ClusterVersion::TRANSACTIONS) {
         return plain_error(&ApiError::new(StatusCode::NOT_FOUND, "", "some nodes run a build without cuts"));
     }
     let _in_flight = match front.admit("scan") {

@@ -75,7 +75,7 @@ pub(super) async fn merge<E: Env>(Authorized(front): Authorized<E>, body: Body) 
 /// An older node answers 404 too. After a 503 a client would wait for the end of the upgrade.
 fn demand_version<E: Env>(front: &Front<E>, feature: &str) -> Result<(), ApiError> {
     // A node learns the version when its store is registered. Until then its router answers 503.
-    if front.router.knows(ClusterVersion::RANGES) || front.router.store().is_none() {
+    if !front.router.lacks(ClusterVersion::RANGES) {
         return Ok(());
     }
     let why = format!("{feature} need {}, which comes when all nodes run a newer build", ClusterVersion::RANGES);

@@ -64,7 +64,9 @@ impl<E: Env> HeartbeatClient<E> {
                     check_cluster(self.parts.folder.lock().await.record.cluster, cluster)?;
                     // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
                     self.parts.identity.set_cluster(cluster);
-                    // Without them it registers again, since a member that goes on alone may lack the registration.
+                    // The users let clients in, and the store's id lets a restart skip this. Both need the version.
+                    self.save_version(version).await?;
+                    // Without users it registers again, since a member that goes on alone may lack the registration.
                     if users::learn(&self.parts, version).await? {
                         self.registered(cluster, store, version).await?;
                         return Ok((cluster, store));
@@ -158,7 +160,7 @@ impl<E: Env> HeartbeatClient<E> {
 
     /// The cluster has this version. A new leader of Prophet may not have heard of the newest one yet. It is written
     /// down at once, so that a restarted node serves the same requests before Prophet answers.
-    async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+    async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         let known = {
             let mut address_book = self.parts.address_book.lock().expect("no holder panics");
             let has_risen = address_book.version < version;
@@ -168,6 +170,12 @@ impl<E: Env> HeartbeatClient<E> {
         if let Some(known) = known {
             save_address_book(&self.parts.env, &self.parts.engine, &known).await?;
         }
+        Ok(())
+    }
+
+    /// As [`Self::save_version`], and raises the format of the data to go with it.
+    async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+        self.save_version(version).await?;
         if version >= ClusterVersion::DIRECT_READS && !self.parts.engine.is_format_raised() {
             let (engine, disk) = (self.parts.engine.clone(), self.parts.env.disk().clone());
             let path = self.parts.config.dir_data.join(STORE_FILE);

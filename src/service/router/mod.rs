@@ -208,15 +208,30 @@ impl<E: Env> Router<E> {
         lock(&self.address_book).version >= version
     }
 
+    /// The version of the cluster; `None` until Prophet has told this node.
+    pub(crate) fn known_version(&self) -> Option<ClusterVersion> {
+        let version = lock(&self.address_book).version;
+        (version > ClusterVersion::FIRST || !self.store().is_none()).then_some(version)
+    }
+
+    /// Whether the cluster is known to have a version below this one.
+    pub(crate) fn lacks(&self, version: ClusterVersion) -> bool {
+        self.known_version().is_some_and(|known| known < version)
+    }
+
     /// Refuses a request that needs a later version of the cluster.
     pub(crate) fn demand_version(&self, version: ClusterVersion) -> Result<(), Failure> {
-        if self.knows(version) {
+        // The caller may have chosen a form for old clusters, such as an export without TTLs or an MSET key by key.
+        let Some(known) = self.known_version() else {
+            return Err(Failure::NotNow("this node is not registered with Prophet yet".into()));
+        };
+        if known >= version {
             return Ok(());
         }
         if planted(Bug::UseVersionEarly) {
             return Ok(());
         }
-        let why = format!("this request needs {version}, and the cluster has {}", lock(&self.address_book).version.0);
+        let why = format!("this request needs {version}, and the cluster has {}", known.0);
         Err(Failure::NotNow(format!("{why}; it rises when all nodes run a newer build")))
     }
 
