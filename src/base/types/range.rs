@@ -9,9 +9,24 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct KeyRange {
     /// The first key inside.
+    #[serde(with = "in_one_piece")]
     pub start: Vec<u8>,
     /// The first key beyond; empty for "no end".
+    #[serde(with = "in_one_piece")]
     pub end: Vec<u8>,
+}
+
+/// serde copies a `Vec<u8>` byte by byte, and most messages have a range. postcard gives both forms the same bytes.
+mod in_one_piece {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(key: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(key)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+        bytes::Bytes::deserialize(deserializer).map(Vec::from)
+    }
 }
 
 impl KeyRange {
