@@ -142,4 +142,6 @@ pub struct Version<'a> {
     pub wire: u8,
     /// The version of the files in the data folder.
     pub data_format: u64,
+    /// The version of the cluster, as far as this node knows it; 0 before the node has registered.
+    pub cluster_version: u16,
 }

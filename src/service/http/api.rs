@@ -226,6 +226,7 @@ async fn metrics_text<E: Env>(Authorized(front): Authorized<E>) -> Response {
     ([(header::CONTENT_TYPE, OPEN_METRICS)], front.metrics_text()).into_response()
 }
 
-async fn version() -> Response {
-    json(StatusCode::OK, &Version::here())
+async fn version<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    let cluster_version = front.router.known_version().map_or(0, |version| version.0);
+    json(StatusCode::OK, &Version::here(cluster_version))
 }

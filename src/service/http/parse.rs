@@ -13,7 +13,7 @@ use crate::{
     client::Failure,
     config::{Limits, parse_duration},
     types::ShardId,
-    wire::{CutId, Edit, Lifetime, Op},
+    wire::{CutId, Edit, Lifetime, Op, StaleNumber},
 };
 
 /// The header of an answer with the rest of a lifetime.
@@ -53,6 +53,7 @@ impl ApiError {
 impl From<Failure> for ApiError {
     fn from(failure: Failure) -> ApiError {
         let status = match failure {
+            Failure::Invalid(ref why) if StaleNumber::parse(why).is_some() => StatusCode::CONFLICT,
             Failure::Invalid(_) => StatusCode::BAD_REQUEST,
             Failure::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
             Failure::Denied(_) => StatusCode::FORBIDDEN,

@@ -6,4 +6,5 @@ pub(super) mod json;
 pub(super) mod keys;
 pub(super) mod program;
 pub(super) mod ranges;
+pub(super) mod session;
 pub(super) mod unknown;

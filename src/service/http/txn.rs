@@ -7,13 +7,13 @@ use super::{
     bodies::read_body,
     escaped::{Escaped, Form},
     parse::{self, ApiError},
-    request::program::program,
+    request::{program::program, session::ClientSession},
 };
 use crate::{
     client::Failure,
     env::Env,
     front::{Front, Full},
-    wire::{Edit, Found, Program, Ran, Step, StepResult},
+    wire::{Edit, Found, Program, Ran, Step, StepResult, WriteId},
 };
 
 /// Bytes that count for a condition or a step beside its JSON: its place in the program, the holds and the result.
@@ -21,6 +21,7 @@ const ENTRY_BYTES: usize = 512;
 
 pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let name = parse::idempotency_key(&head.headers)?;
+    let session = ClientSession::of(&head.headers)?;
     let mut body = read_body(front, body).await?;
     let spare = front.limits.bodies_bytes_max() - body.len();
     // The memory of the body counts for the keys and values from here on.
@@ -32,7 +33,11 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
     let _entries = front.memory.for_request(counted).map_err(|full| ApiError::overloaded("", &full))?;
     let _in_flight = front.admit("txn").map_err(|full| ApiError::overloaded("", &full))?;
     let (then, otherwise) = (Kinds::of(then), Kinds::of(otherwise));
-    let ran = front.transact(program, name.as_ref().map(|name| name.as_bytes())).await?;
+    let id = match session {
+        Some(session) => Some(WriteId::in_session(session.sequence(&front.caller, front.env.unix_time())?, &program)),
+        None => name.map(|name| program.id(name.as_bytes())),
+    };
+    let ran = front.transact_as(program, id).await?;
     let kinds = if ran.is_then { then } else { otherwise };
     answer(front, ran, &kinds).map_err(|full| match kinds.has_write {
         // The status 503 would say that it did not happen.

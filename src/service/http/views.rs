@@ -33,8 +33,13 @@ fn check(router::Check { name, is_needed, trouble }: &router::Check) -> Check<'_
 }
 
 impl Version<'_> {
-    pub(super) fn here() -> Version<'static> {
-        Version { version: env!("CARGO_PKG_VERSION"), wire: wire::VERSION, data_format: crate::engine::FORMAT_VERSION }
+    pub(super) fn here(cluster_version: u16) -> Version<'static> {
+        Version {
+            version: env!("CARGO_PKG_VERSION"),
+            wire: wire::VERSION,
+            data_format: crate::engine::FORMAT_VERSION,
+            cluster_version,
+        }
     }
 }
 

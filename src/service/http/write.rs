@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{
     answers::{answer_data, plain_error, tag_of, unmet},
     parse::{ApiError, check_key_bytes, idempotency_key},
-    request::conditions::Conditions,
+    request::{conditions::Conditions, session::ClientSession},
 };
 use crate::{
     client::Failure,
@@ -29,17 +29,28 @@ pub(super) struct Write {
     lifetime: Lifetime,
     /// The `Idempotency-Key`.
     name: Option<HeaderValue>,
+    session: Option<ClientSession>,
 }
 
 impl Write {
     pub fn new(headers: &HeaderMap, lifetime: Lifetime) -> Result<Write, ApiError> {
         let name = idempotency_key(headers)?;
-        Ok(Write { conditions: Conditions::of_write(headers)?, lifetime, name })
+        let conditions = Conditions::of_write(headers)?;
+        let session = ClientSession::of(headers)?;
+        // A session remembers one result, and a list of tags may take several writes.
+        if session.is_some() && !conditions.need_one_try() {
+            let why = "client-session: if-match with one ETag or *, and if-none-match: * are valid in a session";
+            return Err(ApiError::bad("", why));
+        }
+        Ok(Write { conditions, lifetime, name: name.filter(|_| session.is_none()), session })
     }
 
     /// Whether the head asks for nothing.
     pub fn is_plain(&self) -> bool {
-        self.conditions.are_none() && self.lifetime == Lifetime::Forever && self.name.is_none()
+        self.conditions.are_none()
+            && self.lifetime == Lifetime::Forever
+            && self.name.is_none()
+            && self.session.is_none()
     }
 
     /// Changes `key`, which the answer calls `name`.
@@ -52,6 +63,10 @@ impl Write {
     ) -> Result<Response, ApiError> {
         check_key_bytes(name, key.len(), &front.limits)?;
         let write = self.of_try(&key, &edit, self.conditions.first_try(), 0);
+        let write = match &self.session {
+            Some(session) => write.in_session(session.sequence(&front.caller, front.env.unix_time())?),
+            None => write,
+        };
         let _in_flight = front.admit(write.name()).map_err(|full| ApiError::overloaded(name, &full))?;
         let write = if planted(Bug::JudgeTooSoon) {
             let read = wire::Read { key: write.key.clone(), detail: wire::ReadDetail::Version };
@@ -72,6 +87,7 @@ impl Write {
                 let answer = if is_done { answer_data(name, Ok(()), false) } else { refusal(name, version) };
                 return Ok((version.map(|version| [(header::ETAG, tag_of(version))]), answer).into_response());
             };
+            assert!(self.session.is_none(), "a further try would leave its session");
             if tries == TRIES_MAX || front.env.now() >= deadline {
                 break;
             }

@@ -83,6 +83,13 @@ impl Route<'_> {
 
     fn once(self, text: &str) -> Self {
         self.optional("header", "Idempotency-Key", json!({ "type": "string", "minLength": 1, "maxLength": 255 }), text)
+            .optional(
+                "header",
+                "Client-Session",
+                json!({ "type": "string", "pattern": "^[!-~]{1,255} [1-9][0-9]{0,15}$" }),
+                "A random name, a space, and a number that grows with each write. It replaces `Idempotency-Key`.",
+            )
+            .fails(&[409])
     }
 
     fn writes(self) -> Self {

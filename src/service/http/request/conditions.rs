@@ -41,6 +41,15 @@ impl Conditions {
         }
     }
 
+    /// Whether [`Self::first_try`] decides, whichever version the key has.
+    pub fn need_one_try(&self) -> bool {
+        match (&self.wanted, &self.unwanted) {
+            (None, None | Some(Tags::Any)) | (Some(Tags::Any), None) => true,
+            (Some(Tags::Versions(versions)), _) => versions.len() <= 1,
+            _ => false,
+        }
+    }
+
     pub fn are_none(&self) -> bool {
         self.wanted.is_none() && self.unwanted.is_none()
     }

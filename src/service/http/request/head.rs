@@ -52,7 +52,8 @@ fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiErro
     }
     refuse(headers, &CONDITIONS, "only PUT and DELETE /kv/KEY, /set, /delete and /import take it")?;
     if path != "/txn" {
-        refuse(headers, &[IDEMPOTENCY_KEY], "only PUT and DELETE /kv/KEY, /set, /delete, /import and /txn take it")?;
+        let names = [IDEMPOTENCY_KEY, super::session::CLIENT_SESSION];
+        refuse(headers, &names, "only PUT and DELETE /kv/KEY, /set, /delete, /import and /txn take it")?;
     }
     // A range in a body would be ignored.
     if path == "/cuts" && announced_bytes(headers).is_some_and(|bytes| bytes > "null".len()) {

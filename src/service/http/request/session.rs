@@ -1,0 +1,49 @@
+//! The header `Client-Session: NAME NUMBER`, with which a write may be retried at any rate.
+
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName};
+
+use crate::{front::Caller, http::parse::ApiError, wire::Sequence};
+
+pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session");
+
+const NAME_BYTES_MAX: usize = 255;
+
+/// How far a number may lie above the Unix time in microseconds: 142 years. Other sessions must be able to pass the
+/// number of an expired one, so a fixed maximum would let one request end all writes in sessions for good.
+const AHEAD_MAX: u64 = 1 << 52;
+
+/// The value of the header.
+pub struct ClientSession {
+    name: String,
+    number: u64,
+}
+
+impl ClientSession {
+    pub fn of(headers: &HeaderMap) -> Result<Option<ClientSession>, ApiError> {
+        let Some(value) = headers.get(CLIENT_SESSION) else { return Ok(None) };
+        if headers.get_all(CLIENT_SESSION).iter().any(|other| other != value) {
+            return Err(ApiError::bad("", format!("{CLIENT_SESSION} is given twice")));
+        }
+        match value.to_str().ok().and_then(|text| text.split_once(' ')).map(|(name, number)| (name, number.parse())) {
+            Some((name, Ok(number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
+                Ok(Some(ClientSession { name: name.into(), number }))
+            }
+            _ => {
+                let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
+                Err(ApiError::bad("", format!("{CLIENT_SESSION}: {valid} are valid, such as \"7c1f0a52 1\"")))
+            }
+        }
+    }
+
+    /// The place of this write among the sessions of `caller`.
+    pub fn sequence(&self, caller: &Caller, unix_time: Duration) -> Result<Sequence, ApiError> {
+        let max = unix_time.as_micros() as u64 + AHEAD_MAX;
+        if self.number > max {
+            let valid = format!("numbers up to {max} are valid, such as the Unix time in microseconds");
+            return Err(ApiError::bad("", format!("{CLIENT_SESSION}: {valid}")));
+        }
+        Ok(Sequence::new(caller.name(), self.name.as_bytes(), self.number))
+    }
+}
