@@ -2,8 +2,10 @@
 
 use std::{fs, io::Write, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
 
+use matrixkv::client::{Client, Step, Txn};
+
 use crate::skipped::skipped;
-use crate::support::{Folder, Plan, next_host, single, within};
+use crate::support::{Folder, PATIENCE, Plan, next_host, single, within};
 
 const MB: usize = 1 << 20;
 
@@ -50,6 +52,12 @@ fn a_full_disk_takes_writes_after_deletes_and_a_start() {
     assert!((40..400).contains(&written), "{written} values went onto the disk");
     assert_eq!(node.set("small", "1").status, 503);
 
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = Client::new([node.plan.address()]).with_retries(PATIENCE);
+        assert_eq!(client.delete(key(0)).await, Ok(()));
+        assert!(client.txn(&Txn::new().then(Step::delete(key(1)))).await.unwrap().is_then);
+    });
     // The last ones stay, so that the file does not get shorter.
     for number in 0..written / 2 {
         let body = format!("{{\"key\":{:?}}}", key(number));

@@ -38,6 +38,7 @@ mod redis_limits;
 mod redis_replies;
 mod releases;
 mod security;
+mod sessions;
 mod settings;
 #[path = "../support/skipped.rs"]
 mod skipped;

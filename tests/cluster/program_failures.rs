@@ -8,10 +8,16 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::client::{Client, Failure, When};
+use matrixkv::{
+    client::{Client, Failure, When},
+    wire::StaleNumber,
+};
 use tokio::{runtime::Runtime, time::timeout};
 
 use crate::support::{Folder, Line, PATIENCE, signal, single, within};
+
+/// The refusal of a mock. Its number is far ahead of the clock.
+const STALE: StaleNumber = StaleNumber { next: 1 << 52 };
 
 fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
@@ -24,17 +30,25 @@ struct Mock {
 }
 
 impl Mock {
-    /// `status` gets the number and the text of each request. Without a status the connection is closed.
-    fn new(mut status: impl FnMut(usize, &str) -> Option<u16> + Send + 'static) -> Mock {
+    /// `status` gets the number and the text of each request but `/version`. Without a status the connection is closed.
+    fn new(cluster_version: u16, mut status: impl FnMut(usize, &str) -> Option<u16> + Send + 'static) -> Mock {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mock = Mock { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
         let requests = mock.requests.clone();
         thread::spawn(move || {
-            for (number, mut stream) in listener.incoming().map(Result::unwrap).enumerate() {
+            for mut stream in listener.incoming().map(Result::unwrap) {
                 let request = read_request(&stream);
+                if request.starts_with("GET /version") {
+                    let body = format!(r#"{{"cluster-version":{cluster_version}}}"#);
+                    let _ = write!(stream, "HTTP/1.1 200 -\r\nconnection: close\r\n\r\n{body}");
+                    continue;
+                }
+                let number = requests.lock().unwrap().len();
                 requests.lock().unwrap().push(request.clone());
                 if let Some(status) = status(number, &request) {
-                    let _ = write!(stream, "HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+                    let body = if status == 409 { format!(r#"{{"error":"{STALE}"}}"#) } else { String::new() };
+                    let head = format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}", body.len());
+                    let _ = write!(stream, "{head}\r\n\r\n{body}");
                 }
             }
         });
@@ -44,14 +58,18 @@ impl Mock {
     /// Answers with these statuses, and then with the last one for ever.
     fn answering(statuses: &[u16]) -> Mock {
         let statuses = statuses.to_vec();
-        Mock::new(move |number, _| statuses.get(number).or(statuses.last()).copied())
+        Mock::new(12, move |number, _| statuses.get(number).or(statuses.last()).copied())
     }
 
     /// The `Idempotency-Key` of each write.
     fn keys(&self) -> Vec<Option<String>> {
+        self.headers("idempotency-key")
+    }
+
+    fn headers(&self, name: &str) -> Vec<Option<String>> {
         let requests = self.requests.lock().unwrap();
         let writes = requests.iter().filter(|request| !request.starts_with("GET"));
-        writes.map(|request| header(request, "idempotency-key").map(String::from)).collect()
+        writes.map(|request| header(request, name).map(String::from)).collect()
     }
 }
 
@@ -109,12 +127,17 @@ fn the_client_leaves_a_paused_node_and_returns_to_it() {
 
 #[test]
 fn a_retry_gets_the_lost_answer_and_changes_nothing() {
+    retry_after_a_lost_answer(11);
+    retry_after_a_lost_answer(12);
+}
+
+fn retry_after_a_lost_answer(cluster_version: u16) {
     let folder = Folder::new();
     let node = single(&folder, "");
     within("the node takes writes", || node.writes("other", "1"));
     let address = node.plan.address();
     // The write happens, another client replaces its value, and the answer is lost.
-    let loses_answers = Mock::new(move |_, request| {
+    let loses_answers = Mock::new(cluster_version, move |_, request| {
         if request.starts_with("GET /ready") {
             return Some(503);
         }
@@ -131,6 +154,7 @@ fn a_retry_gets_the_lost_answer_and_changes_nothing() {
 
     assert_eq!(runtime.block_on(client().set_if("owner", "me", When::Absent)), Ok(true));
     assert_eq!(loses_answers.keys().len(), 1);
+    assert_eq!(loses_answers.headers("client-session")[0].is_some(), cluster_version == 12);
     assert!(node.reads("owner", "later"));
     assert_eq!(runtime.block_on(client().set_if("owner", "me", When::Absent)), Ok(false), "this is another write");
 }
@@ -142,7 +166,7 @@ fn a_closure_whose_commit_loses_its_answer_runs_once() {
     let node = single(&folder, "");
     within("it serves", || node.writes("other", ""));
     let address = node.plan.address();
-    let loses_answers = Mock::new(move |_, request| {
+    let loses_answers = Mock::new(12, move |_, request| {
         if request.starts_with("GET") {
             return Some(if request.starts_with("GET /ready") { 503 } else { 404 });
         }
@@ -209,4 +233,20 @@ fn without_retries_a_write_is_sent_once_and_the_next_one_goes_elsewhere() {
     assert!(matches!(runtime.block_on(client.set("key", "1")), Err(Failure::Unknown(_))));
     assert_eq!(runtime.block_on(client.set("key", "2")), Ok(()));
     assert_eq!(nodes.map(|node| node.keys()), [[None], [None]]);
+}
+
+#[test]
+fn a_write_gets_a_new_number_only_if_no_try_may_have_happened() {
+    let runtime = runtime();
+    let _inside = runtime.enter();
+    let write = |statuses: &[u16]| {
+        let node = Mock::answering(statuses);
+        let result = runtime.block_on(Client::new([&node.address]).with_retries(PATIENCE).set("key", "value"));
+        let number = |header: Option<String>| header.unwrap().split_once(' ').unwrap().1.parse().unwrap();
+        (result, node.headers("client-session").into_iter().map(number).collect::<Vec<u64>>())
+    };
+    let (result, numbers) = write(&[503, 409, 200]);
+    assert_eq!((result, &numbers[1..]), (Ok(()), &[numbers[0], STALE.next][..]));
+    let (result, numbers) = write(&[504, 409, 200]);
+    assert!(matches!(result, Err(Failure::Unknown(_))) && numbers == [numbers[0]; 2], "{result:?} {numbers:?}");
 }

@@ -6,6 +6,7 @@ mod keys;
 mod nodes;
 mod program;
 mod retries;
+mod sessions;
 mod transact;
 mod txn;
 mod watch;

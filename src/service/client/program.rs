@@ -22,7 +22,7 @@
 //! }
 //! ```
 //!
-//! Invariant: a write is sent again only if it has not left, or if it has an `Idempotency-Key`. Reads are repeated.
+//! Invariant: a write is sent again only if it has not left, or if it has an id for retries. Reads are repeated.
 
 use std::time::Duration;
 
@@ -89,11 +89,11 @@ impl<E: Env> Client<E> {
         self
     }
 
-    /// Sends each write with an `Idempotency-Key`, and repeats reads and writes that end as [`Failure::NotNow`] or
+    /// Sends each write in a client session, and repeats reads and writes that end as [`Failure::NotNow`] or
     /// [`Failure::Unknown`]. No try begins later than `period` after the first, so it should be several time-outs. A
-    /// period above five minutes counts as five minutes, since a key remembers a write for ten.
+    /// period above five minutes counts as five minutes, since a shard remembers a write for ten.
     ///
-    /// In ten minutes a key takes 256 such writes, and refuses more.
+    /// Before cluster version 12 it uses an `Idempotency-Key` instead, of which a key takes 256 in ten minutes.
     #[must_use]
     pub fn with_retries(mut self, period: Duration) -> Self {
         self.retries = Some(Retries::new(period, self.nodes.env.rng()));
@@ -148,7 +148,7 @@ impl<E: Env> Client<E> {
         let body = keys.deletion();
         let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body };
         let try_once = || async {
-            match self.try_to_write(request).await {
+            match is_written(self.nodes.ask(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),
                 last => Ok(last.map(drop)),
             }
@@ -212,18 +212,18 @@ impl<E: Env> Client<E> {
             When::Absent => Some(("if-none-match", "*")),
             When::Present | When::Version(_) => Some(("if-match", &*tag)),
         };
-        let key = self.retries.as_ref().map(Retries::new_key);
-        let headers: Vec<_> = condition.into_iter().chain(key.as_deref().map(|key| ("idempotency-key", key))).collect();
-        self.retrying(|| self.try_to_write(Request { method, path, headers: &headers, body: value })).await
+        self.send_write(Request { method, path, headers: condition.as_slice(), body: value }, is_written).await
     }
 
-    async fn try_to_write(&self, request: Request<'_>) -> Result<bool, Failure> {
-        match self.nodes.ask(request).await {
-            Ok(Answer { status: 200, .. }) => Ok(true),
-            Ok(Answer { status: 412, .. }) => Ok(false),
-            Ok(answer) => Err(failure(&answer)),
-            Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
-            Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
+    /// Sends a write, with retries if they are on. `judge` reads the end of each try.
+    pub(super) async fn send_write<T>(
+        &self,
+        request: Request<'_>,
+        judge: fn(Result<Answer, RequestError>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        match &self.retries {
+            Some(retries) => Box::pin(retries.write(&self.nodes, request, judge)).await,
+            None => judge(self.nodes.ask(request).await),
         }
     }
 
@@ -235,6 +235,17 @@ impl<E: Env> Client<E> {
             Some(retries) => retries.run(&self.nodes.env, try_once).await,
             None => try_once().await,
         }
+    }
+}
+
+/// Whether the condition of a write held.
+fn is_written(answer: Result<Answer, RequestError>) -> Result<bool, Failure> {
+    match answer {
+        Ok(Answer { status: 200, .. }) => Ok(true),
+        Ok(Answer { status: 412, .. }) => Ok(false),
+        Ok(answer) => Err(failure(&answer)),
+        Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
+        Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
     }
 }
 

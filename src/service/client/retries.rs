@@ -1,7 +1,9 @@
-//! Repeats requests for a program that has asked for it. All copies of a write have one `Idempotency-Key`.
+//! Repeats requests for a program that has asked for it. All copies of a write have one number in a session, or on
+//! an older cluster one `Idempotency-Key`.
 //!
 //! Invariants:
 //! - after a try that may have happened, a write ends as done or as [`Failure::Unknown`];
+//! - a write gets a new number only while none of its tries may have happened;
 //! - no copy is sent later than [`PERIOD_MAX`] after the first one.
 
 use std::{
@@ -9,11 +11,18 @@ use std::{
     time::Duration,
 };
 
-use super::Failure;
+use super::{
+    Failure,
+    http::{Answer, RequestError},
+    nodes::{Nodes, Request},
+    sessions::{Lease, Sessions},
+};
 use crate::{
+    api::Outcome,
     env::{Backoff, Env, within},
     probe::probe,
     types::Rng,
+    wire::StaleNumber,
 };
 
 /// Half of the ten minutes for which a key remembers a write. The other half is for the way of the last copy.
@@ -23,22 +32,72 @@ const PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// New numbers that a write tries at once, without a backoff.
+const RENUMBERINGS_MAX: u32 = 2;
+
 /// The retries of a client.
 pub(super) struct Retries {
     /// No try begins later than this after the first one.
     period: Duration,
     rng: Mutex<Rng>,
+    sessions: Sessions,
+}
+
+/// The state that the tries of one write share.
+#[derive(Default)]
+struct OpenWrite<'a> {
+    lease: Option<Lease<'a>>,
+    may_be_done: bool,
+}
+
+impl OpenWrite<'_> {
+    async fn send<E: Env>(&self, nodes: &Nodes<E>, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
+        // The key goes along with a session too, in case an older cluster has taken over these addresses.
+        let mut headers = [request.headers, &[("idempotency-key", key)]].concat();
+        if let Some(lease) = &self.lease {
+            headers.push(("client-session", &lease.header));
+        }
+        nodes.ask(Request { headers: &headers, ..request }).await
+    }
 }
 
 impl Retries {
-    pub fn new(period: Duration, rng: Rng) -> Retries {
-        Retries { period: period.min(PERIOD_MAX), rng: Mutex::new(rng) }
+    pub fn new(period: Duration, mut rng: Rng) -> Retries {
+        let sessions = Sessions::new(random_name(&mut rng));
+        Retries { period: period.min(PERIOD_MAX), rng: Mutex::new(rng), sessions }
     }
 
-    /// An `Idempotency-Key` that no other write has.
-    pub fn new_key(&self) -> String {
-        let mut rng = self.rng();
-        format!("{:016x}{:016x}", rng.id(), rng.id())
+    /// Sends a write until its outcome is known. `judge` reads the end of each try.
+    pub async fn write<E: Env, T>(
+        &self,
+        nodes: &Nodes<E>,
+        request: Request<'_>,
+        judge: fn(Result<Answer, RequestError>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let key = random_name(&mut self.rng());
+        let open = tokio::sync::Mutex::new(OpenWrite::default());
+        let try_once = || async {
+            let mut open = open.lock().await;
+            if open.lease.is_none() && !open.may_be_done && self.sessions.are_supported(nodes).await? {
+                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
+            }
+            let mut answer = open.send(nodes, request, &key).await;
+            let mut renumbered = 0;
+            while let Some(stale) = answer.as_ref().ok().and_then(stale_number).filter(|_| !open.may_be_done) {
+                if renumbered == RENUMBERINGS_MAX {
+                    return Err(Failure::NotNow(stale.to_string()));
+                }
+                renumbered += 1;
+                // Freed first, so that the write stays in its session.
+                open.lease = None;
+                open.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
+                answer = open.send(nodes, request, &key).await;
+            }
+            let result = judge(answer);
+            open.may_be_done |= matches!(result, Err(Failure::Unknown(_)));
+            result
+        };
+        self.run(&nodes.env, try_once).await
     }
 
     /// Calls `try_once` until it succeeds, is refused for good, or the period is over.
@@ -79,6 +138,18 @@ impl Retries {
     fn rng(&self) -> MutexGuard<'_, Rng> {
         self.rng.lock().expect("no holder panics")
     }
+}
+
+/// A name that no other write or client has.
+fn random_name(rng: &mut Rng) -> String {
+    format!("{:016x}{:016x}", rng.id(), rng.id())
+}
+
+fn stale_number(answer: &Answer) -> Option<StaleNumber> {
+    if answer.status != 409 {
+        return None;
+    }
+    StaleNumber::parse(&serde_json::from_slice::<Outcome>(&answer.body).ok()?.error)
 }
 
 /// The refusal of a copy says nothing of the tries before it.

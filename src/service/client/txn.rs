@@ -10,7 +10,6 @@ use super::{
     http::{Answer, RequestError},
     nodes::Request,
     program::{Client, exact, failure},
-    retries::Retries,
 };
 use crate::{
     api::txn::{self, Branch, Condition, StepKind, Transacted},
@@ -173,25 +172,27 @@ impl<E: Env> Client<E> {
     /// Sends one transaction. It waits for other transactions on its keys, so contention does not make it fail.
     pub async fn txn(&self, txn: &Txn) -> Result<TxnResult, Failure> {
         let body = serde_json::to_vec(&txn.0).expect("a transaction is JSON");
-        let may_write = txn.may_write();
-        let name = self.retries.as_ref().filter(|_| may_write).map(Retries::new_key);
-        let header = name.as_deref().map(|name| ("idempotency-key", name));
-        let request = Request { method: "POST", path: "/txn", headers: header.as_slice(), body: &body };
-        self.retrying(|| self.try_txn(request, may_write)).await
-    }
-
-    async fn try_txn(&self, request: Request<'_>, may_write: bool) -> Result<TxnResult, Failure> {
-        let unexpected = || Failure::Unknown("a transaction got a reply of an unexpected type".into());
-        let result = match self.nodes.ask(request).await {
-            Ok(Answer { status: 200, body, .. }) => txn_result(&body).ok_or_else(unexpected),
-            Ok(answer) => Err(failure(&answer)),
-            Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
-            Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
-        };
-        match result {
-            Err(Failure::Unknown(why)) if !may_write => Err(Failure::NotNow(why)),
-            result => result,
+        let request = Request { method: "POST", path: "/txn", headers: &[], body: &body };
+        if txn.may_write() {
+            return self.send_write(request, transacted).await;
         }
+        let try_once = || async {
+            match transacted(self.nodes.ask(request).await) {
+                Err(Failure::Unknown(why)) => Err(Failure::NotNow(why)),
+                result => result,
+            }
+        };
+        self.retrying(try_once).await
+    }
+}
+
+fn transacted(answer: Result<Answer, RequestError>) -> Result<TxnResult, Failure> {
+    let unexpected = || Failure::Unknown("a transaction got a reply of an unexpected type".into());
+    match answer {
+        Ok(Answer { status: 200, body, .. }) => txn_result(&body).ok_or_else(unexpected),
+        Ok(answer) => Err(failure(&answer)),
+        Err(error @ RequestError::NotSent(_)) => Err(Failure::NotNow(error.to_string())),
+        Err(error @ RequestError::Lost(_)) => Err(Failure::Unknown(error.to_string())),
     }
 }
 

@@ -1,0 +1,68 @@
+//! Client sessions over HTTP, and through the Rust client.
+
+use matrixkv::client::{Client, Step, Txn, When};
+
+use crate::support::{Folder, Line, Node, PATIENCE, single, within};
+
+/// The status and the body of the answer. `session` may be followed by further headers.
+fn ask(node: &Node, request: &str, session: &str, body: &str) -> (u16, String) {
+    let mut line = Line::open(&node.plan.address());
+    let head = format!("{request} HTTP/1.1\r\nhost: x\r\nclient-session: {session}\r\ncontent-length: {}", body.len());
+    line.send(format!("{head}\r\n\r\n{body}").as_bytes());
+    let answer = line.answer();
+    (answer.status, answer.body)
+}
+
+fn with_two_shards(folder: &Folder) -> Node {
+    let node = single(folder, "");
+    within("it splits", || node.request("POST", "/split", br#"{"key":"m"}"#).status == 200);
+    node
+}
+
+#[test]
+fn a_session_repeats_its_last_answer_and_refuses_earlier_numbers() {
+    let folder = Folder::new();
+    let node = with_two_shards(&folder);
+    let take_lock = || ask(&node, "PUT /kv/lock", "a 5\r\nif-none-match: *", "mine");
+    assert_eq!(take_lock().0, 200);
+    assert!(node.writes("lock", "theirs"));
+    assert_eq!(take_lock().0, 200);
+    assert_eq!(ask(&node, "DELETE /kv/lock", "a 5", "").0, 409, "the number of another request");
+
+    for (session, second) in [("a 6", "b"), ("a 7", "z")] {
+        let both = format!(r#"{{"then":[{{"op":"add","key":"a","by":1}},{{"op":"add","key":"{second}","by":1}}]}}"#);
+        let statuses = [session, session, "a 4"].map(|session| ask(&node, "POST /txn", session, &both).0);
+        assert_eq!(statuses, [200, 200, 409]);
+        assert!(node.reads(second, "1"));
+    }
+    let (status, body) = take_lock();
+    assert!(status == 409 && body.contains("the next valid number is 8"), "{status} {body}");
+
+    let too_high = format!("a {}", u64::MAX);
+    for wrong in
+        ["", "a", "a 0", "a -1", "a 9 9", &too_high, "a 9\r\nclient-session: b 9", "a 9\r\nif-none-match: \"1\""]
+    {
+        assert_eq!(ask(&node, "DELETE /kv/lock", wrong, "").0, 400, "{wrong}");
+    }
+    assert_eq!(ask(&node, "POST /delete-range", "a 9", r#"{"prefix":"l"}"#).0, 400);
+    assert!(node.reads("lock", "theirs") && node.reads("a", "2"));
+}
+
+#[test]
+fn a_client_with_retries_writes_one_key_at_any_rate() {
+    let folder = Folder::new();
+    let node = with_two_shards(&folder);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let _inside = runtime.enter();
+    let client = Client::new([node.plan.address()]).with_retries(PATIENCE);
+    let count = Txn::new().then(Step::add("a", 1)).then(Step::add("z", 1));
+    let task = async |_| {
+        for _ in 0..30 {
+            assert_eq!(client.set("lock", "mine").await, Ok(()));
+            assert_eq!(client.delete_if("lock", When::Absent).await, Ok(false));
+            assert!(client.txn(&count).await.unwrap().is_then);
+        }
+    };
+    runtime.block_on(futures_util::future::join_all((0..10).map(task)));
+    assert!(node.reads("a", "300") && node.reads("z", "300"));
+}
