@@ -100,7 +100,7 @@ impl Ask {
         }
         if let Some(id) = &self.id {
             let body = self.value.clone().unwrap_or_default().into_bytes();
-            return ("PUT", kv::path(self.key.as_bytes()), Some(("idempotency-key", id.clone())), body);
+            return ("PUT", kv::path(self.key.as_bytes()), Some((once::header_of(id), id.clone())), body);
         }
         if let Some(lifetime) = self.lifetime {
             let path = format!("{}?ttl={}ms", kv::path(self.key.as_bytes()), lifetime.as_millis());

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     check::ledger::{Content, Key, Step},
     cluster::Cluster,
-    workload::client::BACK_OFF,
+    workload::{client::BACK_OFF, once},
 };
 
 /// Copies of a request with an `Idempotency-Key` that are sent at most while none is answered.
@@ -179,7 +179,7 @@ impl<G: Cluster> Teller<G> {
         self.finish(sent, end)
     }
 
-    /// Sends a transaction. If it `writes`, it may get an `Idempotency-Key`, and is then sent to one node after the
+    /// Sends a transaction. If it `writes`, it may get an id for retries, and is then sent to one node after the
     /// other until a copy is answered. The answer comes with the body and the key of such a request.
     async fn transact(&mut self, body: &Value, writes: bool) -> Result<(Ran, Option<(Value, String)>), End> {
         if !writes || self.named == NAMED_MAX || self.rng.chance(0.6) {
@@ -187,7 +187,11 @@ impl<G: Cluster> Teller<G> {
             return Ok((self.post(self.node, body, None, patience).await?, None));
         }
         self.named += 1;
-        let (name, patience) = (format!("txn-{}", self.new_number()), self.draw_patience(0.4));
+        let name = match once::session_number(&self.client) {
+            Some(number) => format!("teller{} {number}", self.client.number),
+            None => format!("txn-{}", self.new_number()),
+        };
+        let patience = self.draw_patience(0.4);
         let mut ran = self.post(self.node, body, Some(&name), patience).await;
         for copy in 1..COPIES_MAX {
             match ran {
@@ -230,7 +234,7 @@ impl<G: Cluster> Teller<G> {
         patience: Option<Duration>,
     ) -> Result<Ran, End> {
         let (env, body) = (self.client.env.clone(), body.to_string());
-        let asking = self.ask(node, "POST", "/txn", name.map(|name| ("idempotency-key", name)), &body);
+        let asking = self.ask(node, "POST", "/txn", name.map(|name| (once::header_of(name), name)), &body);
         let answer = match patience {
             Some(patience) => within(&env, patience, asking).await.ok_or(End::Abandoned)??,
             None => asking.await?,
@@ -259,6 +263,8 @@ impl<G: Cluster> Teller<G> {
         match answer {
             Some(Ok(answer)) => match answer.status {
                 401 | 408 | 503 => Err(End::Refused(words(&answer))),
+                // A jump of the clock or a recovery has expired the session.
+                409 if header.is_some_and(|(name, _)| name == "client-session") => Err(End::Refused(words(&answer))),
                 status @ 400.. if is_of_old_program(status) => Err(End::Refused(words(&answer))),
                 504 => Err(End::Unknown(words(&answer))),
                 _ => Ok(answer),
