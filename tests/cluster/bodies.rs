@@ -107,6 +107,8 @@ fn long_heads_and_open_consoles_are_bounded() {
         }));
         assert!(endless.len() <= 600, "the node takes 36 MB of heads");
         ask(&node, "GET", "/health", &long, "").body.contains("limits.memory-max")
+            // An `EventSource` would stop for good at a 503.
+            && ask(&node, "GET", "/watch", &long, "").status == 0
     });
     assert!(node.writes("k", "v"), "short heads are not counted");
     drop(endless);
@@ -115,6 +117,8 @@ fn long_heads_and_open_consoles_are_bounded() {
     let mut consoles: Vec<_> = (0..64).map(|_| announce(&node, "GET /ui/events", "", 0)).collect();
     assert!(consoles.iter_mut().all(|console| console.answer().status == 200));
     assert_eq!(announce(&node, "GET /ui/events", "", 0).answer().status, 503);
+    let browser = announce(&node, "GET /ui/events", "accept: text/event-stream\r\n", 0).answer();
+    assert!(browser.status == 200 && browser.body.contains("64 consoles"), "{browser:?}");
     drop(consoles);
     within("a console has a place again", || announce(&node, "GET /ui/events", "", 0).answer().status == 200);
     node.stop();

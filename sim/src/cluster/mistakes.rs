@@ -30,7 +30,7 @@ fn all(world: &World) -> Vec<(Call, u16)> {
     let harmless = || Call::post("/prophet", json!({ "lost": [] }));
     let others = [
         (harmless(), 200),
-        (Call::post("/prophet", json!({ "lost": ["node99"] })), 200),
+        (Call::post("/prophet?_=123", json!({ "lost": ["node99"] })), 200),
         (harmless().with("sec-fetch-site", "same-origin"), 200),
         (harmless().with("sec-fetch-site", "cross-site"), 403),
         (harmless().with("origin", "http://elsewhere.example"), 403),

@@ -181,7 +181,7 @@ async fn answer<E: Env>(
         answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     if asks_to_stay && !answer.headers().contains_key(header::CONNECTION) {
-        answer.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("keep-alive"));
+        // Without `Connection: keep-alive`: at a shutdown hyper would add a second, contrary line.
         answer.headers_mut().insert("keep-alive", keep_alive.clone());
     }
     if is_read {
