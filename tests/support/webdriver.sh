@@ -41,9 +41,10 @@ start_driver() {
     # A browser outlives its driver.
     trap 'close_browser || true; cleanup' EXIT
 }
-# open_browser URL [PREFERENCES]
+# open_browser URL [PREFERENCES [ARGUMENT]]
 open_browser() {
     local arguments='["--headless=new", "--no-sandbox", "--disable-gpu", "--window-size=1100,1300"]' none='{}'
+    [ -z "${3:-}" ] || arguments=$(jq -c --arg more "$3" '. + [$more]' <<<"$arguments")
     session=/session/$(driver POST /session "{\"capabilities\": {\"alwaysMatch\": {
         \"goog:loggingPrefs\": {\"browser\": \"ALL\"},
         \"goog:chromeOptions\": {\"args\": $arguments, \"prefs\": ${2:-$none}}}}}" | jq -r .sessionId)
