@@ -1,7 +1,7 @@
 //! Unknown parameters, such as those that libraries add for tracing or to get past a cache.
 //!
-//! A harmless one is taken out of the URL before the handler sees it, and the answer names it. One that resembles a
-//! word of ours stays, so the handler refuses it: after `/set?tll=30s` the key would never expire.
+//! A harmless parameter is taken out of the URL before the handler sees it, and the answer names it. A name that
+//! resembles a word of ours stays, so the handler refuses it: after `/set?tll=30s` the key would never expire.
 
 use axum::{
     extract::Request,
@@ -14,7 +14,7 @@ use crate::client::KEY_PATH;
 
 /// Options that restrict a write, as our headers, `ctl` and Redis commands call them. Like all words here, they are
 /// [`normalized`]. A client that asks for a dry run wants no write at all.
-const OPTIONS: [&str; 12] = [
+const OPTIONS: [&str; 13] = [
     "ttl",
     "ifmatch",
     "ifnonematch",
@@ -22,6 +22,7 @@ const OPTIONS: [&str; 12] = [
     "ifpresent",
     "ifversion",
     "idempotencykey",
+    "clientsession",
     "nx",
     "xx",
     "ex",
