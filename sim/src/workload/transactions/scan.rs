@@ -14,8 +14,9 @@ use crate::{
 /// The first key behind those of the transactions.
 const END: &str = "txn0";
 
-/// The reasons for which a calm cluster may refuse a cut: a store limits its pauses, and its views.
-const OTHER_CUTS: [&str; 2] = ["has just paused for another cut", "cuts already"];
+/// The reasons for which a calm cluster may refuse a cut: a store limits its pauses and its views, and lets an
+/// administrator go first.
+const OTHER_CUTS: [&str; 3] = ["keeps its next pause", "has just paused for another cut", "cuts already"];
 
 /// A page of a scan.
 struct Page {

@@ -44,12 +44,12 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
     Op::Txn(op.into())
 }
 
-/// The input of `moment STORE STEP CUT [KEY]`.
+/// The input of `moment STORE STEP CUT [KEY|scan]`.
 pub(super) fn cut_input(words: &Words) -> Input {
     let cut = CutId(words.number(3));
     let step = match words.word(2) {
         "lapse" => return Input::CutTime { cut, is_over: true },
-        "pause" => CutStep::Pause(SELDOM, true),
+        "pause" => CutStep::Pause(SELDOM, words.get(4) != Some("scan")),
         "resume" => CutStep::Resume,
         "page" => {
             let range = KeyRange { start: words.word(4).into(), end: Vec::new() };

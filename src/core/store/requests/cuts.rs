@@ -4,6 +4,7 @@
 //! - a shard is a piece only if its log has not changed between the view and the coordinator's `Resume`, and a
 //!   majority confirms its leader afterwards. So a pause that ends early costs a retry, and no safety;
 //! - writes are paused for a tenth of the time at most;
+//! - while an administrator asks for a cut, no other cut begins a pause;
 //! - few views are held, and none for long if no page is asked for.
 
 use std::{
@@ -37,6 +38,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const UNRESUMED_MAX: Duration = Duration::from_secs(1);
 /// After a pause, writes go on for this many times its length.
 const REST_TIMES: u32 = 9;
+
+/// The next pause is kept for an administrator for so long after a try. A coordinator tries again within a second.
+const RESERVED_MAX: Duration = Duration::from_secs(2);
 
 /// A pause of writes.
 struct Pause {
@@ -108,6 +112,8 @@ pub struct Cuts {
     pause: Option<Pause>,
     /// No pause begins earlier.
     not_before: Instant,
+    /// The last try of an administrator, unless it was resumed, and the time until which other cuts are refused.
+    reserved: Option<(CutId, Instant)>,
     held: BTreeMap<CutId, Cut>,
     /// Requests for rows, which the next turn reads.
     asked: VecDeque<Asked>,
@@ -144,6 +150,12 @@ impl Cuts {
 
     /// The refusal, unless writes may pause for this cut now.
     pub fn admit(&mut self, cut: CutId, is_admin: bool, cx: &Context) -> Option<CutReply> {
+        if is_admin {
+            // Also if this store pauses now: another may refuse, and the next try needs all of them rested.
+            self.reserved = Some((cut, cx.now + RESERVED_MAX));
+        } else if self.reserved.is_some_and(|(_, until)| cx.now < until) {
+            return Some(CutReply::Later(format!("{} keeps its next pause for an administrator's cut", cx.id)));
+        }
         if self.is_paused() || cx.now < self.not_before || self.held.contains_key(&cut) {
             return Some(CutReply::Later(format!("{} has just paused for another cut", cx.id)));
         }
@@ -198,6 +210,7 @@ impl Cuts {
 
     /// The shards that may become pieces. Only the first `Resume` of a cut gets them.
     pub fn take_candidates(&mut self, id: CutId) -> Option<Vec<Piece>> {
+        self.reserved.take_if(|(cut, _)| *cut == id);
         self.held.get_mut(&id)?.candidates.take()
     }
 
