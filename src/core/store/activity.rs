@@ -14,7 +14,7 @@ use crate::{
     planted::{Bug, planted},
     shard::Sums,
     types::{ClusterVersion, Instant, Rng, ShardId},
-    wire::{Activity, Frozen, Op, RangeOp},
+    wire::{Activity, Frozen, Op, RangeOp, TxnOp},
 };
 
 /// Longer keys are not sampled.
@@ -65,17 +65,20 @@ impl Meter {
         };
         self.requests += u64::from(is_of_a_key);
         if is_of_a_key && self.requests >= self.next_sample {
-            self.sample(shard, op.key());
+            self.sample(shard, op);
         }
     }
 
     #[cold]
-    fn sample(&mut self, shard: ShardId, key: &[u8]) {
+    fn sample(&mut self, shard: ShardId, op: &Op) {
         if self.samples.len() == Activity::SAMPLES_MAX {
             self.samples.retain(|_| self.rng.between(0, 1) == 0);
             self.stride *= 2;
         }
-        if key.len() <= KEY_BYTES_MAX && self.samples.len() < Activity::SAMPLES_MAX {
+        if let Some(key) = client_key(op)
+            && key.len() <= KEY_BYTES_MAX
+            && self.samples.len() < Activity::SAMPLES_MAX
+        {
             self.samples.push((shard, Bytes::copy_from_slice(key)));
         }
         // A fixed stride would see only one of two keys that take turns.
@@ -146,8 +149,44 @@ impl Meter {
     }
 }
 
+/// The first key of `op` that a client has named. A transaction may be routed by its anchor, whose name is new each
+/// time: Prophet would take one hot key for many keys, and split the shard between that key and its anchors.
+fn client_key(op: &Op) -> Option<&[u8]> {
+    let Op::Txn(txn) = op else { return Some(op.key()) };
+    let anchor = if let TxnOp::Hold(take) = &**txn { Some(&take.holder.anchor) } else { None };
+    txn.keys().filter(|key| Some(*key) != anchor).min().map(|key| &key[..])
+}
+
 impl Feature for Meter {
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {
         self.forget(shard);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        types::{Incarnation, StoreId},
+        wire::{Holder, KeyUse, Program, Step, Take, TxnId},
+    };
+
+    #[test]
+    fn a_transaction_is_sampled_under_its_first_key_and_never_under_its_anchor() {
+        let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
+        // The anchor of a long key has only the beginning of that key, and so comes before it.
+        let holder = Holder { id, anchor: "cou!txn.1.1.1".into() };
+        let hold = |keys: &[Bytes]| {
+            let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();
+            TxnOp::Hold(Take { holder: holder.clone(), keys, waits: false, write_id: None, may_grow: true })
+        };
+        let program =
+            Program { then: vec![Step::Get("order".into()), Step::Get("count".into())], ..Program::default() };
+        let keys = [holder.anchor.clone(), "count".into()];
+        let mut meter = Meter::default();
+        for op in [TxnOp::Commit(holder.clone(), program, Vec::new()), hold(&keys), hold(&keys[..1])] {
+            meter.count(ShardId(1), &Op::Txn(op.into()));
+        }
+        assert_eq!(meter.samples, vec![(ShardId(1), Bytes::from("count")); 2]);
     }
 }

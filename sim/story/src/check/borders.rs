@@ -1,4 +1,5 @@
-//! R: a border that an administrator has made stays, until an administrator merges its shards.
+//! R: a border that an administrator has made stays, until an administrator merges its shards. No border is
+//! made at the anchor of a transaction.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,6 +7,7 @@ use matrixkv::types::Fact;
 
 use super::{
     Found, Invariant,
+    keys::is_anchor,
     register::{Fate, Register},
 };
 use crate::show;
@@ -43,6 +45,11 @@ impl Borders {
 
     /// `node` reports `fact`.
     pub fn fact(&mut self, node: usize, fact: &Fact) -> Found {
+        if let Fact::Split { right, .. } = fact
+            && is_anchor(&right.range.start)
+        {
+            return Some((Invariant::Ranges, format!("node{node} splits at an anchor: {}", show::shard(right))));
+        }
         let Fact::Frozen { replica, shard } = fact else { return None };
         let judged = self.judged.entry(shard.range.start.clone()).or_default();
         let is_new = *judged < shard.epoch.version;

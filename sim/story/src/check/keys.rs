@@ -273,7 +273,7 @@ impl Chain {
 }
 
 /// Whether a row has the decision of a transaction. It is held, and has no value to delete.
-fn is_anchor(key: &[u8]) -> bool {
+pub(super) fn is_anchor(key: &[u8]) -> bool {
     key.windows(ANCHOR.len()).any(|part| part == ANCHOR)
 }
 
