@@ -77,6 +77,7 @@ pub(super) async fn read_some(client: &mut Client<impl Cluster>, node: usize, fi
     let found = page(client, node, &start, &end).await;
     match &found {
         Ok((rows, next)) => {
+            rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
             let is_read = |key: &str| next.as_deref().is_none_or(|next| key < next);
             write_down(client, node, |key| if is_read(key) { EventType::Ok } else { EventType::Fail }, &asked, rows);
         }
@@ -159,7 +160,8 @@ async fn page(
     // Only a key of another workload is no UTF-8, and its beginning decides its place.
     let bytes = page.next_base64.and_then(|next| BASE64_STANDARD.decode(next).ok());
     let next = bytes.map(|next| String::from_utf8_lossy(&next).into_owned()).or(page.next);
-    match next.filter(|next| is_before_end(next)) {
+    match next {
+        Some(next) if !is_before_end(&next) => Err(wrong(format!("continues at {next:?}, behind its range"))),
         Some(next) if *next <= *start => {
             Err(wrong(format!("does not advance: the page from {start:?} continues at {next:?}")))
         }

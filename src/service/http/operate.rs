@@ -146,7 +146,9 @@ fn scan_range<E: Env>(uri: &Uri, front: &Front<E>) -> Result<(KeyRange, usize, M
         }
     }
     let max = front.limits.key_bytes_max;
-    if range.start.len() > max || range.end.len() > max {
+    // A `next` may lie just behind the longest key, see `next_text`.
+    let start = range.start.strip_suffix(&[0]).unwrap_or(&range.start);
+    if start.len() > max || range.end.len() > max {
         return Err(ApiError::bad("", format!("start and end: 0 to {max} bytes are valid")));
     }
     if !range.end.is_empty() && range.end <= range.start {

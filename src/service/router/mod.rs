@@ -497,7 +497,8 @@ pub(crate) async fn join_pages<F: Future<Output = Result<(Vec<(Bytes, Bytes)>, O
             let (more, after) = page(part, (rows_max - rows.len()) as u32, bytes_left).await?;
             bytes += more.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             rows.extend(more);
-            next = after;
+            // A store names the end of the range after a page that has passed a lock, and so is not of one moment.
+            next = after.filter(|after| end.is_empty() || **after < *end);
         }
     }
     Ok(Answer::Rows { rows, next: None })
@@ -517,4 +518,17 @@ fn unsure(op: &Op, why: String) -> Next {
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no holder panics")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_page_does_not_go_on_at_the_end_of_its_range() {
+        let page =
+            |range: KeyRange, _, _| async { Ok((vec![(range.start.into(), Bytes::new())], Some(range.end.into()))) };
+        let joined = join_pages(vec![KeyRange::of_prefix(b"user/")], 1, 100, page).now_or_never();
+        assert!(matches!(joined, Some(Ok(Answer::Rows { next: None, .. }))), "{joined:?}");
+    }
 }

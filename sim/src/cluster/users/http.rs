@@ -155,9 +155,11 @@ impl Http {
             let text = |value: &serde_json::Value| value.as_str().map(String::from);
             let rows = elements(&page["rows"]).iter();
             let found: Found = rows.map(|row| (text(&row["key"]).unwrap_or_default(), text(&row["value"]))).collect();
-            let next = text(&page["next"]).filter(|next| **next < *end);
+            let next = text(&page["next"]);
             let covered = |key: &str| *start <= *key && key < next.as_deref().unwrap_or(end);
-            if !found.keys().all(|key| covered(key)) || next.as_ref().is_some_and(|next| *next <= start) {
+            if !found.keys().all(|key| covered(key))
+                || next.as_ref().is_some_and(|next| *next <= start || **next >= *end)
+            {
                 tenant.users.violation(format!("node{} answers {call} outside of its range: {called}", asking.node));
             }
             tenant.judge_listing(&asking, &found, covered, &format!("{call} with {called}"));

@@ -14,6 +14,9 @@ use crate::{
 /// The first key behind those of the transactions.
 const END: &str = "txn0";
 
+/// A part of the name of each primary lock.
+const ANCHOR: &str = "!txn.";
+
 /// The reasons for which a calm cluster may refuse a cut: a store limits its pauses and its views, and lets an
 /// administrator go first.
 const OTHER_CUTS: [&str; 3] = ["keeps its next pause", "has just paused for another cut", "cuts already"];
@@ -98,14 +101,15 @@ impl<G: Cluster> Teller<G> {
         let limit = self.rng.between(2, 12);
         let body = self.json("GET", &format!("/scan?start={}&end={END}&limit={limit}{more}", encoded(start))).await?;
         let text = |value: &Value| value.as_str().map(String::from);
-        let next = text(&body["next"]).filter(|next| **next < *END);
+        let next = text(&body["next"]);
         let rows = body["rows"].as_array().map_or(&[][..], Vec::as_slice);
         let is_covered = |name: &str| start <= name && next.as_deref().is_none_or(|next| name < next);
         let covered = Key::all().into_iter().filter(|key| is_covered(&self.name(*key)));
         let content = |key| rows.iter().find(|row| row["key"] == self.name(key)).and_then(|row| text(&row["value"]));
         let found: Vec<_> = covered.map(|key| (key, content(key))).collect();
         let has_strangers = found.iter().filter(|(_, content)| content.is_some()).count() != rows.len();
-        if has_strangers || rows.len() as u64 > limit || next.as_deref().is_some_and(|next| next <= start) {
+        let is_bad_next = |next: &str| next <= start || next >= END || next.contains(ANCHOR);
+        if has_strangers || rows.len() as u64 > limit || next.as_deref().is_some_and(is_bad_next) {
             return Err(End::Wrong(format!("{:.600} from {start:.40} with the limit {limit}", body.to_string())));
         }
         Ok(Page { found, next, cut: text(&body["cut"]) })

@@ -31,10 +31,11 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
         return if is_empty { Err(Refusal::Invalid("the range or the key is empty".into())) } else { Ok(()) };
     }
     let key_bytes = op.key().len();
-    let least = usize::from(!matches!(op, Op::Scan { .. } | Op::Export { .. }));
-    if key_bytes < least || key_bytes > config.key_bytes_max {
+    // A page begins where the last one ended: behind the longest key, or at a key from before the limit was lowered.
+    let is_page = matches!(op, Op::Scan { .. } | Op::Export { .. });
+    if !is_page && !(1..=config.key_bytes_max).contains(&key_bytes) {
         let max = config.key_bytes_max;
-        return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; {least} to {max} are valid")));
+        return Err(Refusal::Invalid(format!("key: {key_bytes} bytes; 1 to {max} are valid")));
     }
     let (value_bytes, max) = (op.value_bytes(), config.value_bytes_max);
     if value_bytes > max {
