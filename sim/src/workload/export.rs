@@ -10,6 +10,7 @@ use matrixkv::http::{
 
 use super::{
     client::{Client, Observed},
+    lifetime,
     scan::{Rows, wrong},
 };
 use crate::{
@@ -72,6 +73,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         let message = format!("an export through node{node} has a value of {key} that was written after it began");
         record.violation(Invariant::Linearizable, cluster.now(), message);
     }
+    rows.iter().for_each(|(key, value)| lifetime::judge_found(client, key, value, asked_at));
     // The pages of an export that broke off count too.
     let end = plain(&next.map_or(opening.end, |next| next.from));
     let keys = (first..cluster.knobs().keys).map(|key| cluster.knobs().key(key));

@@ -39,6 +39,10 @@ pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), St
             locker.demand_gone(node, path).await?;
         }
     }
+    let lifetime = Duration::from_millis(locker.rng.between(1, 200));
+    locker.take(nodes[0], lifetime).await?;
+    locker.wait_for_end().await;
+    locker.demand_gone_in_cut(nodes[0]).await?;
     locker.take(nodes[0], LONG).await?;
     locker.client.cluster.sleep(AGE).await;
     locker.change_leader(nodes[0]).await;
@@ -88,7 +92,21 @@ impl<G: Cluster> Locker<G> {
     }
 
     async fn demand_gone(&mut self, node: usize, path: &str) -> Result<(), String> {
+        self.demand_gone_since(self.client.cluster.now(), node, path).await
+    }
+
+    async fn demand_gone_in_cut(&mut self, node: usize) -> Result<(), String> {
         let asked = self.client.cluster.now();
+        let answer = self.ask(node, "POST", "/cuts", None).await?;
+        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        // Older builds have no cuts. The clients of transactions judge other refusals.
+        let Some(cut) = body["cut"].as_str() else { return Ok(()) };
+        self.demand_gone_since(asked, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
+        self.ask(node, "DELETE", &format!("/cuts?cut={cut}"), None).await.map(drop)
+    }
+
+    /// `path` shows a moment after `asked`.
+    async fn demand_gone_since(&mut self, asked: Duration, node: usize, path: &str) -> Result<(), String> {
         let answer = self.ask(node, "GET", path, None).await?;
         if String::from_utf8_lossy(&answer.body).contains(OWNER) && self.is_over(asked) {
             let (lifetime, age) = (show::time(self.lock.lifetime), show::time(asked - self.lock.granted));
