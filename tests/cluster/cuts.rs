@@ -21,8 +21,9 @@ use serde_json::{Value, json};
 
 use crate::{
     stores::{cluster, leader, shard_at},
-    support::{Folder, Node, asked, ctl, done, single, within},
+    support::{Folder, Line, Node, asked, ctl, done, single, within},
     transactions::{runtime, set, two_shards, txn},
+    users,
 };
 
 /// Gives a key of each shard this value.
@@ -110,6 +111,45 @@ fn scans_that_are_not_finished_leave_a_place_for_a_backup() {
     within("scans fill their places", is_full);
     let (code, _, error) = ctl(&node, &["backup", folder.0.join("backup").to_str().unwrap()]);
     assert!(code == 0 && !error.contains("cuts already"), "{error}");
+}
+
+#[test]
+fn only_its_user_or_an_administrator_ends_a_cut() {
+    let folder = Folder::new();
+    let node = two_shards(&folder);
+    write_both(&node, "1");
+    let root = users::add(None, &node, &["root", "--role", "admin"]);
+    let [alice, bob] = ["alice", "bob"].map(|name| users::add(Some(&root), &node, &[name, "--read", "a"]));
+    let ask = |token: &str, request: &str| {
+        let mut line = Line::open(&node.plan.address());
+        line.send(format!("{request} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\r\n").as_bytes());
+        line.answer()
+    };
+    for (owner, ender) in [(&root, &root), (&alice, &alice), (&alice, &root)] {
+        let mut begun = Value::Null;
+        within("a cut begins", || {
+            begun = serde_json::from_str(&ask(owner, "POST /cuts").body).unwrap();
+            begun["cut"].is_string()
+        });
+        let [end, scan] =
+            ["DELETE /cuts", "GET /scan"].map(|to| format!("{to}?cut={}", begun["cut"].as_str().unwrap()));
+        assert_eq!(ask(&bob, &end).status, 403);
+        let page: Value = serde_json::from_str(&ask(&bob, &scan).body).unwrap();
+        assert_eq!(page["rows"], json!([{ "key": "a", "value": "1" }]), "the reader's own rights count");
+        assert_eq!(ask(ender, &end).status, 200);
+        within("the cut is over", || ask(owner, &scan).status == 400);
+        assert_eq!(ask(ender, &end).status, 200, "a retry");
+    }
+}
+
+#[test]
+fn the_next_of_a_page_that_ends_with_a_longest_key_is_taken() {
+    let folder = Folder::new();
+    let node = single(&folder, "limits.key-bytes-max = \"4B\"");
+    assert!(node.writes("aaaa", "1") && node.request("PUT", "/kv/b%FF", b"2").status == 200);
+    assert_eq!(asked(&node, "/scan?limit=1")["next"], "aaaa\0");
+    assert_eq!(asked(&node, "/scan?start=aaaa%00")["rows"][0]["value"], "2");
+    assert_eq!(node.request("GET", "/scan?start=aaaaa", b"").status, 400);
 }
 
 #[test]

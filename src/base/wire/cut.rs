@@ -4,13 +4,30 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Holder, Settlements};
 use crate::types::KeyRange;
 
-/// The name of a cut. It is random, so that no client can end the cut of another.
+/// The name of a cut. It is random, and ends with a hash of its user's name, so every node can check the owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CutId(pub u64);
+
+impl CutId {
+    /// The bits of the hash. It needs no secret: an id with another hash names another cut.
+    const OWNER: u64 = (1 << 24) - 1;
+
+    /// The id of a new cut of `user`.
+    pub fn new(random: u64, user: &str) -> CutId {
+        let random = random & !CutId::OWNER;
+        CutId(random | (xxh3_64_with_seed(user.as_bytes(), random) & CutId::OWNER))
+    }
+
+    /// Whether `user` has begun the cut.
+    pub fn is_of(self, user: &str) -> bool {
+        self == CutId::new(self.0, user)
+    }
+}
 
 impl fmt::Display for CutId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -151,8 +151,10 @@ impl Caller {
     pub fn demand_op(&self, op: &Op) -> Result<(), Failure> {
         match op {
             // They concern the keys of others too.
-            Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) => self.demand(Role::Admin),
-            op => self.demand_key(op.key(), op.is_read()),
+            Op::Split { .. } | Op::Export { .. } | Op::Scan { .. } | Op::Txn(_) | Op::Range(_) => {
+                self.demand(Role::Admin)
+            }
+            Op::Read(_) | Op::Write(_) => self.demand_key(op.key(), op.is_read()),
         }
     }
 

@@ -7,7 +7,7 @@ use crate::{
     client::Failure,
     env::Env,
     router::join_pages,
-    types::{Incarnation, KeyRange, Role, StoreId},
+    types::{ClusterVersion, Incarnation, KeyRange, Role, StoreId},
     wire::{Answer, CutId, CutPage, CutRow, Exported, HeldView, Op},
 };
 
@@ -18,12 +18,21 @@ impl<E: Env> Front<E> {
     /// Begins a cut of all keys. Any node serves its pages. It ends ten seconds after the last one.
     pub async fn cut(&self) -> Result<CutId, Failure> {
         self.caller.demand(Role::Client)?;
-        self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.demand(Role::Admin).is_ok())).await
+        let is_admin = self.caller.demand(Role::Admin).is_ok();
+        self.measured("cut", self.cuts.begin(&KeyRange::default(), self.caller.name(), is_admin)).await
     }
 
-    /// Ends a cut, so that the stores free its views.
-    pub async fn end_cut(&self, cut: CutId) {
+    /// Ends a cut, so that the stores free its views. Only an administrator ends the cut of another user.
+    pub async fn end_cut(&self, cut: CutId) -> Result<(), Failure> {
+        self.caller.demand(Role::Client)?;
+        let name = self.caller.name();
+        // The ids of older builds name no owner.
+        let is_foreign = self.router.knows(ClusterVersion::SESSIONS) && !cut.is_of(name);
+        if is_foreign && self.caller.demand(Role::Admin).is_err() {
+            return Err(Failure::Denied(format!("the cut of another user may not be ended, by the user {name:?}")));
+        }
         self.cuts.end(cut);
+        Ok(())
     }
 
     /// As [`Self::scan`], in a cut.
@@ -71,12 +80,12 @@ impl<E: Env> Front<E> {
             } else if parts.is_empty() {
                 return Ok((Answer::Rows { rows: Vec::new(), next: None }, None));
             }
-            let cut = self.cuts.begin(&range, false).await?;
+            let cut = self.cuts.begin(&range, self.caller.name(), false).await?;
             let page = self.scan_parts(cut, parts, rows_max, bytes_max).await;
             if let Ok(Answer::Rows { next: Some(_), .. }) = page {
                 return Ok((page?, Some(cut)));
             }
-            self.end_cut(cut).await;
+            self.cuts.end(cut);
             // The caller has named no cut, so its request is not wrong.
             page.map(|page| (page, None)).map_err(|failure| Failure::NotNow(failure.to_string()))
         };

@@ -36,10 +36,10 @@ pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response 
 /// `DELETE /cuts?cut=`. It is done for a cut that is over too.
 pub(super) async fn end<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> Response {
     match named_cut(&uri) {
-        Ok(cut) => {
-            front.end_cut(cut).await;
-            json(StatusCode::OK, &Outcome::default())
-        }
+        Ok(cut) => match front.end_cut(cut).await {
+            Ok(()) => json(StatusCode::OK, &Outcome::default()),
+            Err(failure) => refused(&failure),
+        },
         Err(error) => plain_error(&error),
     }
 }

@@ -78,14 +78,19 @@ impl<E: Env> CutCoordinator<E> {
         (Pieces::new(addresses, replies), have_all_answered)
     }
 
-    /// Makes a cut that has these keys at least. Other users cannot use up the place of an administrator.
-    pub fn begin<'a>(&'a self, needed: &'a KeyRange, is_admin: bool) -> BoxFuture<'a, Result<CutId, Failure>> {
+    /// Makes a cut of `user` that has these keys at least. That of an administrator goes before all others.
+    pub fn begin<'a>(
+        &'a self,
+        needed: &'a KeyRange,
+        user: &'a str,
+        is_admin: bool,
+    ) -> BoxFuture<'a, Result<CutId, Failure>> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
             let deadline = self.router.env().now() + self.router.deadline();
             let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
             loop {
-                let why = match self.try_cut(needed, is_admin).await {
+                let why = match self.try_cut(needed, user, is_admin).await {
                     Ok(cut) => return Ok(cut),
                     Err(why) => why,
                 };
@@ -99,8 +104,8 @@ impl<E: Env> CutCoordinator<E> {
         })
     }
 
-    async fn try_cut(&self, needed: &KeyRange, is_admin: bool) -> Result<CutId, String> {
-        let (cut, all) = (CutId(self.router.rng().id()), self.router.store_addresses());
+    async fn try_cut(&self, needed: &KeyRange, user: &str, is_admin: bool) -> Result<CutId, String> {
+        let (cut, all) = (CutId::new(self.router.rng().id(), user), self.router.store_addresses());
         let replies =
             self.step_stores(&all, cut, CutStep::Pause(self.pause_max, is_admin), self.pause_max * 7 / 10).await;
         if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
