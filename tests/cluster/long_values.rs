@@ -34,3 +34,27 @@ fn a_new_leader_a_split_and_a_sweep_read_no_long_values() {
     within("the rows are swept", || occupied() < 8 * MB);
     assert_few_reads("a sweep");
 }
+
+#[test]
+fn a_lock_does_not_write_its_value_again() {
+    let folder = Folder::new();
+    let mut node = crate::redis::start(&folder);
+    node.wait_for_log("the data folder has format 13");
+    done(&node, &["split", "m"]);
+    let keys = ["p1", "p2", "p3", "p4", "p5", "p6"];
+    let value = "v".repeat(MB as usize / 2);
+    keys.iter().for_each(|key| assert!(node.writes(key, &value)));
+    let written = || -> u64 {
+        let counts = fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
+        counts.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+    };
+    let mut line = crate::redis::connect(&node);
+    // The journal has all earlier batches after this.
+    assert!(node.writes("b", "short"));
+    let before = written();
+    // The first command unlocks the keys without a change, and the second one removes them.
+    for (command, reply) in [("EVAL \"return #redis.call('GET', KEYS[2])\" 7", MB / 2), ("DEL", 6), ("EXISTS", 0)] {
+        assert_eq!(line.ask(&format!("{command} a {}", keys.join(" "))), format!(":{reply}\r\n"));
+    }
+    assert!(written() - before < MB / 2, "{} bytes", written() - before);
+}

@@ -7,10 +7,12 @@ use bytes::Bytes;
 use super::{
     EngineError, Glimpse, Table,
     flushed::{Scanned, Tables},
+    heads,
     key::Key,
     layers::{self, Layer, Merged, end_of},
     quotes::{Quotes, ROW_BYTES_MIN},
     record::{AllChanges, Source},
+    row_hash,
 };
 
 /// The state right after a commit. Cheap to clone.
@@ -21,11 +23,15 @@ struct State {
     tables: Arc<Tables>,
     /// The oldest first.
     layers: Vec<Arc<Layer>>,
+    /// False if [`Table::Heads`] is empty, as it mostly is. That saves each read and write a look into it.
+    may_have_heads: bool,
 }
 
 impl View {
     pub(super) fn new(tables: Arc<Tables>, layers: Vec<Arc<Layer>>) -> View {
-        View(Arc::new(State { tables, layers }))
+        let has_heads = |layer: &Arc<Layer>| layer.get(&Table::Heads).is_some_and(|heads| heads.len() > 0);
+        let may_have_heads = tables.heads > Some(0) || layers.iter().any(has_heads);
+        View(Arc::new(State { tables, layers, may_have_heads }))
     }
 
     fn is_format_raised(&self) -> bool {
@@ -34,23 +40,41 @@ impl View {
 
     /// The value at `key`.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match layers::find(&self.0.layers, table, key) {
-            Some(change) => Ok(change.clone()),
-            None => self.0.tables.get(table, &Key::new(key)),
-        }
+        self.get_as(table, key)
     }
 
     /// As [`Self::get`], without a read of a long value.
     pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
+        self.get_as(table, key)
+    }
+
+    #[inline]
+    fn get_as<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.0.may_have_heads
+            && let Some(row) = self.joined(table, key)?
+        {
+            return Ok(Some(row));
+        }
+        self.stored(table, key)
+    }
+
+    /// See [`heads::joined`].
+    fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
+    }
+
+    /// The row as its table has it, without a newer head.
+    #[inline]
+    fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
-            Some(change) => Ok(change.clone().map(Glimpse::Whole)),
+            Some(change) => Ok(change.clone().map(T::from)),
             None => self.0.tables.get(table, &Key::new(key)),
         }
     }
 
     /// False if [`Self::get`] would wait for the disk to read a long value.
     pub(crate) fn is_value_cached(&self, table: Table, key: &[u8]) -> bool {
-        let (key, State { tables, layers }) = (Key::new(key), &*self.0);
+        let (key, State { tables, layers, .. }) = (Key::new(key), &*self.0);
         let place = || tables.place(table, &key).ok().flatten().zip(tables.values.as_ref());
         layers::find(layers, table, &key).is_some() || place().is_none_or(|(place, values)| values.is_cached(&place))
     }
@@ -76,6 +100,19 @@ impl View {
     }
 
     fn scan_as<T: Scanned>(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
+        let with_heads = self.0.may_have_heads.then(|| self.clone());
+        Ok(self.scan_stored(table, start, end)?.map(move |row| match (&with_heads, row) {
+            (Some(view), Ok((key, row))) => view.joined(table, &key).map(|joined| (key, joined.unwrap_or(row))),
+            (_, row) => row,
+        }))
+    }
+
+    fn scan_stored<T: Scanned>(
         &self,
         table: Table,
         start: &[u8],
@@ -115,12 +152,15 @@ pub struct Batch {
     later_bytes: u32,
     /// Long rows, each with the end of the command that wrote it.
     hints: Quotes,
+    /// As [`State::may_have_heads`], changes included.
+    may_have_heads: bool,
 }
 
 impl Batch {
     /// An empty batch on top of `view`.
     pub fn new(view: View) -> Batch {
         Batch {
+            may_have_heads: view.0.may_have_heads,
             view,
             changes: AllChanges::new(),
             bytes: 0,
@@ -177,17 +217,35 @@ impl Batch {
 
     /// The value at `key`, changes included.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        match self.changes.get(&table).and_then(|changes| changes.get(key)) {
-            Some(change) => Ok(change.clone()),
-            None => self.view.get(table, key),
-        }
+        self.get_as(table, key)
     }
 
     /// As [`Self::get`], without a read of a long value.
     pub(crate) fn glimpse(&self, table: Table, key: &[u8]) -> Result<Option<Glimpse>, EngineError> {
+        self.get_as(table, key)
+    }
+
+    #[inline]
+    fn get_as<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if self.may_have_heads
+            && let Some(row) = self.joined(table, key)?
+        {
+            return Ok(Some(row));
+        }
+        self.stored(table, key)
+    }
+
+    /// See [`heads::joined`].
+    fn joined<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+        if table == Table::Data { heads::joined(key, |table, key| self.stored(table, key)) } else { Ok(None) }
+    }
+
+    /// The row as its table has it, without a newer head.
+    #[inline]
+    fn stored<T: Scanned>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
-            Some(change) => Ok(change.clone().map(Glimpse::Whole)),
-            None => self.view.glimpse(table, key),
+            Some(change) => Ok(change.clone().map(T::from)),
+            None => self.view.stored(table, key),
         }
     }
 
@@ -222,9 +280,36 @@ impl Batch {
         }
     }
 
-    /// As [`Self::put`], for a row whose value is not in the command that is being applied.
-    pub(crate) fn put_again(&mut self, table: Table, key: &[u8], value: Bytes) {
-        self.change(table, Key::new(key), Some(value));
+    /// Writes a row of [`Table::Data`] whose last `value_bytes` are those of the present row. They are not written
+    /// again, but reads cost more until the next change of the row, such as [`Self::put_back`].
+    pub fn put_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
+        if value_bytes < heads::VALUE_BYTES_MIN || self.view.0.tables.heads.is_none() {
+            self.change(Table::Data, Key::new(key), Some(row));
+            return;
+        }
+        let is_new = !self.may_have_head(key);
+        self.change(Table::Heads, Key::marked(key, is_new), Some(heads::split_off(&row, value_bytes)));
+        self.may_have_heads = true;
+    }
+
+    /// Writes a row of [`Table::Data`]. If it is the row from before [`Self::put_head`], only that head is removed.
+    pub fn put_back(&mut self, key: &[u8], row: Bytes) {
+        let is_stored = || match self.stored(Table::Data, key) {
+            Ok(Some(Glimpse::Whole(stored))) => stored == row,
+            Ok(Some(Glimpse::Long(stored))) => (stored.bytes, stored.hash) == (row.len(), row_hash(key, &row)),
+            Ok(None) | Err(_) => false,
+        };
+        if self.may_have_head(key) && is_stored() {
+            self.change(Table::Heads, Key::new(key), None);
+        } else {
+            self.change(Table::Data, Key::new(key), Some(row));
+        }
+    }
+
+    /// True also after a failed read, since the removal of a missing head does no harm.
+    #[inline]
+    fn may_have_head(&self, key: &[u8]) -> bool {
+        self.may_have_heads && !matches!(self.stored::<Bytes>(Table::Heads, key), Ok(None))
     }
 
     /// Removes a row, if it exists.
@@ -234,6 +319,9 @@ impl Batch {
 
     /// Gives the place of the row among the changes of its table.
     fn change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
+        if table == Table::Data && self.may_have_head(&key) {
+            self.change(Table::Heads, Key::new(&key), None);
+        }
         self.bytes += (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
         self.urgency = Urgency::Now;
         let (place, before) = self.changes.entry(table).or_default().insert(key, value);
@@ -288,8 +376,8 @@ impl Batch {
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<'_, T>, EngineError> {
         let changes = self.changes.get(&table).map(|changes| changes.range((Bound::Included(start), end_of(end))));
         let mut ours = changes.into_iter().flatten().peekable();
-        let mut theirs = self.view.scan_as::<T>(table, start, end)?.peekable();
-        Ok(std::iter::from_fn(move || {
+        let mut theirs = self.view.scan_stored::<T>(table, start, end)?.peekable();
+        let stored = std::iter::from_fn(move || {
             loop {
                 let is_ours = match (ours.peek(), theirs.peek()) {
                     (Some((own, _)), Some(Ok((key, _)))) if own[..] == key[..] => {
@@ -307,12 +395,19 @@ impl Batch {
                     return Some(Ok((key.to_vec(), value.clone().into())));
                 }
             }
+        });
+        Ok(stored.map(move |row| match row {
+            Ok((key, row)) if self.may_have_heads => {
+                self.joined(table, &key).map(|joined| (key, joined.unwrap_or(row)))
+            }
+            row => row,
         }))
     }
 
     /// Adds the changes of `other`, which has the same view and changes other rows.
     pub fn absorb(&mut self, other: Batch) {
         self.bytes += other.bytes;
+        self.may_have_heads |= other.may_have_heads;
         self.urgency = self.urgency.max(other.urgency);
         layers::add(&mut self.changes, other.changes);
     }

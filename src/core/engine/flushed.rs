@@ -4,7 +4,9 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTableMetadata as _, TableDefinition};
+use redb::{
+    Database, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTableMetadata as _, TableDefinition,
+};
 
 use super::{
     EngineError, Table,
@@ -22,6 +24,8 @@ pub(super) struct Tables {
     pub deferred: Arc<Deferred>,
     /// `None` in format 11.
     pub values: Option<Arc<Values>>,
+    /// The number of rows in [`Table::Heads`]; `None` before format 13.
+    pub heads: Option<u64>,
 }
 
 /// The form in which a read gives a value.
@@ -51,7 +55,14 @@ impl Tables {
         deferred: Arc<Deferred>,
         values: Option<Arc<Values>>,
     ) -> Result<Arc<Tables>, EngineError> {
-        Ok(Arc::new(Tables { rows: open_rows(database, Table::definition)?, deferred, values }))
+        let transaction = database.begin_read().map_err(EngineError::disk)?;
+        let mut rows = open_rows(&transaction, Table::definition)?;
+        match transaction.open_table(Table::Heads.definition()) {
+            Err(redb::TableError::TableDoesNotExist(_)) => {}
+            heads => rows.push(heads.map_err(EngineError::disk)?),
+        }
+        let heads = rows.get(Table::Heads as usize).map(Rows::len).transpose().map_err(EngineError::disk)?;
+        Ok(Arc::new(Tables { rows, deferred, values, heads }))
     }
 
     /// The tables of an older format, which have other names.
@@ -59,7 +70,8 @@ impl Tables {
         database: &Database,
         definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
     ) -> Result<Arc<Tables>, EngineError> {
-        Ok(Arc::new(Tables { rows: open_rows(database, definition)?, deferred: Arc::default(), values: None }))
+        let rows = open_rows(&database.begin_read().map_err(EngineError::disk)?, definition)?;
+        Ok(Arc::new(Tables { rows, deferred: Arc::default(), values: None, heads: None }))
     }
 
     /// The number of users' keys in the B-tree.
@@ -138,9 +150,8 @@ impl Tables {
 }
 
 fn open_rows(
-    database: &Database,
+    transaction: &ReadTransaction,
     definition: fn(Table) -> TableDefinition<'static, &'static [u8], &'static [u8]>,
 ) -> Result<Vec<Rows>, EngineError> {
-    let transaction = database.begin_read().map_err(EngineError::disk)?;
     Table::ALL.iter().map(|table| transaction.open_table(definition(*table)).map_err(EngineError::disk)).collect()
 }

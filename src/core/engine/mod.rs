@@ -27,6 +27,7 @@ mod flush;
 mod flushed;
 #[doc(hidden)]
 pub mod format6;
+mod heads;
 mod journal;
 mod key;
 mod layers;
@@ -72,8 +73,11 @@ use self::{
 };
 use crate::env::{Disk, SharedLock};
 
-/// The newest version of rows and files. An engine opens it and the one before; a node migrates [`format6`] first.
-pub const FORMAT_VERSION: u64 = 12;
+/// The newest version of rows and files. An engine opens it and the two before; a node migrates [`format6`] first.
+pub const FORMAT_VERSION: u64 = 13;
+
+/// The format of a file until [`Engine::allow_heads`]: long values have a file of their own.
+const VALUES_FORMAT: u64 = 12;
 
 /// The format of a file until [`Engine::raise_format`]: all rows are in redb's tables.
 const PLAIN_FORMAT: u64 = 11;
@@ -119,7 +123,7 @@ pub enum EngineError {
     #[error("{0}")]
     Disk(String),
     /// Another version of MatrixKV wrote the file.
-    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} and {FORMAT_VERSION}. {}", remedy(*found))]
+    #[error("{path}: data format {found}; this build reads format {PLAIN_FORMAT} to {FORMAT_VERSION}. {}", remedy(*found))]
     Format {
         /// The file.
         path: PathBuf,
@@ -237,7 +241,7 @@ impl Engine {
         drop(read);
         journal.limit_segments(sizes.segment_bytes);
         let (mut tree, mut tables) = Tree::plain(database)?;
-        if format == FORMAT_VERSION {
+        if format >= VALUES_FORMAT {
             tables = tree.open_values(disk, path, &failure)?;
         }
         let engine = Engine(Arc::new(Inner {

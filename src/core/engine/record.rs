@@ -153,7 +153,7 @@ impl Record<'_> {
         let mut bytes = self.changes;
         let mut changes = AllChanges::new();
         while !bytes.is_empty() {
-            let table = *Table::ALL.get(bytes.try_get_u8().ok()? as usize)?;
+            let table = *Table::JOURNALED.get(bytes.try_get_u8().ok()? as usize)?;
             let mut rows = Changes::default();
             for _ in 0..bytes.try_get_u32_le().ok()? {
                 let (flags, value) = (bytes.try_get_u32_le().ok()?, bytes.try_get_u32_le().ok()?);
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn every_table_keeps_its_name() {
-        for &table in Table::ALL {
+        for &table in Table::JOURNALED {
             let rows =
                 Changes::from_iter([(Key::new(&[1]), Some(Bytes::from_static(b"v"))), (Key::new(&[2, 3]), None)]);
             let changes = AllChanges::from([(table, rows)]);

@@ -93,6 +93,7 @@ impl Rewrite {
 
 /// Copies the tables of the engine itself.
 pub(super) fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
+    copy(Table::Heads.definition(), from, to)?;
     copy(MARK, from, to)?;
     copy(STARTS, from, to)?;
     copy(EXTENTS, from, to)?;

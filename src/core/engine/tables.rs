@@ -27,11 +27,17 @@ pub enum Table {
     Data,
     /// The node's own records: format, identity, addresses.
     Meta,
+    /// The newer heads of long rows of `Data`, in format 13. Only the engine uses it, see `engine::heads`.
+    #[doc(hidden)]
+    Heads,
 }
 
 impl Table {
-    /// All tables.
-    pub const ALL: &[Table] = <Self as strum::VariantArray>::VARIANTS;
+    /// All tables that callers use. Every format has them.
+    pub const ALL: &[Table] = Self::JOURNALED.split_at(Table::Heads as usize).0;
+
+    /// All tables that a batch may change.
+    pub(super) const JOURNALED: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Whether its long values lie in a file of their own, in format 12.
     pub(super) fn has_long_values(self) -> bool {
@@ -49,6 +55,7 @@ impl Table {
             Table::Install => "install",
             Table::Data => "data",
             Table::Meta => "meta",
+            Table::Heads => "heads",
         })
     }
 }

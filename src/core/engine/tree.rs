@@ -9,7 +9,7 @@ use std::{
 use redb::{Database, ReadableDatabase as _};
 
 use super::{
-    Engine, EngineError, FORMAT_VERSION,
+    Engine, EngineError, FORMAT_VERSION, Table, VALUES_FORMAT,
     backend::Failure,
     extents::{EXTENTS, Extents},
     files::folder_of,
@@ -119,7 +119,7 @@ impl Engine {
             transaction.set_quick_repair(true);
             transaction.open_table(EXTENTS)?;
             transaction.open_table(RUNS)?;
-            put_format(&transaction, FORMAT_VERSION)?;
+            put_format(&transaction, VALUES_FORMAT)?;
             Ok(transaction.commit()?)
         };
         // It begins anew, in the new format.
@@ -132,7 +132,40 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether the file has format 12.
+    /// As [`Self::raise_format`], and on to format 13, in which [`super::Batch::put_head`] writes no value.
+    pub fn allow_heads<D: Disk>(&self, disk: &D, path: &Path) -> Result<(), EngineError> {
+        self.raise_format(disk, path)?;
+        let mut tree = self.tree();
+        self.check()?;
+        if self.allows_heads() {
+            return Ok(());
+        }
+        self.add_table_of_heads(&mut tree).inspect_err(|error| self.fail(error))
+    }
+
+    fn add_table_of_heads(&self, tree: &mut Tree) -> Result<(), EngineError> {
+        // The tables that are opened below must not show half of a flush.
+        while self.flush_part(tree)? {}
+        // A copy under way may have the old number of the format already.
+        tree.rewrite = None;
+        let mut transaction = tree.database.begin_write().map_err(EngineError::disk)?;
+        transaction.set_quick_repair(true);
+        transaction.open_table(Table::Heads.definition()).map_err(EngineError::disk)?;
+        put_format(&transaction, FORMAT_VERSION)?;
+        transaction.commit().map_err(EngineError::disk)?;
+        let before = self.memory().tables();
+        let tables = Tables::open(&tree.database, before.deferred.clone(), before.values.clone())?;
+        tree.retire(&before, Vec::new(), None);
+        self.memory().flushed(tables, false);
+        Ok(())
+    }
+
+    /// Whether the file has format 13.
+    pub fn allows_heads(&self) -> bool {
+        self.memory().tables().heads.is_some()
+    }
+
+    /// Whether the file has format 12 or a later one.
     pub fn is_format_raised(&self) -> bool {
         self.memory().tables().values.is_some()
     }

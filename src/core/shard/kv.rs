@@ -284,6 +284,7 @@ impl KvMachine {
             self.announce(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
         }
         let sums = bytes.as_ref().map_or_else(Sums::default, |bytes| Sums::of_decoded(&key, bytes, new));
+        let value_bytes = new.content.as_ref().map_or(0, |content| content.value.len());
         let new = Stored::with_sums(sums, new.content.as_ref());
         self.count(&key, |sums| sums.minus(old.sums).plus(new.sums));
         match bytes {
@@ -291,7 +292,8 @@ impl KvMachine {
             Some(bytes) if cause == Cause::Hold && old.sums == Sums::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
-            Some(bytes) if cause == Cause::Hold => batch.put_again(Table::Data, &key, bytes),
+            Some(bytes) if cause == Cause::Hold && is_held => batch.put_head(&key, bytes, value_bytes),
+            Some(bytes) if cause == Cause::Hold => batch.put_back(&key, bytes),
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let (epoch, time) = (self.shard.epoch, self.time);

@@ -176,11 +176,16 @@ impl<E: Env> HeartbeatClient<E> {
     /// As [`Self::save_version`], and raises the format of the data to go with it.
     async fn learn_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         self.save_version(version).await?;
-        if version >= ClusterVersion::DIRECT_READS && !self.parts.engine.is_format_raised() {
+        let needs_heads = version >= ClusterVersion::SESSIONS && !self.parts.engine.allows_heads();
+        if needs_heads || version >= ClusterVersion::DIRECT_READS && !self.parts.engine.is_format_raised() {
             let (engine, disk) = (self.parts.engine.clone(), self.parts.env.disk().clone());
             let path = self.parts.config.dir_data.join(STORE_FILE);
-            self.parts.env.disk().offload(move || engine.raise_format(&disk, &path)).await?;
-            log::info!("the data folder has format {} now", crate::engine::FORMAT_VERSION);
+            let raise = move || match needs_heads {
+                true => engine.allow_heads(&disk, &path).map(|()| 13),
+                false => engine.raise_format(&disk, &path).map(|()| 12),
+            };
+            let format = self.parts.env.disk().offload(raise).await?;
+            log::info!("the data folder has format {format} now");
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The engine: what is committed is there after opening again, and a batch reads as the map that it stands for.
 
+mod heads;
 mod old_commands;
 
 use std::{collections::BTreeMap, path::Path};

@@ -73,7 +73,7 @@ struct Victim {
     lost: u64,
     failed_opens: u64,
     compacted: u64,
-    /// Whether it raises the file to format 12 at some time.
+    /// Whether it raises the file to formats 12 and 13 at some time.
     may_raise: bool,
     /// The last entry of the log. A crash may have lost it.
     entry: Bytes,
@@ -209,7 +209,10 @@ impl Victim {
     fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<Shrinking>) -> Result<(), EngineError> {
         let disk = self.disk.mount();
         if self.may_raise && self.random.chance(0.02) {
-            engine.raise_format(&disk, &path())?;
+            match engine.is_format_raised() {
+                false => engine.raise_format(&disk, &path())?,
+                true => engine.allow_heads(&disk, &path())?,
+            }
         }
         if shrinking.is_none_or(|last| last.free_pages_max().is_some()) {
             *shrinking = self.random.chance(0.2).then(|| Shrinking::new(0, 1, 0));
@@ -234,6 +237,16 @@ impl Victim {
             if self.random.chance(0.3) {
                 after.remove(&key);
                 batch.delete(Table::Data, key);
+            } else if let Some(row) = after.get_mut(&key).filter(|_| engine.allows_heads() && self.random.chance(0.15))
+            {
+                const LOCK: &[u8] = b"lock";
+                if row.starts_with(LOCK) {
+                    *row = row.slice(LOCK.len()..);
+                    batch.put_back(&key, row.clone());
+                } else {
+                    *row = [LOCK, row].concat().into();
+                    batch.put_head(&key, row.clone(), row.len() - LOCK.len());
+                }
             } else {
                 let byte = self.random.below(256) as u8;
                 let bytes_max = if self.may_raise && self.random.chance(0.3) { 40 } else { self.value_bytes_max };

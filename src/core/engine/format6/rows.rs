@@ -200,7 +200,7 @@ impl Converter<'_> {
 
     fn convert(&self, table: Table, key: &[u8], old: &[u8]) -> Result<Vec<u8>, EngineError> {
         Ok(match (table, self.content) {
-            (Table::Log | Table::Hard | Table::Tombstone, _) => old.to_vec(),
+            (Table::Log | Table::Hard | Table::Tombstone | Table::Heads, _) => old.to_vec(),
             (Table::Data | Table::Stage, Content::Store) => [&ROW_HEAD, old].concat(),
             (Table::Data | Table::Stage, Content::Prophet(_)) => match key.first() {
                 Some(b's') => encode(&StoreInfo::from(decode::<OldStore>(old)?)),
