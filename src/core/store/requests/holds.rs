@@ -172,7 +172,12 @@ impl Holds {
                     place => place.map(|place| take.keys[place].0.clone()),
                 },
                 TxnOp::Settle(id, keys) => {
-                    keys.iter().for_each(|(key, _)| self.leave_line(request.shard, key, *id, cx));
+                    for (key, effect) in keys {
+                        self.leave_line(request.shard, key, *id, cx);
+                        if effect.is_none() {
+                            self.dismiss_coordinator(request.shard, key, *id, cx);
+                        }
+                    }
                     None
                 }
                 TxnOp::SettleMany(keys) => {
@@ -193,6 +198,20 @@ impl Holds {
         let is_own = |op: &Op| matches!(op, Op::Txn(op) if matches!(&**op, TxnOp::Hold(take) if take.holder.id == id));
         let own: Vec<_> = line.writes.extract_if(.., |_, request| is_own(&request.op)).collect();
         own.into_iter().for_each(|(_, request)| refuse(request, Refusal::Held, cx));
+    }
+
+    /// A lock is released without a write. If it was overdue, its coordinator may be gone, and each request of that
+    /// node in the line would lock the key for as long again. So they are refused. A living coordinator sends them
+    /// again, and their deadlines give them their old places.
+    fn dismiss_coordinator(&mut self, shard: ShardId, key: &[u8], id: TxnId, cx: &mut Context) {
+        let is_overdue = |held: &Held| held.holder.id == id && cx.now.since(held.since) >= DUE;
+        let Some(line) = self.line(shard, key).filter(|line| line.held.as_ref().is_some_and(is_overdue)) else {
+            return;
+        };
+        let is_its = |op: &TxnOp| matches!(op, TxnOp::Hold(take) if take.holder.id.store == id.store);
+        for (_, request) in line.writes.extract_if(.., |_, request| matches!(&request.op, Op::Txn(op) if is_its(op))) {
+            refuse(request, Refusal::Held, cx);
+        }
     }
 
     /// A request has met a hold of `holder` on `key`. Gives the answer, unless it waits.
