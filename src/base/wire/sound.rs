@@ -129,7 +129,7 @@ fn transaction(op: &TxnOp) -> bool {
         TxnOp::Look(_) | TxnOp::Hold(_) | TxnOp::Settle(..) | TxnOp::Forget(_) => are_keys_sound(),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=KEYS_MAX).contains(&keys.len()),
         TxnOp::Decide(holder, _) => are_keys_sound() && op.keys().all(|key| *key != holder.anchor),
-        TxnOp::Resolve(holder) => number(holder.id.number),
+        TxnOp::Resolve(holder) | TxnOp::Inquire(holder, _) => number(holder.id.number),
         TxnOp::Commit(holder, program, held) => {
             let keys = program.sorted_uses();
             let later = keys.iter().skip(keys.len().saturating_sub(held.len())).map(|(key, _)| *key);

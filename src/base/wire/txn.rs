@@ -138,6 +138,9 @@ pub enum TxnOp {
     Commit(Holder, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, Seen)>),
     /// As [`TxnOp::Settle`], for several transactions. Two of them may name the same key.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<Effect>))>),
+    /// As [`TxnOp::Resolve`], and tell whether a [`TxnOp::Decide`] or a [swap](TxnOp::is_swap) has committed, also if
+    /// its anchor is gone. The commit would have left the shard at this revision or a later one.
+    Inquire(Holder, u64),
 }
 
 impl TxnOp {
@@ -150,6 +153,7 @@ impl TxnOp {
             TxnOp::Run(_, Some(id)) | TxnOp::Hold(Take { write_id: Some((_, id)), .. }) if id.sequence().is_some() => {
                 ClusterVersion::SESSIONS
             }
+            TxnOp::Inquire(..) => ClusterVersion::SESSIONS,
             TxnOp::SettleMany(_) => ClusterVersion::SHARED_ENDS,
             TxnOp::Commit(..) => TxnOp::COMMIT_SINCE,
             TxnOp::Run(..)
@@ -162,6 +166,11 @@ impl TxnOp {
         }
     }
 
+    /// Whether it is a [`TxnOp::Commit`] that holds no key. That counts as committed if its conditions hold.
+    pub fn is_swap(&self) -> bool {
+        matches!(self, TxnOp::Commit(.., held) if held.is_empty())
+    }
+
     /// The program that its shard evaluates.
     pub fn program(&self) -> Option<&Program> {
         if let TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) = self { Some(program) } else { None }
@@ -170,7 +179,10 @@ impl TxnOp {
     /// The key whose shard gets it.
     pub fn key(&self) -> &[u8] {
         let first = match self {
-            TxnOp::Decide(holder, _) | TxnOp::Resolve(holder) | TxnOp::Commit(holder, ..) => Some(&holder.anchor),
+            TxnOp::Decide(holder, _)
+            | TxnOp::Resolve(holder)
+            | TxnOp::Inquire(holder, _)
+            | TxnOp::Commit(holder, ..) => Some(&holder.anchor),
             TxnOp::Run(program, _) => program.named_keys().min(),
             _ => self.listed_key(0),
         };
@@ -184,7 +196,7 @@ impl TxnOp {
             TxnOp::Decide(_, keys) | TxnOp::Settle(_, keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::SettleMany(keys) => keys.get(place).map(|(key, _)| key),
             TxnOp::Forget(anchors) => anchors.get(place).map(|(key, _)| key),
-            TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Commit(..) => None,
+            TxnOp::Run(..) | TxnOp::Resolve(_) | TxnOp::Inquire(..) | TxnOp::Commit(..) => None,
         }
     }
 
@@ -229,7 +241,12 @@ impl TxnOp {
     pub fn is_ending(&self) -> bool {
         matches!(
             self,
-            TxnOp::Decide(..) | TxnOp::Settle(..) | TxnOp::SettleMany(_) | TxnOp::Resolve(_) | TxnOp::Forget(_)
+            TxnOp::Decide(..)
+                | TxnOp::Settle(..)
+                | TxnOp::SettleMany(_)
+                | TxnOp::Resolve(_)
+                | TxnOp::Forget(_)
+                | TxnOp::Inquire(..)
         )
     }
 
@@ -276,6 +293,8 @@ pub enum TxnAnswer {
     /// The program is evaluated and committed, and the keys that it held before are to be settled. If one of them has
     /// an effect, there is an anchor.
     Concluded(Ran, Settlements),
+    /// Whether the transaction has committed; `None` if the leader does not remember. It cannot commit any more.
+    Outcome(Option<bool>),
 }
 
 /// Keys of one shard that a transaction has held for longer than it should need.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{
     Content, Head, Row, Sums,
+    commits::Commits,
     removals::Removals,
     row::value_of,
     sessions::{SessionTable, Sessions},
@@ -53,6 +54,8 @@ pub struct KvMachine {
     pub(super) packed_sessions: SessionTable,
     #[serde(skip)]
     pub(super) removals: Removals,
+    #[serde(skip)]
+    pub(super) commits: Commits,
     /// Whether a command had a time since the last call of `take_is_timed`.
     #[serde(skip)]
     pub(super) is_timed: bool,
@@ -153,6 +156,7 @@ impl KvMachine {
             sessions: Sessions::default(),
             packed_sessions: SessionTable::default(),
             removals: Removals::since(revision),
+            commits: Commits::since(revision),
             is_timed: false,
             bytes_read: 0,
             entry_bytes: 0,
@@ -165,7 +169,7 @@ impl KvMachine {
 
     /// This machine, which has seen none of the commands that made it.
     pub(super) fn opened(self) -> KvMachine {
-        KvMachine { removals: Removals::since(self.revision), ..self }
+        KvMachine { removals: Removals::since(self.revision), commits: Commits::since(self.revision), ..self }
     }
 
     /// `key` was not removed after this revision.

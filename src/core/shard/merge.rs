@@ -85,6 +85,7 @@ impl KvMachine {
         let fence = if planted(Bug::MergeLosesFence) { self.fence } else { fence };
         (self.revision, self.fence) = (revision, fence);
         (self.removals, self.preparation) = (Removals::since(self.revision), None);
+        self.commits.miss_up_to(right.revision);
         let tail = self.tail_mut();
         tail.is_grown = true;
         let next = right.tail.as_ref().map(|tail| tail.next).unwrap_or_default();

@@ -9,6 +9,7 @@
 //! - conditions and lifetimes are judged when an entry is applied, with what stands in the log and in the rows alone.
 
 mod command;
+mod commits;
 mod deletion;
 mod guard;
 mod head;

@@ -81,6 +81,7 @@ impl KvMachine {
                 Ok(TxnAnswer::Settled(applying.settle(&keys, |(id, effect)| (*id, effect.as_ref()))?))
             }
             TxnOp::Resolve(holder) => Ok(applying.resolve(holder)?),
+            TxnOp::Inquire(holder, revision) => Ok(applying.inquire(holder, revision)?),
             TxnOp::Forget(anchors) => Ok(TxnAnswer::Settled(applying.settle(&anchors, |id| (*id, None))?)),
             TxnOp::Look(_) => Err(Reply::Invalid("a read is no command".into())),
         };
@@ -207,6 +208,9 @@ impl Applying<'_> {
             return Ok(Ok(TxnAnswer::Fenced(self.machine.fence)));
         }
         let answer = self.run(program, None, held, value_bytes_max)?;
+        if let Ok(TxnAnswer::Ran(Ran { is_then: true, .. })) = answer {
+            self.remember_commit(holder.id);
+        }
         if let Ok(TxnAnswer::Concluded(_, settlements)) = &answer {
             let effects: Settlements = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
             if !effects.is_empty() {
@@ -301,7 +305,19 @@ impl Applying<'_> {
         } else {
             self.release(anchor, None);
         }
+        self.remember_commit(holder.id);
         Ok(TxnAnswer::Decided { settled, has_anchor })
+    }
+
+    fn remember_commit(&mut self, id: TxnId) {
+        self.machine.commits.add(id, self.machine.revision, self.machine.time);
+    }
+
+    fn inquire(&mut self, holder: Holder, revision: u64) -> Result<TxnAnswer, EngineError> {
+        let remembered = self.machine.commits.outcome(holder.id, revision);
+        // This raises the fence, so that a commit which is still on its way cannot make the answer wrong.
+        let has_anchor = matches!(self.resolve(holder)?, TxnAnswer::Committed(_));
+        Ok(TxnAnswer::Outcome(if has_anchor { Some(true) } else { remembered }))
     }
 
     /// Settles the first of the keys with which the command ends, and gives their number.

@@ -38,6 +38,8 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
         }
         "decide" => TxnOp::Decide(named(), settlements()),
         "settle" => TxnOp::Settle(named().id, settlements()),
+        "swap" => TxnOp::Commit(named(), Program { then: vec![step(words.word(4))], ..Program::default() }, Vec::new()),
+        "inquire" => TxnOp::Inquire(named(), words.number(4)),
         "resolve" => TxnOp::Resolve(named()),
         other => panic!("no such request of a transaction: {other}"),
     };

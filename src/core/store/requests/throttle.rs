@@ -79,7 +79,8 @@ impl Store {
 }
 
 fn begins_write(op: &Op) -> bool {
-    matches!(op, Op::Write(_)) || matches!(op, Op::Txn(op) if op.may_grow() && !matches!(**op, TxnOp::Commit(..)))
+    matches!(op, Op::Write(_))
+        || matches!(op, Op::Txn(op) if op.may_grow() && (op.is_swap() || !matches!(**op, TxnOp::Commit(..))))
 }
 
 #[cfg(test)]
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
     use crate::{
         types::{Incarnation, StoreId},
-        wire::{Edit, Holder, Lifetime, Program, Step, TxnId},
+        wire::{Edit, Holder, Lifetime, Program, Seen, Step, TxnId},
     };
 
     #[test]
@@ -95,7 +96,9 @@ mod tests {
         let put = Step::Write("key".into(), Edit::Put("value".into()), Lifetime::Millis(5));
         let program = Program { then: vec![put], ..Program::default() };
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
-        let commit = TxnOp::Commit(Holder { id, anchor: "anchor".into() }, program.clone(), Vec::new());
-        assert_eq!([TxnOp::Run(program, None), commit].map(|op| begins_write(&Op::Txn(op.into()))), [true, false]);
+        let commit = |held| TxnOp::Commit(Holder { id, anchor: "anchor".into() }, program.clone(), held);
+        let seen = Seen { found: None, unix_end: None, revision: 1, removed: 0, is_in_doubt: false };
+        let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), seen)])];
+        assert_eq!(ops.map(|op| begins_write(&Op::Txn(op.into()))), [true, true, false]);
     }
 }
