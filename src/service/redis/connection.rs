@@ -173,7 +173,7 @@ async fn answer<E: Env>(
 ) -> io::Result<()> {
     let mut together = Together::default();
     for request in requests {
-        match command_of(request, session, batch) {
+        match command_of(request, session, batch).and_then(|command| session.stop_fallback(command)) {
             Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
                 if !together.may_take(&on_keys) {
                     std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
@@ -184,11 +184,9 @@ async fn answer<E: Env>(
                 std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;
                 let held = match other {
                     Ok(command) => session.run(command, batch).await,
-                    Err(error) => Some(session.refuse(error).into()),
+                    Err(error) => session.refuse(error).into(),
                 };
-                if let Some(held) = held {
-                    socket.put(held, session.protocol());
-                }
+                socket.put(held, session.protocol());
                 if session.is_over() {
                     return Ok(());
                 }

@@ -55,6 +55,8 @@ pub(super) struct Session<E: Env> {
     token: Option<Token>,
     watch: Watch,
     database: Database,
+    /// Whether the last command was a script that got `UNKNOWN`.
+    is_script_in_doubt: bool,
     is_over: bool,
 }
 
@@ -78,6 +80,7 @@ impl<E: Env> Session<E> {
             token: None,
             watch: Watch::default(),
             database: Database::default(),
+            is_script_in_doubt: false,
             is_over: false,
         }
     }
@@ -142,29 +145,36 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Runs a command that does not run together with others, or queues it. Without a reply the connection is over.
-    pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Option<Held> {
+    /// Refuses `EXISTS` directly after a script with an unknown outcome. After any error reply to its script,
+    /// django-redis counts again with `EXISTS`, `GET` and `SET`, which also loses the updates of others. A closed
+    /// connection would stop it too, but redis-py would then send the script again.
+    pub fn stop_fallback(&mut self, command: Command) -> Result<Command, Reply> {
+        if std::mem::take(&mut self.is_script_in_doubt) && matches!(command, Command::OnKeys(Name::Exists, _)) {
+            // Not `LOADING`, after which redis-py may try again by itself.
+            let why = "the outcome of the script before it is unknown";
+            return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {why}")));
+        }
+        Ok(command)
+    }
+
+    /// Runs a command that does not run together with others, or queues it.
+    pub async fn run(&mut self, command: Command, batch: &mut Batch<E>) -> Held {
         use Name::{Discard, Exec, Multi, Quit, Reset};
         if let Command::Other(Name::Select, args) = &command {
             self.database.note_request(&args[0], &batch.front);
         }
         let is_urgent = matches!(command, Command::Other(Exec | Discard | Multi | Name::Watch | Reset | Quit, _));
         if self.is_queueing() && !is_urgent {
-            return Some(self.enqueue(command, batch).into());
+            return self.enqueue(command, batch).into();
         }
         let (name, result) = match command {
-            Command::Invalid(why) => return Some(Reply::Error(why).into()),
+            Command::Invalid(why) => return Reply::Error(why).into(),
             Command::OnKeys(name, command) => {
                 (name, batch.with_memory(|| batch.transact_one(Job::OnKeys(command.clone()))).await)
             }
             Command::Other(name, args) => (name, self.run_other(name, &args, batch).await),
         };
-        // django-redis takes any error of its script for a reason to read and write the value without one, and loses
-        // the updates of others. All clients know that a command may have happened if its connection breaks.
-        if name.runs_script() && matches!(result, Err(Failure::Unknown(_))) {
-            self.is_over = true;
-            return None;
-        }
+        self.is_script_in_doubt = name.runs_script() && matches!(result, Err(Failure::Unknown(_)));
         if let Err(failure) = &result {
             self.note_failure(name, failure);
         }
@@ -176,7 +186,7 @@ impl<E: Env> Session<E> {
                 self.front.fail_login().await;
             }
         }
-        Some(held)
+        held
     }
 
     async fn run_other(&mut self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
