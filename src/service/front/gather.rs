@@ -2,13 +2,15 @@
 //!
 //! Invariants:
 //! - a try waits for a key only if it holds none after it, so no two tries wait for each other;
+//! - a try takes no lock while one of its shards is known to be down;
 //! - the values that a transaction has read count as the memory of answers.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{collections::VecDeque, ops::Range, pin::pin};
 
 use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt,
+    future::{Either, select},
     stream::{self, FuturesUnordered},
 };
 
@@ -48,8 +50,15 @@ pub(super) struct Taken {
     _memory: Tally,
 }
 
-/// The answers of all shards, or the answer that has ended the requests.
-type Gathered = Result<Vec<Seen>, TxnAnswer>;
+/// The answers of all shards, or the reason why the requests have ended.
+type Gathered = Result<Vec<Seen>, Stop>;
+
+/// The reason why a request has brought no keys.
+enum Stop {
+    Answer(TxnAnswer),
+    /// The request that begins at this key gets no further, while the try may hold other keys.
+    Stalled(Bytes),
+}
 
 /// The requests for some keys.
 struct Gathering<'a, T> {
@@ -57,6 +66,8 @@ struct Gathering<'a, T> {
     /// The places of the keys that no request is on its way for, by shard.
     parts: VecDeque<Range<usize>>,
     at_once: usize,
+    /// Whether a stalled request ends them all.
+    yields: bool,
     deadline: Instant,
     /// The number of requests so far.
     requests: usize,
@@ -89,29 +100,36 @@ impl<E: Env> Front<E> {
     /// Holds all keys, and reads them. If the id is remembered, it gives whether the conditions of that request held.
     pub(super) async fn take(&self, wanted: Wanted<'_>) -> Result<Result<(Taken, Vec<Seen>), bool>, Failure> {
         let Wanted { uses, mut waits, deadline, .. } = wanted;
+        let mut yields = true;
         loop {
             let mut own = self.transactions.begin_try(uses, self.limits.key_bytes_max);
             let anchor = &own.holder.anchor;
             let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < anchor));
             let keys = [before, &[(anchor.clone(), KeyUse::default())], after].concat();
-            let (gathered, memory) = self.try_to_hold(&mut own, &keys, Wanted { waits, ..wanted }).await?;
+            let (gathered, memory) = self.try_to_hold(&mut own, &keys, Wanted { waits, ..wanted }, yields).await?;
             match gathered {
                 Ok(mut seen) => {
-                    seen.remove(before.len());
+                    own.revision = seen.remove(before.len()).revision;
                     return Ok(Ok((Taken { own, deadline, _memory: memory }, seen)));
                 }
-                Err(TxnAnswer::Remembered(judged)) => {
+                Err(Stop::Answer(TxnAnswer::Remembered(judged))) => {
                     probe!("the retry of a transaction meets the result of its first try");
                     return Ok(Err(judged.is_done));
                 }
-                Err(TxnAnswer::Fenced(fence)) => self.transactions.pass_fence(fence),
-                Err(TxnAnswer::Conflict) => {
+                Err(Stop::Answer(TxnAnswer::Fenced(fence))) => self.transactions.pass_fence(fence),
+                Err(Stop::Answer(TxnAnswer::Conflict)) => {
                     probe!("a transaction meets another one and takes its keys in order");
                     self.metrics.transaction("conflict");
                     waits = true;
                     if planted(Bug::SecondTryNoWait) {
                         waits = false;
                     }
+                }
+                Err(Stop::Stalled(key)) => {
+                    drop((own, memory));
+                    Box::pin(self.transactions.stalls.wait_for_key(&key, self.end_of_waiting(deadline))).await?;
+                    // Over very slow links each try would seem stalled. Its own locks may still be in the way.
+                    (yields, waits) = (false, true);
                 }
                 Err(_) => return Err(did_not_happen(unexpected())),
             }
@@ -125,7 +143,7 @@ impl<E: Env> Front<E> {
         first: usize,
     ) -> Result<Option<(Taken, Vec<Seen>)>, Failure> {
         let mut own = self.transactions.begin_try(wanted.uses, self.limits.key_bytes_max);
-        let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted).await?;
+        let (gathered, memory) = self.try_to_hold(&mut own, &wanted.uses[first..], wanted, true).await?;
         Ok(gathered.ok().map(|seen| (Taken { own, deadline: wanted.deadline, _memory: memory }, seen)))
     }
 
@@ -154,10 +172,15 @@ impl<E: Env> Front<E> {
         own: &mut Try,
         keys: &[(Bytes, KeyUse)],
         Wanted { uses, id, may_grow, waits, deadline }: Wanted<'_>,
+        yields: bool,
     ) -> Result<(Gathered, Tally), Failure> {
+        if self.transactions.stalls.has_any() {
+            Box::pin(self.transactions.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
+        }
         let (holder, write_id) = (&own.holder, id.map(|(place, id)| (uses[place].0.clone(), id)));
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, self.end_of_waiting(deadline));
+        holding.yields = yields;
         if planted(Bug::HoldOutOfOrder) {
             let is_reversed = waits && holder.id.number % 2 == 1;
             if is_reversed {
@@ -174,7 +197,7 @@ impl<E: Env> Front<E> {
 
     fn gathering<'a, T>(&self, keys: &'a [(Bytes, T)], at_once: usize, deadline: Instant) -> Gathering<'a, T> {
         let parts = self.router.by_shard(keys).into();
-        Gathering { keys, parts, at_once, deadline, requests: 0, memory: Tally::default() }
+        Gathering { keys, parts, at_once, yields: false, deadline, requests: 0, memory: Tally::default() }
     }
 
     /// Sends `op` for the keys of each shard. `note` hears of the places that a request may hold, and that it has not.
@@ -192,7 +215,9 @@ impl<E: Env> Front<E> {
             let mut ask = |part: Range<usize>| {
                 gathering.requests += 1;
                 note(part.clone(), true);
-                self.router.ask_shard(op(keys[part.clone()].to_vec()), deadline).map(|answer| (part, answer))
+                let may_hold_others = part.start > 0 || gathering.at_once > 1 && part.end < keys.len();
+                let watched = (gathering.yields && may_hold_others).then(|| &keys[part.start].0);
+                self.ask_unless_stalled(op(keys[part.clone()].to_vec()), watched, deadline).map(|answer| (part, answer))
             };
             let is_alone = running.is_none() && gathering.parts.len() <= 1;
             let mut parts = std::iter::from_fn(|| gathering.parts.pop_front().filter(|_| stop.is_none()));
@@ -207,7 +232,7 @@ impl<E: Env> Front<E> {
                 answered
             };
             let end = match answer {
-                Ok((TxnAnswer::Seen(seen), _)) if (1..=part.len()).contains(&seen.len()) => {
+                Ok(Some((TxnAnswer::Seen(seen), _))) if (1..=part.len()).contains(&seen.len()) => {
                     let rest = part.start + seen.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.parts.push_front(rest));
                     bytes += seen.iter().map(Seen::bytes).sum::<usize>();
@@ -219,15 +244,35 @@ impl<E: Env> Front<E> {
                         .for_each(|(place, seen)| *place = Some(seen));
                     counted.err().map(Err)
                 }
-                Ok((other, was_sent_before)) => {
+                Ok(Some((other, was_sent_before))) => {
                     note(part, was_sent_before);
-                    Some(Ok(Err(other)))
+                    Some(Ok(Err(Stop::Answer(other))))
                 }
+                Ok(None) => Some(Ok(Err(Stop::Stalled(keys[part.start].0.clone())))),
                 Err(failure) => Some(Err(failure)),
             };
             stop = stop.or(end);
         }
         stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
+    }
+
+    /// Sends `op`. `None` if it stalls at the `watched` key. If it takes locks after that, a resolver removes them.
+    async fn ask_unless_stalled(
+        &self,
+        op: TxnOp,
+        watched: Option<&Bytes>,
+        deadline: Instant,
+    ) -> Result<Option<(TxnAnswer, bool)>, Failure> {
+        let stalls = &self.transactions.stalls;
+        let answer = pin!(self.router.ask_shard(op, deadline));
+        match watched {
+            None => answer.await.map(Some),
+            Some(key) if stalls.is_down(key) => Ok(None),
+            Some(key) => match select(answer, pin!(stalls.detect(key, deadline))).await {
+                Either::Left((answer, _)) => answer.map(Some),
+                Either::Right(_) => Ok(None),
+            },
+        }
     }
 
     fn count_read(&self, memory: &mut Tally, bytes: usize) -> Result<(), Failure> {

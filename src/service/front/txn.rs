@@ -18,7 +18,10 @@ use crate::{
     probe::probe,
     router::txn::unexpected,
     types::{ClusterVersion, Instant},
-    wire::{Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, TxnAnswer, TxnOp, WriteId},
+    wire::{
+        Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, Step, Test, TxnAnswer, TxnOp, When,
+        Write, WriteId,
+    },
 };
 
 /// Bytes of a program and of the values that it has found, up to which they are sent to the shard of its first key.
@@ -87,6 +90,29 @@ impl<E: Env> Front<E> {
         let (taken, seen) = self.measured("hold", self.take(wanted)).await?.map_err(|_| unexpected())?;
         let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
         Ok(Holding { front: self.clone(), taken, uses, seen, since: self.env.now() })
+    }
+
+    /// Makes the edit of `write` if its key still has the `version` that it had at `revision`, and gives whether it
+    /// has. The next leader knows the outcome if the answer is lost. It needs [`ClusterVersion::SESSIONS`].
+    pub(crate) async fn swap(
+        &self,
+        version: Option<u64>,
+        revision: u64,
+        Write { key, edit, lifetime, .. }: Write,
+    ) -> Result<bool, Failure> {
+        self.check_keys([(&key, true)].into_iter())?;
+        let when = version.map_or(When::Absent, When::Version);
+        let then = vec![Step::Write(key.clone(), edit, lifetime)];
+        let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
+        let kind = if program.only_removes() { "delete" } else { "set" };
+        let swap = async {
+            match self.transactions.swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
+                Decision::Committed => Ok(true),
+                Decision::Aborted => Ok(false),
+                Decision::Lost => Err(lost()),
+            }
+        };
+        self.measured(kind, swap).await
     }
 
     fn deadline(&self) -> Instant {

@@ -16,6 +16,8 @@ use crate::{
 
 /// An answer comes within this time. Many clients give up after three seconds, and send the command again.
 const ANSWER_MAX: Duration = Duration::from_millis(2500);
+/// The last part of that time is kept for the commit of a transaction, whose outcome would otherwise be unknown.
+const COMMIT_TIME: Duration = Duration::from_millis(150);
 /// Keys that a connection works on at once.
 pub(super) const KEYS_AT_ONCE: usize = 64;
 /// Bytes of a connection's requests, and as many of its replies, that are not counted. So short commands work while
@@ -158,6 +160,15 @@ impl<E: Env> Batch<E> {
             Some(result) => Ok(result?),
             None => Err(Halt::Failed(late())),
         }
+    }
+
+    /// Ends a step that changes no value while there is still time for the commit after it.
+    pub async fn before_commit<T>(&self, work: impl Future<Output = Result<T, Halt>>) -> Result<T, Halt> {
+        let left = (self.until - self.front.env.now()).saturating_sub(COMMIT_TIME);
+        within(&self.front.env, left, work).await.unwrap_or_else(|| {
+            self.is_late.store(true, Ordering::Relaxed);
+            Err(Failure::NotNow("no answer in time".into()).into())
+        })
     }
 
     /// Counts a command as in flight. If there are too many it waits.

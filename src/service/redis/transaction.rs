@@ -19,6 +19,7 @@ use crate::{
     env::Env,
     front::{Front, Full, Pool, Tally},
     probe::probe,
+    types::ClusterVersion,
     wire::{Change, Edit, KEYS_MAX, KeyUse, Lifetime, Program, Read, ReadDetail, Seen, Test, When, Write, WriteDetail},
 };
 
@@ -142,7 +143,7 @@ impl<E: Env> Batch<E> {
         let mut may_race = keys.len() <= 1 && (transaction.watched.is_empty() || !can_hold);
         for _ in 0..TRIES {
             if may_race {
-                let seen = self.see(transaction, &keys).await?;
+                let mut seen = self.before_commit(Box::pin(self.see(transaction, &keys))).await?;
                 let outcome = self.evaluate(transaction, &seen, memory).await?;
                 if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
                     drop((seen, outcome));
@@ -150,21 +151,29 @@ impl<E: Env> Batch<E> {
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
-                let version = seen[&key].found.as_ref().map(|found| found.version);
-                drop(seen);
+                let Seen { found, revision, .. } = seen.remove(&key).expect("only a key that was read is changed");
+                let version = found.map(|found| found.version);
                 // The key has come and gone, and a plain write would leave no trace of that for `WATCH`.
                 if can_hold && version.is_none() && change == Change::Remove {
                     may_race = false;
                     continue;
                 }
-                if self.in_time(false, self.write_if(version, write_of(key, change))).await? {
+                let write = write_of(key, change);
+                // Clients react badly to the unknown outcome of a script, see `Session::stop_fallback`.
+                let is_done =
+                    if transaction.calls().next().is_some() && self.front.router.knows(ClusterVersion::SESSIONS) {
+                        self.in_time(false, Box::pin(self.front.swap(version, revision, write))).await?
+                    } else {
+                        self.in_time(false, self.write_if(version, write)).await?
+                    };
+                if is_done {
                     return Ok(outcome.replies);
                 }
                 probe!("a Redis command that reads and then writes loses a race and begins again");
                 may_race = !can_hold;
             } else {
-                let holding =
-                    self.in_time(true, self.front.hold(keys.clone())).await.map_err(|halt| self.for_values(halt))?;
+                let holding = Box::pin(self.in_time(true, self.front.hold(keys.clone())));
+                let holding = self.before_commit(holding).await.map_err(|halt| self.for_values(halt))?;
                 let outcome = self.evaluate(transaction, holding.seen(), memory).await?;
                 if let Err(bytes) = self.count_values(transaction, &outcome, &mut values) {
                     drop((holding, outcome));

@@ -9,7 +9,7 @@ use super::{Router, lock};
 use crate::{
     client::Failure,
     env::Env,
-    types::Instant,
+    types::{Instant, ShardId},
     wire::{Answer, Op, TxnAnswer, TxnOp},
 };
 
@@ -24,6 +24,16 @@ impl<E: Env> Router<E> {
             (Answer::Txn(answer), may_be_done) => Ok((answer, may_be_done)),
             _ => Err(unexpected()),
         })
+    }
+
+    /// As [`Self::execute`], with the deadline of a transaction.
+    pub(crate) async fn execute_until(&self, op: Op, deadline: Instant) -> Result<Answer, Failure> {
+        Ok(self.execute_within(op, Some(deadline)).await?.0)
+    }
+
+    /// The shard of `key`, as far as the routes are known.
+    pub(crate) fn shard_of(&self, key: &[u8]) -> Option<ShardId> {
+        lock(&self.state).cache.find_before(key).map(|route| route.shard.id)
     }
 
     /// Whether one shard has both keys, as far as the routes are known.

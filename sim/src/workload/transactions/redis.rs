@@ -94,8 +94,9 @@ impl<G: Cluster> Teller<G> {
         let commands: Vec<_> = steps.iter().map(|step| self.step_command(step)).collect();
         let is_of_twins = matches!(steps[0], Step::Set(..) | Step::Delete(_));
         let name = match steps[0] {
-            _ if steps.len() == 1 => return self.send_alone(connection, "a plain command", &steps, &commands[0]).await,
+            // A script on one key takes no lock.
             _ if !is_of_twins && self.rng.chance(0.3) => return self.evaluate(connection, &steps, &commands).await,
+            _ if steps.len() == 1 => return self.send_alone(connection, "a plain command", &steps, &commands[0]).await,
             Step::Set(.., None) if self.rng.chance(0.7) => "MSET",
             Step::Delete(_) if self.rng.chance(0.7) => "DEL",
             _ if steps.iter().all(Step::is_read) && self.rng.chance(0.6) => "MGET",

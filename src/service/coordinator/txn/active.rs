@@ -21,10 +21,17 @@ pub(super) struct ActiveTries {
 }
 
 impl ActiveTries {
-    /// Issues an id, and an anchor (primary lock) that follows the first of `keys` and equals none of them.
+    /// As [`Self::issue`], for a try that takes locks. It is active until [`Self::end`].
     pub fn begin<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Holder {
+        let holder = self.issue(store, keys, anchor_bytes_max);
+        assert!(self.working.insert(holder.id.number), "the number of a try is issued once");
+        holder
+    }
+
+    /// Issues an id, and an anchor (primary lock) that follows the first of `keys` and equals none of them.
+    pub fn issue<T>(&mut self, store: StoreId, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Holder {
         let (first, _) = keys.first().expect("a transaction has a key");
-        let holder = loop {
+        loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
             let name = format!("!txn.{id}");
@@ -33,9 +40,7 @@ impl ActiveTries {
             if keys.iter().all(|(key, _)| *key != anchor) {
                 break Holder { id, anchor };
             }
-        };
-        assert!(self.working.insert(holder.id.number), "the number of a try is issued once");
-        holder
+        }
     }
 
     /// Later tries get numbers above `fence`.

@@ -6,6 +6,7 @@
 mod active;
 mod overdue;
 mod settle;
+mod stalls;
 
 use std::{
     sync::{Arc, Mutex},
@@ -14,9 +15,10 @@ use std::{
 
 use active::ActiveTries;
 use bytes::Bytes;
-use overdue::OverdueLocks;
+use overdue::{OverdueLocks, Target};
 pub(crate) use settle::SHARDS_AT_ONCE;
 use settle::{End, Ends, Settler};
+use stalls::Stalls;
 
 use crate::{
     client::Failure,
@@ -24,7 +26,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::{Router, lock, txn::unexpected},
-    types::{Incarnation, Instant},
+    types::{ClusterVersion, Incarnation, Instant},
     wire::{Holder, LongHold, Program, Ran, Request, Response, Seen, Settlements, TxnAnswer, TxnId, TxnOp},
 };
 
@@ -38,6 +40,7 @@ pub(crate) struct TxnCoordinator<E: Env> {
     active: Arc<Mutex<ActiveTries>>,
     settler: Arc<Settler<E>>,
     overdue: Mutex<OverdueLocks>,
+    pub stalls: Stalls<E>,
 }
 
 /// One try of a transaction. Dropping it releases its keys, unless it is committed.
@@ -45,6 +48,8 @@ pub(crate) struct Try {
     pub holder: Holder,
     /// Its keys and its anchor, ascending, each with whether it may hold it.
     pub keys: Vec<(Bytes, bool)>,
+    /// The anchor's shard has at least this revision after the commit; zero if that is not known.
+    pub revision: u64,
     may_be_decided: bool,
     /// `None` once it has ended.
     ends: Option<Ends>,
@@ -76,7 +81,7 @@ pub(crate) enum Decision {
     Committed,
     /// Another node has aborted the try.
     Aborted,
-    /// That, or another node has finished its commit.
+    /// That, or it is committed and its shard does not remember it.
     Lost,
 }
 
@@ -84,7 +89,7 @@ impl<E: Env> TxnCoordinator<E> {
     pub fn new(router: Router<E>) -> TxnCoordinator<E> {
         let active = Arc::<Mutex<ActiveTries>>::default();
         let settler = Arc::new(Settler::new(router.clone(), active.clone()));
-        TxnCoordinator { router, active, settler, overdue: Mutex::default() }
+        TxnCoordinator { stalls: Stalls::new(router.clone()), router, active, settler, overdue: Mutex::default() }
     }
 
     /// This is the incarnation of the node, which the ids of its transactions have.
@@ -96,7 +101,7 @@ impl<E: Env> TxnCoordinator<E> {
     pub fn begin_try<T>(&self, keys: &[(Bytes, T)], anchor_bytes_max: usize) -> Try {
         let store = self.router.store();
         let holder = lock(&self.active).begin(store, keys, anchor_bytes_max);
-        Try { holder, keys: Vec::new(), may_be_decided: false, ends: Some(self.settler.ends()) }
+        Try { holder, keys: Vec::new(), revision: 0, may_be_decided: false, ends: Some(self.settler.ends()) }
     }
 
     /// A shard refuses anchors up to this number.
@@ -125,12 +130,54 @@ impl<E: Env> TxnCoordinator<E> {
                 if planted(Bug::ResentDecisionAborts) {
                     return Ok(Decision::Aborted);
                 }
-                Ok(if may_be_done { Decision::Lost } else { Decision::Aborted })
+                if !may_be_done {
+                    return Ok(Decision::Aborted);
+                }
+                Ok(Box::pin(self.inquire(&own.holder, own.revision, deadline)).await)
             }
             _ => {
                 own.may_be_decided = true;
                 Err(unexpected())
             }
+        }
+    }
+
+    /// Asks for the outcome of a try whose answer was lost. If it has not committed, it never will.
+    async fn inquire(&self, holder: &Holder, revision: u64, deadline: Instant) -> Decision {
+        if !self.router.knows(ClusterVersion::SESSIONS) {
+            return Decision::Lost;
+        }
+        match self.router.ask_shard(TxnOp::Inquire(holder.clone(), revision), deadline).await {
+            Ok((TxnAnswer::Outcome(Some(true)), _)) => Decision::Committed,
+            Ok((TxnAnswer::Outcome(Some(false)), _)) => Decision::Aborted,
+            _ => Decision::Lost,
+        }
+    }
+
+    /// Runs a conditional write of `key`, which was read at `revision`, in one command and without locks. It counts as
+    /// aborted if the condition fails or the key is locked. Unlike a plain write it has an id, by which the next leader
+    /// knows its outcome.
+    pub async fn swap(
+        &self,
+        key: Bytes,
+        revision: u64,
+        program: Program,
+        anchor_bytes_max: usize,
+        deadline: Instant,
+    ) -> Result<Decision, Failure> {
+        let store = self.router.store();
+        let holder = lock(&self.active).issue(store, &[(key, ())], anchor_bytes_max);
+        match self.router.ask_shard(TxnOp::Commit(holder.clone(), program, Vec::new()), deadline).await {
+            Ok((TxnAnswer::Ran(ran), _)) if ran.is_then => Ok(Decision::Committed),
+            Ok((TxnAnswer::Ran(_) | TxnAnswer::Conflict | TxnAnswer::Spans, _)) => Ok(Decision::Aborted),
+            Ok((TxnAnswer::Fenced(fence), _)) => {
+                self.pass_fence(fence);
+                Ok(Decision::Aborted)
+            }
+            Ok(_) => Err(unexpected()),
+            // The command takes a revision of its own.
+            Err(Failure::Unknown(_)) => Ok(Box::pin(self.inquire(&holder, revision + 1, deadline)).await),
+            Err(failure) => Err(failure),
         }
     }
 
@@ -144,9 +191,14 @@ impl<E: Env> TxnCoordinator<E> {
         deadline: Instant,
     ) -> Result<Option<Ran>, Failure> {
         own.may_be_decided = true;
-        let answer = self.router.ask_shard(TxnOp::Commit(own.holder.clone(), program, held), deadline).await;
+        let commit = TxnOp::Commit(own.holder.clone(), program, held);
+        let answer = self.router.ask_shard(commit, deadline).await;
         own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
         probe!(own.may_be_decided, "the answer to a commit in one command is lost");
+        if matches!(answer, Err(Failure::NotNow(_))) && self.router.env().now() < deadline {
+            self.stalls.note_down(&own.holder.anchor);
+            return Ok(None);
+        }
         match answer?.0 {
             TxnAnswer::Concluded(ran, settlements) => {
                 own.end(End::Short(settlements));
@@ -173,22 +225,42 @@ impl<E: Env> TxnCoordinator<E> {
     pub async fn look_after(&self, hold: LongHold, holder: Holder, keys: Vec<Bytes>) -> Option<bool> {
         let id = holder.id;
         lock(&self.overdue).report(id, hold, self.router.env().now());
-        if !lock(&self.overdue).begin_resolving(id) {
+        if !lock(&self.overdue).begin_resolving(id, keys) {
             return None;
         }
-        let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
-        let address = if planted(Bug::ResolveWorking) { None } else { address };
-        let works = match address {
-            Some(address) => {
-                self.router.rpc().call(Channel::Client, &address, Request::Works(id), COORDINATOR_PATIENCE).await.ok()
-            }
-            None => None,
-        };
-        let works = works == Some(Response::Works(true));
+        let works = self.is_worked_on(id).await;
         probe!(works, "a resolver spares a coordinator that works");
-        let is_committed = if works { None } else { self.settler.resolve(&holder, keys).await.ok() };
+        let is_committed = if works { None } else { self.resolve(&holder).await };
         lock(&self.overdue).end_resolving(id);
         is_committed
+    }
+
+    /// Asks the coordinator of a try. One timeout counts for all questions in the queue, of which a paused coordinator
+    /// leaves thousands.
+    async fn is_worked_on(&self, id: TxnId) -> bool {
+        let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
+        let address = if planted(Bug::ResolveWorking) { None } else { address };
+        let Some(address) = address else { return false };
+        let queued = self.router.env().now();
+        let queue = lock(&self.overdue).queue(Target::Coordinator(id.store));
+        let _permit = queue.acquire().await;
+        if lock(&self.overdue).is_silent_since(id.store, queued) {
+            return false;
+        }
+        // Boxed here and below, so that a task in a queue is small.
+        let question = self.router.rpc().call(Channel::Client, &address, Request::Works(id), COORDINATOR_PATIENCE);
+        let answer = Box::pin(question).await;
+        lock(&self.overdue).note_question(id.store, answer.is_ok(), self.router.env().now());
+        answer == Ok(Response::Works(true))
+    }
+
+    /// Ends a claimed transaction, and gives whether it is committed.
+    async fn resolve(&self, holder: &Holder) -> Option<bool> {
+        let target = Target::Anchor(self.router.shard_of(&holder.anchor));
+        let queue = lock(&self.overdue).queue(target);
+        let _permit = queue.acquire().await;
+        let keys = lock(&self.overdue).keys_of(holder.id);
+        Box::pin(self.settler.resolve(holder, keys)).await.ok()
     }
 
     /// The holds that last too long in the shards that this node leads.
