@@ -34,6 +34,7 @@ mod programs;
 mod protected;
 mod ranges;
 mod redis;
+mod redis_failover;
 mod redis_limits;
 mod redis_replies;
 mod releases;

@@ -223,6 +223,9 @@ pub enum Request {
     Cut(CutId, CutStep),
     /// To a store: the changes of some keys. Since [`crate::types::ClusterVersion::RANGES`].
     Poll(Box<Poll>),
+    /// To a store: the key of a cursor of Redis's `SCAN` that its node has issued. Since
+    /// [`crate::types::ClusterVersion::SESSIONS`].
+    ScanCursor(u64),
 }
 
 impl From<Forwarded> for Request {
@@ -276,4 +279,6 @@ pub enum Response {
     Cut(CutReply),
     /// To [`Request::Poll`]; or the reason why the store takes none now.
     Polled(Result<Vec<Polled>, String>),
+    /// To [`Request::ScanCursor`]; `None` if the node does not know the cursor.
+    ScanCursor(Option<Bytes>),
 }

@@ -40,6 +40,7 @@ impl Body {
                 | Request::Ping
                 | Request::Inventory
                 | Request::Traffic
+                | Request::ScanCursor(_)
                 | Request::Works(_)
                 | Request::LongHolds => true,
                 Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
@@ -56,7 +57,7 @@ impl Body {
                     checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
                 }
                 Response::Pong | Response::NotForwarded | Response::Unanswered | Response::Traffic(_) => true,
-                Response::Works(_) | Response::LongHolds(_) | Response::Cut(_) => true,
+                Response::ScanCursor(_) | Response::Works(_) | Response::LongHolds(_) | Response::Cut(_) => true,
                 Response::Polled(polled) => polled.iter().flatten().all(|polled| {
                     range(&polled.range) && !matches!(&polled.news, News::Elsewhere(Some(known)) if !route(known))
                 }),

@@ -199,6 +199,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Ping
             | Request::Inventory
             | Request::Traffic
+            | Request::ScanCursor(_)
             | Request::Works(_)
             | Request::LongHolds
             | Request::Cut(..) => {
@@ -241,6 +242,10 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Works(id)) => {
                 let response = Response::Works(self.parts.transactions.works_on(id));
+                self.parts.network.reply(&via, Body::Response { call, response });
+            }
+            (Channel::Client, Request::ScanCursor(cursor)) => {
+                let response = Response::ScanCursor(self.parts.router.own_cursor(cursor));
                 self.parts.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::LongHolds) => {
@@ -339,6 +344,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
             Request::Works(id) => drop(reply.send(Response::Works(self.parts.transactions.works_on(id)))),
+            Request::ScanCursor(cursor) => drop(reply.send(Response::ScanCursor(self.parts.router.own_cursor(cursor)))),
             Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.transactions.own_long_holds()))),
             Request::Cut(cut, step) => transactions::step_cut(&self.parts, ReplyTo::Local(reply), cut, step),
             Request::LastVersion | Request::NewVersion => drop(reply.send(Response::LastVersion(None))),

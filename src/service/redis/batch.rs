@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{resp::Reply, slot::Clock};
+use super::{outage::OutageDetector, resp::Reply, slot::Clock};
 use crate::{
     client::Failure,
     env::{Env, within},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// An answer comes within this time. Many clients give up after three seconds, and send the command again.
-const ANSWER_MAX: Duration = Duration::from_millis(2500);
+pub(super) const ANSWER_MAX: Duration = Duration::from_millis(2500);
 /// The last part of that time is kept for the commit of a transaction, whose outcome would otherwise be unknown.
 const COMMIT_TIME: Duration = Duration::from_millis(150);
 /// Keys that a connection works on at once.
@@ -35,6 +35,8 @@ pub(super) struct Batch<E: Env> {
     pub keys_max: usize,
     /// Whether the requests are short ones that found no memory. They run, but must not stay.
     pub is_uncounted: bool,
+    /// Whether the port closes, so that no command on keys is begun.
+    pub is_refused: bool,
     /// The keys that `GET` and `MGET` have found.
     pub hits: u64,
     /// The keys that they have not.
@@ -44,6 +46,10 @@ pub(super) struct Batch<E: Env> {
     until: Instant,
     /// Whether an answer did not come in time.
     is_late: AtomicBool,
+    /// Whether a valid command has failed.
+    has_failed: AtomicBool,
+    /// Whether a shard has answered a command.
+    has_served: AtomicBool,
 }
 
 /// A reply with its memory.
@@ -90,11 +96,14 @@ impl<E: Env> Batch<E> {
             running: 1,
             keys_max: KEYS_AT_ONCE,
             is_uncounted: false,
+            is_refused: false,
             hits: 0,
             misses: 0,
             is_alone,
             until,
             is_late: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+            has_served: AtomicBool::new(false),
         }
     }
 
@@ -121,12 +130,37 @@ impl<E: Env> Batch<E> {
         }
     }
 
+    /// A shard has answered a command.
+    pub fn note_success(&self) {
+        self.has_served.store(true, Ordering::Relaxed);
+    }
+
+    /// Tells `outages` how the commands have ended.
+    pub fn report_to(&self, outages: &OutageDetector) {
+        if self.has_served.load(Ordering::Relaxed) {
+            outages.note_success();
+        } else if self.has_failed.load(Ordering::Relaxed) || self.is_late.load(Ordering::Relaxed) {
+            outages.note_failure();
+        }
+    }
+
+    /// Whether a command on keys may begin.
+    pub fn check_open(&self) -> Result<(), Failure> {
+        if self.is_refused {
+            return Err(Failure::NotNow("this node closes its Redis port; connect to another node".into()));
+        }
+        Ok(())
+    }
+
     pub fn clock(&self) -> Clock {
         Clock { unix: self.front.env.unix_time().as_millis() as u64, keeps_ends: self.has_transactions() }
     }
 
     /// The error of a command that failed.
     pub fn error(&self, failure: &Failure) -> Reply {
+        if matches!(failure, Failure::NotNow(_) | Failure::Unknown(_)) {
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
         Reply::Error(match failure {
             Failure::Invalid(why) => format!("ERR {why}"),
             // Clients know these two words.
@@ -173,6 +207,7 @@ impl<E: Env> Batch<E> {
 
     /// Counts a command as in flight. If there are too many it waits.
     pub async fn admit(&self, kind: &'static str) -> Result<InFlight<'_>, Failure> {
+        self.check_open()?;
         while self.front.env.now() < self.until {
             match self.front.try_admit() {
                 Ok(in_flight) => return Ok(in_flight),

@@ -2,26 +2,23 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use super::{
     batch::{Batch, FREE_BYTES},
-    cursors::Cursors,
     draft::KeyCommand,
-    info::Stats,
     parse::{Command, parse},
     resp::{Allowed, Malformed, Reader, Reply, Request, Skip},
-    script::Scripts,
-    sentinel::Address,
     session::{Session, Shared},
     socket::{SILENCE_MAX, Socket},
     together::Together,
 };
 use crate::{
     client::Failure,
-    env::{Env, within},
-    front::{Caller, Front, Full, Pool, Tally, accept},
+    env::{Env, Signal, within},
+    front::{Caller, Front, Full, Pool, Tally},
     log,
     probe::probe,
     types::Role,
@@ -35,18 +32,10 @@ const PIPELINE_BYTES: usize = 1 << 20;
 const ARGS_MAX: usize = 65_536;
 /// A client that is not known may not fill the memory.
 const STRANGER: Allowed = Allowed { bytes: 16 << 10, args: 64 };
-
-/// Serves the Redis protocol until the node stops. `bound` is the address of `listener`, and `for_nodes` one at which
-/// other nodes reach this one.
-pub async fn serve<E: Env>(front: Front<E>, listener: E::Listener, bound: &str, for_nodes: &str) {
-    let (env, stop) = (front.env.clone(), front.stop.clone());
-    let limits = front.limits.clone();
-    let cursors = Mutex::new(Cursors::new(&mut env.rng()));
-    let address = Address::new(bound, for_nodes);
-    let stats = Stats { began: env.now(), port: address.port, ..Stats::default() };
-    let shared = Arc::new(Shared { cursors, scripts: Scripts::default(), address, stats });
-    accept(env, listener, limits, stop, |stream, from| run(shared.clone(), front.for_client(from), stream)).await;
-}
+/// A node that shuts down begins further commands of a pipeline for this long.
+const SHUTDOWN_SERVICE: Duration = Duration::from_secs(2);
+/// After its port has closed, a connection takes further requests for at most this long.
+const CLOSING_MAX: Duration = Duration::from_millis(2500);
 
 /// The reason why a connection ends early.
 #[derive(Debug, thiserror::Error)]
@@ -59,9 +48,10 @@ enum Ended {
     Stream(#[from] io::Error),
 }
 
-async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E::Stream) {
+/// Serves a connection until its client leaves, or `closing` is raised.
+pub(super) async fn run<E: Env>(shared: Arc<Shared>, front: Front<E>, stream: E::Stream, closing: Signal) {
     let mut session = Session::new(shared, front.clone());
-    let mut socket = Socket::new(front, stream);
+    let mut socket = Socket::new(front, stream, closing);
     if let Err(why) = serve_requests(&mut session, &mut socket).await {
         if !matches!(why, Ended::Stream(_)) {
             socket.put(Reply::Error(format!("ERR {why}")).into(), 2);
@@ -129,8 +119,17 @@ impl Arrived {
 async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>) -> Result<(), Ended> {
     let mut arrived = Arrived::default();
     let mut is_pipeline = false;
+    let mut closing_since = None;
     while !session.is_over() {
         let front = session.front();
+        let closing_for = socket.is_closing().then(|| {
+            let now = front.env.now();
+            now.since(*closing_since.get_or_insert(now))
+        });
+        // A client that never waits for its replies always has a request under way.
+        if closing_for > Some(CLOSING_MAX) {
+            break;
+        }
         probe!(
             session.has_token() && matches!(front.caller, Caller::Stranger(_)),
             "the user of an open Redis connection is removed"
@@ -144,7 +143,9 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
                 0 => socket.read().await?,
                 _ => within(&front.env, SILENCE_MAX, socket.read()).await.ok_or(Ended::Silent)??,
             };
-            if !is_open {
+            // The fallback of django-redis must arrive on this connection to be stopped.
+            let expects_more = is_pipeline || session.is_script_in_doubt();
+            if !(is_open || expects_more && socket.read_soon().await) {
                 return Ok(());
             }
             continue;
@@ -152,8 +153,11 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         let is_last = !socket.has_input() && !arrived.reader.is_waiting();
         let mut batch = Batch::new(front, requests.len() == 1 && is_last && !is_pipeline);
         batch.is_uncounted = !arrived.count(&batch.front);
+        // The rest of a pipeline gets errors. Without replies, its client would also repeat the part that is done.
+        batch.is_refused = closing_for.is_some_and(|time| !batch.front.stop.is_raised() || time > SHUTDOWN_SERVICE);
         session.stats().commands.fetch_add(requests.len() as u64, Ordering::Relaxed);
         answer(session, requests, &mut batch, socket).await?;
+        batch.report_to(session.outages());
         session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
         socket.flush().await?;

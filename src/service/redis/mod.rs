@@ -4,6 +4,7 @@
 //! Invariants:
 //! - each error says whether the command did not happen or may have. Clients repeat a command after `LOADING`, so only
 //!   a command that did not happen and came alone gets it;
+//! - a node that closes its port first answers each command that it has begun, since clients send the others again;
 //! - commands that arrive together run at once, but those on one key run in their order;
 //! - a command is atomic, and so is `MULTI`. Only a command with more keys or bytes than a transaction takes runs key
 //!   by key, and so do those on all keys;
@@ -13,7 +14,6 @@
 mod all_keys;
 mod batch;
 mod connection;
-mod cursors;
 mod database;
 mod decimal;
 mod draft;
@@ -25,8 +25,10 @@ mod inline;
 mod multi;
 mod name;
 mod on_key;
+mod outage;
 mod output;
 mod parse;
+mod port;
 mod resp;
 mod script;
 mod sentinel;
@@ -37,4 +39,4 @@ mod socket;
 mod together;
 mod transaction;
 
-pub use connection::serve;
+pub use port::serve;

@@ -1,19 +1,19 @@
 //! The state of a connection between its requests, and all commands that are not on keys alone.
 
-use std::sync::{Arc, Mutex, atomic::Ordering};
+use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 
 use super::{
     all_keys,
     batch::{Batch, FREE_BYTES, Halt, Held},
-    cursors::Cursors,
     database::Database,
     empty_key,
     glob::Pattern,
     info::{self, Stats},
     multi::{Queue, Watch},
     name::Name,
+    outage::OutageDetector,
     parse::{Command, SYNTAX, shown, unknown, word_of},
     resp::Reply,
     script::Scripts,
@@ -26,6 +26,7 @@ use crate::{
     env::Env,
     front::{Caller, Front, Full, Pool, Tally, Token},
     planted::{Bug, planted},
+    router::ScanPosition,
     types::Role,
     wire::number,
 };
@@ -37,7 +38,7 @@ const NO_PASSWORD: &str = "ERR AUTH <password> called without any password confi
 
 /// The state that all connections share.
 pub(super) struct Shared {
-    pub cursors: Mutex<Cursors>,
+    pub outages: OutageDetector,
     pub scripts: Scripts,
     pub address: Address,
     pub stats: Stats,
@@ -100,9 +101,18 @@ impl<E: Env> Session<E> {
         &self.shared.stats
     }
 
+    pub fn outages(&self) -> &OutageDetector {
+        &self.shared.outages
+    }
+
     /// Whether `AUTH` has accepted a token.
     pub fn has_token(&self) -> bool {
         self.token.is_some()
+    }
+
+    /// Whether the last command was a script that got `UNKNOWN`.
+    pub fn is_script_in_doubt(&self) -> bool {
+        self.is_script_in_doubt
     }
 
     /// Whether the connection ends after this answer.
@@ -301,6 +311,7 @@ impl<E: Env> Session<E> {
     }
 
     async fn on_all_keys(&self, name: Name, args: &[Bytes], batch: &Batch<E>) -> Result<Held, Failure> {
+        batch.check_open()?;
         let mut page = Tally::default();
         batch.reserve(Pool::Requests, &mut page, all_keys::PAGE_BYTES).await?;
         let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
@@ -434,9 +445,9 @@ impl<E: Env> Session<E> {
     /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
     async fn scan(&self, batch: &Batch<E>, cursor: &Bytes, options: &[Bytes]) -> Result<Held, Halt> {
         let invalid = |why: &str| Failure::Invalid(why.into());
-        let lock = || self.shared.cursors.lock().expect("no holder panics");
+        let router = &batch.front.router;
         let cursor = number(cursor).and_then(|cursor| u64::try_from(cursor).ok()).ok_or(invalid("invalid cursor"))?;
-        let start = lock().get(cursor);
+        let start = router.resolve_cursor(cursor).await;
         let start = start.ok_or(invalid("this node does not know the cursor (any more); begin with 0 again"))?;
         let (mut pattern, mut count, mut is_string) = (None, 10, true);
         let (pairs, rest) = options.as_chunks::<2>();
@@ -455,12 +466,12 @@ impl<E: Env> Session<E> {
             return Err(invalid("syntax error").into());
         }
         let pattern = pattern.map(|pattern| Pattern::new(pattern)).transpose()?;
-        let (keys, next) = all_keys::page(&batch.front, start, count).await?;
+        let (keys, next) = all_keys::page(&batch.front, start.key, count).await?;
         let mut keys: Vec<_> = keys.into_iter().map(empty_key::named).collect();
         keys.retain(|key| is_string && pattern.as_ref().is_none_or(|pattern| pattern.matches(key)));
         let mut memory = Tally::default();
         batch.count(&mut memory, keys.iter().map(Bytes::len).sum())?;
-        let next = next.map_or(0, |next| lock().add(next));
+        let next = next.map_or(0, |key| router.issue_cursor(ScanPosition { key, restarts: start.restarts }));
         let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
         Ok(Held { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
     }

@@ -15,7 +15,7 @@ use super::{
     output::Output,
 };
 use crate::{
-    env::{Env, within},
+    env::{Env, Signal, within},
     front::{Front, Pool, Tally},
 };
 
@@ -25,6 +25,10 @@ const READ_BYTES: usize = 16 << 10;
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The pause after which memory for a pipeline is asked for again.
 const PAUSE: Duration = Duration::from_millis(50);
+/// A client that sends nothing for this long is not in the middle of a pipeline.
+const QUIET: Duration = Duration::from_millis(100);
+/// The longest wait for a client to stop sending, after its last reply.
+const LINGER_MAX: Duration = Duration::from_secs(1);
 
 /// Bytes that arrived while a write waited, with their memory.
 type Ahead = VecDeque<(BytesMut, Tally)>;
@@ -32,6 +36,8 @@ type Ahead = VecDeque<(BytesMut, Tally)>;
 pub(super) struct Socket<E: Env> {
     front: Front<E>,
     stream: E::Stream,
+    /// Raised when the port closes.
+    closing: Signal,
     /// The next bytes of requests.
     pub input: BytesMut,
     ahead: Ahead,
@@ -41,10 +47,11 @@ pub(super) struct Socket<E: Env> {
 }
 
 impl<E: Env> Socket<E> {
-    pub fn new(front: Front<E>, stream: E::Stream) -> Self {
+    pub fn new(front: Front<E>, stream: E::Stream, closing: Signal) -> Self {
         Socket {
             front,
             stream,
+            closing,
             input: BytesMut::new(),
             ahead: Ahead::new(),
             output: Output::default(),
@@ -57,7 +64,7 @@ impl<E: Env> Socket<E> {
         !self.input.is_empty() || !self.ahead.is_empty()
     }
 
-    /// Adds bytes to `input`. False if the client has closed the connection, or the node stops.
+    /// Adds bytes to `input`. False if the client has closed the connection, or the port closes.
     pub async fn read(&mut self) -> io::Result<bool> {
         if let Some((bytes, _memory)) = self.ahead.pop_front() {
             self.input.extend_from_slice(&bytes);
@@ -68,7 +75,7 @@ impl<E: Env> Socket<E> {
             self.input = BytesMut::new();
         }
         self.input.reserve(READ_BYTES);
-        match select(pin!(self.stream.read_buf(&mut self.input)), pin!(self.front.stop.raised())).await {
+        match select(pin!(self.stream.read_buf(&mut self.input)), pin!(self.closing.raised())).await {
             Either::Left((read, _)) => Ok(read? > 0),
             Either::Right(_) => Ok(false),
         }
@@ -77,6 +84,18 @@ impl<E: Env> Socket<E> {
     /// As [`Self::read`], if bytes have arrived. The next read finds the end of the connection again.
     pub fn read_now(&mut self) -> bool {
         matches!(self.read().now_or_never(), Some(Ok(true)))
+    }
+
+    /// Adds bytes to `input` if they arrive within [`QUIET`], also while the port closes.
+    pub async fn read_soon(&mut self) -> bool {
+        assert!(self.ahead.is_empty(), "earlier bytes are taken first");
+        self.input.reserve(READ_BYTES);
+        matches!(within(&self.front.env, QUIET, self.stream.read_buf(&mut self.input)).await, Some(Ok(1..)))
+    }
+
+    /// Whether the port closes, for a shutdown or an outage.
+    pub fn is_closing(&self) -> bool {
+        self.closing.is_raised()
     }
 
     /// Adds a reply in this version of the protocol.
@@ -129,6 +148,12 @@ impl<E: Env> Socket<E> {
     /// Ends the connection.
     pub async fn close(mut self) {
         let _ = within(&self.front.env, SILENCE_MAX, self.stream.shutdown()).await;
+        // TCP resets a socket that is dropped with unread bytes, and the client may then lose its last replies.
+        self.ahead.clear();
+        let until = self.front.env.now() + LINGER_MAX;
+        while self.front.env.now() < until && self.read_soon().await {
+            self.input.clear();
+        }
     }
 }
 

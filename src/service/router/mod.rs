@@ -9,6 +9,7 @@
 
 mod address_book;
 mod cluster;
+mod cursors;
 mod detours;
 mod discovery;
 mod piggyback;
@@ -32,6 +33,8 @@ use std::{
 pub use address_book::AddressBook;
 use bytes::Bytes;
 pub use cluster::ClusterStatus;
+use cursors::Cursors;
+pub(crate) use cursors::ScanPosition;
 use detours::Detours;
 pub use discovery::Discovery;
 use futures_util::FutureExt;
@@ -103,6 +106,9 @@ struct State {
     /// Whether routes are being asked for.
     refreshing: bool,
     unlogged: Unlogged,
+    cursors: Cursors,
+    /// Whether the Redis port is closed because this node could serve no shard.
+    is_redis_closed: bool,
 }
 
 /// The router of a node. Cheap to clone.
@@ -119,6 +125,7 @@ pub struct Router<E: Env> {
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
     tick: Duration,
+    election_timeout: Duration,
     deadline: Duration,
     slow_request: Duration,
     /// Interval between heartbeats of this node's store. Down-times may demand a shorter one.
@@ -166,6 +173,7 @@ impl<E: Env> Router<E> {
             piggyback: Arc::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
+            election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
             deadline,
             slow_request,
             store_heartbeat,

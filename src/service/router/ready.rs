@@ -21,6 +21,8 @@ const READ_PATIENCE: Duration = Duration::from_millis(800);
 /// Shards that are read for that, at most.
 const READS_MAX: usize = 8;
 
+const NO_SERVICE: &str = "no shard can be read through this node";
+
 /// One thing that was looked at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
@@ -77,6 +79,10 @@ impl<E: Env> Router<E> {
     pub async fn check_service(&self) -> Check {
         let keys = {
             let state = lock(&self.state);
+            // Whoever waits for a ready node must find all its ports open.
+            if state.is_redis_closed {
+                return Check { name: "shards", is_needed: true, trouble: Some(NO_SERVICE.into()) };
+            }
             if state.local.values().any(|route| route.leader.is_some()) {
                 return Check { name: "shards", is_needed: true, trouble: None };
             }
@@ -85,13 +91,47 @@ impl<E: Env> Router<E> {
             let keys = state.cache.all().into_iter().map(|route| (stores(&route), route.shard.range.start));
             keys.collect::<BTreeMap<_, _>>().into_values()
         };
-        let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|key| {
-            let key = if key.is_empty() { vec![0] } else { key };
-            Box::pin(self.execute(Op::get(key.into())))
-        });
+        let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|start| Box::pin(self.execute(first_read(start))));
         let serves = within(&self.env, READ_PATIENCE, select_ok(reads)).await.is_some_and(|read| read.is_ok());
-        let trouble = (!serves).then(|| "no shard can be read through this node".to_owned());
+        let trouble = (!serves).then(|| NO_SERVICE.to_owned());
         Check { name: "shards", is_needed: true, trouble }
+    }
+
+    /// Whether a random shard can be read. Unlike [`Self::check_service`] this notices a node that hears its leaders
+    /// but cannot reach them.
+    pub(crate) async fn can_read_some_shard(&self) -> bool {
+        let mut rng = self.rng().fork();
+        let start = {
+            let state = lock(&self.state);
+            // In a wide outage, the few shards that have a leader must not be overlooked.
+            let mut routes: Vec<_> = state.local.values().filter(|route| route.leader.is_some()).cloned().collect();
+            if routes.is_empty() || rng.chance(0.5) {
+                routes = state.cache.all();
+            }
+            routes.get(rng.below(routes.len().max(1) as u64) as usize).map(|route| route.shard.range.start.clone())
+        };
+        self.ready().is_ok() && self.execute(first_read(start.unwrap_or_default())).await.is_ok()
+    }
+
+    /// Whether nothing shows that this node is in touch with the cluster. Sends no message.
+    pub(crate) fn seems_isolated(&self) -> bool {
+        let is_prophet_silent = self.prophet_heard().is_none() || self.prophet_silence() > self.prophet_patience();
+        let state = lock(&self.state);
+        if state.local.is_empty() {
+            is_prophet_silent
+        } else {
+            state.local.values().all(|route| route.leader.is_none())
+        }
+    }
+
+    /// The least time that a follower waits for its leader.
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    /// The node is not ready while its Redis port is closed.
+    pub(crate) fn set_redis_closed(&self, is_closed: bool) {
+        lock(&self.state).is_redis_closed = is_closed;
     }
 
     /// Whether this node can pass requests on; else why not.
@@ -99,4 +139,9 @@ impl<E: Env> Router<E> {
         let mut missing = self.checks().into_iter().filter(|check| check.is_needed);
         missing.find_map(|check| check.trouble).map_or(Ok(()), Err)
     }
+}
+
+/// A read of the first possible key of the shard that begins at `start`.
+fn first_read(start: Vec<u8>) -> Op {
+    Op::get(if start.is_empty() { vec![0] } else { start }.into())
 }

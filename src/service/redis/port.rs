@@ -1,0 +1,61 @@
+//! The Redis port, which is closed while the node can serve nothing.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{connection, info::Stats, outage::OutageDetector, script::Scripts, sentinel::Address, session::Shared};
+use crate::{
+    env::{Env, Raise},
+    front::{Front, accept},
+    log,
+    metrics::RedisEvent,
+};
+
+/// The pause before another attempt to bind the port.
+const BIND_PAUSE: Duration = Duration::from_secs(1);
+
+/// Serves the Redis protocol until the node stops. `bound` is the address of `listener`, and `for_nodes` one at which
+/// other nodes reach this one.
+pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &str, for_nodes: &str) {
+    let address = Address::new(bound, for_nodes);
+    let stats = Stats { began: front.env.now(), port: address.port, ..Stats::default() };
+    let shared = Arc::new(Shared { outages: OutageDetector::default(), scripts: Scripts::default(), address, stats });
+    loop {
+        let closing = Raise::new();
+        let run =
+            |stream, from: &str| connection::run(shared.clone(), front.for_client(from), stream, closing.signal());
+        let mut accepting = Box::pin(accept(front.env.clone(), listener, front.limits.clone(), closing.signal(), run));
+        tokio::select! {
+            biased;
+            () = front.stop.raised() => {
+                closing.raise();
+                return accepting.await;
+            }
+            () = shared.outages.wait_for_outage(&front.router) => {}
+            () = &mut accepting => unreachable!("connections are accepted until the port closes"),
+        }
+        front.router.set_redis_closed(true);
+        // The listener goes first: a client whose connection ends must not get another one here.
+        drop(accepting);
+        closing.raise();
+        front.count_redis(RedisEvent::PortClosed);
+        log::warn!("no shard answers this node, so its Redis port is closed until one does; see `ctl status`");
+        listener = tokio::select! {
+            biased;
+            () = front.stop.raised() => return,
+            listener = reopen(&front, &shared.outages, bound) => listener,
+        };
+        front.router.set_redis_closed(false);
+        log::info!("the Redis port is open again");
+    }
+}
+
+async fn reopen<E: Env>(front: &Front<E>, outages: &OutageDetector, address: &str) -> E::Listener {
+    loop {
+        outages.wait_for_service(&front.router).await;
+        match front.env.listen_to_redis(address).await {
+            Ok(listener) => return listener,
+            Err(error) => log::error!(%error, "the Redis port cannot be opened again; free its address"),
+        }
+        front.env.sleep(BIND_PAUSE).await;
+    }
+}
