@@ -136,7 +136,7 @@ impl Diagnosis {
         // Followers of Prophet send each other nothing, but their stores do.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
-        let (left, all) = (self.call.most_connected(&others.collect::<Vec<_>>()), self.call.members.len());
+        let (left, all) = (self.call.most_connected(&others.collect::<Vec<_>>(), false), self.call.members.len());
         if is_member && 2 * left <= all {
             obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
         }

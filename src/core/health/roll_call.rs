@@ -62,11 +62,16 @@ impl RollCall {
     }
 
     /// The most of `stores` that one of them hears and is heard by, itself included: the votes that it could get.
-    pub(super) fn most_connected(&self, stores: &[StoreId]) -> usize {
+    ///
+    /// Stores that `share_a_shard` must report that they hear each other. Right after a replica has moved, they have
+    /// not tried their link yet, and so do not miss each other even if it is cut.
+    pub(super) fn most_connected(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;
             let Some((_, Answer::Checkup(node))) = self.stores.get(&one) else { return false };
-            node.unreachable.iter().any(|(unreachable, _)| unreachable == address)
+            let is_untried = node.store.iter().any(|own| !own.neighbours.contains(&(other, true)));
+            share_a_shard && one != other && is_untried
+                || node.unreachable.iter().any(|(unreachable, _)| unreachable == address)
                 || node.store.iter().any(|own| own.neighbours.contains(&(other, false)))
         };
         let votes =

@@ -34,7 +34,7 @@ impl Seen {
         if others().count() == voters {
             return 2 * left.len() > voters;
         }
-        self.has_leader && 2 * call.most_connected(&left) > voters
+        self.has_leader && 2 * call.most_connected(&left, true) > voters
     }
 
     /// Whether a repair may make a voter on one of `stores`, and the shard has no majority without that one. The
@@ -131,6 +131,7 @@ mod tests {
     use crate::{
         health::{Answer, Contact, Leader, tests::store},
         types::{Epoch, KeyRange, PeerRole, ReplicaId, ShardRoute},
+        wire::{Checkup, StoreCheckup},
     };
 
     /// A shard with voters on the stores 1 to 3, and with these `learners`.
@@ -175,6 +176,35 @@ mod tests {
     fn a_shard_without_a_majority_spares_no_store() {
         assert!(seen(&[1], &[]).can_spare(&[StoreId(4)], &call()));
         assert!(!seen(&[1, 2], &[]).can_spare(&[StoreId(4)], &call()));
+    }
+
+    #[test]
+    fn a_store_is_needed_until_the_other_two_have_heard_each_other() {
+        for have_heard in [false, true] {
+            let mut call = call();
+            for (id, other) in [(StoreId(2), StoreId(3)), (StoreId(3), StoreId(2))] {
+                let info = store(id.0, Contact::Answers).info;
+                let neighbours = if have_heard { vec![(other, true)] } else { vec![] };
+                let own = StoreCheckup {
+                    id,
+                    led: vec![],
+                    leaderless: vec![],
+                    quarantined: vec![],
+                    neighbours,
+                    available: None,
+                };
+                let checkup = Checkup {
+                    name: info.name.clone(),
+                    node: info.node,
+                    runs_prophet: false,
+                    store: Some(own),
+                    unreachable: vec![],
+                    certificate_left: None,
+                };
+                call.stores.insert(id, (info, Answer::Checkup(Box::new(checkup))));
+            }
+            assert_eq!(seen(&[], &[]).can_spare(&[StoreId(1)], &call), have_heard);
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! stores, and followers of a lost leader campaign at once. When the store returns, all groups of both wake, since it
 //! may lack entries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{Send, Store, lifecycle::replica::State};
 use crate::{
@@ -28,6 +28,8 @@ pub(super) struct PeerStores {
     /// Stores that have sent "alive" since this one did.
     callers: BTreeSet<StoreId>,
     heard_at: BTreeMap<StoreId, u64>,
+    /// New neighbours from which no message has come yet.
+    unheard: BTreeSet<StoreId>,
     /// Stores that have been silent for an election time-out.
     pub lost: BTreeSet<StoreId>,
     /// Stores with the names of their nodes, for logs.
@@ -35,9 +37,10 @@ pub(super) struct PeerStores {
 }
 
 impl PeerStores {
-    /// Each of the stores, with whether it is heard.
+    /// Each of the stores, with whether it is heard. A new neighbour is left out until that is known.
     pub fn heard(&self) -> Vec<(StoreId, bool)> {
-        self.neighbours.iter().map(|store| (*store, !self.lost.contains(store))).collect()
+        let known = self.neighbours.iter().filter(|store| !self.unheard.contains(store) || self.lost.contains(store));
+        known.map(|store| (*store, !self.lost.contains(store))).collect()
     }
 
     fn name_of(&self, store: StoreId) -> String {
@@ -54,6 +57,7 @@ impl Store {
     /// A message of that store arrived.
     pub(super) fn hear_store(&mut self, store: StoreId) {
         self.peers.heard_at.insert(store, self.peers.ticks);
+        self.peers.unheard.remove(&store);
         if self.peers.lost.remove(&store) {
             log::info!(store = self.peers.name_of(store), "a store answers again");
             self.with_each_active_group(|group| wake(group, store, Why::Back));
@@ -97,8 +101,12 @@ impl Store {
         let neighbours: BTreeSet<_> = all.filter(|store| *store != self.id).collect();
         let ticks = self.peers.ticks;
         for store in &neighbours {
-            self.peers.heard_at.entry(*store).or_insert(ticks);
+            if let Entry::Vacant(heard_at) = self.peers.heard_at.entry(*store) {
+                heard_at.insert(ticks);
+                self.peers.unheard.insert(*store);
+            }
         }
+        self.peers.unheard.retain(|store| neighbours.contains(store));
         self.peers.heard_at.retain(|store, _| neighbours.contains(store));
         self.peers.lost.retain(|store| neighbours.contains(store));
         self.peers.neighbours = neighbours;
