@@ -36,7 +36,7 @@ pub(crate) use guard::{Current, OVERDUE_MILLIS, Pinned, Since};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use head::Head;
 pub use kv::{Event, KvMachine, Preparation};
-pub(crate) use read::{Blocked, Page, Unread, export, list, look, read_row, scan};
+pub(crate) use read::{Blocked, Page, Unread, export, list, look, scan};
 pub use row::{Content, Hold, Row};
 pub(crate) use sessions::{erase_sessions, shards_with_sessions};
 pub use sums::Sums;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{
-    Content, KvMachine, Row,
+    Content, KvMachine,
     guard::{Current, NotOwned, ShardView, Since},
     txn::ROW_BYTES_MAX,
 };
@@ -42,11 +42,6 @@ pub(crate) enum Unread {
     NoTime,
     /// A transaction holds the key, and has to release it first.
     Held(Box<Blocked>),
-}
-
-/// The row of `key` with its lock alone.
-pub(crate) fn read_row(shard: &ShardView, key: &[u8]) -> Result<Result<Row, NotOwned>, EngineError> {
-    Ok(shard.row(key)?.map(|row| Row { hold: row.hold().cloned().map(Box::new), ..Row::default() }))
 }
 
 /// The first of these keys, each with whether its value is needed. `newest` is the replica's machine, which may be

@@ -21,7 +21,7 @@ use crate::{
     engine::{EngineError, View},
     probe::probe,
     raft::Refused,
-    shard::{self, ShardView},
+    shard::ShardView,
     store::{
         Overdue, Send, Ticket,
         feature::{Conditions, Context, Feature},
@@ -364,10 +364,10 @@ impl Holds {
             }
             let Some(held) = self.line(shard, &key).and_then(|line| line.held.as_ref()) else { continue };
             let (holder, age) = (held.holder.clone(), now.since(held.since));
-            match shard::read_row(&ShardView::new(view, shard), &key) {
+            match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::Damaged(why)) => broken.push((shard, why)),
                 Err(error) => return Err(error),
-                Ok(Ok(row)) if row.hold.as_ref().is_some_and(|hold| hold.holder == holder) => {
+                Ok(Ok(row)) if row.hold().is_some_and(|hold| hold.holder == holder) => {
                     let hold = LongHold { id: holder.id, shard, age };
                     let new = Overdue { hold, holder: holder.clone(), keys: Vec::new() };
                     overdue.entry((shard, holder)).or_insert(new).keys.push(key);
