@@ -34,7 +34,8 @@ impl ActiveTries {
         loop {
             self.last_number += 1;
             let id = TxnId { number: self.last_number, store, incarnation: self.incarnation };
-            let name = format!("!txn.{id}");
+            // Without the zero byte, a shard boundary at `count 2` would part the key `count` from its anchors.
+            let name = format!("\0!txn.{id}");
             let kept = first.len().min(anchor_bytes_max.saturating_sub(name.len()));
             let anchor = Bytes::from([&first[..kept], name.as_bytes()].concat());
             if keys.iter().all(|(key, _)| *key != anchor) {
@@ -75,6 +76,12 @@ mod tests {
         assert!(!active.contains(STORE, TxnId { incarnation: Incarnation(7), ..id }));
         active.end(id.number);
         assert!(!active.contains(STORE, id));
+    }
+
+    #[test]
+    fn no_text_lies_between_a_key_and_its_anchor() {
+        let anchor = ActiveTries::default().begin(STORE, &[KEY], 100).anchor;
+        assert!(anchor > "k" && anchor < "k\x01", "{anchor:?}");
     }
 
     #[test]
