@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use madsim::time::sleep;
+use matrixkv::env::Env;
 
 use crate::{
-    cluster::{call::Call, health, views::elements},
+    cluster::{Cluster, call::Call, health, views::elements},
     fault::Configure,
     knobs::{Knobs, RARE_HEARTBEAT},
     show,
@@ -78,6 +79,26 @@ pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), S
         }
         sleep(AGAIN).await;
     }
+    Ok(())
+}
+
+/// A node that is cut off must come to refuse connections to its Redis port, or clients of Sentinel stay on it.
+pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<(), String> {
+    let knobs = world.knobs();
+    if !knobs.has_redis() {
+        return Ok(());
+    }
+    let (env, address) = (world.watcher_env(), world.redis_address(node));
+    // A node that has just lost its last replica notices the outage by four unanswered heartbeats.
+    let bound = bound(knobs) + RARE_HEARTBEAT * 4;
+    let until = world.now() + bound;
+    while env.connect(&address).await.is_ok() {
+        if world.now() > until {
+            return Err(format!("its Redis port is open for {}", show::time(bound)));
+        }
+        sleep(AGAIN).await;
+    }
+    world.record().count("Redis ports closed", 1);
     Ok(())
 }
 

@@ -110,12 +110,16 @@ impl Trial {
         self.heal(paused).await
     }
 
-    /// The others name the node, and one that is cut off is not ready.
+    /// The others name the node, and one that is cut off is not ready and closes its Redis port.
     async fn demand_diagnosis(&self) -> Result<(), String> {
         let (world, node) = (&self.world, self.node);
         let asked = (node + 1 + world.knobs().seed as usize % (world.knobs().nodes - 1)) % world.knobs().nodes;
         diagnosis::demand_named(world, asked, node).await?;
-        if self.fault == LastFault::Isolate { diagnosis::demand_not_ready(world, node).await } else { Ok(()) }
+        if self.fault == LastFault::Isolate {
+            diagnosis::demand_not_ready(world, node).await?;
+            diagnosis::demand_redis_closed(world, node).await?;
+        }
+        Ok(())
     }
 
     /// The node hands its leaderships over, and answers the requests in flight.

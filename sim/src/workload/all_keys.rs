@@ -1,7 +1,7 @@
 //! The Redis commands on all keys. They show no single moment, so they are judged when the clients have stopped:
 //! `KEYS`, `SCAN` and `DBSIZE` agree with a scan over HTTP, and `FLUSHDB` leaves none of these keys.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{client::Client as Program, types::Rng};
@@ -55,7 +55,12 @@ async fn judge<G: Cluster>(
     let mut connection = connect(client, node).await.map_err(|error| error.to_string())?;
     let before = scan(client, node).await?;
     let count = rng.chance(0.5).then(|| rng.between(3, 50));
-    let listed = all_keys(&mut connection, "*", count).await.map_err(|reply| reply.to_string())?;
+    let listed = all_keys(&mut [&mut connection], "*", count).await.map_err(|reply| reply.to_string())?;
+    let other_node = pick(rng, &client.cluster.nodes_up());
+    let mut other = connect(client, other_node).await.map_err(|error| error.to_string())?;
+    let alternating = all_keys(&mut [&mut connection, &mut other], "*", Some(before.len() as u64 / 3 + 1)).await;
+    // A late answer of the cursor's node restarts the scan, which then repeats keys.
+    let alternating = BTreeSet::from_iter(alternating.map_err(|reply| reply.to_string())?);
     let size = connection.ask(&[b"DBSIZE"]).await.map_err(|error| error.to_string())?;
     if matches!(size, Reply::Error(_)) {
         return Err(size.to_string());
@@ -63,6 +68,9 @@ async fn judge<G: Cluster>(
     // Lifetimes end, and the clients of other checks write.
     if scan(client, node).await? == before {
         client.cluster.record().count("lists of all keys", 1);
+        if !alternating.iter().eq(&before) {
+            return Ok(Some(format!("a SCAN that alternates with node{other_node} has other keys than /scan")));
+        }
         if listed != before || size != Reply::Number(before.len().to_string()) {
             let odd = before.iter().chain(&listed).find(|key| !before.contains(key) || !listed.contains(key));
             let odd = odd.map_or(String::new(), |key| format!("; they differ in {}", show::bytes(key)));
@@ -76,6 +84,10 @@ async fn judge<G: Cluster>(
     }
     let Some(flush) = flush else { return Ok(None) };
     let words: Vec<_> = flush.split(' ').map(str::as_bytes).collect();
+    other.ask(&[b"SELECT", b"1"]).await.map_err(|error| error.to_string())?;
+    if let Reply::Status(status) = other.ask(&words).await.map_err(|error| error.to_string())? {
+        return Ok(Some(format!("{flush} -> {status} at node{other_node}, after a refused SELECT")));
+    }
     let reply = connection.ask(&words).await.map_err(|error| error.to_string())?;
     if reply != Reply::Status("OK".into()) {
         return Err(format!("{flush} -> {reply}"));

@@ -102,8 +102,9 @@ pub(super) fn connect<G: Cluster>(
 }
 
 /// The keys that match `pattern`: by `SCAN` with `count`, or else by `KEYS`. The error is the reply that had none.
+/// The pages of a scan are read over `connections` in turn.
 pub(super) async fn all_keys(
-    connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin>,
+    connections: &mut [&mut Connection<impl AsyncRead + AsyncWrite + Unpin>],
     pattern: &str,
     count: Option<u64>,
 ) -> Result<Vec<Bytes>, Reply> {
@@ -113,14 +114,15 @@ pub(super) async fn all_keys(
         keys.iter().map(|key| if let Reply::Text(text) = key { text.clone() } else { None }).collect::<Option<Vec<_>>>()
     };
     let Some(count) = count.map(|count| count.to_string()) else {
-        let reply = connection.ask(&[b"KEYS", pattern.as_bytes()]).await.map_err(lost)?;
+        let reply = connections[0].ask(&[b"KEYS", pattern.as_bytes()]).await.map_err(lost)?;
         return texts(&reply).ok_or(reply);
     };
     let (mut keys, mut cursor) = (Vec::new(), Bytes::from("0"));
     loop {
         let words =
             [b"SCAN", &cursor[..], b"MATCH", pattern.as_bytes(), b"COUNT", count.as_bytes(), b"TYPE", b"string"];
-        let reply = connection.ask(&words).await.map_err(lost)?;
+        let reply = connections[0].ask(&words).await.map_err(lost)?;
+        connections.rotate_left(1);
         let Reply::List(Some(parts)) = &reply else { return Err(reply) };
         let [Reply::Text(Some(next)), page] = &parts[..] else { return Err(reply) };
         keys.extend(texts(page).ok_or_else(|| reply.clone())?);

@@ -109,7 +109,12 @@ impl Session {
                 self.only_judge(tenant, &[name], &any).await
             }
             8 => {
-                self.only_judge(tenant, &["WATCH", key], &read).await?;
+                if self.judged(tenant, &self.begin(tenant), &["WATCH", key], &read).await?.is_err() {
+                    self.exchange(&["MULTI"]).await?.ok()?;
+                    if self.exchange(&["EXEC"]).await?.ok()? != [None] {
+                        tenant.users.violation(format!("node{} runs EXEC after a refused WATCH", self.node));
+                    }
+                }
                 self.exchange(&["UNWATCH"]).await?.ok().map(drop)
             }
             9..12 => self.write(tenant, &["SET", key, &value], &[key], Some(&value)).await,
@@ -190,8 +195,12 @@ impl Session {
         let pause = tenant.rng.duration(Duration::ZERO, QUEUED_MAX);
         tenant.world().sleep(pause).await;
         self.write(tenant, &["EXEC"], &[key], Some(value)).await?;
-        // An `EXEC` without a user leaves the commands queued.
-        self.exchange(&["DISCARD"]).await?.err().filter(|why| why.starts_with("ERR")).map(drop)
+        // Also an `EXEC` that is refused ends the transaction.
+        let discarded = self.exchange(&["DISCARD"]).await?;
+        if discarded.is_ok() {
+            tenant.users.violation(format!("node{} keeps commands queued after EXEC", self.node));
+        }
+        discarded.err().filter(|why| why.starts_with("ERR")).map(drop)
     }
 
     async fn list(&mut self, tenant: &mut Tenant) -> Option<()> {

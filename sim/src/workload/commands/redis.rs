@@ -231,7 +231,7 @@ impl<G: Cluster> Lane<G> {
         let tail = pick(&mut self.rng, &["*", "?/*", "[0-9]*", "[^a-z]\\/*?", "[10]/*0*"]);
         let pattern = format!("{prefix}{tail}");
         let count = self.rng.chance(0.6).then(|| self.rng.between(4, 40));
-        let listed = self.client.in_time_for_all_shards(all_keys(connection, &pattern, count)).await;
+        let listed = self.client.in_time_for_all_shards(all_keys(&mut [connection], &pattern, count)).await;
         let listed = listed.unwrap_or(Err(Reply::Error("UNKNOWN no answer in time".into())));
         let answer =
             listed.clone().map(|keys| Reply::List(Some(keys.into_iter().map(Some).map(Reply::Text).collect())));
