@@ -14,10 +14,10 @@ build_phpredis() (
     options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD")
     apt-get "${options[@]}" update && apt-get "${options[@]}" source --download-only php-redis && tar xf php-redis_*.orig.tar.* &&
         cd "$(dirname "$(find . -name php_redis.h | sort -V | tail -n 1)")" &&
-        phpize && ./configure CFLAGS=-O0 && make && cp modules/redis.so "$work"
+        phpize && ./configure CFLAGS=-O0 && make && cp modules/redis.so "$work/php"
 )
 [ -n "${PHPREDIS:-}" ] || build_phpredis >"$work/build.out" 2>&1 || fail "phpredis was not built; name a redis.so in PHPREDIS"
-php=(timeout 60 php -n -d "extension=${PHPREDIS:-$work/redis.so}")
+php=(timeout 60 php -n -d "extension=${PHPREDIS:-$work/php/redis.so}")
 python3 -m venv "$work/venv"
 "$work/venv/bin/pip" -q install redis
 python=$work/venv/bin/python
