@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// An answer comes within this time. Many clients give up after three seconds, and send the command again.
-pub(super) const ANSWER_MAX: Duration = Duration::from_millis(2500);
+const ANSWER_MAX: Duration = Duration::from_millis(2500);
 /// The last part of that time is kept for the commit of a transaction, whose outcome would otherwise be unknown.
 const COMMIT_TIME: Duration = Duration::from_millis(150);
 /// Keys that a connection works on at once.

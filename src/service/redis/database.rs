@@ -43,7 +43,7 @@ impl Database {
             return Ok(());
         }
         front.count_redis(RedisEvent::FlushRefused);
-        // phpredis raises an exception for `NOPERM`. For `ERR` it returns false, and nobody would read the advice.
+        // phpredis raises an exception for `NOPERM`. For `ERR` it returns false, which hides the advice.
         Err(Failure::Denied(
             "nothing is deleted: SELECT was refused, so this would flush database 0, which all clients share. Give \
              this client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in \

@@ -10,7 +10,6 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
-use super::batch::ANSWER_MAX;
 use crate::{
     env::{Env, within},
     router::Router,
@@ -18,7 +17,9 @@ use crate::{
 
 /// The interval between two looks for signs of an outage, and between the reads that test for one.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
-/// An outage lasts this many election timeouts before the port closes. An election takes up to two, and may be repeated.
+/// Such a read has as much time as a command, so that a slow node keeps its clients.
+const READ_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The port closes after this many election timeouts. An election takes up to two, and may be repeated.
 const ELECTION_TIMEOUTS: u32 = 5;
 /// The least such time, in which a slow read can still succeed.
 const OUTAGE_MIN: Duration = Duration::from_secs(3);
@@ -60,7 +61,7 @@ impl OutageDetector {
         // Reads overlap, so that a lost one delays nothing. Their timeout limits their number.
         let mut reads = FuturesUnordered::new();
         while !self.has_served.swap(false, Ordering::Relaxed) {
-            reads.push(within(router.env(), ANSWER_MAX, router.can_read_some_shard()));
+            reads.push(within(router.env(), READ_TIMEOUT, router.can_read_some_shard()));
             let success = async {
                 while let Some(result) = reads.next().await {
                     if result == Some(true) {

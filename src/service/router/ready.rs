@@ -79,7 +79,7 @@ impl<E: Env> Router<E> {
     pub async fn check_service(&self) -> Check {
         let keys = {
             let state = lock(&self.state);
-            // Whoever waits for a ready node must find all its ports open.
+            // A client that waits for a ready node must find all its ports open.
             if state.is_redis_closed {
                 return Check { name: "shards", is_needed: true, trouble: Some(NO_SERVICE.into()) };
             }
