@@ -10,7 +10,7 @@ use crate::{
     api::watch::{Event, Token},
     planted::{Bug, planted},
     probe::probe,
-    router::watch::{Entry, Gap, Item, parts},
+    router::watch::{Entry, Gap, Item, LongValue, parts},
     types::KeyRange,
     wire::Span,
 };
@@ -56,12 +56,19 @@ impl Output {
 
     fn put_item(&mut self, item: &Arc<Item>) {
         self.events += 1;
+        if let Some(long) = &item.long {
+            self.put_shared(Bytes::from_owner(LongText(long.clone())));
+        }
         if item.lines.len() <= COPIED_BYTES_MAX {
             self.tail.reserve(item.lines.len() + 128);
             return self.put(&item.lines);
         }
-        self.bytes += item.lines.len();
-        self.pieces.extend([mem::take(&mut self.tail).into(), Bytes::from_owner(Lines(item.clone()))]);
+        self.put_shared(Bytes::from_owner(Lines(item.clone())));
+    }
+
+    fn put_shared(&mut self, text: Bytes) {
+        self.bytes += text.len();
+        self.pieces.extend([mem::take(&mut self.tail).into(), text]);
     }
 }
 
@@ -71,6 +78,15 @@ struct Lines(Arc<Item>);
 impl AsRef<[u8]> for Lines {
     fn as_ref(&self) -> &[u8] {
         &self.0.lines
+    }
+}
+
+/// Keeps a long value until its text is written.
+struct LongText(Arc<LongValue>);
+
+impl AsRef<[u8]> for LongText {
+    fn as_ref(&self) -> &[u8] {
+        self.0.text()
     }
 }
 

@@ -30,6 +30,8 @@ pub(in crate::front) struct Watches<E: Env> {
     pub feeds: Arc<Feeds<E>>,
     /// One for each page that a watcher has fetched for itself and not yet written.
     pub pages: Arc<Semaphore>,
+    /// Bytes for the values in those pages that are longer than a page should be.
+    pub long_values: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
     watchers_max: usize,
     per_client_max: usize,
@@ -57,6 +59,7 @@ impl<E: Env> Watches<E> {
         let has_client_limit = limits.connections_per_client_max < limits.connections_max;
         Watches {
             pages: semaphore((feeds.memory.bytes_max / 2 / (PAGE_GROWTH * PAGE_BYTES)).max(4)),
+            long_values: semaphore(feeds.memory.bytes_max),
             watchers: semaphore(limits.watchers_max),
             watchers_max: limits.watchers_max,
             per_client_max: if has_client_limit { limits.connections_per_client_max } else { usize::MAX },
@@ -82,9 +85,14 @@ impl<E: Env> Watches<E> {
         Ok(place)
     }
 
+    /// The part of `long_values` that a page with so many bytes of them takes. One slow watcher never takes all.
+    pub fn share_for_long_values(&self, bytes: usize) -> u32 {
+        u32::try_from(bytes.min(self.feeds.memory.bytes_max / 2)).unwrap_or(u32::MAX)
+    }
+
     /// Whether watchers that do not read keep memory from others.
     pub fn is_short_of_memory(&self) -> bool {
-        self.feeds.memory.is_over() || self.pages.available_permits() == 0
+        self.feeds.memory.is_over() || self.pages.available_permits() == 0 || self.long_values.available_permits() == 0
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
@@ -135,4 +136,28 @@ fn a_gap_concerns_the_keys_that_have_missed_it() {
     assert_eq!(events(token(revisions(), false), &gap(9, 2)), [read_again(0, 2), read_again(3, KEYS)], "a recovery");
     let (_, listing) = messages(Token { lists: true, ..token(revisions(), false) }, &gap(5, 9)).remove(0);
     assert_eq!(Cursor::new(listing, Vec::new()).unlisted(), Some(range(0, 2)));
+}
+
+#[test]
+fn lists_and_changes_share_the_text_of_a_long_value() {
+    let (page, memory) = (Arc::new(range(0, KEYS)), memory());
+    let (key, value) = (Bytes::from(vec![5]), Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat()));
+    let row = |millis_left| {
+        let found = Found { version: 3, millis_left, value: value.clone() };
+        Entry::Row(Arc::new(Item::of_row(key.clone(), found, &page, 1, &memory)))
+    };
+    let change = |version| {
+        let happened = Happened::Put { value: value.clone(), version, millis_left: None };
+        let change = Changed { revision: version, key: key.clone(), happened };
+        Entry::Change(Arc::new(Item::of_change(&change, None, &page, &memory)))
+    };
+    let first = row(Some(9));
+    let one_text = memory.long_values.bytes();
+    let all = [first, row(Some(8)), change(3), change(4)];
+    assert!(one_text > value.len() && memory.long_values.bytes() == 2 * one_text);
+    let put = |version, ttl_ms, listed| Event::Put { key: key.clone(), value: value.clone(), version, ttl_ms, listed };
+    let expected = [put(3, Some(9), true), put(3, Some(8), true), put(3, None, false), put(4, None, false)];
+    assert!(events(token([], true), &all) == expected);
+    drop(all);
+    assert_eq!(memory.long_values.bytes(), 0);
 }

@@ -15,7 +15,7 @@ use crate::{
     probe::probe,
     router::watch::{Entry, Item, Page, Subscription},
     types::{Instant, KeyRange},
-    wire::{News, Polled, Span},
+    wire::{Happened, News, Polled, Span},
 };
 
 /// The time between two events `position`.
@@ -37,6 +37,8 @@ pub(crate) struct Watcher<E: Env> {
     fetched: VecDeque<Entry>,
     /// The memory of those.
     page: Option<OwnedSemaphorePermit>,
+    /// The memory that was lacking for the long values of the last page, which is therefore fetched again.
+    lacking: u32,
     /// Entries of the queue that go before the next page of the list, so that neither starves the other.
     before_page: usize,
     next_position: Instant,
@@ -65,6 +67,7 @@ impl<E: Env> Watcher<E> {
             place,
             fetched: VecDeque::new(),
             page: None,
+            lacking: 0,
             before_page: 0,
             has_moved: false,
             has_ended: false,
@@ -192,34 +195,72 @@ impl<E: Env> Watcher<E> {
         self.place.count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.borders())
     }
 
-    /// Waits for the memory of a page. Returns false if a keep-alive is due first.
-    async fn reserve_page(&mut self) -> bool {
-        let (env, pages) = (&self.front.env, self.front.watches.pages.clone());
-        self.page = within(env, self.next_position.since(env.now()), pages.acquire_owned()).await.and_then(Result::ok);
-        self.page.is_some()
+    /// Waits for the memory of a page, and returns that for its long values. `None` if a keep-alive is due first.
+    async fn reserve_page(&mut self) -> Option<OwnedSemaphorePermit> {
+        let env = &self.front.env;
+        let for_long_values = self.front.watches.long_values.clone().acquire_many_owned(self.lacking);
+        let page = self.front.watches.pages.clone().acquire_owned();
+        // In this order, a watcher that waits with a long value keeps no page from other watchers.
+        let both = async { Some((for_long_values.await.ok()?, page.await.ok()?)) };
+        let (for_long_values, page) = within(env, self.next_position.since(env.now()), both).await??;
+        self.page = Some(page);
+        Some(for_long_values)
+    }
+
+    /// Enlarges `reserved` for so many bytes of long values. If that fails, their page must be dropped.
+    fn reserve_long_values(&mut self, reserved: &mut OwnedSemaphorePermit, bytes: usize) -> bool {
+        let watches = &self.front.watches;
+        self.lacking = watches.share_for_long_values(bytes);
+        let more = self.lacking.saturating_sub(reserved.num_permits() as u32);
+        let Ok(more) = watches.long_values.clone().try_acquire_many_owned(more) else { return false };
+        reserved.merge(more);
+        self.lacking = 0;
+        true
+    }
+
+    /// Leaves `reserved` to the fetched long values that have no reservation yet.
+    fn keep_reserved(&self, reserved: OwnedSemaphorePermit) {
+        if reserved.num_permits() == 0 {
+            return;
+        }
+        let reserved = Arc::new(reserved);
+        for entry in &self.fetched {
+            if let Entry::Row(item) | Entry::Change(item) = entry
+                && let Some(long) = &item.long
+            {
+                long.reserved.get_or_init(|| reserved.clone());
+            }
+        }
     }
 
     async fn list(&mut self, range: KeyRange) -> Result<(), Failure> {
-        if self.reserve_page().await {
+        if let Some(mut reserved) = self.reserve_page().await {
             let Page { rows, span } = self.front.router.list(&range, PAGE_ROWS).await?;
-            let (page, memory) = (Arc::new(span.range.clone()), &self.front.watches.feeds.memory);
-            let rows = rows.into_iter().map(|(key, found)| Item::of_row(key, found, &page, span.revision, memory));
-            self.fetched.extend(rows.map(|row| Entry::Row(Arc::new(row))));
-            self.fetched.push_back(Entry::Page(Arc::new(span)));
+            let memory = &self.front.watches.feeds.memory.clone();
+            let long = rows.iter().map(|(key, row)| memory.long_values.unshared_bytes(key, row.version, &row.value));
+            if self.reserve_long_values(&mut reserved, long.sum()) {
+                let page = Arc::new(span.range.clone());
+                let rows = rows.into_iter().map(|(key, found)| Item::of_row(key, found, &page, span.revision, memory));
+                self.fetched.extend(rows.map(|row| Entry::Row(Arc::new(row))));
+                self.fetched.push_back(Entry::Page(Arc::new(span)));
+                self.keep_reserved(reserved);
+            }
         }
         self.before_page = self.subscription.queue.count();
         Ok(())
     }
 
     async fn catch_up(&mut self) -> Result<(), Failure> {
-        if !self.reserve_page().await {
-            return Ok(());
-        }
+        let Some(mut reserved) = self.reserve_page().await else { return Ok(()) };
         let deadline = self.front.env.now() + self.front.limits.request_deadline;
         loop {
             let news = self.front.router.catch_up(self.cursor.missing()).await?;
             if !news.is_empty() {
-                news.into_iter().for_each(|(from, part)| self.fetch(from, part));
+                let long_bytes = news.iter().map(|(_, part)| self.unshared_bytes(&part.news)).sum();
+                if self.reserve_long_values(&mut reserved, long_bytes) {
+                    news.into_iter().for_each(|(from, part)| self.fetch(from, part));
+                    self.keep_reserved(reserved);
+                }
                 return Ok(());
             }
             if self.front.env.now() >= deadline {
@@ -227,6 +268,17 @@ impl<E: Env> Watcher<E> {
             }
             self.front.env.sleep(PAUSE).await;
         }
+    }
+
+    /// Bytes of the long values in `news` that no other watcher holds.
+    fn unshared_bytes(&self, news: &News) -> usize {
+        let News::Changes(changes, _) = news else { return 0 };
+        let long_values = &self.front.watches.feeds.memory.long_values;
+        let bytes = changes.iter().map(|change| match &change.happened {
+            Happened::Put { value, version, .. } => long_values.unshared_bytes(&change.key, *version, value),
+            _ => 0,
+        });
+        bytes.sum()
     }
 
     fn fetch(&mut self, from: u64, Polled { range, news, .. }: Polled) {

@@ -13,11 +13,13 @@
 mod feeds;
 mod hub;
 mod index;
+mod long_values;
 mod queue;
 mod stores;
 
 pub(crate) use feeds::{Feeds, Subscription};
 pub(crate) use hub::parts;
+pub(crate) use long_values::LongValue;
 #[cfg(test)]
 pub(crate) use queue::Memory;
 pub(crate) use queue::{Entry, Gap, Item};

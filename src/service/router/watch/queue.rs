@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::long_values::{LongValue, LongValues};
 use crate::{
     api::watch::{Code, Event},
     config::Limits,
@@ -31,7 +32,9 @@ const ALL_BYTES_MIN: usize = 1 << 20;
 
 /// The bytes of all events that wait on this node. An event counts once, however many queues it is in.
 pub(crate) struct Memory {
+    /// Bytes beside those of `long_values`.
     used: AtomicUsize,
+    pub long_values: LongValues,
     /// Above this the longest queues are cut off.
     pub bytes_max: usize,
     /// A watcher that is further behind is cut off. The stores' history is longer, so that it can still resume.
@@ -43,6 +46,7 @@ impl Memory {
         let history = limits.history_bytes_max();
         Memory {
             used: AtomicUsize::new(0),
+            long_values: LongValues::default(),
             bytes_max: history.max(ALL_BYTES_MIN),
             queue_bytes_max: (history / 4).max(QUEUE_BYTES_MIN),
         }
@@ -50,7 +54,7 @@ impl Memory {
 
     /// Whether the events that wait take more than their share.
     pub fn is_over(&self) -> bool {
-        self.used.load(Relaxed) > self.bytes_max
+        self.used.load(Relaxed) + self.long_values.bytes() > self.bytes_max
     }
 }
 
@@ -65,6 +69,8 @@ pub(crate) struct Item {
     pub revision: u64,
     /// Whether it is the last one of its revision in `part`.
     pub is_last: bool,
+    /// The text before `lines`, if the value is long.
+    pub long: Option<Arc<LongValue>>,
     /// See [`Event::lines`].
     pub lines: Box<[u8]>,
     memory: Arc<Memory>,
@@ -103,12 +109,14 @@ impl Item {
         memory: &Arc<Memory>,
     ) -> Item {
         let is_range = matches!(event, Event::DeleteRange { .. });
-        let lines = event.lines().into();
-        let item = Item { keys, is_range, part: part.clone(), revision, is_last, lines, memory: memory.clone() };
+        let (long, lines) = memory.long_values.lines(event);
+        let lines = lines.into();
+        let item = Item { keys, is_range, part: part.clone(), revision, is_last, long, lines, memory: memory.clone() };
         memory.used.fetch_add(item.bytes(), Relaxed);
         item
     }
 
+    /// Its memory without a long value, which counts by itself.
     fn bytes(&self) -> usize {
         ITEM_BYTES + self.keys.start.len() + self.keys.end.len() + self.lines.len()
     }
@@ -153,7 +161,9 @@ pub(crate) enum Entry {
 impl Entry {
     fn bytes(&self) -> usize {
         match self {
-            Entry::Change(item) | Entry::Row(item) => item.bytes(),
+            Entry::Change(item) | Entry::Row(item) => {
+                item.bytes() + item.long.as_ref().map_or(0, |long| long.text().len())
+            }
             _ => ITEM_BYTES,
         }
     }
