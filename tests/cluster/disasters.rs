@@ -41,7 +41,7 @@ fn has_line(table: &str, cells: &[&str]) -> bool {
     table.lines().any(|line| cells.iter().all(|cell| line.split_whitespace().any(|found| found == *cell)))
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for file in fs::read_dir(from).unwrap() {
         let file = file.unwrap();
@@ -57,12 +57,12 @@ fn knows(node: &Node, other: &Node) -> bool {
 }
 
 /// The copy takes the place of the node's folder.
-fn restore(plan: &Plan, copy: &Path) {
+pub fn restore(plan: &Plan, copy: &Path) {
     fs::remove_dir_all(plan.data()).unwrap();
     fs::rename(copy, plan.data()).unwrap();
 }
 
-fn start_all(plans: &[Plan]) -> Vec<Node> {
+pub fn start_all(plans: &[Plan]) -> Vec<Node> {
     let mut nodes: Vec<Node> = plans.iter().map(Plan::start).collect();
     nodes.iter_mut().for_each(Node::wait_until_ready);
     nodes

@@ -10,6 +10,8 @@ use rustix::net::{self, AddressFamily, SocketType};
 use serde_json::json;
 
 use crate::{
+    memory::{MB, peak},
+    memory_cap::CAPPED,
     support::{Answer, Folder, Line, Node, Plan, asked, done, next_host, signal, single, within},
     users::add,
 };
@@ -175,6 +177,40 @@ fn a_watch_over_many_shards_goes_through_splits_and_merges() {
         assert_eq!(stream.next(), [format!("{key}=4")]);
     }
     within("a keep-alive shows that the spans have met", || stream.message().is_some() && stream.token().len() < 64);
+}
+
+#[test]
+fn the_id_of_a_watch_over_many_shards_passes_a_proxy() {
+    let folder = Folder::new();
+    let keys: Vec<_> = (10..40).map(|number| number.to_string().repeat(150)).collect();
+    let node = serving(&folder, &format!("[prophet.replication]\ninitial-split-keys = {keys:?}\n"));
+    // Neighbours with the same revision would be one span.
+    keys.iter().step_by(2).for_each(|key| assert!(node.writes(key, "1")));
+    let first_id = |route, body| {
+        let mut lines = BufReader::new(send(&node, route, "", body).0).lines().take(30);
+        lines.find_map(|line| line.unwrap().strip_prefix("id: ").map(str::to_owned)).unwrap()
+    };
+    let (id, whole) = (first_id("GET /watch", ""), first_id("POST /watch", "{}"));
+    assert!(id.len() <= 7 << 10 && whole.len() > 8 << 10, "{} and {}", id.len(), whole.len());
+    assert_eq!(Stream::open(&node, "").token(), whole);
+    assert!(node.writes(&keys[7], "2"));
+    let by_header = Stream::of(send(&node, "GET /watch", &format!("last-event-id: {id}\r\n"), ""));
+    for mut stream in [by_header, Stream::open(&node, &format!("token={id}")), Stream::resume(&node, &id)] {
+        assert_eq!(stream.token(), whole);
+        assert_eq!(stream.next(), [format!("{}=2", keys[7])]);
+    }
+}
+
+#[test]
+fn watchers_that_list_a_long_value_share_its_memory() {
+    let folder = Folder::new();
+    let node = serving(&folder, CAPPED);
+    // JSON has six bytes for each of these.
+    assert_eq!(node.request("PUT", "/kv/long", &vec![0; 2 * MB]).status, 200);
+    let before = peak(&node);
+    let _unread = [(); 8].map(|()| Stream::open(&node, "list=true"));
+    within("each has its row", || metric(&node, "matrixkv_watch_events_total") == 8);
+    assert!(peak(&node) < before + 64 * MB, "{} MB more", (peak(&node) - before) / MB);
 }
 
 #[test]

@@ -19,4 +19,4 @@ pub use memory::{BodyMemory, COUNTED_BYTES_MIN, Full, Share};
 pub(crate) use memory::{Pool, Tally};
 pub use requests::{Front, InFlight, Overloaded};
 pub use txn::Holding;
-pub(crate) use watch::{Start, Watcher};
+pub(crate) use watch::{Abridged, Ids, Start, Watcher};

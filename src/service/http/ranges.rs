@@ -20,7 +20,7 @@ use super::{
 use crate::{
     api::{Outcome, watch::Watch},
     env::Env,
-    front::Front,
+    front::{Front, Ids},
     types::ClusterVersion,
 };
 
@@ -37,7 +37,8 @@ pub(super) async fn watch<E: Env>(
         let asked: Watch = if method == Method::POST { read(&front, body).await? } else { keys::watch_of(&uri)? };
         let start = keys::start(asked, &headers, &front.limits)?;
         let _in_flight = front.admit("watch").map_err(|full| ApiError::overloaded("", &full))?;
-        let watcher = front.measured("watch", front.watch(start)).await?;
+        let ids = if method == Method::POST { Ids::Whole } else { Ids::Bounded };
+        let watcher = front.measured("watch", front.watch(start, ids)).await?;
         let events = (method != Method::HEAD).then(|| Extension(Events::new(watcher)));
         Ok::<_, ApiError>((event_source::HEADERS, [(header::CONNECTION, "close")], events, ()).into_response())
     };

@@ -215,7 +215,7 @@ fn exact(text: Option<Cow<'_, str>>, base64: Option<String>) -> Option<Bytes> {
 pub struct Message {
     /// The event.
     pub event: Event,
-    /// The token that resumes the watch behind it.
+    /// The token that resumes the watch behind it: the line `token` if there is one, or else `id`.
     pub id: Option<String>,
     /// In place of a long token, its difference from the one before.
     pub step: Option<String>,
@@ -259,7 +259,11 @@ fn parse(lines: &str) -> Result<Message, String> {
     let data = serde_json::from_str(field("data").unwrap_or_default());
     let data = data.map_err(|error| format!("the data of the event {name:?} cannot be read: {error}"))?;
     let event = Event::of(name, data).ok_or_else(|| format!("the event {name:?} is unknown or lacks a field"))?;
-    Ok(Message { event, id: field("id").map(Into::into), step: field("step").map(Into::into) })
+    Ok(Message {
+        event,
+        id: field("token").or_else(|| field("id")).map(Into::into),
+        step: field("step").map(Into::into),
+    })
 }
 
 #[cfg(test)]

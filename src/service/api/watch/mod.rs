@@ -11,6 +11,8 @@ pub use event::{Code, Data, Event, Message, Parser};
 pub use range_map::RangeMap;
 use serde::{Deserialize, Serialize};
 pub use token::{BadToken, Position, Token};
+#[cfg(feature = "server")]
+pub(crate) use token::{seal, unseal};
 
 /// The keys to watch, and where to begin. It names a key, a prefix or a range; without any it names all keys, or
 /// those of its token.

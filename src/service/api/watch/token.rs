@@ -34,7 +34,7 @@ pub enum BadToken {
 /// The content of a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// The number of the cluster.
+    /// Names the cluster, and the run of the node that has issued the token. Readers pass it on unchanged.
     pub cluster: u64,
     /// The first watched key.
     pub start: Vec<u8>,
@@ -71,7 +71,7 @@ impl Token {
 
     /// Reads the `id` of an event.
     pub fn decode(text: &str) -> Result<Token, BadToken> {
-        let bytes = unseal(text)?;
+        let bytes = unseal(FORMAT, text)?;
         let Encoded { cluster, lists, is_listing, start, spans: parts } = match postcard::take_from_bytes(&bytes) {
             Ok((encoded, [])) => encoded,
             Err(postcard::Error::SerdeDeCustom) => return Err(BadToken::TooLong),
@@ -97,7 +97,7 @@ impl Token {
     pub fn encode(&self) -> String {
         let Token { cluster, lists, is_listing, .. } = *self;
         let spans = self.spans.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
-        seal(&Encoded { cluster, lists, is_listing, start: &self.start, spans })
+        seal(FORMAT, &Encoded { cluster, lists, is_listing, start: &self.start, spans })
     }
 
     /// Whether each event has the whole token as its `id`.
@@ -111,7 +111,7 @@ impl Token {
     pub fn step<'a>(&'a self, changed: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> String {
         let spans = changed.flat_map(|(start, end)| self.spans.within(start, end));
         let spans = spans.map(|(start, end, revision)| (start.to_vec(), end.to_vec(), revision)).collect();
-        seal(&Step { is_listing: self.is_listing, spans })
+        seal(FORMAT, &Step { is_listing: self.is_listing, spans })
     }
 
     fn take_step(&mut self, text: &str) -> Result<(), BadToken> {
@@ -158,28 +158,30 @@ impl Position {
     }
 }
 
-fn seal(content: &impl Serialize) -> String {
+/// The text of `content`, between its format and a checksum.
+pub(crate) fn seal(format: u8, content: &impl Serialize) -> String {
     let mut bytes = Vec::with_capacity(96);
-    bytes.push(FORMAT);
+    bytes.push(format);
     let mut bytes = postcard::to_extend(content, bytes).expect("a vector takes all bytes");
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }
 
-fn unseal(text: &str) -> Result<Vec<u8>, BadToken> {
+/// The content of a text that [`seal`] has made with this format.
+pub(crate) fn unseal(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Damaged)?;
     let (sealed, _) = (bytes.split_last_chunk())
         .filter(|(sealed, sum)| crc32fast::hash(sealed) == u32::from_le_bytes(**sum))
         .ok_or(BadToken::Damaged)?;
     match sealed {
-        [FORMAT, content @ ..] => Ok(content.to_vec()),
-        [format, ..] if *format > FORMAT => Err(BadToken::Newer),
+        [found, content @ ..] if *found == format => Ok(content.to_vec()),
+        [found, ..] if *found > format => Err(BadToken::Newer),
         _ => Err(BadToken::Damaged),
     }
 }
 
 fn decode_owned<T: DeserializeOwned>(text: &str) -> Result<T, BadToken> {
-    postcard::from_bytes(&unseal(text)?).map_err(|_| BadToken::Damaged)
+    postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Damaged)
 }
 
 /// Reads the spans of a token. Two bytes make a span of thirty-two, so their number is checked first.

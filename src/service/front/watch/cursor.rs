@@ -6,6 +6,7 @@ use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 
+use super::abridged::{ID_BYTES_MAX, IsBoundary, fit};
 use crate::{
     api::watch::{Event, Token},
     planted::{Bug, planted},
@@ -17,6 +18,8 @@ use crate::{
 
 /// The revision of keys that the user could not read when the watch began. No change is later.
 pub(super) const UNWATCHED: u64 = u64::MAX;
+/// The revision of keys whose position is unknown. No shard has it, so a watcher that resumes there must read again.
+pub(super) const LOST: u64 = UNWATCHED - 1;
 
 /// A longer event is shared with the other watchers, and not copied.
 const COPIED_BYTES_MAX: usize = 2 << 10;
@@ -29,6 +32,10 @@ pub(super) struct Cursor {
     targets: Vec<Span>,
     /// The ranges in which the token has changed since the last event; `None` if the next one needs all of it.
     changed: Option<Vec<KeyRange>>,
+    /// Present if the reader may know only `id`, and send it back in a URL or a header.
+    pub is_boundary: Option<Box<IsBoundary>>,
+    /// Whether the token of the last event was short.
+    was_short: bool,
     pub output: Output,
 }
 
@@ -52,6 +59,12 @@ impl Output {
     fn put(&mut self, text: &[u8]) {
         self.bytes += text.len();
         self.tail.extend_from_slice(text);
+    }
+
+    fn put_line(&mut self, name: &str, text: &str) {
+        for part in [name, ": ", text, "\n"] {
+            self.put(part.as_bytes());
+        }
     }
 
     fn put_item(&mut self, item: &Arc<Item>) {
@@ -94,7 +107,7 @@ impl Cursor {
     /// A cursor whose queue has all changes after `targets`.
     pub fn new(token: Token, mut targets: Vec<Span>) -> Cursor {
         targets.reverse();
-        Cursor { token, targets, changed: None, output: Output::default() }
+        Cursor { token, targets, changed: None, is_boundary: None, was_short: false, output: Output::default() }
     }
 
     /// Whether the watcher has to ask the stores for changes that its queue lacks.
@@ -254,14 +267,38 @@ impl Cursor {
     }
 
     fn end_event(&mut self) {
-        let (name, text) = match self.changed.replace(Vec::new()).filter(|_| !self.token.is_short()) {
-            None => ("id: ", self.token.encode()),
-            Some(changed) if changed.is_empty() => return self.output.put(b"\n"),
-            Some(changed) => ("step: ", self.token.step(changed.iter().map(|range| (&*range.start, &*range.end)))),
-        };
-        for text in [name, &text, "\n\n"] {
-            self.output.put(text.as_bytes());
+        let is_short = self.token.is_short();
+        let was_short = mem::replace(&mut self.was_short, is_short);
+        // The `id` before the first step of a list must be that of a long token, see `put_id`.
+        let needs_id = is_short || was_short && self.token.is_listing && self.is_boundary.is_some();
+        match self.changed.replace(Vec::new()).filter(|_| !needs_id) {
+            None => self.put_id(is_short),
+            Some(changed) if changed.is_empty() => {}
+            Some(changed) => {
+                let step = self.token.step(changed.iter().map(|range| (&*range.start, &*range.end)));
+                self.output.put_line("step", &step);
+            }
         }
+        self.output.put(b"\n");
+    }
+
+    fn put_id(&mut self, is_short: bool) {
+        let whole = self.token.encode();
+        let is_long_list = self.token.is_listing && !is_short;
+        let Some(is_boundary) = self.is_boundary.as_deref().filter(|_| is_long_list || whole.len() > ID_BYTES_MAX)
+        else {
+            return self.output.put_line("id", &whole);
+        };
+        let mut token = self.token.clone();
+        if is_long_list {
+            // Rows without an `id` follow. A reader that resumes here must drop them, since the second list would not
+            // mention those that were deleted in between.
+            for unlisted in self.own_parts(&KeyRange::all(), |own| own.is_none()) {
+                token.spans.set(&unlisted.start, &unlisted.end, Some(LOST));
+            }
+        }
+        self.output.put_line("id", &fit(&token, is_boundary));
+        self.output.put_line("token", &whole);
     }
 }
 

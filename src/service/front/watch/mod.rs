@@ -4,16 +4,18 @@
 //! - no event leaves after this node has heard that the user may no longer read the keys;
 //! - a watcher takes the next changes only when its connection has taken the last ones.
 
+mod abridged;
 mod cursor;
 mod places;
 #[cfg(test)]
 mod tests;
 mod watcher;
 
+pub(crate) use abridged::Abridged;
 pub(super) use places::Watches;
 pub(crate) use watcher::Watcher;
 
-use self::cursor::{Cursor, UNWATCHED, joined};
+use self::cursor::{Cursor, LOST, UNWATCHED, joined};
 use super::{Caller, Front};
 use crate::{
     api::watch::{Event, RangeMap, Token},
@@ -31,20 +33,26 @@ pub(crate) enum Start {
     Now(KeyRange),
     /// The keys that are there, and their changes.
     List(KeyRange),
-    /// The rest of an earlier watch.
-    Resume(Token),
+    /// The rest of an earlier watch. If the token was abridged, its spans are still to be expanded.
+    Resume(Token, Option<Box<Abridged>>),
+}
+
+/// The form of the `id` of events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ids {
+    /// The whole token, which released clients decode in order to apply steps.
+    Whole,
+    /// A token that fits into a URL or a header.
+    Bounded,
 }
 
 impl<E: Env> Front<E> {
     /// Begins a watch. Every write that is sent after this has returned becomes an event.
-    pub(crate) async fn watch(&self, start: Start) -> Result<Watcher<E>, Failure> {
+    pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Failure> {
         self.router.demand_version(ClusterVersion::RANGES)?;
-        let is_resumed = matches!(start, Start::Resume(_));
-        let mut token = self.first_token(start)?;
-        // No shard has such a revision, so the watcher has to read these keys again.
-        gained(&self.caller, &token)
-            .iter()
-            .for_each(|keys| token.spans.set(&keys.start, &keys.end, Some(UNWATCHED - 1)));
+        let is_resumed = matches!(start, Start::Resume(..));
+        let mut token = self.first_token(start).await?;
+        gained(&self.caller, &token).iter().for_each(|keys| token.spans.set(&keys.start, &keys.end, Some(LOST)));
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let ranges = joined(parts(&token.spans, &whole, |own| own != Some(UNWATCHED)));
         demand_readable(&self.caller, &ranges)?;
@@ -52,11 +60,16 @@ impl<E: Env> Front<E> {
         let (subscription, now, fed) = self.watches.feeds.subscribe(ranges).await?;
         place.count_spans(&whole, token.spans.borders().max(fed.len()))?;
         let mut cursor = Cursor::new(token, fed.clone());
+        self.sign(&mut cursor, ids);
         if !is_resumed {
             now.iter().chain(&fed).for_each(|span| cursor.advance(&span.range, span.revision));
         }
         cursor.send_with_token(&Event::Position, true);
         if is_resumed {
+            if cursor.token.lists {
+                // A list needs no revision to go on from, so one event serves for many shards.
+                cursor.read_again(&whole, 0, |own| own == LOST);
+            }
             // A recovery from a lost majority may have taken back writes that the watcher has seen.
             for Span { range, revision } in &now {
                 cursor.read_again(range, *revision, |own| own > *revision && own != UNWATCHED);
@@ -64,10 +77,20 @@ impl<E: Env> Front<E> {
             cursor.end_list();
         }
         probe!(cursor.is_behind(), "a watcher resumes behind the feed of its node");
-        Ok(Watcher::new(self.clone(), subscription, cursor, place))
+        Ok(Watcher::new(self.clone(), subscription, cursor, place, ids))
     }
 
-    fn first_token(&self, start: Start) -> Result<Token, Failure> {
+    /// Bounds the length of a cursor's tokens, once all nodes read such tokens. Returns whether their form has changed.
+    fn sign(&self, cursor: &mut Cursor, ids: Ids) -> bool {
+        let is_due = ids == Ids::Bounded && cursor.is_boundary.is_none() && self.router.knows(ClusterVersion::SESSIONS);
+        if is_due {
+            cursor.is_boundary = Some(Box::new(self.router.boundary_test()));
+        }
+        is_due
+    }
+
+    /// The position at which a watch begins.
+    async fn first_token(&self, start: Start) -> Result<Token, Failure> {
         let cluster = self.router.cluster();
         if cluster.is_none() {
             return Err(Failure::NotNow("this node has not joined its cluster yet".into()));
@@ -75,10 +98,21 @@ impl<E: Env> Front<E> {
         let (range, lists) = match start {
             Start::Now(range) => (range, false),
             Start::List(range) => (range, true),
-            Start::Resume(token) if token.cluster == cluster.0 => return Ok(token),
-            Start::Resume(token) => {
-                let why = format!("the token is of cluster {}, and this is cluster {}", token.cluster, cluster.0);
-                return Err(Failure::Invalid(why));
+            Start::Resume(mut token, abridged) => {
+                if token.cluster != cluster.0 {
+                    let why = format!("the token is of cluster {}, and this is cluster {}", token.cluster, cluster.0);
+                    return Err(Failure::Invalid(why));
+                }
+                if let Some(abridged) = abridged {
+                    let mut now = Vec::new();
+                    for range in
+                        self.caller.readable(KeyRange { start: token.start.clone(), end: token.end.clone() })?
+                    {
+                        now.extend(self.router.present(&range).await?);
+                    }
+                    token.spans = abridged.expand(&token, &now);
+                }
+                return Ok(token);
             }
         };
         let mut spans = RangeMap::default();

@@ -161,3 +161,21 @@ fn lists_and_changes_share_the_text_of_a_long_value() {
     drop(all);
     assert_eq!(memory.long_values.bytes(), 0);
 }
+
+#[test]
+fn the_last_id_of_a_list_never_calls_a_delivered_row_unlisted() {
+    let mut cursor = Cursor::new(token([], true), Vec::new());
+    cursor.is_boundary = Some(Box::new(|_| true));
+    let mut last_id = String::new();
+    for key in 0..KEYS {
+        let found = Found { version: 1, millis_left: None, value: "v".into() };
+        let row = Item::of_row(vec![key].into(), found, &Arc::new(range(key, key + 1)), key.into(), &memory());
+        cursor.take(&Entry::Row(Arc::new(row)));
+        let text = String::from_utf8(std::mem::take(&mut cursor.output).into_pieces().concat()).unwrap();
+        if let Some(id) = text.lines().find_map(|line| line.strip_prefix("id: ")) {
+            last_id = id.into();
+        }
+        let position = Token::decode(&last_id).unwrap().spans.get(&[key]);
+        assert!(position == Some(key.into()) || position == Some(LOST), "{key}: {position:?}");
+    }
+}

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{cursor::Cursor, demand_readable, gained, places::Place};
+use super::{Ids, cursor::Cursor, demand_readable, gained, places::Place};
 use crate::{
     api::watch::{Code, Event},
     client::Failure,
@@ -33,6 +33,7 @@ pub(crate) struct Watcher<E: Env> {
     subscription: Subscription<E>,
     cursor: Cursor,
     place: Place,
+    ids: Ids,
     /// Entries that the watcher has fetched itself. They go before those of its queue.
     fetched: VecDeque<Entry>,
     /// The memory of those.
@@ -58,13 +59,20 @@ impl From<Failure> for End {
 }
 
 impl<E: Env> Watcher<E> {
-    pub(super) fn new(front: Front<E>, subscription: Subscription<E>, cursor: Cursor, place: Place) -> Watcher<E> {
+    pub(super) fn new(
+        front: Front<E>,
+        subscription: Subscription<E>,
+        cursor: Cursor,
+        place: Place,
+        ids: Ids,
+    ) -> Watcher<E> {
         Watcher {
             next_position: front.env.now() + KEEP_ALIVE,
             front,
             subscription,
             cursor,
             place,
+            ids,
             fetched: VecDeque::new(),
             page: None,
             lacking: 0,
@@ -190,6 +198,8 @@ impl<E: Env> Watcher<E> {
 
     fn send_position(&mut self, now: Instant) -> Result<(), Failure> {
         self.next_position = now + KEEP_ALIVE;
+        // The version of the cluster may have risen since the watch began.
+        self.has_moved |= self.front.sign(&mut self.cursor, self.ids);
         self.cursor.send_with_token(&Event::Position, mem::take(&mut self.has_moved));
         let token = &self.cursor.token;
         self.place.count_spans(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.spans.borders())

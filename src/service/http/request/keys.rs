@@ -6,10 +6,10 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use crate::{
     api::{
         keys::{Border, DeleteRange},
-        watch::{Token, Watch},
+        watch::Watch,
     },
     config::Limits,
-    front::Start,
+    front::{Abridged, Start},
     http::parse::{ApiError, check_key_bytes, parameters},
     types::KeyRange,
 };
@@ -65,7 +65,7 @@ pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start
         let range = range.unwrap_or_default();
         return Ok(if watch.list == Some(true) { Start::List(range) } else { Start::Now(range) });
     };
-    let token = Token::decode(token).map_err(|error| bad(error.to_string()))?;
+    let (token, abridged) = Abridged::decode(token).map_err(|error| bad(error.to_string()))?;
     if range.is_some_and(|range| range.start != token.start || range.end != token.end) {
         return Err(bad("the token is of a watch of other keys; it needs no key, prefix or range beside it"));
     }
@@ -76,7 +76,7 @@ pub fn start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<Start
     if token.start.len().max(token.end.len()) > limits.key_bytes_max + 1 {
         return Err(bad(format!("the token has a key of more than {} bytes", limits.key_bytes_max)));
     }
-    Ok(Start::Resume(token))
+    Ok(Start::Resume(token, abridged))
 }
 
 fn last_event_id(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {

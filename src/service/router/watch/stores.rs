@@ -63,6 +63,12 @@ impl<E: Env> Router<E> {
         Ok(spans)
     }
 
+    /// A test of whether a shard begins at a key, by the routes that this node has when it is called.
+    pub(crate) fn boundary_test(&self) -> impl Fn(&[u8]) -> bool + Send + Sync + use<E> {
+        let state = self.state.clone();
+        move |key: &[u8]| lock(&state).cache.around(key).start == key
+    }
+
     /// The store to ask for the changes of `key`: the leader's if it is known. Any other names the leader.
     pub(super) fn store_to_poll(&self, key: &[u8]) -> Option<StoreId> {
         let state = &mut *lock(&self.state);

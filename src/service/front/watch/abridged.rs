@@ -1,0 +1,299 @@
+//! Tokens that pass a proxy, at any number of shards.
+//!
+//! Most bytes of a long token are shard boundaries, which the cluster knows. An abridged token has a fingerprint of
+//! each instead. If that is still too long, it has one digest for the revisions of several neighbouring spans. Such a
+//! group resumes if its shards still have those revisions.
+//!
+//! Invariant: expanding gives each key its exact position, or [`LOST`], for which the watcher gets `read-again`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::cursor::{LOST, UNWATCHED};
+use crate::{
+    api::watch::{BadToken, RangeMap, Token, seal, unseal},
+    wire::Span,
+};
+
+/// Characters of an `id`. nginx and Apache take 8 KB in a line, which also has the path and other parameters.
+pub(super) const ID_BYTES_MAX: usize = 7 << 10;
+/// Bytes of [`Abridged::keys`].
+const KEYS_BYTES_MAX: usize = 2 << 10;
+/// The first byte of an abridged token.
+const FORMAT: u8 = 2;
+/// In place of a revision: the keys are still to be listed.
+const UNLISTED: u64 = LOST - 1;
+/// In place of a revision: the group has the next digest.
+const DIGESTED: u64 = LOST - 2;
+
+type Spans = RangeMap<Option<u64>>;
+type Fingerprint = [u8; 4];
+
+/// Says whether a shard begins at a key.
+pub(super) type IsBoundary = dyn Fn(&[u8]) -> bool + Send + Sync;
+
+/// A token whose range is divided into groups of one or more spans.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Abridged {
+    cluster: u64,
+    lists: bool,
+    is_listing: bool,
+    start: Vec<u8>,
+    /// The end of the range is so many bytes of `start`, and then `end_rest`.
+    end_shared: usize,
+    end_rest: Vec<u8>,
+    /// A digest of the ranges that the user could not read.
+    unwatched: u64,
+    /// The boundaries between the groups.
+    boundaries: Vec<Fingerprint>,
+    /// Boundaries at which no shard begins, such as the end of a page.
+    keys: Vec<Vec<u8>>,
+    /// The revision of each group, minus that of the group before it.
+    revisions: Vec<i64>,
+    digests: Vec<[u8; 8]>,
+}
+
+/// The text of `token`, abridged if it is longer than [`ID_BYTES_MAX`]. It stays whole if even its range is too long.
+pub(super) fn fit(token: &Token, is_boundary: &IsBoundary) -> String {
+    let whole = token.encode();
+    if whole.len() <= ID_BYTES_MAX {
+        return whole;
+    }
+    let mut group_spans = 1;
+    loop {
+        let abridged = Abridged::new(token, group_spans, is_boundary);
+        let text = seal(FORMAT, &abridged);
+        if text.len() <= ID_BYTES_MAX {
+            return text;
+        }
+        if abridged.boundaries.is_empty() {
+            return whole;
+        }
+        group_spans = (group_spans * text.len() / ID_BYTES_MAX).max(group_spans + group_spans.div_ceil(4));
+    }
+}
+
+impl Abridged {
+    fn new(token: &Token, group_spans: usize, is_boundary: &IsBoundary) -> Abridged {
+        let end_shared = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
+        let mut abridged = Abridged {
+            cluster: token.cluster,
+            lists: token.lists,
+            is_listing: token.is_listing,
+            start: token.start.clone(),
+            end_shared,
+            end_rest: token.end[end_shared..].to_vec(),
+            unwatched: digest(unwatched(&token.spans, &token.start, &token.end)),
+            boundaries: Vec::new(),
+            keys: Vec::new(),
+            revisions: Vec::new(),
+            digests: Vec::new(),
+        };
+        let spans: Vec<_> = token.spans.within(&token.start, &token.end).collect();
+        let mut keys_bytes = 0;
+        let mut before = 0;
+        for group in spans.chunks(group_spans) {
+            let (start, _, first) = group[0];
+            if start != token.start {
+                abridged.boundaries.push(fingerprint(start));
+                if keys_bytes + start.len() <= KEYS_BYTES_MAX && !is_boundary(start) {
+                    keys_bytes += start.len();
+                    abridged.keys.push(start.to_vec());
+                }
+            }
+            let mut revision = first.unwrap_or(UNLISTED);
+            if group.len() > 1 {
+                abridged.digests.push(digest(group.iter().copied()).to_le_bytes());
+                revision = DIGESTED;
+            }
+            abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
+            before = revision;
+        }
+        abridged
+    }
+
+    /// Reads a token of either form. An abridged one has no spans until [`Self::expand`] gives them.
+    pub fn decode(text: &str) -> Result<(Token, Option<Box<Abridged>>), BadToken> {
+        match Token::decode(text) {
+            Err(BadToken::Newer) if text.len() <= ID_BYTES_MAX => {}
+            whole => return Ok((whole?, None)),
+        }
+        let abridged: Abridged = postcard::from_bytes(&unseal(FORMAT, text)?).map_err(|_| BadToken::Damaged)?;
+        let Abridged { cluster, lists, is_listing, .. } = abridged;
+        let start = abridged.start.clone();
+        let end = [start.get(..abridged.end_shared).ok_or(BadToken::Damaged)?, &abridged.end_rest].concat();
+        let is_empty = !end.is_empty() && end <= start;
+        if is_empty || is_listing && !lists || abridged.revisions.len() != abridged.boundaries.len() + 1 {
+            return Err(BadToken::Damaged);
+        }
+        Ok((Token { cluster, start, end, lists, is_listing, spans: Spans::default() }, Some(Box::new(abridged))))
+    }
+
+    /// The spans of `token`. `now` has the present revision of each shard, for the keys that the user may read.
+    pub(super) fn expand(&self, token: &Token, now: &[Span]) -> Spans {
+        let mut present = Spans::default();
+        present.set(&token.start, &token.end, Some(UNWATCHED));
+        for Span { range, revision } in now {
+            present.set(&range.start, &range.end, Some(*revision));
+        }
+        let mut spans = Spans::default();
+        spans.set(&token.start, &token.end, Some(LOST));
+        let mut digests = self.digests.iter().copied().map(u64::from_le_bytes);
+        let mut revision = 0_u64;
+        for (ends, difference) in self.find_boundaries(token, now).windows(2).zip(&self.revisions) {
+            revision = revision.wrapping_add_signed(*difference);
+            let expected = if revision == DIGESTED { digests.next() } else { None };
+            let [Some(start), Some(end)] = *ends else { continue };
+            match revision {
+                DIGESTED if expected == Some(digest(present.within(start, end))) => {
+                    present.within(start, end).for_each(|(start, end, own)| spans.set(start, end, own));
+                }
+                UNLISTED if token.is_listing => spans.set(start, end, None),
+                DIGESTED | UNLISTED => {}
+                _ => spans.set(start, end, Some(revision)),
+            }
+        }
+        // If the user's rights have changed, the keys of a lost group may have been watched, and must be readable.
+        if self.unwatched == digest(unwatched(&present, &token.start, &token.end)) {
+            unwatched(&present, &token.start, &token.end).for_each(|(start, end, own)| spans.set(start, end, own));
+        }
+        spans
+    }
+
+    /// The start of each group, and the end of the last one. `None` for a boundary that a merge has removed.
+    fn find_boundaries<'a>(&'a self, token: &'a Token, now: &'a [Span]) -> Vec<Option<&'a [u8]>> {
+        let known = now.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
+        let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
+        let mut by_fingerprint = BTreeMap::new();
+        for key in known.filter(is_inside).collect::<BTreeSet<_>>() {
+            by_fingerprint.entry(fingerprint(key)).and_modify(|ambiguous| *ambiguous = None).or_insert(Some(&key[..]));
+        }
+        let mut found = vec![Some(&token.start[..])];
+        found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
+        // Another key has the fingerprint of a removed boundary.
+        if !found.iter().flatten().is_sorted_by(|before, next| before < next) {
+            return Vec::new();
+        }
+        found.push(Some(&token.end[..]));
+        found
+    }
+}
+
+fn fingerprint(key: &[u8]) -> Fingerprint {
+    (xxh3_64(key) as u32).to_le_bytes()
+}
+
+fn digest<'a>(spans: impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)>) -> u64 {
+    spans.fold(0, |digest, (start, end, revision)| {
+        let revision = revision.unwrap_or(UNLISTED).to_le_bytes();
+        [start, end, &revision].iter().fold(digest, |digest, bytes| xxh3_64_with_seed(bytes, digest))
+    })
+}
+
+fn unwatched<'a>(
+    spans: &'a Spans,
+    start: &'a [u8],
+    end: &'a [u8],
+) -> impl Iterator<Item = (&'a [u8], &'a [u8], Option<u64>)> {
+    spans.within(start, end).filter(|(.., own)| *own == Some(UNWATCHED))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+    use crate::types::KeyRange;
+
+    const KEY_BYTES: usize = 60;
+
+    fn key(shard: u64) -> Vec<u8> {
+        format!("{shard:0KEY_BYTES$}").into()
+    }
+
+    fn shards(count: u64) -> Vec<Span> {
+        let range = |shard| KeyRange { start: key(shard), end: key(shard + 1) };
+        (0..count).map(|shard| Span { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
+    }
+
+    fn token_at(now: &[Span]) -> Token {
+        let (start, end) = (now[0].range.start.clone(), now[now.len() - 1].range.end.clone());
+        let mut spans = Spans::default();
+        spans.set(&start, &end, Some(UNWATCHED));
+        now.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
+        Token { cluster: u64::MAX, start, end, lists: true, is_listing: true, spans }
+    }
+
+    fn resumed(token: &Token, now: &[Span]) -> Token {
+        let text = fit(token, &|key| key.len() == KEY_BYTES);
+        assert!(text.len() <= ID_BYTES_MAX, "{}", text.len());
+        let (head, abridged) = Abridged::decode(&text).unwrap();
+        Token { spans: abridged.unwrap().expand(&head, now), ..head }
+    }
+
+    /// The shards that must be read again. All others must have their exact positions.
+    fn lost(token: &Token, now: &[Span], count: u64) -> Vec<u64> {
+        let spans = resumed(token, now).spans;
+        let differs = |shard: &u64| spans.get(&key(*shard)) != token.spans.get(&key(*shard));
+        (0..count).filter(differs).inspect(|shard| assert_eq!(spans.get(&key(*shard)), Some(LOST))).collect()
+    }
+
+    #[test]
+    fn hundreds_of_shards_resume_exactly_unless_they_were_merged() {
+        let mut now = shards(700);
+        let mut token = token_at(&now);
+        token.spans.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
+        now.iter_mut().for_each(|span| span.revision += 1);
+        assert_eq!(resumed(&token, &now), token);
+        now[7].range.end = now.remove(8).range.end;
+        assert_eq!(lost(&token, &now, 700), [7, 8]);
+    }
+
+    #[test]
+    fn of_thousands_of_shards_only_the_neighbours_of_a_changed_one_are_lost() {
+        for count in [1000, 20_000] {
+            let mut now = shards(count);
+            let token = token_at(&now);
+            assert_eq!(resumed(&token, &now), token);
+            now[500].revision += 1;
+            let lost = lost(&token, &now, count);
+            assert!(lost.contains(&500) && lost.len() as u64 <= count / 250, "{lost:?}");
+        }
+    }
+
+    #[test]
+    fn only_keys_that_were_never_watched_stay_unwatched() {
+        let mut now = shards(2000);
+        now.remove(500);
+        let token = token_at(&now);
+        now.iter_mut().for_each(|span| span.revision += 1);
+        assert_eq!(resumed(&token, &now).spans.get(&key(500)), Some(UNWATCHED));
+        now.remove(100);
+        assert_eq!(resumed(&token, &now).spans.get(&key(100)), Some(LOST));
+    }
+
+    #[test]
+    fn the_token_of_the_longest_key_fits() {
+        let now = [Span { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
+        assert_eq!(resumed(&token_at(&now), &now), token_at(&now));
+    }
+
+    proptest! {
+        #[test]
+        fn any_groups_expand_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
+            let now = shards(4);
+            let abridged = Abridged {
+                is_listing,
+                boundaries: groups[1..].iter().map(|(shard, _)| fingerprint(&key(*shard))).collect(),
+                keys: vec![Vec::new(), key(5)],
+                revisions: groups.iter().map(|(_, difference)| *difference).collect(),
+                ..Abridged::new(&token_at(&now), 1, &|_| true)
+            };
+            let (head, _) = Abridged::decode(&seal(FORMAT, &abridged)).unwrap();
+            let token = Token { spans: abridged.expand(&head, &now), ..head };
+            prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
+        }
+    }
+}
