@@ -10,6 +10,7 @@ use rustix::net::{self, AddressFamily, SocketType};
 use serde_json::json;
 
 use crate::{
+    disasters::{copy, restore, start_all},
     memory::{MB, peak},
     memory_cap::CAPPED,
     support::{Answer, Folder, Line, Node, Plan, asked, done, next_host, signal, single, within},
@@ -177,6 +178,49 @@ fn a_watch_over_many_shards_goes_through_splits_and_merges() {
         assert_eq!(stream.next(), [format!("{key}=4")]);
     }
     within("a keep-alive shows that the spans have met", || stream.message().is_some() && stream.token().len() < 64);
+}
+
+#[test]
+fn a_token_outlives_restarts_but_not_a_restore_from_earlier_copies() {
+    let folder = Folder::new();
+    let hosts = [(); 3].map(|()| next_host());
+    let join = |place| if place == 0 { String::new() } else { format!("http://{}:2380", hosts[0]) };
+    // With one replica, no start waits for an election of the shard.
+    let one_replica = "[prophet.replication]\nmax-replicas = 1\n";
+    let plans = [0, 1, 2].map(|place| Plan::member(&folder.0, &hosts[place], &join(place), one_replica));
+    let start = || {
+        let nodes = start_all(&plans);
+        within("they take watches", || nodes.iter().all(|node| send(node, "HEAD /watch", "", "").head().status == 200));
+        nodes
+    };
+    let listed_token = |node: &Node| {
+        let mut stream = Stream::open(node, "list=true");
+        while stream.event() != Event::Listed {}
+        stream.token()
+    };
+    let early = listed_token(&start()[1]);
+    plans.iter().for_each(|plan| copy(&plan.data(), &plan.data().with_extension("copy")));
+
+    let nodes = start();
+    assert!(nodes[0].writes("lost", "1"));
+    let late = listed_token(&nodes[1]);
+    drop(nodes);
+    plans.iter().for_each(|plan| restore(plan, &plan.data().with_extension("copy")));
+
+    let nodes = start();
+    assert!(nodes[0].writes("a", "1") && nodes[0].writes("b", "1"));
+    let cluster = asked(&nodes[0], "/prophet")["cluster-id"].as_u64().unwrap();
+    let released = Token { cluster, ..Token::decode(&early).unwrap() }.encode();
+    for node in &nodes {
+        let mut stream = Stream::resume(node, &late);
+        let mut left_at_once = Stream::resume(node, &stream.token());
+        for stream in [&mut stream, &mut left_at_once] {
+            assert_eq!(stream.next(), ["read-again ..", "row a=1", "row b=1", "listed"]);
+        }
+        for token in [&early, &released] {
+            assert_eq!(Stream::resume(node, token).next(), ["a=1", "b=1"]);
+        }
+    }
 }
 
 #[test]

@@ -28,4 +28,6 @@ pub enum Forwarded {
     Prophet(ProphetRequest),
     /// See [`super::Request::Poll`].
     Poll(Box<Poll>),
+    /// See [`super::Request::KnowsIssuer`].
+    KnowsIssuer(u64),
 }

@@ -226,6 +226,9 @@ pub enum Request {
     /// To a store: the key of a cursor of Redis's `SCAN` that its node has issued. Since
     /// [`crate::types::ClusterVersion::SESSIONS`].
     ScanCursor(u64),
+    /// To a store: whether it knows of the run of a node that a watch token names. Since
+    /// [`crate::types::ClusterVersion::SESSIONS`].
+    KnowsIssuer(u64),
 }
 
 impl From<Forwarded> for Request {
@@ -235,6 +238,7 @@ impl From<Forwarded> for Request {
             Forwarded::Data(request) => Request::Data(request),
             Forwarded::Prophet(request) => Request::Prophet(request),
             Forwarded::Poll(poll) => Request::Poll(poll),
+            Forwarded::KnowsIssuer(issuer) => Request::KnowsIssuer(issuer),
         }
     }
 }
@@ -281,4 +285,6 @@ pub enum Response {
     Polled(Result<Vec<Polled>, String>),
     /// To [`Request::ScanCursor`]; `None` if the node does not know the cursor.
     ScanCursor(Option<Bytes>),
+    /// To [`Request::KnowsIssuer`].
+    KnowsIssuer(bool),
 }

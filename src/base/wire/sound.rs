@@ -40,6 +40,7 @@ impl Body {
                 | Request::Ping
                 | Request::Inventory
                 | Request::Traffic
+                | Request::KnowsIssuer(_)
                 | Request::ScanCursor(_)
                 | Request::Works(_)
                 | Request::LongHolds => true,
@@ -52,7 +53,7 @@ impl Body {
                 Response::Data(_) => true,
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
-                Response::Join(_) | Response::LastVersion(_) | Response::GivenUp => true,
+                Response::Join(_) | Response::LastVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,
                 Response::Checkup(checkup) => {
                     checkup.store.iter().all(|own| own.led.iter().all(heartbeat) && own.leaderless.iter().all(shard))
                 }
@@ -94,7 +95,7 @@ fn range(range: &KeyRange) -> bool {
 
 fn forward(Forward { request, .. }: &Forward) -> bool {
     match request {
-        Forwarded::Ping => true,
+        Forwarded::Ping | Forwarded::KnowsIssuer(_) => true,
         Forwarded::Data(request) => data_request(request),
         Forwarded::Prophet(request) => prophet_request(request),
         Forwarded::Poll(request) => poll(request),

@@ -19,7 +19,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     prophet,
-    router::LocalCall,
+    router::{LocalCall, watch::Issuer},
     store,
     types::{CallId, Fact, NodeToken, Stale, StoreId},
     wire::{
@@ -199,6 +199,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Ping
             | Request::Inventory
             | Request::Traffic
+            | Request::KnowsIssuer(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
             | Request::LongHolds
@@ -233,6 +234,9 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.network.reply(&via, Body::Response { call, response: self.routes() });
             }
             (Channel::Client, Request::Poll(poll)) => ranges::poll(&self.parts, reply_to, poll),
+            (Channel::Client, Request::KnowsIssuer(issuer)) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
+            }
             (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
             (Channel::Client, Request::Inventory) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
@@ -325,6 +329,10 @@ impl<E: Env> Dispatcher<E> {
         Response::Routes { routes, stores }
     }
 
+    fn knows_issuer(&self, issuer: u64) -> Response {
+        Response::KnowsIssuer(self.parts.router.knows_issuer(Issuer(issuer)))
+    }
+
     fn inventory(&self) -> Response {
         Response::Inventory(Box::new(self.parts.router.inventory(self.parts.policy())))
     }
@@ -333,6 +341,7 @@ impl<E: Env> Dispatcher<E> {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Poll(poll) => ranges::poll(&self.parts, ReplyTo::Local(reply), poll),
+            Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
             Request::Routes => drop(reply.send(self.routes())),
             Request::Checkup => self.parts.check_up(ReplyTo::Local(reply)),
             Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {

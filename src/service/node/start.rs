@@ -21,7 +21,7 @@ use crate::{
     http, log,
     probe::probe,
     prophet, redis,
-    router::{Discovery, ProphetClient, Router, Rpc},
+    router::{Discovery, ProphetClient, Router, Rpc, watch::Issuer},
     store,
     types::{Fact, User},
 };
@@ -89,10 +89,13 @@ impl<E: Env> Node<E> {
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
+        router
+            .issuers()
+            .set_own(own_versions.iter().map(|own| Issuer::of(folder.record.node, own.incarnation)).collect());
         let parts = Arc::new(Parts {
             access: Arc::new(Access::new(&config.security, folder.known_users())),
             policy: Mutex::new(folder.policy.clone()),
-            versions: LastVersions::new(folder.address_book.versions.clone()),
+            versions: LastVersions::new(folder.address_book.versions.clone(), router.issuers().clone()),
             may_start: asked.signal(),
             engine: folder.engine.clone(),
             folder: AsyncMutex::new(folder),

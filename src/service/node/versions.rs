@@ -7,6 +7,7 @@ use std::{
 
 use crate::{
     env::Sender,
+    router::watch::{Issuer, Issuers},
     types::{FolderVersion, NodeToken},
 };
 
@@ -17,16 +18,23 @@ pub(super) const VERSIONS_MAX: usize = 256;
 const COARSE: u64 = 256;
 
 /// The last version of other nodes' data folders. Cheap to clone.
-#[derive(Clone, Default)]
-pub(super) struct LastVersions(Arc<Mutex<BTreeMap<NodeToken, FolderVersion>>>);
+#[derive(Clone)]
+pub(super) struct LastVersions {
+    last: Arc<Mutex<BTreeMap<NodeToken, FolderVersion>>>,
+    /// Gets every incarnation that is heard of, since the tokens of its watches outlive it.
+    issuers: Issuers,
+}
 
 impl LastVersions {
-    pub fn new(written: BTreeMap<NodeToken, FolderVersion>) -> LastVersions {
-        LastVersions(Arc::new(Mutex::new(written)))
+    pub fn new(written: BTreeMap<NodeToken, FolderVersion>, issuers: Issuers) -> LastVersions {
+        for (node, version) in &written {
+            issuers.hear(Issuer::of(*node, version.incarnation));
+        }
+        LastVersions { last: Arc::new(Mutex::new(written)), issuers }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeToken, FolderVersion>> {
-        self.0.lock().expect("no holder panics")
+        self.last.lock().expect("no holder panics")
     }
 
     /// A message came from `sender`. Only [`Self::replace`] accepts a new version.
@@ -37,9 +45,15 @@ impl LastVersions {
         }
         let mut versions = self.lock();
         let first = FolderVersion { incarnation: sender.identity.incarnation, batch: 0 };
-        let version = versions.entry(sender.identity.node).or_insert(first);
+        let hear_issuer = || self.issuers.hear(Issuer::of(sender.identity.node, sender.identity.incarnation));
+        let version = versions.entry(sender.identity.node).or_insert_with(|| {
+            hear_issuer();
+            first
+        });
         if version.incarnation == sender.identity.incarnation {
             version.batch = version.batch.max(sender.durable);
+        } else {
+            hear_issuer();
         }
     }
 

@@ -122,6 +122,7 @@ pub struct Router<E: Env> {
     state: Arc<Mutex<State>>,
     rng: Arc<Mutex<Rng>>,
     piggyback: Arc<Piggyback>,
+    issuers: watch::Issuers,
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
     tick: Duration,
@@ -171,6 +172,7 @@ impl<E: Env> Router<E> {
             state,
             rng,
             piggyback: Arc::default(),
+            issuers: watch::Issuers::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
             election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,

@@ -22,7 +22,7 @@ use crate::{
     client::Failure,
     env::Env,
     probe::probe,
-    router::watch::parts,
+    router::watch::{Issuer, parts},
     types::{ClusterVersion, KeyRange},
     wire::Span,
 };
@@ -51,7 +51,7 @@ impl<E: Env> Front<E> {
     pub(crate) async fn watch(&self, start: Start, ids: Ids) -> Result<Watcher<E>, Failure> {
         self.router.demand_version(ClusterVersion::RANGES)?;
         let is_resumed = matches!(start, Start::Resume(..));
-        let mut token = self.first_token(start).await?;
+        let (mut token, issuer) = self.first_token(start).await?;
         gained(&self.caller, &token).iter().for_each(|keys| token.spans.set(&keys.start, &keys.end, Some(LOST)));
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
         let ranges = joined(parts(&token.spans, &whole, |own| own != Some(UNWATCHED)));
@@ -59,6 +59,14 @@ impl<E: Env> Front<E> {
         let mut place = self.watches.admit(&self.client, &self.metrics)?;
         let (subscription, now, fed) = self.watches.feeds.subscribe(ranges).await?;
         place.count_spans(&whole, token.spans.borders().max(fed.len()))?;
+        // Before this node signs the token: the watcher may leave after the first event, and resume from its `id`.
+        if let Some(issuer) = issuer
+            && !self.router.find_issuer(issuer).await
+        {
+            for keys in parts(&token.spans, &whole, |own| own.is_some_and(|own| own != UNWATCHED)) {
+                token.spans.set(&keys.start, &keys.end, Some(LOST));
+            }
+        }
         let mut cursor = Cursor::new(token, fed.clone());
         self.sign(&mut cursor, ids);
         if !is_resumed {
@@ -80,17 +88,21 @@ impl<E: Env> Front<E> {
         Ok(Watcher::new(self.clone(), subscription, cursor, place, ids))
     }
 
-    /// Bounds the length of a cursor's tokens, once all nodes read such tokens. Returns whether their form has changed.
+    /// Makes this node the issuer of a cursor's tokens, and bounds their length, once all nodes read such tokens.
+    /// Returns whether the token has changed.
     fn sign(&self, cursor: &mut Cursor, ids: Ids) -> bool {
-        let is_due = ids == Ids::Bounded && cursor.is_boundary.is_none() && self.router.knows(ClusterVersion::SESSIONS);
-        if is_due {
-            cursor.is_boundary = Some(Box::new(self.router.boundary_test()));
+        let mut cluster = self.router.cluster().0;
+        if self.router.knows(ClusterVersion::SESSIONS) {
+            cluster = self.router.cluster_with_issuer();
+            if ids == Ids::Bounded && cursor.is_boundary.is_none() {
+                cursor.is_boundary = Some(Box::new(self.router.boundary_test()));
+            }
         }
-        is_due
+        std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }
 
-    /// The position at which a watch begins.
-    async fn first_token(&self, start: Start) -> Result<Token, Failure> {
+    /// The position at which a watch begins, and the issuer that the watcher's token names.
+    async fn first_token(&self, start: Start) -> Result<(Token, Option<Issuer>), Failure> {
         let cluster = self.router.cluster();
         if cluster.is_none() {
             return Err(Failure::NotNow("this node has not joined its cluster yet".into()));
@@ -99,10 +111,7 @@ impl<E: Env> Front<E> {
             Start::Now(range) => (range, false),
             Start::List(range) => (range, true),
             Start::Resume(mut token, abridged) => {
-                if token.cluster != cluster.0 {
-                    let why = format!("the token is of cluster {}, and this is cluster {}", token.cluster, cluster.0);
-                    return Err(Failure::Invalid(why));
-                }
+                let issuer = Issuer::in_token(token.cluster, cluster).map_err(Failure::Invalid)?;
                 if let Some(abridged) = abridged {
                     let mut now = Vec::new();
                     for range in
@@ -112,7 +121,7 @@ impl<E: Env> Front<E> {
                     }
                     token.spans = abridged.expand(&token, &now);
                 }
-                return Ok(token);
+                return Ok((token, issuer));
             }
         };
         let mut spans = RangeMap::default();
@@ -120,7 +129,7 @@ impl<E: Env> Front<E> {
         for readable in self.caller.readable(range.clone())? {
             spans.set(&readable.start, &readable.end, (!lists).then_some(0));
         }
-        Ok(Token { cluster: cluster.0, start: range.start, end: range.end, lists, is_listing: lists, spans })
+        Ok((Token { cluster: cluster.0, start: range.start, end: range.end, lists, is_listing: lists, spans }, None))
     }
 }
 

@@ -13,12 +13,14 @@
 mod feeds;
 mod hub;
 mod index;
+mod issuers;
 mod long_values;
 mod queue;
 mod stores;
 
 pub(crate) use feeds::{Feeds, Subscription};
 pub(crate) use hub::parts;
+pub(crate) use issuers::{Issuer, Issuers};
 pub(crate) use long_values::LongValue;
 #[cfg(test)]
 pub(crate) use queue::Memory;
