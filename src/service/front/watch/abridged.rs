@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::cursor::{LOST, UNWATCHED};
+use super::revisions::{LOST, UNWATCHED};
 use crate::{
     api::watch::{BadToken, RangeMap, Token, seal, unseal},
     wire::Span,

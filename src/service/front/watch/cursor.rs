@@ -6,7 +6,10 @@ use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 
-use super::abridged::{ID_BYTES_MAX, IsBoundary, fit};
+use super::{
+    abridged::{ID_BYTES_MAX, IsBoundary, fit},
+    revisions::{LOST, UNWATCHED},
+};
 use crate::{
     api::watch::{Event, Token},
     planted::{Bug, planted},
@@ -15,11 +18,6 @@ use crate::{
     types::KeyRange,
     wire::Span,
 };
-
-/// The revision of keys that the user could not read when the watch began. No change is later.
-pub(super) const UNWATCHED: u64 = u64::MAX;
-/// The revision of keys whose position is unknown. No shard has it, so a watcher that resumes there must read again.
-pub(super) const LOST: u64 = UNWATCHED - 1;
 
 /// A longer event is shared with the other watchers, and not copied.
 const COPIED_BYTES_MAX: usize = 2 << 10;

@@ -7,6 +7,7 @@
 mod abridged;
 mod cursor;
 mod places;
+mod revisions;
 #[cfg(test)]
 mod tests;
 mod watcher;
@@ -15,7 +16,10 @@ pub(crate) use abridged::Abridged;
 pub(super) use places::Watches;
 pub(crate) use watcher::Watcher;
 
-use self::cursor::{Cursor, LOST, UNWATCHED, joined};
+use self::{
+    cursor::{Cursor, joined},
+    revisions::{LOST, UNWATCHED},
+};
 use super::{Caller, Front};
 use crate::{
     api::watch::{Event, RangeMap, Token},
