@@ -4,7 +4,6 @@ use std::ops::RangeInclusive;
 
 use strum::IntoEnumIterator;
 
-use super::resp::Reply;
 use crate::probe::probe_each;
 
 /// The name of a command, which is read from capitals.
@@ -158,7 +157,7 @@ impl Name {
     }
 
     /// Counts the command as served, unless its reply is an error.
-    pub fn probe(self, reply: &Reply) {
-        probe_each!(!matches!(reply, Reply::Error(_)), "Redis serves", self, Name::iter());
+    pub fn probe(self, is_error: bool) {
+        probe_each!(!is_error, "Redis serves", self, Name::iter());
     }
 }

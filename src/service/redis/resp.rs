@@ -276,6 +276,10 @@ impl Reply {
             }
         }
     }
+
+    pub fn is_error(&self) -> bool {
+        matches!(self, Reply::Error(_))
+    }
 }
 
 #[cfg(test)]

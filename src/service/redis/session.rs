@@ -189,7 +189,7 @@ impl<E: Env> Session<E> {
             self.note_failure(name, failure);
         }
         let held = result.unwrap_or_else(|failure| batch.error(&failure).into());
-        name.probe(&held.reply);
+        name.probe(held.reply.is_error());
         if matches!(name, Name::Auth | Name::Hello | Name::Reset) {
             batch.front = self.front();
             if matches!(&held.reply, Reply::Error(why) if why.starts_with("WRONGPASS")) {

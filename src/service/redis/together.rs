@@ -82,7 +82,7 @@ impl Together {
             let mut longest = 1;
             while let Some(held) = replies.get_mut(next).and_then(Option::take) {
                 let name = self.commands[next].0;
-                name.probe(&held.reply);
+                name.probe(held.reply.is_error());
                 if matches!(name, Name::Get | Name::Mget) {
                     batch.note_read(&held.reply);
                 }
