@@ -121,6 +121,7 @@ fn too_many_keys_are_refused_or_written_one_by_one() {
     for first in [&["MSET"][..], &["WATCH"], &["EVAL", "return", "100000"]] {
         assert!(ask(&mut line, &with(first, 100_000)).ends_with("or 65536 arguments\r\n"));
     }
+    assert_eq!(transaction(&mut line, "SET a 1", &[], 0), "*-1\r\n", "the WATCH has failed");
     begins(&ask(&mut line, &with(&["MSETNX"], 2050)), "-ERR nothing is done: a transaction has 1025 keys");
     begins(
         &ask(&mut line, &with(&["EVAL", "return", "1025"], 1025)),
