@@ -27,6 +27,7 @@ mod merges;
 mod metrics;
 mod openapi;
 mod operators;
+mod outages;
 mod outdated;
 mod preflight;
 mod program_failures;

@@ -21,11 +21,13 @@ mod routes;
 mod rpc;
 mod silence;
 mod slow;
+mod successor;
 pub(crate) mod txn;
 pub(crate) mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -37,7 +39,10 @@ use cursors::Cursors;
 pub(crate) use cursors::ScanPosition;
 use detours::Detours;
 pub use discovery::Discovery;
-use futures_util::FutureExt;
+use futures_util::{
+    FutureExt,
+    future::{Either, select},
+};
 use piggyback::Piggyback;
 pub use prophet::ProphetClient;
 pub use ready::Check;
@@ -46,13 +51,14 @@ pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, Rpc};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
+use successor::{SEARCH_AFTER, Searches};
 
 pub use crate::api::recovery::Fate;
 #[doc(hidden)]
 pub use crate::coordinator::recovery::Preview;
 use crate::{
     client::Failure,
-    env::{Backoff, Channel, Env},
+    env::{Backoff, Channel, Env, within},
     planted::{Bug, planted},
     probe::probe,
     types::{
@@ -101,6 +107,7 @@ struct State {
     followers_behind: BTreeMap<ShardId, Instant>,
     rotation: Rotation,
     answers: Answers,
+    searches: Searches,
     /// The time of the last request for routes.
     refreshed: Option<Instant>,
     /// Whether routes are being asked for.
@@ -252,12 +259,17 @@ impl<E: Env> Router<E> {
 
     /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
     pub fn execute(&self, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
-        self.execute_within(op, None).map(|result| result.map(|(answer, _)| answer))
+        self.execute_within(op, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
     }
 
     /// As [`Self::execute`], with another deadline if one is given. The flag says whether a try before the last one may
-    /// have happened.
-    async fn execute_within(&self, op: Op, deadline: Option<Instant>) -> Result<(Answer, bool), Failure> {
+    /// have happened. No retry begins after `retry_time`.
+    async fn execute_within(
+        &self,
+        op: Op,
+        deadline: Option<Instant>,
+        retry_time: Duration,
+    ) -> Result<(Answer, bool), Failure> {
         self.demand_version(op.since())?;
         if self.piggyback.hurry() {
             self.env.let_others_run().await;
@@ -265,7 +277,7 @@ impl<E: Env> Router<E> {
         let began = self.env.now();
         let why = "no route to the key's shard is known yet".into();
         let mut tries = Tries { may_be_done: false, began, last_try: began, count: 0, why };
-        let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), &mut tries).await;
+        let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
         self.log_if_slow(&op, &tries);
         match result {
             Ok(answer) => Ok((answer, tries.may_be_done)),
@@ -274,11 +286,17 @@ impl<E: Env> Router<E> {
         }
     }
 
-    async fn try_until_done(&self, op: &Op, deadline: Instant, tries: &mut Tries) -> Result<Answer, Failure> {
+    async fn try_until_done(
+        &self,
+        op: &Op,
+        deadline: Instant,
+        retry_time: Duration,
+        tries: &mut Tries,
+    ) -> Result<Answer, Failure> {
         let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         loop {
             let now = self.env.now();
-            if now >= deadline {
+            if now >= deadline || tries.count > 0 && now.since(tries.began) >= retry_time {
                 return Err(Failure::NotNow(self.too_late(op, &tries.why)));
             }
             tries.last_try = now;
@@ -384,10 +402,20 @@ impl<E: Env> Router<E> {
         now: Instant,
         left: Duration,
     ) -> Next {
-        // A retried write would queue behind the original, so the first try gets all the time.
+        // A retried write would queue behind the original, so a try gets all the time while its store leads.
         let timeout = if op.is_read() { self.read_timeout(left) } else { left };
         let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
-        let answer = self.detours.call(address, Forwarded::Data(request), timeout).await;
+        let mut call = pin!(self.detours.call(address, Forwarded::Data(request), timeout));
+        let answer = if !successor::can_answer(op) {
+            call.await
+        } else if let Some(answer) = within(&self.env, SEARCH_AFTER, &mut call).await {
+            answer
+        } else {
+            match select(call, Box::pin(self.await_successor(op.key(), peer.store))).await {
+                Either::Left((answer, _)) => answer,
+                Either::Right(_) => Err(CallError::Lost),
+            }
+        };
         match answer {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
             Ok(_) => Next::Later(format!("{} sent a reply of an unexpected type", peer.store)),

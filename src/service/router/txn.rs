@@ -1,6 +1,6 @@
 //! Routes the commands of transactions, and groups their keys by shard.
 
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -20,7 +20,17 @@ impl<E: Env> Router<E> {
         op: impl Into<Arc<TxnOp>>,
         deadline: Instant,
     ) -> impl Future<Output = Result<(TxnAnswer, bool), Failure>> {
-        self.execute_within(Op::Txn(op.into()), Some(deadline)).map(|result| match result? {
+        self.ask_shard_briefly(op, Duration::MAX, deadline)
+    }
+
+    /// As [`Self::ask_shard`], but no retry begins after `retry_time`. A try under way has until `deadline`.
+    pub(crate) fn ask_shard_briefly(
+        &self,
+        op: impl Into<Arc<TxnOp>>,
+        retry_time: Duration,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(TxnAnswer, bool), Failure>> {
+        self.execute_within(Op::Txn(op.into()), Some(deadline), retry_time).map(|result| match result? {
             (Answer::Txn(answer), may_be_done) => Ok((answer, may_be_done)),
             _ => Err(unexpected()),
         })
@@ -28,7 +38,7 @@ impl<E: Env> Router<E> {
 
     /// As [`Self::execute`], with the deadline of a transaction.
     pub(crate) async fn execute_until(&self, op: Op, deadline: Instant) -> Result<Answer, Failure> {
-        Ok(self.execute_within(op, Some(deadline)).await?.0)
+        Ok(self.execute_within(op, Some(deadline), Duration::MAX).await?.0)
     }
 
     /// The shard of `key`, as far as the routes are known.

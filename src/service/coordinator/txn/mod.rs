@@ -18,7 +18,7 @@ use bytes::Bytes;
 use overdue::{OverdueLocks, Target};
 pub(crate) use settle::SHARDS_AT_ONCE;
 use settle::{End, Ends, Settler};
-use stalls::Stalls;
+use stalls::{SHARD_TIMEOUT, Stalls};
 
 use crate::{
     client::Failure,
@@ -192,7 +192,7 @@ impl<E: Env> TxnCoordinator<E> {
     ) -> Result<Option<Ran>, Failure> {
         own.may_be_decided = true;
         let commit = TxnOp::Commit(own.holder.clone(), program, held);
-        let answer = self.router.ask_shard(commit, deadline).await;
+        let answer = self.router.ask_shard_briefly(commit, SHARD_TIMEOUT, deadline).await;
         own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
         probe!(own.may_be_decided, "the answer to a commit in one command is lost");
         if matches!(answer, Err(Failure::NotNow(_))) && self.router.env().now() < deadline {

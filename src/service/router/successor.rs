@@ -1,0 +1,91 @@
+//! Leaves a leader that was replaced while it had a request. A paused leader neither answers nor breaks its
+//! connections, so the request would use up its deadline there, although the new leader could answer it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+
+use super::{Router, lock};
+use crate::{
+    env::Env,
+    types::{ClusterVersion, Instant, ShardId, StoreId},
+    wire::{DataReply, DataRequest, Forwarded, Op, Response, TxnOp},
+};
+
+/// A request that takes longer begins to look for another leader.
+pub(super) const SEARCH_AFTER: Duration = Duration::from_millis(300);
+/// It looks at the routes at this interval, and a node asks the replicas of a shard no more often.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// The time for a replica to name its leader.
+const TIMEOUT: Duration = Duration::from_millis(400);
+
+/// The shards whose replicas were asked for their leader within [`INTERVAL`].
+#[derive(Default)]
+pub(super) struct Searches(BTreeMap<ShardId, Instant>);
+
+impl Searches {
+    fn may_ask(&mut self, shard: ShardId, now: Instant) -> bool {
+        let is_recent = |asked: &Instant| now.since(*asked) < INTERVAL;
+        if self.0.get(&shard).is_some_and(is_recent) {
+            return false;
+        }
+        self.0.retain(|_, asked| is_recent(asked));
+        self.0.insert(shard, now);
+        true
+    }
+}
+
+/// Whether the next leader can tell the outcome of this request. For any other write a late answer is the only hope.
+pub(super) fn can_answer(op: &Op) -> bool {
+    match op {
+        Op::Txn(step) => op.may_repeat() || step.is_swap(),
+        Op::Write(_) => op.may_repeat(),
+        _ => false,
+    }
+}
+
+impl<E: Env> Router<E> {
+    /// Returns when a store other than `old` is known to lead the shard of `key`.
+    pub(super) async fn await_successor(&self, key: &[u8], old: StoreId) {
+        let leader = || lock(&self.state).cache.find(key).and_then(|route| route.leader);
+        for turn in 0.. {
+            self.ask_for_leader(key, old, turn).await;
+            if leader().is_some_and(|leader| leader.store != old) {
+                return;
+            }
+            self.env.sleep(INTERVAL).await;
+        }
+    }
+
+    /// Sends a read to another replica, which either leads or names its leader. Prophet would learn of it too late.
+    async fn ask_for_leader(&self, key: &[u8], old: StoreId, turn: usize) -> Option<()> {
+        let is_possible = self.knows(ClusterVersion::TRANSACTIONS);
+        let route = {
+            let mut state = lock(&self.state);
+            let route = state.cache.share_before(key)?.clone();
+            // A replica on this node reports each new leader by itself.
+            let is_needed = route.shard.peer_on(state.store).is_none();
+            (is_possible && is_needed && state.searches.may_ask(route.shard.id, self.env.now())).then_some(route)?
+        };
+        let others: Vec<_> = route.shard.peers.iter().filter(|peer| peer.store != old).collect();
+        let peer = others[turn.checked_rem(others.len())?];
+        let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
+        let op = Op::Txn(TxnOp::Look(vec![(Bytes::copy_from_slice(key), false)]).into());
+        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout: TIMEOUT, op };
+        let answer = self.detours.call(&address, Forwarded::Data(request), TIMEOUT).await.ok()?;
+        let mut state = lock(&self.state);
+        match answer {
+            Response::Data(DataReply::Done(_)) => {
+                state.forget_leader_on(&route, old);
+                state.cache.learn_leader(route.shard.id, peer.replica);
+            }
+            Response::Data(DataReply::Refused(refusal)) => {
+                for route in refusal.routes() {
+                    state.cache.learn(route);
+                }
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
