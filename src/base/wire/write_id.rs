@@ -38,6 +38,11 @@ impl Sequence {
         let session = NonZeroU64::new(xxh3_64(session)).unwrap_or(NonZeroU64::MIN);
         Sequence { user: xxh3_64(user.as_bytes()), session, number }
     }
+
+    /// The same write, through a node that knows no users or asks for no tokens.
+    pub fn anonymous(self) -> Sequence {
+        Sequence { user: xxh3_64(b""), ..self }
+    }
 }
 
 impl WriteId {
@@ -48,7 +53,8 @@ impl WriteId {
 
     /// The id of `request` at its place in a session, which the shard remembers.
     pub fn in_session(sequence: Sequence, request: &impl Serialize) -> WriteId {
-        WriteId { hash: xxh3_128(&encode(&(sequence, request))).to_be_bytes(), sequence: Some(sequence) }
+        // Two nodes may disagree about the user of one client, and its retry must have the same hash.
+        WriteId { hash: xxh3_128(&encode(&(sequence.anonymous(), request))).to_be_bytes(), sequence: Some(sequence) }
     }
 
     /// Its hash, which differs for any other write of the same key.

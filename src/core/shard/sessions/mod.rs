@@ -42,6 +42,8 @@ pub(super) struct Sessions {
     highest: u64,
     /// The shard's time at the last pruning.
     pruned_at: u64,
+    /// Whether a user has written in a session. Until then an anonymous write needs no scan.
+    has_users: bool,
 }
 
 impl Sessions {
@@ -57,21 +59,40 @@ impl Sessions {
         hash: [u8; 16],
         batch: &Batch,
     ) -> Result<Result<Option<Judged>, StaleNumber>, EngineError> {
-        let owner = Owner::of(sequence);
-        let last = rows::get(shard, owner, batch)?;
-        let last = if planted(Bug::ForgetWriteIds) { None } else { last };
-        if let Some((_, judged)) = last.and_then(|last| last.result).filter(|(known, _)| *known == hash) {
+        let entries = self.binding_entries(shard, sequence, batch)?;
+        let entries = if planted(Bug::ForgetWriteIds) { Vec::new() } else { entries };
+        if let Some((_, judged)) = entries.iter().filter_map(|entry| entry.result).find(|(known, _)| *known == hash) {
             probe!("a retry in a session meets the result of its first try");
             return Ok(Ok(Some(judged)));
         }
         // The floors count for a known session too. A merged neighbour may have expired a later number of it.
-        let user_floor = rows::get(shard, owner.floor(), batch)?;
-        let used = last.into_iter().chain(user_floor).map(|entry| entry.number).fold(self.floor, u64::max);
+        let used = entries.iter().map(|entry| entry.number).fold(self.floor, u64::max);
         if sequence.number <= used {
             probe!("a shard refuses an old number of a session");
             return Ok(Err(StaleNumber { next: used.saturating_add(1) }));
         }
         Ok(Ok(None))
+    }
+
+    /// The last writes and the floors under which an earlier try may be remembered.
+    ///
+    /// Nodes hear of the cluster's first user at different times, so one try of a write may be anonymous and the next
+    /// one a user's, or the reverse. An anonymous caller has all rights, so it may share the sessions of every user.
+    fn binding_entries(&self, shard: ShardId, sequence: Sequence, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
+        let own = Owner::of(sequence);
+        let anonymous = Owner::of(sequence.anonymous());
+        let mut entries = Vec::new();
+        for (own, anonymous) in [(own, anonymous), (own.floor(), anonymous.floor())] {
+            if own != anonymous {
+                entries.extend(rows::get(shard, own, batch)?);
+                entries.extend(rows::get(shard, anonymous, batch)?);
+            } else if self.has_users {
+                entries.extend(rows::of_all_users(shard, own, batch)?);
+            } else {
+                entries.extend(rows::get(shard, own, batch)?);
+            }
+        }
+        Ok(entries)
     }
 
     /// Remembers the hash and the result of a write that is executed at `time`.
@@ -90,6 +111,7 @@ impl Sessions {
             return Ok(());
         }
         self.highest = self.highest.max(sequence.number);
+        self.has_users |= sequence != sequence.anonymous();
         self.change(shard, owner, last, Some(Entry { number: sequence.number, time, result: Some(result) }), batch);
         if self.entries >= ENTRIES_MAX || time >= self.pruned_at.saturating_add(PRUNE_MILLIS) {
             self.add_and_prune(shard, SessionTable::default(), time, batch)?;
@@ -112,6 +134,7 @@ impl Sessions {
         probe!("a merge carries client sessions");
         self.floor = self.floor.max(other.floor);
         self.highest = self.highest.max(other.highest);
+        self.has_users |= other.has_users;
         self.add_and_prune(shard, table, time, batch)
     }
 

@@ -9,18 +9,18 @@ use crate::{
     wire::{decode, encode},
 };
 
-/// Shard, user and session follow this in [`Table::Meta`], which files of all formats have.
+/// Shard, session and user follow this in [`Table::Meta`], which files of all formats have.
 const PREFIX: &[u8] = b"session/";
 
 fn key(shard: ShardId, owner: Owner) -> Vec<u8> {
-    [PREFIX, [shard.0, owner.user, owner.session].map(u64::to_be_bytes).as_flattened()].concat()
+    [PREFIX, [shard.0, owner.session, owner.user].map(u64::to_be_bytes).as_flattened()].concat()
 }
 
 fn parse(key: &[u8]) -> Result<(ShardId, Owner), EngineError> {
-    let Some((&[shard, user, session], [])) = key.strip_prefix(PREFIX).map(<[u8]>::as_chunks) else {
+    let Some((&[shard, session, user], [])) = key.strip_prefix(PREFIX).map(<[u8]>::as_chunks) else {
         return Err(EngineError::Damaged(format!("the key of a client session has {} bytes", key.len())));
     };
-    let [shard, user, session] = [shard, user, session].map(u64::from_be_bytes);
+    let [shard, session, user] = [shard, session, user].map(u64::from_be_bytes);
     Ok((ShardId(shard), Owner { user, session }))
 }
 
@@ -36,6 +36,13 @@ pub(super) fn hash(owner: Owner, entry: Entry) -> u64 {
 
 pub(super) fn get(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Option<Entry>, EngineError> {
     Ok(batch.get(Table::Meta, &key(shard, owner))?.map(|row| decode(&row)).transpose()?)
+}
+
+/// The entries that have the session of `owner`, whoever their user is.
+pub(super) fn of_all_users(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
+    let [start, mut end] = [0, u64::MAX].map(|user| key(shard, Owner { user, ..owner }));
+    end.push(0);
+    batch.scan(Table::Meta, &start, &end)?.map(|row| Ok(decode(&row?.1)?)).collect()
 }
 
 pub(super) fn put(shard: ShardId, owner: Owner, entry: Option<Entry>, batch: &mut Batch) {

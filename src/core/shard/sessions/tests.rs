@@ -44,9 +44,12 @@ fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
         let mut time = 1;
         for step in 1..300 {
             if step % 4 == 1 {
-                sent.push((rng.below(4), Sequence::new("user", &[rng.below(3) as u8], step)));
+                sent.push((rng.below(4), rng.below(3) as u8, step));
             }
-            let (key, sequence) = sent[sent.len().saturating_sub(1 + rng.below(8) as usize)];
+            let (key, session, number) = sent[sent.len().saturating_sub(1 + rng.below(8) as usize)];
+            // Each try may come through a node that has not heard of any user yet.
+            let user = if seed % 2 == 1 && rng.chance(0.5) { "" } else { "user" };
+            let sequence = Sequence::new(user, &[session], number);
             let (&first, shard) = by_first_key.range_mut(..=key).next_back().unwrap();
             match rng.below(8) {
                 0 => time += rng.below(2 * IDLE_MILLIS),
