@@ -18,9 +18,7 @@ impl KvMachine {
     ) -> Result<Result<Option<Judged>, Reply>, EngineError> {
         let Some(id) = id else { return Ok(Ok(None)) };
         let Some(sequence) = id.sequence() else {
-            let mut writes = writes.clone();
-            writes.forget(self.time);
-            return Ok(writes.find(id).map_err(Reply::KeyIsBusy));
+            return Ok(writes.find(id, self.time).map_err(Reply::KeyIsBusy));
         };
         let found = self.sessions.find(self.shard.id, sequence, id.bytes(), batch)?;
         Ok(found.map_err(|stale| Reply::Invalid(stale.to_string())))

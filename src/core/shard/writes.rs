@@ -45,11 +45,12 @@ impl RecentWrites {
         self.0.retain(|write| write.until >= time);
     }
 
-    /// The result of the write with this id, if it is remembered. The error says that there is no space for another.
-    pub fn find(&self, id: WriteId) -> Result<Option<Judged>, String> {
-        let found = self.0.iter().find(|write| write.id == id);
+    /// The result of the write with this id, if it is remembered at `time`. The error says that no other fits.
+    pub fn find(&self, id: WriteId, time: u64) -> Result<Option<Judged>, String> {
+        let remembered = || self.0.iter().filter(|write| write.until >= time);
+        let found = remembered().find(|write| write.id == id);
         let found = if planted(Bug::ForgetWriteIds) { None } else { found };
-        if found.is_none() && self.0.len() >= WRITES_MAX {
+        if found.is_none() && remembered().count() >= WRITES_MAX {
             let why = "in ten minutes a key takes no more writes with an Idempotency-Key; others are possible";
             return Err(format!("this would be number {}: {why}", WRITES_MAX + 1));
         }
@@ -73,10 +74,11 @@ mod tests {
         let id = |number: usize| Write::plain("key".into(), Edit::Remove).once(&number.to_be_bytes()).id.unwrap();
         let judged = |version| Judged { is_done: true, version: Some(version) };
         (0..WRITES_MAX).for_each(|number| writes.add(id(number), judged(number as u64), number as u64));
-        assert!(writes.find(id(WRITES_MAX)).unwrap_err().contains("number 257"));
-        assert_eq!(writes.find(id(7)), Ok(Some(judged(7))));
+        assert!(writes.find(id(WRITES_MAX), 0).unwrap_err().contains("number 257"));
+        assert_eq!(writes.find(id(7), 0), Ok(Some(judged(7))));
+        assert_eq!(writes.find(id(6), MILLIS + 7), Ok(None));
         writes.forget(MILLIS + 7);
-        assert_eq!((writes.find(id(6)), writes.find(id(7))), (Ok(None), Ok(Some(judged(7)))));
+        assert_eq!((writes.find(id(6), 0), writes.find(id(7), 0)), (Ok(None), Ok(Some(judged(7)))));
         writes.forget(writes.until().unwrap() + 1);
         assert!(writes.is_empty());
     }

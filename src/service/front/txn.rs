@@ -49,14 +49,8 @@ enum Short {
 }
 
 impl<E: Env> Front<E> {
-    /// Runs a program. With a `name`, a copy of the request changes nothing.
-    pub async fn transact(&self, program: Program, name: Option<&[u8]>) -> Result<Ran, Failure> {
-        let id = name.map(|name| program.id(name));
-        self.transact_as(program, id).await
-    }
-
     /// Runs a program. With an `id`, a copy of the request changes nothing.
-    pub(crate) async fn transact_as(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
+    pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
         let run = Arc::new(TxnOp::Run(program, id));
         let is_one_command = self.check_program(program_of(&run))?;
         self.measured("txn", self.run(&run, id, is_one_command)).await

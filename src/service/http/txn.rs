@@ -37,7 +37,7 @@ pub(super) async fn txn<E: Env>(front: &Front<E>, head: &Parts, body: Body) -> R
         Some(session) => Some(WriteId::in_session(session.sequence(&front.caller, front.env.unix_time())?, &program)),
         None => name.map(|name| program.id(name.as_bytes())),
     };
-    let ran = front.transact_as(program, id).await?;
+    let ran = front.transact(program, id).await?;
     let kinds = if ran.is_then { then } else { otherwise };
     answer(front, ran, &kinds).map_err(|full| match kinds.has_write {
         // The status 503 would say that it did not happen.
