@@ -19,6 +19,8 @@ if [ "${1:-}" = soak ]; then
     command -v jq >/dev/null || missing+=(jq)
     # Clients and a server to compare with.
     command -v redis-server >/dev/null || missing+=(redis-server redis-tools)
+    # A proxy in front of the console and of watches.
+    PATH=$PATH:/usr/sbin command -v nginx >/dev/null || missing+=(nginx)
     # Runs the tests of Redis.
     command -v tclsh >/dev/null || missing+=(tcl)
     # Stores that the simulator finds stale, or not.
