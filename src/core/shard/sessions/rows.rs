@@ -38,7 +38,7 @@ pub(super) fn get(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Option<
     Ok(batch.get(Table::Meta, &key(shard, owner))?.map(|row| decode(&row)).transpose()?)
 }
 
-/// The entries that have the session of `owner`, whoever their user is.
+/// The entries of all users for the session of `owner`.
 pub(super) fn of_all_users(shard: ShardId, owner: Owner, batch: &Batch) -> Result<Vec<Entry>, EngineError> {
     let [start, mut end] = [0, u64::MAX].map(|user| key(shard, Owner { user, ..owner }));
     end.push(0);

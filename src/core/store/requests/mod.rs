@@ -200,7 +200,8 @@ impl Store {
         self.with_group(shard, |group| group.propose(token, &command)).unwrap_or(Err(Refused::NotLeader))?;
         self.dirty.insert(shard);
         if planted(Bug::AcknowledgeBeforeCommit) {
-            let is_plain = matches!(command, Command::Write(..));
+            let is_plain =
+                matches!(&command, Command::Write(write, _) if write.id.is_none_or(|id| id.is_kept_in_row()));
             if is_plain {
                 self.out.reply(ticket, DataReply::Done(Answer::Written(Written::DONE)));
                 return Ok(());
