@@ -263,7 +263,17 @@ impl<E: Env> Session<E> {
         let Some(commands) = self.queue.take().and_then(Queue::into_commands) else {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         };
-        let Some(watched) = watched else { return Ok(Reply::NilList.into()) };
+        let Some(watched) = watched else {
+            // Nil invites a retry, which cannot help commands that the user may not run.
+            for command in &commands {
+                if let Command::OnKeys(_, command) = command {
+                    command
+                        .uses()
+                        .try_for_each(|(key, key_use)| batch.front.caller.demand_key(key, !key_use.may_write))?;
+                }
+            }
+            return Ok(Reply::NilList.into());
+        };
         let name = self.name.clone();
         let is_other_database = self.database.is_other;
         let replies_max = self.front.limits.body_bytes_max;
