@@ -29,6 +29,10 @@ impl<E: Env> Front<E> {
         // The ids of older builds name no owner.
         let is_foreign = self.router.knows(ClusterVersion::SESSIONS) && !cut.is_of(name);
         if is_foreign && self.caller.demand(Role::Admin).is_err() {
+            // No `End` is sent, since a silent store may still have the cut.
+            if self.cuts.is_over(cut).await {
+                return Ok(());
+            }
             return Err(Failure::Denied(format!("the cut of another user may not be ended, by the user {name:?}")));
         }
         self.cuts.end(cut);

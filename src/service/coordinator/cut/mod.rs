@@ -123,6 +123,12 @@ impl<E: Env> CutCoordinator<E> {
         Ok(cut)
     }
 
+    /// Whether no store that answers has the cut.
+    pub async fn is_over(&self, cut: CutId) -> bool {
+        let replies = self.step_stores(&self.router.store_addresses(), cut, CutStep::Pieces, PATIENCE).await;
+        replies.iter().flatten().all(|reply| matches!(reply, CutReply::Over))
+    }
+
     /// Lets the stores give up their views.
     pub fn end(&self, cut: CutId) {
         lock(&self.known).remove(cut);
