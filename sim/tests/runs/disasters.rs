@@ -33,7 +33,11 @@ pub fn the_last_member_has_missed_moves() {
     let knobs = Knobs { seed, clients: 2, replicas: 3, ages: false, migrates: false, ..knobs };
     let knobs = Knobs { merge_after: millis(0), split_load: 0, deletes_ranges: false, watches: 0, ..knobs };
     let knobs = Knobs { workloads: BTreeSet::new(), last_faults: Vec::new(), ..knobs };
-    // With this pick the administrator asks the member that was away.
-    let disaster = LoseMajority { pick: 0, loss: Loss::Forgotten, down: millis(161) };
-    at_least(&must_hold(knobs, Plan::empty(secs(40)).with(secs(8), disaster)), "majorities lost: forgotten", 1);
+    // Each further shard is another chance for a stale route to give a wrong fate.
+    let wider = Knobs { shards: 16, keys: 32, peer_down_time: secs(1800), ..knobs.clone() };
+    for knobs in [wider, knobs] {
+        // With this pick the administrator asks the member that was away.
+        let disaster = LoseMajority { pick: 0, loss: Loss::Forgotten, down: millis(161) };
+        at_least(&must_hold(knobs, Plan::empty(secs(40)).with(secs(8), disaster)), "majorities lost: forgotten", 1);
+    }
 }
