@@ -83,8 +83,8 @@ fn is_of_another_site(headers: &HeaderMap) -> bool {
 /// The role that a request needs; `None` if every client may send it. The keys of a client's request are checked later.
 fn role(method: &Method, path: &str) -> Option<Role> {
     match path {
-        // Load balancers have no token.
-        "/health" | "/ready" => None,
+        // Load balancers have no token, and any client asks whether the cluster has sessions.
+        "/health" | "/ready" | "/version" => None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Some(Role::Client),
         "/watch" | "/delete-range" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
