@@ -128,7 +128,7 @@ impl Disaster {
 
     async fn ask_as_leaver(&self, node: usize) -> Option<u16> {
         let address = format!("{LEAVER}@{}", self.world.http_address(node));
-        Call::get("/version").at(&self.world, address, PATIENCE).await.status()
+        Call::get("/metrics").at(&self.world, address, PATIENCE).await.status()
     }
 
     /// Makes the changes that the cluster can make in time. True if the other node refuses the removed user.
