@@ -37,7 +37,7 @@ impl Database {
         }
     }
 
-    /// Whether the connection may delete all keys.
+    /// Whether the connection may use `FLUSHDB`.
     pub fn check_flush<E: Env>(&self, front: &Front<E>) -> Result<(), Failure> {
         if !self.is_other {
             return Ok(());

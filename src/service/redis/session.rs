@@ -333,7 +333,10 @@ impl<E: Env> Session<E> {
             }
             (Name::Scan, [cursor, options @ ..]) => batch.with_memory(|| self.scan(batch, cursor, options)).await,
             (Name::FlushDb | Name::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
-                self.database.check_flush(&batch.front)?;
+                // `FLUSHALL` means all databases, whichever one is selected.
+                if name == Name::FlushDb {
+                    self.database.check_flush(&batch.front)?;
+                }
                 all_keys::flush(&batch.front).await.map(Held::from)
             }
             _ => Ok(Reply::Error(SYNTAX.into()).into()),
