@@ -41,10 +41,6 @@ fn scripts_count_once_while_their_leader_is_paused() {
     let folder = Folder::new();
     // One of the nodes that are asked has no replica, and must search for the next leader.
     let nodes = cluster(&folder, 4, 3);
-    // Only Prophet hands out addresses, and its node may be the one that pauses.
-    within("the nodes know each other", || {
-        nodes.iter().all(|node| node.log().matches("a store is known").count() >= nodes.len())
-    });
     let leading = leader(&shards(&nodes[0])[0]);
     let (paused, asked): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| Some(store_of(node)) == leading);
     let (is_paused, calls) = (AtomicBool::new(false), AtomicU64::new(0));

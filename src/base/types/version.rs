@@ -45,7 +45,8 @@ impl ClusterVersion {
     /// Transactions share their last writes: `wire::TxnOp::SettleMany`.
     pub const SHARED_ENDS: ClusterVersion = ClusterVersion(11);
 
-    /// Client sessions, `wire::TxnOp::Inquire`, cursors and watch tokens that name their node, and data format 13.
+    /// Client sessions, `wire::TxnOp::Inquire`, cursors and watch tokens that name their node,
+    /// `wire::Body::AskAddresses`, and data format 13.
     pub const SESSIONS: ClusterVersion = ClusterVersion(12);
 
     /// The newest version that this build knows.

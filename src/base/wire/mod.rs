@@ -134,6 +134,11 @@ pub enum Body {
     Confirm(Vec<Confirmation>),
     /// Raft messages of several shards. Since [`crate::types::ClusterVersion::DIRECT_READS`].
     Rafts(Vec<RaftMessage>),
+    /// Asks a store for its addresses, over the connection that the store has dialled. Since
+    /// [`crate::types::ClusterVersion::SESSIONS`].
+    AskAddresses,
+    /// The answer: the sending store, as Prophet described it last.
+    Addresses(Box<StoreInfo>),
 }
 
 impl Body {

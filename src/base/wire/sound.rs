@@ -27,6 +27,8 @@ impl Body {
             Body::MemberCalls { from, .. } => known_member(from),
             Body::Chunk(chunk) => raft(&chunk.head),
             Body::Removed(known) => removal(known),
+            Body::Addresses(own) => store(own),
+            Body::AskAddresses => true,
             Body::ChunkAck(_) | Body::Alive { .. } | Body::Confirm(_) | Body::MemberRemoved(_) => true,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => data_request(request),

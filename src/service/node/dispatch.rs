@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
 use super::{
+    addresses,
     cold::Cold,
     dedup::{Dedup, Origin},
     forward::Forwarder,
@@ -171,8 +172,11 @@ impl<E: Env> Dispatcher<E> {
                 self.parts.inboxes.to_store(store::Input::Removed(removal));
             }
             (Channel::Raft | Channel::Bulk, Body::Alive { without }) => {
+                addresses::ask_if_unknown(&self.parts, sender.identity, &via);
                 self.parts.inboxes.to_store(store::Input::Alive { store: sender.identity.store, without });
             }
+            (Channel::Raft, Body::AskAddresses) => addresses::answer(&self.parts, &via),
+            (Channel::Raft, Body::Addresses(store)) => addresses::learn(&self.parts, sender.identity, *store),
             (Channel::Raft, Body::Confirm(confirmations)) => {
                 self.parts.inboxes.to_store(store::Input::Confirm { store: sender.identity.store, confirmations });
             }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 use super::{
-    NodeError, ballast,
+    NodeError, addresses, ballast,
     folder::{STORE_FILE, save_address_book},
     parts::Parts,
     prophet::check_cluster,
@@ -67,7 +67,7 @@ impl<E: Env> HeartbeatClient<E> {
                     // The users let clients in, and the store's id lets a restart skip this. Both need the version.
                     self.save_version(version).await?;
                     // Without users it registers again, since a member that goes on alone may lack the registration.
-                    if users::learn(&self.parts, version).await? {
+                    if users::learn(&self.parts, version).await? && addresses::save_all(&self.parts).await? {
                         self.registered(cluster, store, version).await?;
                         return Ok((cluster, store));
                     }

@@ -5,6 +5,7 @@
 //! - a node that was called by a running cluster never founds another one;
 //! - a disk that fails or hangs ends the node.
 
+mod addresses;
 mod ballast;
 mod checkup;
 mod cold;

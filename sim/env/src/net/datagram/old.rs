@@ -137,8 +137,8 @@ fn topic(arrival: &Arrival, body: &Body) -> Option<Topic> {
         Body::Request { request: Request::Data(request), .. } => {
             (request.shard, if request.op.is_read() { Kind::Read } else { Kind::Write })
         }
-        Body::Request { .. } | Body::MemberCalls { .. } => call(false),
-        Body::Response { .. } => call(true),
+        Body::Request { .. } | Body::MemberCalls { .. } | Body::AskAddresses => call(false),
+        Body::Response { .. } | Body::Addresses(_) => call(true),
     };
     Some((arrival.from, shard, kind))
 }

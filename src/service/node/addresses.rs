@@ -1,0 +1,59 @@
+//! Lets the voters of a shard find each other without Prophet, which may fail before its next answer to a heartbeat.
+//!
+//! Of two stores, the one that registered later has the addresses of the other on its disk. If they share a shard it
+//! sends "alive" there, and the other one asks back for the addresses that it lacks.
+
+use super::{NodeError, folder::save_address_book, parts::Parts};
+use crate::{
+    env::{Env, Identity, Network, Via},
+    probe::probe,
+    types::ClusterVersion,
+    wire::{Body, ProphetReply, ProphetRequest, StoreInfo},
+};
+
+/// Makes the addresses of all stores durable, before a new store takes part. False if Prophet does not answer.
+pub(super) async fn save_all<E: Env>(parts: &Parts<E>) -> Result<bool, NodeError> {
+    let Ok(ProphetReply::Cluster { stores, members, .. }) = parts.prophet.ask(ProphetRequest::Cluster).await else {
+        return Ok(false);
+    };
+    let known = {
+        let mut address_book = parts.address_book.lock().expect("no holder panics");
+        address_book.learn(stores, members);
+        address_book.essence()
+    };
+    save_address_book(&parts.env, &parts.engine, &known).await?;
+    Ok(true)
+}
+
+/// Asks a store that has sent "alive" for its addresses, if it is new or has restarted, perhaps at other addresses.
+/// The next "alive" repeats a question that is lost.
+pub(super) fn ask_if_unknown<E: Env>(parts: &Parts<E>, sender: Identity, via: &Via) {
+    let address_book = parts.address_book.lock().expect("no holder panics");
+    let is_known = address_book.stores.get(&sender.store).is_some_and(|known| known.incarnation >= sender.incarnation);
+    let may_ask = address_book.version >= ClusterVersion::SESSIONS;
+    drop(address_book);
+    if may_ask && !is_known {
+        parts.network.reply(via, Body::AskAddresses);
+    }
+}
+
+/// Sends the addresses of this node's store, once Prophet has taken them. Addresses that only this node claims could
+/// be those of an old copy of its folder.
+pub(super) fn answer<E: Env>(parts: &Parts<E>, via: &Via) {
+    let own = parts.address_book.lock().expect("no holder panics").stores.get(&parts.identity.get().store).cloned();
+    if let Some(own) = own {
+        parts.network.reply(via, Body::Addresses(Box::new(own)));
+    }
+}
+
+/// Takes the addresses that a store has sent of itself.
+pub(super) fn learn<E: Env>(parts: &Parts<E>, sender: Identity, store: StoreInfo) {
+    let mut address_book = parts.address_book.lock().expect("no holder panics");
+    let known = address_book.stores.get(&store.id);
+    // Of an incarnation that is known already, Prophet's own word on state and load may be the newer one.
+    let is_news = known.is_none_or(|known| known.incarnation < store.incarnation);
+    if is_news && (store.id, store.node) == (sender.store, sender.node) {
+        probe!(known.is_none(), "a node learns of a new store from that store");
+        address_book.learn(vec![store], Vec::new());
+    }
+}
