@@ -189,13 +189,18 @@ impl World {
     pub async fn think(&self, pause: Duration) {
         let skip = |left: u64| left.checked_sub(1);
         let is_burst = self.0.burst_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok();
-        if self.now() >= *self.flooded() && !is_burst {
+        // A client that finds no node to ask may wait for nothing else, and time would stand still.
+        if self.now() >= *self.flooded() && !is_burst || !self.has_node_to_ask() {
             // Whichever comes first; that it was the time is no error here.
             let _ = time::timeout(pause, self.0.rush.notified()).await;
         }
         while self.now() < self.truth().clients_wait_until {
             time::sleep(WAITING_GLANCE).await;
         }
+    }
+
+    fn has_node_to_ask(&self) -> bool {
+        self.nodes_in(State::Up).into_iter().any(|node| !self.may_have_forgotten(node))
     }
 
     fn flooded(&self) -> MutexGuard<'_, Duration> {
