@@ -130,6 +130,11 @@ impl Trace {
         self.inner().recorded
     }
 
+    /// The time of the last entry, in true nanoseconds.
+    pub fn last_at(&self) -> u64 {
+        self.inner().entries.back().map_or(0, |entry| entry.at)
+    }
+
     /// The last entries.
     pub fn tail(&self) -> Vec<String> {
         let inner = self.inner();

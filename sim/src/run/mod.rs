@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a seed runs on a fresh thread of its own: hash maps draw their keys once a thread, and a bug is planted on one;
-//! - a run ends with a report whatever happens in it, a panic of a node included;
+//! - a run ends with a report whatever happens in it, a panic of a node and an endless loop included;
 //! - the trace is over before anything is checked, and a check adds nothing to it.
 
 mod annex;
@@ -18,6 +18,7 @@ mod migration;
 mod report;
 mod restore;
 mod results;
+mod watchdog;
 
 use std::{
     mem::ManuallyDrop,
@@ -38,8 +39,9 @@ pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict};
 pub use results::{RunResult, json_lines, junit};
 
+use self::watchdog::Watchdog;
 use crate::{
-    check::{Invariant, durable, linear, serving},
+    check::{Invariant, Violation, durable, linear, serving},
     env::{Recording, Trace},
     history::Event,
     knobs::Knobs,
@@ -114,19 +116,48 @@ impl Options {
 /// Runs it, on a thread of its own.
 pub fn run(options: Options) -> Report {
     panic::install();
-    let thread = std::thread::Builder::new().name(format!("seed-{}", options.knobs.seed)).stack_size(16 << 20);
-    let run = thread.spawn(move || run_here(options)).expect("the system has a thread to spare");
-    run.join().unwrap_or_else(|_| std::process::abort())
+    let began = Instant::now();
+    let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
+    let trace = if options.recording { trace.with_recording() } else { trace };
+    let watchdog = Watchdog::new(trace.clone(), watchdog::STUCK_AFTER);
+    let (name, given, traced) = (format!("seed-{}", options.knobs.seed), options.clone(), trace.clone());
+    match watchdog.run(name, move |watchdog| run_here(given, traced, watchdog)) {
+        Some(report) => report,
+        None => stuck(options, &trace, began),
+    }
 }
 
-fn run_here(options: Options) -> Report {
+/// The report of a run whose thread loops. It may hold any lock of the record, so only the trace is read.
+fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
+    let (at, limit) = (Duration::from_nanos(trace.last_at()), watchdog::STUCK_AFTER.as_secs());
+    let last = trace.tail().pop().unwrap_or_default();
+    let message = format!("a task loops without waiting: {limit} s of CPU time have passed since `{}`", last.trim());
+    write_files(&Options { history: None, ..options.clone() }, &[], trace);
+    Report {
+        knobs: options.knobs,
+        plan: options.plan,
+        bug: options.bug,
+        foreign_command: None,
+        plan_file: None,
+        violations: vec![Violation::new(Invariant::Stopped, at, message)],
+        undecided: None,
+        story: Default::default(),
+        asked: Vec::new(),
+        recorded: trace.take_recording().map(|recording| Recorded { recording, ..Recorded::default() }),
+        counters: Default::default(),
+        reached: Default::default(),
+        trace_hash: Some(trace.hash()),
+        simulated: at,
+        wall: began.elapsed(),
+    }
+}
+
+fn run_here(options: Options, trace: Trace, watchdog: &Watchdog) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
     probe::listen();
     let record = Record::default();
-    let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
-    let trace = if options.recording { trace.with_recording() } else { trace };
-    let outcome = panic::catch(|| simulate(&options, &record, &trace));
+    let outcome = watchdog.watch(|| panic::catch(|| simulate(&options, &record, &trace)));
     let end = match outcome {
         Ok((end, contained)) => {
             let unplanned = contained.into_iter().filter(|_| !record.observer.was_damaged());

@@ -1,0 +1,119 @@
+//! Notices a run whose simulated time stands still, because a task loops without waiting.
+//!
+//! The watchdog counts the CPU time of the run's thread, so a busy machine or a low priority fails no seed. Where the
+//! system does not show that time, nothing is noticed. A thread cannot be killed, so it loops until the process exits.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex,
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
+};
+
+use crate::env::Trace;
+
+/// The CPU time after which a run without progress fails. A whole ordinary run takes less.
+pub(super) const STUCK_AFTER: Duration = Duration::from_secs(30);
+
+/// The watchdog looks so many times within its limit.
+const LOOKS: u32 = 10;
+
+/// Bytes of the stack of a run's thread.
+const STACK_BYTES: usize = 16 << 20;
+
+/// The unit of the times in `/proc` (`USER_HZ`).
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+/// The watchdog of one run. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Watchdog {
+    trace: Trace,
+    limit: Duration,
+    /// The `stat` file of the run's thread, while it simulates. The checks afterwards have budgets of their own.
+    watched: Arc<Mutex<Option<PathBuf>>>,
+}
+
+impl Watchdog {
+    pub fn new(trace: Trace, limit: Duration) -> Self {
+        Watchdog { trace, limit, watched: Arc::default() }
+    }
+
+    /// Runs `work` on a new thread. `None` if it is stuck inside [`Self::watch`].
+    pub fn run<T: Send + 'static>(&self, name: String, work: impl FnOnce(&Self) -> T + Send + 'static) -> Option<T> {
+        let ((running, ended), watchdog) = (mpsc::channel::<()>(), self.clone());
+        let thread = std::thread::Builder::new().name(name).stack_size(STACK_BYTES).spawn(move || {
+            let _running = running;
+            work(&watchdog)
+        });
+        let thread = thread.expect("the system has a thread to spare");
+        let mut progress = None;
+        while ended.recv_timeout(self.limit / LOOKS) == Err(RecvTimeoutError::Timeout) {
+            let watched = self.watched.lock().expect("no holder panics").clone();
+            let Some(used) = watched.as_deref().and_then(cpu_time) else { continue };
+            let simulated = self.trace.last_at();
+            match progress {
+                Some((at, used_then)) if at == simulated && used - used_then >= self.limit => return None,
+                Some((at, _)) if at == simulated => {}
+                _ => progress = Some((simulated, used)),
+            }
+        }
+        Some(thread.join().unwrap_or_else(|_| std::process::abort()))
+    }
+
+    /// Does `work`, during which the time of the trace must advance.
+    pub fn watch<T>(&self, work: impl FnOnce() -> T) -> T {
+        *self.watched.lock().expect("no holder panics") = std::fs::canonicalize("/proc/thread-self/stat").ok();
+        let result = work();
+        *self.watched.lock().expect("no holder panics") = None;
+        result
+    }
+}
+
+/// The user and system time in a thread's `stat` file, which are its fields 14 and 15.
+fn cpu_time(stat: &Path) -> Option<Duration> {
+    let text = std::fs::read_to_string(stat).ok()?;
+    // The second field is the thread's name in brackets, and may have spaces.
+    let ticks = text.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    Some(CLOCK_TICK * ticks.map(|ticks| ticks.parse::<u32>().ok()).sum::<Option<u32>>()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_millis(100);
+
+    #[test]
+    fn a_loop_without_progress_is_noticed() {
+        static IS_OVER: AtomicBool = AtomicBool::new(false);
+        let spin = || {
+            while !IS_OVER.load(Relaxed) && own_cpu_time() < LIMIT * 100 {
+                std::hint::spin_loop();
+            }
+        };
+        let result = Watchdog::new(Trace::new(), LIMIT).run("loops".into(), move |watchdog| watchdog.watch(spin));
+        IS_OVER.store(true, Relaxed);
+        assert_eq!(result, None);
+    }
+
+    #[test]
+    fn a_run_that_advances_or_gets_no_cpu_is_not_stuck() {
+        let trace = Trace::new();
+        let watchdog = Watchdog::new(trace.clone(), LIMIT);
+        let work = move || {
+            std::thread::sleep(LIMIT * 3);
+            for now in (0..).take_while(|_| own_cpu_time() < LIMIT * 3) {
+                trace.note(now, 0, "step", []);
+            }
+        };
+        assert_eq!(watchdog.run("works".into(), |watchdog| watchdog.watch(work)), Some(()));
+    }
+
+    fn own_cpu_time() -> Duration {
+        cpu_time(Path::new("/proc/thread-self/stat")).expect("Linux shows it")
+    }
+}
