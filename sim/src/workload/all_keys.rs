@@ -85,10 +85,12 @@ async fn judge<G: Cluster>(
     let Some(flush) = flush else { return Ok(None) };
     let words: Vec<_> = flush.split(' ').map(str::as_bytes).collect();
     other.ask(&[b"SELECT", b"1"]).await.map_err(|error| error.to_string())?;
-    if let Reply::Status(status) = other.ask(&words).await.map_err(|error| error.to_string())? {
-        return Ok(Some(format!("{flush} -> {status} at node{other_node}, after a refused SELECT")));
+    if let Reply::Status(status) = other.ask(&[b"FLUSHDB"]).await.map_err(|error| error.to_string())? {
+        return Ok(Some(format!("FLUSHDB -> {status} at node{other_node}, after a refused SELECT")));
     }
-    let reply = connection.ask(&words).await.map_err(|error| error.to_string())?;
+    // `FLUSHALL` means all databases, so the refused `SELECT` must not stop it.
+    let flushing = if flush.starts_with("FLUSHALL") { &mut other } else { &mut connection };
+    let reply = flushing.ask(&words).await.map_err(|error| error.to_string())?;
     if reply != Reply::Status("OK".into()) {
         return Err(format!("{flush} -> {reply}"));
     }
