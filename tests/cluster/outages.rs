@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    redis::connect,
+    redis::{connect, text},
     stores::{HEARTBEATS, id, keep_replicas_in_place, leader, shard_at, shards, store_of, voters},
     support::{Folder, Node, Plan, ctl, done, next_host, signal, within},
 };
@@ -146,4 +146,20 @@ fn a_dead_shard_blocks_no_key_of_a_healthy_one() {
         stalled.0.set_nonblocking(true).unwrap();
         assert!(stalled.0.peek(&mut [0]).is_err(), "{command} has kept its locks to its end");
     }
+}
+
+/// redis-py sends a pipeline again if no byte arrives within its timeout.
+#[test]
+fn a_slow_pipeline_gets_its_first_replies_before_its_last_command_runs() {
+    const SCRIPTS: usize = 100;
+    let folder = Folder::new();
+    let nodes = cluster(&folder, 1, 1);
+    let (mut slow, mut other) = (connect(&nodes[0]), connect(&nodes[0]));
+    let loaded = other.ask("SCRIPT LOAD \"for i = 1, 8000000 do end return redis.call('INCR', KEYS[1])\"");
+    let call = format!("EVALSHA {} 1 n\r\n", loaded.lines().nth(1).expect(&loaded));
+    // It is short enough to arrive in one piece.
+    slow.send(call.repeat(SCRIPTS).as_bytes());
+    assert_eq!(slow.reply(), ":1\r\n");
+    let counted = other.ask("GET n");
+    assert!(counted.starts_with('$') && counted != text(&SCRIPTS.to_string()), "{counted}");
 }

@@ -18,6 +18,9 @@ use crate::{
 const ANSWER_MAX: Duration = Duration::from_millis(2500);
 /// The last part of that time is kept for the commit of a transaction, whose outcome would otherwise be unknown.
 const COMMIT_TIME: Duration = Duration::from_millis(150);
+/// The replies of a pipeline are held back for so long at most, and then for the command that is running. A client that
+/// gets no byte within its timeout sends the whole pipeline again.
+const FLUSH_AFTER: Duration = Duration::from_millis(200);
 /// Keys that a connection works on at once.
 pub(super) const KEYS_AT_ONCE: usize = 64;
 /// Bytes of a connection's requests, and as many of its replies, that are not counted. So short commands work while
@@ -44,6 +47,8 @@ pub(super) struct Batch<E: Env> {
     /// Whether it is one command, and the client waits for its answer before it sends another one.
     is_alone: bool,
     until: Instant,
+    /// When the commands arrived, or replies were last written.
+    flushed_at: Instant,
     /// Whether an answer did not come in time.
     is_late: AtomicBool,
     /// Whether a valid command has failed.
@@ -90,7 +95,7 @@ impl From<Failure> for Halt {
 
 impl<E: Env> Batch<E> {
     pub fn new(front: Front<E>, is_alone: bool) -> Self {
-        let until = front.env.now() + ANSWER_MAX;
+        let now = front.env.now();
         Batch {
             front,
             running: 1,
@@ -100,7 +105,8 @@ impl<E: Env> Batch<E> {
             hits: 0,
             misses: 0,
             is_alone,
-            until,
+            until: now + ANSWER_MAX,
+            flushed_at: now,
             is_late: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             has_served: AtomicBool::new(false),
@@ -113,6 +119,18 @@ impl<E: Env> Batch<E> {
         if !*self.is_late.get_mut() {
             self.until = self.front.env.now() + ANSWER_MAX;
         }
+    }
+
+    /// Whether the client has waited for so long that the replies so far should leave.
+    pub fn is_flush_due(&self) -> bool {
+        self.front.env.now().since(self.flushed_at) >= FLUSH_AFTER
+    }
+
+    /// The replies so far have been written.
+    pub fn note_flush(&mut self) {
+        self.flushed_at = self.front.env.now();
+        // The client decides how long that takes, and its user may have been removed meanwhile.
+        self.front = self.front.again();
     }
 
     /// Whether all nodes know transactions. Before that only those on one key work.

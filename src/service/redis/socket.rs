@@ -104,12 +104,12 @@ impl<E: Env> Socket<E> {
         self.held.extend(Some(memory).filter(|memory| memory.bytes() > 0));
     }
 
-    /// Before further commands of `batch` run: long replies are written, which frees their memory.
+    /// Before further commands of `batch` run: long replies are written, which frees their memory, and so are those
+    /// for which the client has waited long.
     pub async fn go_on(&mut self, batch: &mut Batch<E>) -> io::Result<()> {
-        if self.output.bytes() >= FREE_BYTES {
+        if self.output.bytes() >= FREE_BYTES || self.output.bytes() > 0 && batch.is_flush_due() {
             self.flush().await?;
-            // The client decides how long that takes, and its user may have been removed meanwhile.
-            batch.front = batch.front.again();
+            batch.note_flush();
         }
         batch.go_on();
         Ok(())

@@ -71,26 +71,17 @@ impl Together {
             let end = next + count_at_once(open.map(|((_, command), _)| command), batch.keys_max);
             let (some, their_replies) = (&self.commands[next..end], &mut replies[next..end]);
             probe!(some.len() > 1, "commands of a pipeline run at once");
+            let mut writer = Writer { socket, protocol, longest: 1 };
             if let [(_, command)] = some {
                 let result = batch.with_memory(|| batch.on_keys(command)).await;
                 their_replies[0] = Some(result.unwrap_or_else(|failure| batch.error(&failure).into()));
             } else {
                 batch.running = some.len();
-                run_in_waves(some, their_replies, batch).await;
+                next += run_in_waves(some, their_replies, batch, &mut writer).await?;
                 batch.running = 1;
             }
-            let mut longest = 1;
-            while let Some(held) = replies.get_mut(next).and_then(Option::take) {
-                let name = self.commands[next].0;
-                name.probe(held.reply.is_error());
-                if matches!(name, Name::Get | Name::Mget) {
-                    batch.note_read(&held.reply);
-                }
-                longest = longest.max(held.memory.bytes());
-                socket.put(held, protocol);
-                next += 1;
-            }
-            let fitting = if next < end { 1 } else { REPLIES_BYTES / longest };
+            next += writer.put(&self.commands[next..], &mut replies[next..], batch);
+            let fitting = if next < end { 1 } else { REPLIES_BYTES / writer.longest };
             batch.keys_max = fitting.min(2 * batch.keys_max).clamp(1, KEYS_AT_ONCE);
             socket.go_on(batch).await?;
         }
@@ -98,16 +89,55 @@ impl Together {
     }
 }
 
+/// Puts replies into a socket.
+struct Writer<'a, E: Env> {
+    socket: &'a mut Socket<E>,
+    protocol: u8,
+    /// The memory of the longest reply so far.
+    longest: usize,
+}
+
+impl<E: Env> Writer<'_, E> {
+    /// Takes the first of `replies`, up to one that is missing. Gives their number.
+    fn put(&mut self, commands: &[(Name, OnKeys)], replies: &mut [Option<Held>], batch: &mut Batch<E>) -> usize {
+        let mut count = 0;
+        for ((name, _), held) in commands.iter().zip(replies.iter_mut().map_while(Option::take)) {
+            name.probe(held.reply.is_error());
+            if matches!(name, Name::Get | Name::Mget) {
+                batch.note_read(&held.reply);
+            }
+            self.longest = self.longest.max(held.memory.bytes());
+            self.socket.put(held, self.protocol);
+            count += 1;
+        }
+        count
+    }
+}
+
 fn is_read((keys, _): &OnKeys) -> bool {
     keys.iter().all(|(_, command)| command.is_read())
 }
 
-/// Fills in `replies`, except for the commands that have to run again.
-async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option<Held>], batch: &mut Batch<E>) {
+/// Fills in `replies`, except for the commands that have to run again. If that takes long, the first replies are
+/// written meanwhile. Gives their number.
+async fn run_in_waves<E: Env>(
+    commands: &[(Name, OnKeys)],
+    replies: &mut [Option<Held>],
+    batch: &mut Batch<E>,
+    writer: &mut Writer<'_, E>,
+) -> io::Result<usize> {
     let starts = starts(commands);
-    let mut lacks_memory = false;
-    for wave in 0.. {
-        if wave > 0 {
+    let (mut lacks_memory, mut written) = (false, 0);
+    for wave in (0..).take_while(|wave| starts.contains(&Start::Wave(*wave))) {
+        if lacks_memory {
+            break;
+        }
+        if wave > 0 && batch.is_flush_due() {
+            probe!("a slow pipeline gets its first replies between two waves");
+            share_replies(&starts, replies, batch);
+            written += writer.put(&commands[written..], &mut replies[written..], batch);
+            writer.socket.go_on(batch).await?;
+        } else if wave > 0 {
             batch.go_on();
         }
         let batch = &*batch;
@@ -115,9 +145,6 @@ async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option
         for place in (0..commands.len()).filter(|place| starts[*place] == Start::Wave(wave)) {
             writes += usize::from(!is_read(&commands[place].1));
             running.push(batch.on_keys(&commands[place].1).map(move |result| (place, result)));
-        }
-        if running.is_empty() || lacks_memory {
-            break;
         }
         // Reads are given up when the memory is full. Writes are awaited, since they may happen.
         while (writes > 0 || !lacks_memory)
@@ -131,16 +158,25 @@ async fn run_in_waves<E: Env>(commands: &[(Name, OnKeys)], replies: &mut [Option
             }
         }
     }
+    share_replies(&starts, replies, batch);
     let mut has_gap = false;
-    for (place, start) in starts.into_iter().enumerate() {
-        if let Start::Like(first) = start {
-            replies[place] = replies[first].as_ref().and_then(|Held { reply, .. }| {
-                let mut memory = Tally::default();
-                batch.count(&mut memory, reply.bytes()).ok().map(|()| Held { reply: reply.clone(), memory })
-            });
+    for ((_, command), reply) in commands.iter().zip(replies).skip(written) {
+        has_gap |= reply.is_none();
+        reply.take_if(|_| has_gap && is_read(command));
+    }
+    Ok(written)
+}
+
+/// Gives each read without a reply that of the equal read before it, as far as the memory goes.
+fn share_replies<E: Env>(starts: &[Start], replies: &mut [Option<Held>], batch: &Batch<E>) {
+    for (place, start) in starts.iter().enumerate() {
+        if let Start::Like(first) = *start
+            && let (Some(Held { reply, .. }), None) = (&replies[first], &replies[place])
+        {
+            let mut memory = Tally::default();
+            replies[place] =
+                batch.count(&mut memory, reply.bytes()).ok().map(|()| Held { reply: reply.clone(), memory });
         }
-        has_gap |= replies[place].is_none();
-        replies[place].take_if(|_| has_gap && is_read(&commands[place].1));
     }
 }
 
