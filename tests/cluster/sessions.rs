@@ -2,7 +2,10 @@
 
 use matrixkv::client::{Client, Step, Txn, When};
 
-use crate::support::{Folder, Line, Node, PATIENCE, single, within};
+use crate::{
+    support::{Folder, Line, Node, PATIENCE, single, within},
+    users,
+};
 
 /// The status and the body of the answer. `session` may be followed by further headers.
 fn ask(node: &Node, request: &str, session: &str, body: &str) -> (u16, String) {
@@ -35,6 +38,8 @@ fn a_session_repeats_its_last_answer_and_refuses_earlier_numbers() {
         assert_eq!(statuses, [200, 200, 409]);
         assert!(node.reads(second, "1"));
     }
+    // The last transaction has acknowledged lower numbers in both of its shards.
+    assert_eq!(["a 6", "a 7"].map(|session| ask(&node, "PUT /kv/z", session, "late").0), [409, 409]);
     let (status, body) = take_lock();
     assert!(status == 409 && body.contains("the next valid number is 8"), "{status} {body}");
 
@@ -65,4 +70,27 @@ fn a_client_with_retries_writes_one_key_at_any_rate() {
     };
     runtime.block_on(futures_util::future::join_all((0..10).map(task)));
     assert!(node.reads("a", "300") && node.reads("z", "300"));
+}
+
+#[test]
+fn two_users_may_choose_the_same_name_for_a_session() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    within("it serves", || node.writes("k", "v"));
+    let first = users::add(None, &node, &["first", "--role", "admin"]);
+    let second = users::add(Some(&first), &node, &["second", "--role", "admin"]);
+    let put =
+        |token: &str, number| ask(&node, "PUT /kv/k", &format!("a {number}\r\nauthorization: Bearer {token}"), "v").0;
+    assert_eq!([put(&first, 9), put(&second, 5), put(&second, 4), put(&first, 8)], [200, 200, 409, 409]);
+}
+
+#[test]
+fn a_transaction_is_refused_if_only_its_second_shard_knows_a_higher_number() {
+    let folder = Folder::new();
+    let node = with_two_shards(&folder);
+    within("it serves", || node.writes("z", "0"));
+    assert_eq!(ask(&node, "PUT /kv/z", "a 2", "7").0, 200);
+    let both = r#"{"then":[{"op":"add","key":"a","by":1},{"op":"add","key":"z","by":1}]}"#;
+    assert_eq!(ask(&node, "POST /txn", "a 1", both).0, 409);
+    assert!(node.has_nothing_at("a") && node.reads("z", "7"));
 }

@@ -177,7 +177,7 @@ impl<E: Env> Front<E> {
         if self.transactions.stalls.has_any() {
             Box::pin(self.transactions.stalls.wait_for_shards(uses, self.end_of_waiting(deadline))).await?;
         }
-        let (holder, write_id) = (&own.holder, id.map(|(place, id)| (uses[place].0.clone(), id)));
+        let holder = &own.holder;
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, self.end_of_waiting(deadline));
         holding.yields = yields;
@@ -187,7 +187,14 @@ impl<E: Env> Front<E> {
                 holding.parts.make_contiguous().reverse();
             }
         }
-        let op = |keys| TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id: write_id.clone(), may_grow });
+        let op = |keys: Vec<(Bytes, KeyUse)>| {
+            // Any shard that may be written can know a higher number of a session, so each of them looks it up.
+            let write_id = id.and_then(|(place, id)| match id.is_kept_in_row() {
+                true => Some((uses[place].0.clone(), id)),
+                false => Program::place_of_id(&keys).map(|first| (keys[first].0.clone(), id)),
+            });
+            TxnOp::Hold(Take { holder: holder.clone(), keys, waits, write_id, may_grow })
+        };
         let note = |part: Range<usize>, is_asked| {
             own.keys[part].iter_mut().for_each(|(_, may_be_held)| *may_be_held = is_asked)
         };

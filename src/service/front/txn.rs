@@ -241,7 +241,10 @@ impl<E: Env> Front<E> {
                 Err(wrong) => return Box::pin(self.end(taken, released(wanted.uses))).await.and(Err(wrong)),
             };
             let settlements = slots.into_iter().enumerate().map(|(place, slot)| {
-                let remember = wanted.id.filter(|(of, _)| *of == place).map(|(_, id)| (id, ran.is_then));
+                // Each shard that is written must learn the number of a session, or it would still execute lower ones.
+                let is_wanted =
+                    |(of, id): &(usize, WriteId)| *of == place || !id.is_kept_in_row() && slot.change.is_some();
+                let remember = wanted.id.filter(is_wanted).map(|(_, id)| (id, ran.is_then));
                 let effect = Effect { version: slot.next_version, change: slot.change, remember };
                 (slot.key, (effect.change.is_some() || remember.is_some()).then_some(effect))
             });
