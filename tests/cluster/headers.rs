@@ -103,10 +103,24 @@ fn an_unknown_parameter_is_named_unless_it_resembles_one_of_ours() {
     let node = single(&folder, "");
     within("it serves", || node.writes("other", "v"));
     let (set, key) = (r#"{"key":"k","value":"v"}"#, r#"{"key":"k"}"#);
-    for name in ["tll", "TTL", "tl", "%74ll", "ttl_ms", "ifMatch", "if-none-mtach", "idempotency_key", "nx"] {
+    for name in [
+        "tll",
+        "TTL",
+        "tl",
+        "%74ll",
+        "ttl_ms",
+        "ifMatch",
+        "if-none-mtach",
+        "idempotency_key",
+        "nx",
+        "a=1?ttl",
+        "amp;ttl",
+    ] {
         assert_eq!(ask(&node, "POST", &format!("/set?_=1&{name}=1s"), "", set).status, 400, "{name}");
     }
-    assert_eq!(ask(&node, "POST", "/delete-range?prefx=a", "", r#"{"all":true}"#).status, 400);
+    for name in ["prefx", "from", "to", "preview"] {
+        assert_eq!(ask(&node, "POST", &format!("/delete-range?{name}=a"), "", r#"{"all":true}"#).status, 400, "{name}");
+    }
     assert_eq!(ask(&node, "PUT", "/kv/k?t=1", "", "v").status, 400, "it may be the rest of the key");
     assert!(node.has_nothing_at("k") && node.reads("other", "v"));
 

@@ -76,11 +76,14 @@ fn is_harmless(method: &Method, path: &str, pair: &str) -> bool {
     let own: &[&str] = match path {
         "/import" => &["keybytes"],
         "/cuts" => &["cut", "prefix", "start", "end"],
-        "/delete-range" => &["prefix", "start", "end", "limit"],
+        "/delete-range" => {
+            &["prefix", "start", "end", "limit", "from", "to", "after", "before", "max", "count", "preview"]
+        }
         _ => &[],
     };
-    let name = normalized(name);
-    !OPTIONS.iter().chain(own).any(|word| resembles(&name, word))
+    // `?_=1?ttl=3s` and `?a=1&amp;ttl=3s` are parameters that were joined wrongly.
+    let mut names = pair.split(['?', ';']).map(|part| normalized(name_and_value(part).0));
+    !names.any(|name| OPTIONS.iter().chain(own).any(|word| resembles(&name, word)))
 }
 
 /// The letters and digits of a name in lower case, so that `If_Match` and `ifMatch` are one word.
