@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use matrixkv_sim::{
-    fault::{LoseMajority, Loss},
+    fault::{Drain, LoseMajority, Loss, SplitAt},
     knobs::Knobs,
-    plan::Plan,
+    plan::{Plan, file::PlanFile},
     run::{LENGTH, Options},
 };
 
@@ -28,16 +28,23 @@ pub fn the_last_member_has_missed_a_store() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_moves() {
-    // Few disasters move a shard while the member is away, so the seed changes with each try of a planted bug.
-    let (seed, Options { knobs, .. }) = (busy(3).seed, Options::of_seed(116, LENGTH));
+    // With this pick the administrator asks the member that was away.
+    let disaster = LoseMajority { pick: 0, loss: Loss::Forgotten, down: millis(161) };
+    let plan = Plan::empty(secs(40)).with(secs(8), disaster);
+    let seed = busy(3).seed;
+
+    // The absent member is a voter of each new half, and has no replica of it. A drain moves some halves so that
+    // their descriptors show a majority on the nodes that are left, while the shard before them keeps none.
+    let usual = "heal-at = '1s'\nend-at = '1s'\n[knobs]\nnodes = 4\nclients = 2\nkeys = 24\nthink-max = '400ms'";
+    let knobs = patient(Knobs { seed, ..PlanFile::parse(usual).unwrap().knobs });
+    let drained = plan.clone().with(millis(8300), Drain { node: 2, lasts: secs(6) });
+    let split = |plan: Plan, key: usize| plan.with(millis(8600 + 100 * key as u64), SplitAt { key });
+    at_least(&must_hold(knobs, (1..24).step_by(2).fold(drained, split)), "majorities lost: forgotten", 1);
+
+    // With users, lossy links and the moves that Prophet makes by itself.
+    let Options { knobs, .. } = Options::of_seed(116, LENGTH);
     let knobs = Knobs { seed, clients: 2, replicas: 3, ages: false, migrates: false, ..knobs };
     let knobs = Knobs { merge_after: millis(0), split_load: 0, deletes_ranges: false, watches: 0, ..knobs };
     let knobs = Knobs { workloads: BTreeSet::new(), last_faults: Vec::new(), ..knobs };
-    // Each further shard is another chance for a stale route to give a wrong fate.
-    let wider = Knobs { shards: 16, keys: 32, peer_down_time: secs(1800), ..knobs.clone() };
-    for knobs in [wider, knobs] {
-        // With this pick the administrator asks the member that was away.
-        let disaster = LoseMajority { pick: 0, loss: Loss::Forgotten, down: millis(161) };
-        at_least(&must_hold(knobs, Plan::empty(secs(40)).with(secs(8), disaster)), "majorities lost: forgotten", 1);
-    }
+    at_least(&must_hold(knobs, plan), "majorities lost: forgotten", 1);
 }
