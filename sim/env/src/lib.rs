@@ -12,6 +12,7 @@
 //! A package of its own, since the server is compiled once more for this world, which takes longer than the rest of the
 //! simulator.
 
+mod bandwidth;
 mod disk;
 mod net;
 mod network;

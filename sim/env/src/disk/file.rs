@@ -57,6 +57,9 @@ impl File for SimFile {
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
+        if !self.disk.admitted()?.has_holes {
+            return Ok(());
+        }
         self.operate(Operation::Discard, |content| content.discard(offset as usize, bytes as usize))
     }
 

@@ -10,7 +10,7 @@ use std::{
 use matrixkv::types::Rng;
 
 use super::{Among, DiskCounters, names::Names};
-use crate::{Trace, time};
+use crate::{Trace, bandwidth::Bandwidth, time};
 
 /// Bytes of a disk, by default.
 pub(super) const CAPACITY: u64 = 1 << 40;
@@ -71,6 +71,10 @@ pub(super) struct Machine {
     pub(super) stalled_from: u64,
     pub(super) stalled_until: u64,
     pub(super) capacity: u64,
+    /// Whether the file system takes back the space of discarded bytes.
+    pub(super) has_holes: bool,
+    /// The writes that a sync waits for.
+    pub(super) writes: Bandwidth,
     pub(super) counters: DiskCounters,
     /// The file, offset and bytes of each read, while a test records them.
     pub(super) reads: Option<Vec<(PathBuf, u64, u64)>>,
@@ -101,6 +105,8 @@ impl Machine {
             stalled_from: 0,
             stalled_until: 0,
             capacity: CAPACITY,
+            has_holes: true,
+            writes: Bandwidth::default(),
             counters: DiskCounters::default(),
             reads: None,
             alarm: None,
@@ -186,6 +192,7 @@ impl Machine {
         let Some(now) = time::now() else { return };
         match operation {
             Operation::Write { offset, bytes } => {
+                self.writes.enqueue(now, bytes);
                 self.trace.note(now, self.node, "disk write at {}, {} bytes", [offset, bytes]);
             }
             Operation::SetLen { len } => self.trace.note(now, self.node, "disk set length {}", [len]),

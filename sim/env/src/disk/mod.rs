@@ -14,7 +14,7 @@
 //!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
 //! Limits of the model: reads and single writes take no time, what is done inside [`Disk::offload`] takes time by its
-//! syncs; there is no bandwidth.
+//! syncs, which wait for all earlier writes where the disk has a bandwidth.
 
 mod content;
 mod file;
@@ -23,6 +23,7 @@ mod names;
 
 use std::{
     io,
+    num::NonZeroU64,
     ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
@@ -226,6 +227,32 @@ impl SimDisk {
         self.machine().capacity = bytes;
     }
 
+    /// The bytes a second that it writes; `None` is any number.
+    pub fn set_bandwidth(&self, rate: Option<NonZeroU64>) {
+        self.machine().writes.rate = rate;
+    }
+
+    /// Whether a file can give a part of its space back without becoming shorter.
+    pub fn set_holes(&self, has_holes: bool) {
+        self.machine().has_holes = has_holes;
+    }
+
+    /// Bytes that all files together take.
+    pub fn used(&self) -> u64 {
+        self.machine().used()
+    }
+
+    /// The first place of `needle` in the file whose name ends with `name`.
+    pub fn find(&self, name: &str, needle: &[u8]) -> Option<Range<u64>> {
+        let machine = self.machine();
+        let (_, file) = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name))?;
+        let file = file.lock().expect("no holder panics");
+        let mut bytes = vec![0; file.len()];
+        file.read(0, &mut bytes)?;
+        let start = bytes.windows(needle.len()).position(|window| window == needle)?;
+        Some(start as u64..(start + needle.len()) as u64)
+    }
+
     /// So many bytes are left for all files together.
     pub fn fill_up(&self, left: u64) {
         let mut machine = self.machine();
@@ -403,7 +430,8 @@ impl Disk for SimDisk {
             let value = work();
             let syncs = disk.counters().syncs - before;
             let more: Duration = (1..syncs).map(|_| disk.machine().draw_latency()).sum();
-            disk.wait_until(began + (first + more).as_nanos() as u64).await;
+            let written = if syncs > 0 { disk.machine().writes.drained_at(began) } else { began };
+            disk.wait_until(written + (first + more).as_nanos() as u64).await;
             value
         }
     }

@@ -202,3 +202,29 @@ fn only_a_stall_from_before_a_pause_is_seen_at_its_end() {
         assert!(!may_give_up_after_a_pause(secs(5), secs(2)).await, "it came and went in the pause");
     });
 }
+
+#[test]
+fn a_sync_waits_for_the_bandwidth() {
+    run_seed(1, || async {
+        let disk = disk(1);
+        disk.set_bandwidth(NonZeroU64::new(100_000));
+        let (file, began) = (disk.mount().create(&path("a")).unwrap(), Instant::now());
+        file.write_at(0, &[1; 200_000]).unwrap();
+        disk.offload(|| ()).await;
+        assert!(began.elapsed() < Duration::from_millis(10));
+        disk.offload(move || file.sync()).await.unwrap();
+        assert!((2000..2010).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn discarded_bytes_keep_their_space_without_holes() {
+    for (has_holes, used) in [(true, 4096), (false, 8192)] {
+        let disk = disk(1);
+        disk.set_holes(has_holes);
+        let file = disk.mount().create(&path("a")).unwrap();
+        file.write_at(0, &[1; 8192]).unwrap();
+        file.discard(0, 4096).unwrap();
+        assert_eq!(disk.used(), used);
+    }
+}

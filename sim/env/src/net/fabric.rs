@@ -16,6 +16,7 @@ use super::{
         old::OldEnvelopes,
         session::{Endpoint, Packet},
     },
+    limits::Limits,
     names::NameServers,
     policy::{Direction, Fate, Links},
     stream::SimStream,
@@ -93,6 +94,7 @@ pub(super) struct Fabric {
     pub(super) seed: u64,
     pub(super) trace: Trace,
     pub(super) links: Links,
+    pub(super) limits: Limits,
     pub(super) names: NameServers,
     pub(super) counters: NetCounters,
     pub(super) hosts: BTreeMap<usize, Host>,
@@ -133,6 +135,7 @@ impl Fabric {
             seed,
             trace,
             links: Links::new(seed),
+            limits: Limits::default(),
             names: NameServers::default(),
             counters: NetCounters::default(),
             hosts: BTreeMap::new(),
@@ -198,7 +201,14 @@ impl Fabric {
         let bytes = packet.bytes();
         self.counters.sent += 1;
         self.counters.bytes += bytes;
-        let fate = self.links.fate(direction);
+        let fate = match self.links.fate(direction) {
+            Fate::Arrives { .. } if self.limits.is_congested(now, direction) => Fate::Lost,
+            Fate::Arrives { after, late, again } => {
+                let queued = Duration::from_nanos(self.limits.transmit(now, direction, bytes) - now);
+                Fate::Arrives { after: queued + after, late, again: again.map(|again| queued + again) }
+            }
+            fate => fate,
+        };
         self.trace.recording(|recording| recording.flight(flight(now, direction, &packet, &fate)));
         let numbers = [to as u64, bytes, packet.digest()];
         match fate {

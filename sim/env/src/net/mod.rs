@@ -14,6 +14,7 @@ mod address;
 mod connection;
 mod datagram;
 mod fabric;
+mod limits;
 mod names;
 mod pipe;
 mod policy;
@@ -21,6 +22,7 @@ mod stream;
 
 use std::{
     future::poll_fn,
+    num::NonZeroU64,
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, Weak},
     task::{Context, Poll},
@@ -131,6 +133,21 @@ impl Net {
     /// How good all others are.
     pub fn set_default_policy(&self, policy: Policy) {
         self.with(|fabric, _| fabric.links.set_default_policy(policy));
+    }
+
+    /// The bytes a second that `node` can send to all other nodes together, and receive; `None` is any number.
+    pub fn set_bandwidth(&self, node: usize, rate: Option<NonZeroU64>) {
+        self.with(|fabric, _| fabric.limits.set_bandwidth(node, rate));
+    }
+
+    /// Each message between two nodes takes so much longer.
+    pub fn set_distance(&self, a: usize, b: usize, one_way: Duration) {
+        self.with(|fabric, _| fabric.limits.set_distance(a, b, one_way));
+    }
+
+    /// The bytes that other nodes have sent to `node` so far.
+    pub fn bytes_sent_to(&self, node: usize) -> u64 {
+        self.with(|fabric, _| fabric.limits.received(node))
     }
 
     /// Breaks every connection between two nodes, streams and sessions, in the midst of what is under way.

@@ -89,6 +89,8 @@ impl Fabric {
         if !self.connections.contains_key(&connection) {
             return Polled::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
+        let ends = &self.connections[&connection].ends;
+        let window = self.limits.window((ends[end].node, ends[1 - end].node)).unwrap_or(WINDOW_BYTES).min(WINDOW_BYTES);
         let own = self.end(connection, end);
         if let Some(kind) = own.broken {
             return Polled::Ready(Err(kind.into()));
@@ -100,7 +102,7 @@ impl Fabric {
         if own.fin_sent {
             return Polled::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let taken = bytes.len().min(WINDOW_BYTES.saturating_sub(own.under_way));
+        let taken = bytes.len().min(window.saturating_sub(own.under_way));
         if taken == 0 && !bytes.is_empty() {
             own.writer = Some(waker.clone());
             return Polled::Pending;
@@ -166,11 +168,12 @@ impl Fabric {
             self.end(connection, end).parked.push(parcel);
             return;
         }
-        let travel = self.links.travel(direction);
-        self.set_off(now + travel.as_nanos() as u64, connection, end, parcel);
+        self.set_off(now, direction, (connection, end), parcel);
     }
 
-    fn set_off(&mut self, arrival: u64, connection: u64, end: usize, parcel: Parcel) {
+    fn set_off(&mut self, at: u64, direction: Direction, (connection, end): (u64, usize), parcel: Parcel) {
+        let bytes = if let Parcel::Bytes(bytes) = &parcel { bytes.len() as u64 } else { 0 };
+        let arrival = self.limits.transmit(at, direction, bytes) + self.links.travel(direction).as_nanos() as u64;
         let own = self.end(connection, end);
         let arrival = arrival.max(own.last_arrival);
         own.last_arrival = arrival;
@@ -231,8 +234,7 @@ impl Fabric {
             }
             let again = now + self.links.repeat_after_cut(direction, cut).as_nanos() as u64;
             for parcel in parked {
-                let travel = self.links.travel(direction);
-                self.set_off(again + travel.as_nanos() as u64, connection, end, parcel);
+                self.set_off(again, direction, (connection, end), parcel);
             }
         }
     }

@@ -1,0 +1,117 @@
+//! The bandwidth of machines and the distances between them. Both apply only between nodes, not to clients.
+//!
+//! All connections of a machine share one queue for each direction. A byte stream keeps its part of a queue short, as
+//! TCP does, so a bulk transfer delays other streams and does not stop them. A long queue loses datagrams.
+
+use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
+
+use super::{address::FIRST_CLIENT, policy::Direction};
+use crate::bandwidth::Bandwidth;
+
+/// The time of a queue that one byte stream may fill, beyond the bytes that are travelling.
+const STREAM_QUEUE: Duration = Duration::from_millis(50);
+
+/// The time of a queue from which on datagrams are lost.
+const DATAGRAM_QUEUE: Duration = Duration::from_secs(1);
+
+/// The smallest window of a stream: one Ethernet frame.
+const WINDOW_BYTES_MIN: u64 = 1500;
+
+/// The link of one machine.
+#[derive(Default)]
+struct Interface {
+    outgoing: Bandwidth,
+    incoming: Bandwidth,
+    /// Bytes that other nodes have sent to it.
+    received: u64,
+}
+
+/// The limits of all machines.
+#[derive(Default)]
+pub(super) struct Limits {
+    interfaces: BTreeMap<usize, Interface>,
+    /// The time that each message takes beyond the latency of its link.
+    distances: BTreeMap<Direction, Duration>,
+}
+
+fn is_between_nodes((from, to): Direction) -> bool {
+    from != to && from.max(to) < FIRST_CLIENT
+}
+
+impl Limits {
+    pub fn set_bandwidth(&mut self, node: usize, rate: Option<NonZeroU64>) {
+        let interface = self.interfaces.entry(node).or_default();
+        (interface.outgoing.rate, interface.incoming.rate) = (rate, rate);
+    }
+
+    pub fn set_distance(&mut self, a: usize, b: usize, one_way: Duration) {
+        self.distances.extend([((a, b), one_way), ((b, a), one_way)]);
+    }
+
+    pub fn received(&self, node: usize) -> u64 {
+        self.interfaces.get(&node).map_or(0, |interface| interface.received)
+    }
+
+    /// Queues `bytes` at `now`. Gives the time at which they would arrive over a link without latency.
+    pub fn transmit(&mut self, now: u64, direction @ (from, to): Direction, bytes: u64) -> u64 {
+        if !is_between_nodes(direction) {
+            return now;
+        }
+        let sent = self.interfaces.entry(from).or_default().outgoing.enqueue(now, bytes);
+        let receiver = self.interfaces.entry(to).or_default();
+        receiver.received += bytes;
+        sent.max(receiver.incoming.enqueue(now, bytes)) + self.distance(direction).as_nanos() as u64
+    }
+
+    /// Whether a datagram finds its queue full.
+    pub fn is_congested(&self, now: u64, direction: Direction) -> bool {
+        self.queues(direction).any(|queue| queue.drained_at(now) - now > DATAGRAM_QUEUE.as_nanos() as u64)
+    }
+
+    /// The bytes that a stream may have under way, where a bandwidth limits them.
+    pub fn window(&self, direction: Direction) -> Option<usize> {
+        let time = STREAM_QUEUE + self.distance(direction);
+        let bytes = self.queues(direction).filter_map(|queue| queue.bytes_in(time)).min()?;
+        Some(bytes.max(WINDOW_BYTES_MIN) as usize)
+    }
+
+    fn distance(&self, direction: Direction) -> Duration {
+        self.distances.get(&direction).copied().unwrap_or_default()
+    }
+
+    fn queues(&self, direction @ (from, to): Direction) -> impl Iterator<Item = &Bandwidth> {
+        let outgoing = self.interfaces.get(&from).map(|interface| &interface.outgoing);
+        let incoming = self.interfaces.get(&to).map(|interface| &interface.incoming);
+        outgoing.into_iter().chain(incoming).filter(move |_| is_between_nodes(direction))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: u64 = 1_000_000_000;
+
+    #[test]
+    fn all_senders_share_the_queue_of_a_machine() {
+        let mut limits = Limits::default();
+        limits.set_bandwidth(2, NonZeroU64::new(1_000_000));
+        assert_eq!(limits.transmit(0, (0, 2), 1_000_000), SECOND);
+        assert!(!limits.is_congested(0, (1, 2)));
+        assert_eq!(limits.transmit(0, (1, 2), 500_000), SECOND * 3 / 2);
+        assert!(limits.is_congested(0, (1, 2)) && !limits.is_congested(SECOND, (1, 2)));
+        assert_eq!((limits.received(2), limits.window((0, 2))), (1_500_000, Some(50_000)));
+        // The other direction, other machines and clients do not wait.
+        assert_eq!(limits.transmit(0, (2, 0), 1000), SECOND / 1000);
+        for direction in [(0, 1), (FIRST_CLIENT, 2), (2, 2)] {
+            assert_eq!((limits.transmit(7, direction, 1000), limits.window(direction)), (7, None));
+        }
+    }
+
+    #[test]
+    fn a_distance_delays_both_directions_of_one_pair() {
+        let mut limits = Limits::default();
+        limits.set_distance(0, 1, Duration::from_secs(1));
+        assert_eq!([(0, 1), (1, 0), (0, 2)].map(|direction| limits.transmit(0, direction, 10)), [SECOND, SECOND, 0]);
+    }
+}
