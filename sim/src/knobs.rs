@@ -8,6 +8,7 @@
 //!   they were.
 
 mod last_fault;
+mod lasting_fault;
 mod mistaken;
 mod saved;
 mod show;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use last_fault::LastFault;
+pub use lasting_fault::LastingFault;
 pub use workload::{
     CHURN_KEYS, COMMAND_KEYS, MONOTONIC_KEYS_MAX, Mix, TIDE_KEYS, TRANSACTION_KEYS, USUAL_ANSWER, Workload,
     elements_of_set, leases,
@@ -289,6 +291,9 @@ pub struct Knobs {
     /// power.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_faults: Vec<LastFault>,
+    /// A fault that comes in place of the last faults, and never ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasting_fault: Option<LastingFault>,
     /// How messages between nodes travel.
     pub transport: Transport,
     /// How envelopes travel while no fault says otherwise.
@@ -512,6 +517,7 @@ impl Knobs {
             changes_users: has_users,
             is_inspected: seeded_rng(seed, "inspected").chance(0.4),
             last_faults: LastFault::draw(seed),
+            lasting_fault: None,
             transport: if net.chance(0.2) { Transport::Streams } else { Transport::Datagrams },
             links: draw_links(&mut net),
             starts: draw_starts(seed, nodes),

@@ -79,6 +79,9 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
         Some(target) => arguments.foreign(&target.parse()?, folder),
         None => arguments.own(folder)?,
     };
+    if options.knobs.lasting_fault.is_some() || arguments.profile().has_lasting_fault() {
+        return Err("real processes cannot have a lasting fault: use `run` or `sweep`".into());
+    }
     println!("seed {}", options.knobs.seed);
     let mut report = chaos::run(&options)?;
     report.plan_file.clone_from(&arguments.plan);

@@ -64,7 +64,7 @@ enum Command {
         /// Simulated seconds per seed
         #[arg(long, default_value_t = 60)]
         seconds: u64,
-        /// Which faults: all, calm, storm, disk, membership, or a file like those in cfg/profiles/
+        /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
         #[arg(long, default_value = "all")]
         profile: Profile,
         #[command(flatten)]

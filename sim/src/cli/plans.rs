@@ -10,7 +10,6 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    knobs::Knobs,
     mutants::Mutant,
     plan::{Plan, Profile, file::PlanFile},
     replay,
@@ -47,7 +46,7 @@ struct Expand {
     /// Simulated seconds of the seed
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// The seed's faults: all, calm, storm, disk, membership, or a file like those in cfg/profiles/
+    /// The seed's faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]
     profile: Profile,
 }
@@ -114,7 +113,7 @@ pub struct Shrink {
 
 impl Expand {
     fn of_seed(&self, seed: u64) -> PlanFile {
-        let knobs = Knobs::draw(seed);
+        let knobs = self.profile.knobs(seed);
         let plan = Plan::draw(&knobs, Duration::from_secs(self.seconds), &self.profile);
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }

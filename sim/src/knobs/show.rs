@@ -33,6 +33,9 @@ impl fmt::Display for Knobs {
         let (low, high) = self.disk_latency;
         let stall = time(self.disk_stall_max);
         writeln!(f, "  disks    {} to {} an operation; a node gives up after {stall}", time(low), time(high))?;
+        if let Some(fault) = self.lasting_fault {
+            writeln!(f, "  lasting  {fault}")?;
+        }
         let transport = match self.transport {
             Transport::Datagrams => "messages one by one",
             Transport::Streams => "byte streams",

@@ -208,6 +208,9 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("skew", knobs.skew as usize, 1, 100)?;
     within("transaction-round in ms", knobs.transaction_round.as_millis() as usize, 1, 60_000)?;
     check_links(&knobs.links).map_err(|why| format!("knobs.links: {why}"))?;
+    if let Some(fault) = knobs.lasting_fault {
+        fault.check(knobs).map_err(|why| format!("knobs.lasting-fault: {why}"))?;
+    }
     for node in 0..knobs.nodes {
         let (text, name) = (knobs.config_text(node), Knobs::host(node));
         Config::parse(&text, &name).map_err(|error| format!("knobs: the configuration of {error}"))?;

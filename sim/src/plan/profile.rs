@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
 use serde::Deserialize;
 
-use crate::fault::Fault;
+use crate::{fault::Fault, knobs::Knobs};
 
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
 
 /// The profiles that come with the simulator. `sim/profiles` is a link, since a package holds only its own folder.
-const KNOWN: [(&str, &str); 7] = [
+const KNOWN: [(&str, &str); 8] = [
     ("all", include_str!("../../profiles/all.toml")),
     ("calm", include_str!("../../profiles/calm.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
@@ -18,6 +18,7 @@ const KNOWN: [(&str, &str); 7] = [
     ("membership", include_str!("../../profiles/membership.toml")),
     ("chaos", include_str!("../../profiles/chaos.toml")),
     ("target", include_str!("../../profiles/target.toml")),
+    ("limits", include_str!("../../profiles/limits.toml")),
 ];
 
 /// A profile.
@@ -26,6 +27,7 @@ pub struct Profile {
     name: String,
     about: String,
     liveness: f64,
+    has_lasting_fault: bool,
     faults: BTreeMap<String, Frequency>,
 }
 
@@ -45,6 +47,8 @@ struct Written {
     about: String,
     #[serde(default)]
     liveness: f64,
+    #[serde(default, rename = "lasting-fault")]
+    has_lasting_fault: bool,
     faults: BTreeMap<String, Frequency>,
 }
 
@@ -89,13 +93,24 @@ impl Profile {
         self.liveness
     }
 
+    /// Whether each seed ends with a [`crate::knobs::LastingFault`].
+    pub fn has_lasting_fault(&self) -> bool {
+        self.has_lasting_fault
+    }
+
+    /// The knobs of `seed` for a simulated run.
+    pub fn knobs(&self, seed: u64) -> Knobs {
+        if self.has_lasting_fault { Knobs::draw_lasting(seed) } else { Knobs::draw(seed) }
+    }
+
     /// The kinds that it draws.
     pub fn kinds(&self) -> impl Iterator<Item = &'static str> {
         Fault::kinds().into_iter().map(|kind| kind.name).filter(|kind| self.frequency(kind).is_some())
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let Written { about, liveness, faults } = toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
+        let Written { about, liveness, has_lasting_fault, faults } =
+            toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
         if !(0.0..=1.0).contains(&liveness) {
             return Err(format!("{name}: liveness: {liveness}, must be 0 to 1"));
         }
@@ -110,7 +125,7 @@ impl Profile {
                 return Err(format!("{name}: faults.{kind}.most: {most}, must be 1 to {MOST_MAX}"));
             }
         }
-        Ok(Profile { name: name.to_owned(), about, liveness, faults })
+        Ok(Profile { name: name.to_owned(), about, liveness, has_lasting_fault, faults })
     }
 }
 

@@ -9,6 +9,7 @@ use super::{
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults, watch_locks},
     diagnosis::shorten_down_time,
     last_faults::lose_leaders,
+    lasting,
     migration::demand_whole_migration,
     restore::demand_equal_restore,
 };
@@ -92,6 +93,13 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     world.report_stores_down();
     world.record().observer.set_calm(None);
     if reads_from.is_some() && audit(world, plan).await {
+        if let Some(fault) = knobs.lasting_fault {
+            lasting::endure(world, fault).await;
+            // The fault stays, so the nodes need not stop in time, and their files may be damaged.
+            world.report_counters();
+            world.abandon().await;
+            return End { simulated: world.now(), reads_from };
+        }
         // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
         if !world.lost_a_folder() && world.fewest_replicas() >= 3 {
             lose_leaders(world, plan).await;

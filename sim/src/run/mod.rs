@@ -13,6 +13,7 @@ mod drive;
 mod early;
 mod healing;
 mod last_faults;
+mod lasting;
 mod liveness;
 mod migration;
 mod report;
@@ -102,7 +103,7 @@ impl Options {
 
     /// The same, with the faults of `profile`.
     pub fn of_profile(seed: u64, length: Duration, profile: &Profile) -> Self {
-        let knobs = Knobs::draw(seed);
+        let knobs = profile.knobs(seed);
         let plan = Plan::draw(&knobs, length, profile);
         Self::of_plan(knobs, plan)
     }

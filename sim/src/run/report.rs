@@ -121,13 +121,13 @@ impl Report {
     /// The arguments with which one of our profiles draws just this run from its seed.
     fn seed_arguments(&self) -> Option<String> {
         let (seed, length, is_real) = (self.knobs.seed, self.plan.end_at, self.trace_hash.is_none());
-        let knobs = if is_real { Knobs::draw_real(seed) } else { Knobs::draw(seed) };
-        if knobs != self.knobs || length.subsec_nanos() != 0 {
+        if length.subsec_nanos() != 0 {
             return None;
         }
         let draws = |name: &&str| {
             let profile: Profile = name.parse().expect("the built-in profiles are valid");
-            Plan::draw(&knobs, length, &profile) == self.plan
+            let knobs = if is_real { Knobs::draw_real(seed) } else { profile.knobs(seed) };
+            knobs == self.knobs && Plan::draw(&knobs, length, &profile) == self.plan
         };
         let usual = if is_real { "chaos" } else { "all" };
         let name = Profile::names().find(draws)?;

@@ -51,6 +51,12 @@ pub enum Invariant {
     Transactions,
     /// W: a watcher gets each change of its keys once and in order, or is told to read them again.
     Watch,
+    /// Beside a lasting fault of one node, requests through the others succeed about as quickly as without it.
+    Service,
+    /// During a lasting fault the cluster catches up, frees space and repairs damage by itself.
+    Recovery,
+    /// The bytes that are sent and kept stay within a multiple of the work.
+    Cost,
 }
 
 impl Invariant {
@@ -83,6 +89,9 @@ impl Invariant {
             Invariant::Backup => "wrong backup or restore",
             Invariant::Transactions => "not strictly serializable",
             Invariant::Watch => "wrong events of a watch",
+            Invariant::Service => "poor service beside a lasting fault",
+            Invariant::Recovery => "no recovery during a lasting fault",
+            Invariant::Cost => "too many bytes for the work",
         }
     }
 
@@ -112,6 +121,9 @@ impl Invariant {
             Invariant::Backup => "backup",
             Invariant::Transactions => "T",
             Invariant::Watch => "W",
+            Invariant::Service => "service",
+            Invariant::Recovery => "recovery",
+            Invariant::Cost => "cost",
         }
     }
 }

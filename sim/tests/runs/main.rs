@@ -15,6 +15,7 @@ mod explorer;
 mod files;
 mod flushes;
 mod histories;
+mod lasting;
 mod links;
 mod liveness;
 mod machines;

@@ -1,0 +1,142 @@
+//! A fault that never ends, and the plain cluster that meets it. `run::lasting` injects and judges it.
+
+use std::{collections::BTreeSet, fmt, num::NonZeroU64, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
+use crate::{show, span};
+
+/// A fault of one node, or of its disk or link.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "fault", rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
+pub enum LastingFault {
+    /// A leader is far from all other nodes.
+    DistantNode {
+        /// The time that each round trip takes longer.
+        #[serde(with = "span")]
+        round_trip: Duration,
+    },
+    /// The disk of a leader writes slowly.
+    NarrowDisk {
+        /// Its bandwidth.
+        bytes_per_second: NonZeroU64,
+    },
+    /// A leader runs for a tenth of the time.
+    StarvedNode {
+        /// The time for which it waits for the CPU, again and again.
+        #[serde(with = "span")]
+        waits: Duration,
+    },
+    /// A node misses writes, and returns behind a narrow link.
+    NarrowLink {
+        /// The bandwidth of the link.
+        bytes_per_second: NonZeroU64,
+        /// Bytes of the values that it misses.
+        missed_bytes: u64,
+    },
+    /// The disk of a follower is too small for the keys, which are then deleted.
+    SmallDisk {
+        /// Whether its file system can punch holes.
+        holes: bool,
+    },
+    /// Bits flip in the values of nodes, each in another value.
+    DamagedValues {
+        /// How many nodes.
+        nodes: usize,
+    },
+}
+
+impl LastingFault {
+    fn draw(seed: u64) -> Self {
+        let rng = &mut seeded_rng(seed, "lasting fault");
+        let kilobytes = |kilobytes: u64| NonZeroU64::new(kilobytes * 1000).expect("it is not zero");
+        match rng.below(6) {
+            0 => LastingFault::DistantNode { round_trip: millis(pick(rng, &[2, 200, 600, 600])) },
+            1 => LastingFault::NarrowDisk { bytes_per_second: kilobytes(pick(rng, &[30, 100, 10_000])) },
+            2 => LastingFault::StarvedNode { waits: millis(pick(rng, &[5, 90, 450])) },
+            3 => LastingFault::NarrowLink {
+                bytes_per_second: kilobytes(pick(rng, &[500, 1250, 12_500])),
+                missed_bytes: pick(rng, &[1 << 20, 4 << 20, 12 << 20]),
+            },
+            4 => LastingFault::SmallDisk { holes: rng.chance(0.6) },
+            _ => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+        }
+    }
+
+    /// Whether it makes sense in a run with these knobs.
+    pub(crate) fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        match *self {
+            _ if knobs.replicas != knobs.nodes => Err("each node needs every shard: set replicas to nodes".into()),
+            _ if knobs.old_builds => Err("it cannot be combined with old-builds".into()),
+            LastingFault::StarvedNode { waits } if waits < millis(1) => Err("waits: at least 1ms".into()),
+            LastingFault::NarrowLink { missed_bytes, .. } if missed_bytes > 1 << 30 => {
+                Err(format!("missed-bytes: at most {}", 1 << 30))
+            }
+            LastingFault::DamagedValues { nodes } if !(1..=knobs.nodes).contains(&nodes) => {
+                Err(format!("nodes: {nodes}, must be 1 to {}", knobs.nodes))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Knobs {
+    /// The knobs of `seed` with a lasting fault: three nodes on byte streams with raft's default settings, since the
+    /// tiny limits of other seeds would make any cluster slow.
+    pub fn draw_lasting(seed: u64) -> Self {
+        let usual = usual_knobs();
+        Knobs {
+            seed,
+            lasting_fault: Some(LastingFault::draw(seed)),
+            nodes: 3,
+            prophet_nodes: 3,
+            replicas: 3,
+            zones: 0,
+            starts: vec![Duration::ZERO; 3],
+            shards: pick(&mut seeded_rng(seed, "lasting shards"), &[3, 6, 9]),
+            clients: 2,
+            think_max: millis(1000),
+            large_value_bytes: 0,
+            request_deadline: millis(5000),
+            requests_max: super::usual_requests(),
+            short_queues: false,
+            compact_threshold: 256,
+            compacts_replicated: true,
+            compact_bytes: super::usual_log_bytes(),
+            journal_bytes_max: super::usual_journal_bytes(),
+            chunk_bytes: 512 << 10,
+            peer_down_time: LONG_DOWN_TIME,
+            store_down_time: LONG_DOWN_TIME,
+            workloads: BTreeSet::new(),
+            old_builds: false,
+            has_users: false,
+            changes_users: false,
+            is_inspected: false,
+            last_faults: Vec::new(),
+            transport: Transport::Streams,
+            links: Links { latency: (micros(100), micros(500)), ..usual.links },
+            ..usual
+        }
+    }
+}
+
+impl fmt::Display for LastingFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            LastingFault::DistantNode { round_trip } => write!(f, "round trips take {} longer", show::time(round_trip)),
+            LastingFault::NarrowDisk { bytes_per_second } => {
+                write!(f, "a disk writes {bytes_per_second} bytes a second")
+            }
+            LastingFault::StarvedNode { waits } => {
+                write!(f, "a node runs a tenth of the time, in waits of {}", show::time(waits))
+            }
+            LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
+                write!(f, "a node misses {missed_bytes} bytes, behind a link of {bytes_per_second} bytes a second")
+            }
+            LastingFault::SmallDisk { holes: true } => f.write_str("a small disk fills up"),
+            LastingFault::SmallDisk { holes: false } => f.write_str("a small disk without holes fills up"),
+            LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The end of a run with a [`LastingFault`]: the fault is never healed, and the cluster must cope with it under a
+//! steady load. Times and bytes are taken from the simulated clock, network and disks. Only the progress of replicas is
+//! what the nodes report.
+
+mod load;
+mod recovery;
+mod service;
+
+use std::time::Duration;
+
+use madsim::{task::spawn, time::sleep};
+use matrixkv::types::ShardId;
+
+use self::load::Load;
+use crate::{check::Invariant, knobs::LastingFault, world::World};
+
+/// A starved node waits so many times as long as it runs.
+const WAITS_PER_RUN: u32 = 9;
+
+/// A violation.
+type Broken = (Invariant, String);
+
+/// Injects `fault` into a calm cluster in which each node has every shard, and judges it.
+pub(super) async fn endure(world: &World, fault: LastingFault) {
+    world.truth().calm_since = None;
+    let leaders = world.record().observer.leaders();
+    let Some((_, leader)) = leaders.iter().find(|(shard, _)| *shard != ShardId::METADATA) else {
+        return world.record().violation(Invariant::Converged, world.now(), "no shard has a leader".into());
+    };
+    let (node, load) = (leader.node, Load::new(world, leader.node));
+    world.record().fault("lasting", world.now(), Duration::ZERO, &format!("node{node}: {fault}"));
+    let judged = match fault {
+        LastingFault::DistantNode { round_trip } => {
+            let others = (0..world.knobs().nodes).filter(|other| *other != node);
+            let inject = || others.for_each(|other| world.net().set_distance(node, other, round_trip / 2));
+            service::demand(&load, inject).await
+        }
+        LastingFault::NarrowDisk { bytes_per_second } => {
+            service::demand(&load, || world.disk(node).set_bandwidth(Some(bytes_per_second))).await
+        }
+        LastingFault::StarvedNode { waits } => {
+            service::demand(&load, || drop(spawn(starve(world.clone(), node, waits)))).await
+        }
+        LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
+            recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
+        }
+        LastingFault::SmallDisk { holes } => recovery::free_space(&load, node, holes).await,
+        LastingFault::DamagedValues { nodes } => recovery::repair(&load, node, nodes).await,
+    };
+    if let Err((invariant, why)) = judged {
+        world.record().violation(invariant, world.now(), format!("node{node}: {fault}, and {why}"));
+    }
+}
+
+/// Ends with the node's process.
+async fn starve(world: World, node: usize, waits: Duration) {
+    while let Some(incarnation) = world.pause(node) {
+        sleep(waits).await;
+        world.resume(node, incarnation);
+        sleep(waits / WAITS_PER_RUN).await;
+    }
+}

@@ -1,0 +1,156 @@
+//! Recovery and cost: a node catches up behind a narrow link, deleting frees a small disk, and damage is repaired, all
+//! without an administrator.
+
+use std::{num::NonZeroU64, time::Duration};
+
+use madsim::time::sleep;
+
+use super::{
+    Broken,
+    load::{Load, VALUE_BYTES},
+};
+use crate::{
+    check::Invariant,
+    cluster::call::Call,
+    env::KillKind,
+    show,
+    world::{State, World},
+};
+
+/// The time for a start, an election or a flush, beyond what the bytes take.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// The writes beside a node that catches up take a fifth of its link, and at most 50 values a second.
+const LINK_SHARE: u32 = 5;
+const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+
+/// It may take this multiple of the time that its link needs.
+const CATCH_UP_FACTOR: u32 = 3;
+
+/// It is sent at most one and a half times the values that it needs, and so much for heartbeats and headers.
+const OVERHEAD_BYTES: u64 = 512 << 10;
+
+/// Free bytes of a small disk beyond the reserve.
+const SPARE_BYTES: u64 = 4 << 20;
+
+/// The time in which a deletion frees a disk, or damage is repaired.
+const HEALS_WITHIN: Duration = Duration::from_secs(60);
+
+/// Values among which some are damaged. They fill the journal several times, so the first ones are flushed.
+const COLD_VALUES: u64 = 256;
+
+/// `node` misses values, and returns behind a narrow link while clients write.
+pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_bytes: u64) -> Result<(), Broken> {
+    let (world, missed) = (&load.world, missed_bytes.div_ceil(VALUE_BYTES));
+    world.kill(node, KillKind::Process).await;
+    write(load, 0..missed).await?;
+    world.net().set_bandwidth(node, Some(rate));
+    let sent_before = world.net().bytes_sent_to(node);
+    world.restart(node);
+    let per_value = Duration::from_secs_f64(VALUE_BYTES as f64 / rate.get() as f64);
+    let limit = GRACE + per_value * missed as u32 * CATCH_UP_FACTOR;
+    let interval = (per_value * LINK_SHARE).max(WRITE_INTERVAL_MIN);
+    let meanwhile = limit.div_duration_f64(interval) as u64;
+    load.steady((missed..missed + meanwhile).map(|number| load.put(number, VALUE_BYTES)), interval).await;
+    let (sent, needed) = (world.net().bytes_sent_to(node) - sent_before, (missed + meanwhile) * VALUE_BYTES);
+    let bytes = format!("was sent {sent} bytes for {needed} bytes of values");
+    // Only the last writes may still be on their way.
+    let lag = wait_for(world, world.knobs().election_timeout(), || world.record().observer.laggard()).await;
+    if let Some(laggard) = lag {
+        return Err((Invariant::Recovery, format!("after {} it {bytes}: {laggard}", show::time(limit))));
+    }
+    if sent > needed * 3 / 2 + OVERHEAD_BYTES {
+        return Err((Invariant::Cost, format!("it {bytes}")));
+    }
+    Ok(())
+}
+
+/// Clients write more than the disk of `node` holds, and delete it all.
+pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool) -> Result<(), Broken> {
+    let world = &load.world;
+    let (disk, free) = (world.disk(node), world.knobs().disk_reserve() + SPARE_BYTES);
+    let (used_before, values) = (disk.used(), free / VALUE_BYTES);
+    disk.set_holes(has_holes);
+    disk.fill_up(free);
+    // A leader with a full disk may refuse these.
+    load.steady((0..values).map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN).await;
+    for number in 0..values {
+        load.insist(load.delete(number)).await?;
+    }
+    let later = format!("{} after all its values were deleted", show::time(HEALS_WITHIN));
+    if let Some(laggard) = wait_for(world, HEALS_WITHIN, || world.record().observer.laggard()).await {
+        return Err((Invariant::Recovery, format!("{later} {laggard}")));
+    }
+    // Below its reserve a store refuses writes.
+    let kept = || disk.used().checked_sub(used_before).filter(|kept| *kept > SPARE_BYTES);
+    match wait_for(world, HEALS_WITHIN, kept).await {
+        Some(kept) => Err((Invariant::Cost, format!("{later} it keeps {kept} bytes, and has space for {SPARE_BYTES}"))),
+        None => Ok(()),
+    }
+}
+
+/// A bit flips in one value on each of `count` nodes from `first` on. Each value keeps two sound copies.
+pub(super) async fn repair(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
+    let (world, nodes) = (&load.world, load.world.knobs().nodes);
+    write(load, 0..COLD_VALUES).await?;
+    let mut cold = 0..COLD_VALUES;
+    let mut damaged = Vec::new();
+    for node in (first..first + count).map(|node| node % nodes) {
+        world.kill(node, KillKind::Process).await;
+        let place = |number| Some((number, world.disk(node).find("store.values", Load::marker(number).as_bytes())?));
+        let found = cold.find_map(place);
+        let (number, place) = found.ok_or((Invariant::Recovery, format!("node{node} has flushed no value")))?;
+        world.spoil(node, "store.values", Some(place));
+        damaged.push(number);
+        world.restart(node);
+        sleep(GRACE).await;
+    }
+    // The collector moves the damaged values when their neighbours are overwritten.
+    let overwrites = cold.clone().chain(cold).map(|number| load.put(number, VALUE_BYTES));
+    load.steady(overwrites, WRITE_INTERVAL_MIN).await;
+    let reads: Vec<_> =
+        damaged.into_iter().map(|number| (load.get(number), Load::value(number, VALUE_BYTES))).collect();
+    // The first reads may be the ones that find the damage.
+    _ = read_everywhere(world, &reads).await;
+    sleep(HEALS_WITHIN).await;
+    read_everywhere(world, &reads).await
+}
+
+/// Sends each read through each node. A wrong value is a violation at once.
+async fn read_everywhere(world: &World, reads: &[(Call, String)]) -> Result<(), Broken> {
+    let mut result = Ok(());
+    for node in 0..world.knobs().nodes {
+        for (call, value) in reads {
+            let called = call.to(world, node).await;
+            if called.status() == Some(200) && called.text() == *value {
+                continue;
+            }
+            let why = match world.state(node) {
+                State::Up => format!("node{node} answers {call} with {called}"),
+                _ => format!("node{node} has exited"),
+            };
+            if !called.is_undecided() && called.status() != Some(500) {
+                world.record().violation(Invariant::Durable, world.now(), why.clone());
+            }
+            result = result.and(Err((Invariant::Recovery, why)));
+        }
+    }
+    result
+}
+
+async fn write(load: &Load, numbers: std::ops::Range<u64>) -> Result<(), Broken> {
+    for number in numbers {
+        load.insist(load.put(number, VALUE_BYTES)).await?;
+    }
+    Ok(())
+}
+
+/// Waits until `obstacle` is gone. Gives it if it is still there after `limit`.
+async fn wait_for<T>(world: &World, limit: Duration, obstacle: impl Fn() -> Option<T>) -> Option<T> {
+    let until = world.now() + limit;
+    while world.now() < until {
+        obstacle()?;
+        sleep(world.knobs().tick).await;
+    }
+    obstacle()
+}

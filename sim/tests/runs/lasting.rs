@@ -1,0 +1,56 @@
+//! Faults that never end. The profile `limits` draws them, also those that the store does not bear.
+
+use std::num::NonZeroU64;
+
+use matrixkv_sim::{
+    invariant::Invariant,
+    knobs::{Knobs, LastingFault},
+    plan::{Plan, Profile, file::PlanFile},
+    run::{Options, Report, run},
+};
+
+use crate::support::{at_least, millis, must_hold, secs};
+
+fn knobs(fault: LastingFault) -> Knobs {
+    Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(1) }
+}
+
+fn narrow_link(bytes_per_second: u64, missed_bytes: u64) -> LastingFault {
+    LastingFault::NarrowLink { bytes_per_second: NonZeroU64::new(bytes_per_second).unwrap(), missed_bytes }
+}
+
+fn broken(report: &Report) -> Vec<Invariant> {
+    report.violations.iter().map(|violation| violation.invariant).collect()
+}
+
+#[test]
+fn mild_faults_pass() {
+    for fault in [LastingFault::DistantNode { round_trip: millis(2) }, narrow_link(12_500_000, 256 << 10)] {
+        at_least(&must_hold(knobs(fault), Plan::empty(secs(8))), "fault lasting", 1);
+    }
+}
+
+/// With two replicas each commit needs the distant one, so no cluster could pass this.
+#[test]
+fn a_distant_majority_is_poor_service() {
+    let far = knobs(LastingFault::DistantNode { round_trip: millis(200) });
+    let knobs = Knobs { nodes: 2, prophet_nodes: 1, replicas: 2, starts: vec![secs(0); 2], ..far };
+    let report = run(Options::of_plan(knobs, Plan::empty(secs(8))));
+    assert_eq!(broken(&report), [Invariant::Service], "{report}");
+}
+
+#[test]
+fn the_plan_of_each_kind_can_be_saved_and_read() {
+    let profile: Profile = "limits".parse().unwrap();
+    let mut kinds = Vec::new();
+    for seed in 0..40 {
+        let Options { knobs, plan, .. } = Options::of_profile(seed, secs(20), &profile);
+        let kind = std::mem::discriminant(&knobs.lasting_fault.expect("each seed has one"));
+        if !kinds.contains(&kind) {
+            kinds.push(kind);
+        }
+        let file = PlanFile { about: None, breaks: None, bug: None, knobs, plan };
+        assert_eq!(PlanFile::parse(&file.text().unwrap()), Ok(file));
+    }
+    assert_eq!(kinds.len(), 6);
+}
