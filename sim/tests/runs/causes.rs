@@ -44,6 +44,8 @@ fn a_retry_that_is_applied_again_is_found_then() {
 #[test]
 fn replicas_that_differ_are_explained_by_the_key_the_odd_replica_and_its_flushes() {
     let knobs = Knobs { journal_bytes_max: 8 << 10, keys: 50, skew: 1, value_bytes_max: 20, ..busy(1) };
+    // Without splits and moves no replica is destroyed, whose rows the bug could bring back first.
+    let knobs = Knobs { shard_capacity: 64 << 20, replicas: knobs.nodes, ..knobs };
     let report = fails(Bug::FlushNoRemovals, knobs, Invariant::Applied, "is the odd replica");
     let message = &report.violations[0].message;
     assert!(message.contains(", key \"") && message.ends_with("has left no row"), "{report}");

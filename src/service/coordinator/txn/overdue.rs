@@ -116,4 +116,20 @@ mod tests {
         assert_eq!(["z", "a", "z"].map(|key| overdue.begin_resolving(id, vec![key.into()])), [true, false, false]);
         assert_eq!(overdue.keys_of(id), ["a", "z"]);
     }
+
+    #[test]
+    fn one_timeout_ends_the_questions_that_were_queued_for_that_coordinator() {
+        let (paused, other, at) = (StoreId(1), StoreId(2), |seconds| Instant::default() + Duration::from_secs(seconds));
+        let mut overdue = OverdueLocks::default();
+        let queue = overdue.queue(Target::Coordinator(paused));
+        let _asking = queue.try_acquire_many(AT_ONCE as u32).unwrap();
+        assert_eq!(overdue.queue(Target::Coordinator(paused)).available_permits(), 0);
+        assert_eq!(overdue.queue(Target::Coordinator(other)).available_permits(), AT_ONCE);
+        overdue.note_question(paused, false, at(2));
+        assert!(overdue.is_silent_since(paused, at(1)));
+        // A later question is asked, since the coordinator may have resumed.
+        assert!(!overdue.is_silent_since(paused, at(3)) && !overdue.is_silent_since(other, at(1)));
+        overdue.note_question(paused, true, at(4));
+        assert!(!overdue.is_silent_since(paused, at(1)));
+    }
 }
