@@ -28,8 +28,9 @@ pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Bro
         load.insist(load.put(number, VALUE_BYTES)).await?;
     }
     // Each key is written and read in turns, through each sound node.
-    let call =
-        |turn: u64| if turn / 2 % 2 == 0 { load.put(turn / 4 % keys, VALUE_BYTES) } else { load.get(turn / 4 % keys) };
+    let call = |turn: u64| {
+        if (turn / 2).is_multiple_of(2) { load.put(turn / 4 % keys, VALUE_BYTES) } else { load.get(turn / 4 % keys) }
+    };
     let during = |time: Duration| load.steady((0..time.div_duration_f64(INTERVAL) as u64).map(call), INTERVAL);
     let calm = p90(&during(CALM).await);
     inject();
