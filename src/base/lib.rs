@@ -8,5 +8,6 @@ pub mod log;
 pub mod planted;
 pub mod probe;
 pub mod text;
+pub mod threshold;
 pub mod types;
 pub mod wire;

@@ -36,6 +36,8 @@ macro_rules! bugs {
 bugs! {
     /// A commit returns before its sync.
     SkipSync = "skip-sync",
+    /// The journal is not synced, and the engine reports that it is.
+    PretendSync = "pretend-sync",
     /// A write is answered when it is proposed.
     AcknowledgeBeforeCommit = "acknowledge-before-commit",
     /// A leader answers reads without asking a majority whether it still leads.

@@ -123,6 +123,14 @@ pub fn listen() {
     IS_LISTENING.set(true);
 }
 
+/// Does `work` without counting its probes: a check that runs the product's code reaches nothing for the seed.
+pub fn muted<T>(work: impl FnOnce() -> T) -> T {
+    let was_listening = IS_LISTENING.replace(false);
+    let result = work();
+    IS_LISTENING.set(was_listening);
+    result
+}
+
 /// Takes out what this thread has reached since the last call.
 pub fn take() -> Counts {
     COUNTS.take()

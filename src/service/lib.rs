@@ -29,6 +29,6 @@ pub mod redis;
 #[doc(hidden)]
 pub mod router;
 
-pub use matrixkv_base::{config, log, planted, probe, text, types, wire};
+pub use matrixkv_base::{config, log, planted, probe, text, threshold, types, wire};
 #[cfg(feature = "server")]
 pub use matrixkv_core::{engine, health, prophet, raft, shard, store};

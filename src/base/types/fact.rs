@@ -383,6 +383,8 @@ pub enum Cause {
 pub struct RowState {
     /// The hash of the key and the whole row.
     pub hash: u64,
+    /// Bytes of the key and its value.
+    pub bytes: u64,
     /// The version of its value.
     pub version: Option<u64>,
     /// The time of the shard after which the value is removed.

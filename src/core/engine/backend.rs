@@ -31,7 +31,10 @@ use std::{
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::env::File;
+use crate::{
+    env::File,
+    threshold::{Threshold, threshold},
+};
 
 /// Bytes of a block: one page of redb's, or a part of a larger one.
 pub(super) const BLOCK_BYTES: usize = 4096;
@@ -43,7 +46,7 @@ pub(super) const SUM_BYTES: usize = 8;
 const GROUP: usize = BLOCK_BYTES / SUM_BYTES;
 
 /// Checksums that wait in memory, about.
-const UNWRITTEN_MAX: usize = 8 * GROUP;
+const UNWRITTEN_MAX: Threshold<usize> = threshold!("unwritten-checksums", 8 * GROUP);
 
 /// Bytes of the header with its checksum, and of the mark behind them.
 const HEAD_BYTES: usize = 2 * BLOCK_BYTES;
@@ -211,7 +214,7 @@ impl<F: File> Backend<F> {
         for run in runs(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
             let (Place { sum, block }, sums) = (place(run.start), sums(run.start, part));
-            if run.start == 0 || self.unwritten().len() >= UNWRITTEN_MAX {
+            if run.start == 0 || self.unwritten().len() >= UNWRITTEN_MAX.get() {
                 self.write_sums()?;
             }
             if run.start == 0 {

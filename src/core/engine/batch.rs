@@ -1,6 +1,6 @@
 //! [`View`]: the engine as of one commit. [`Batch`]: a view with changes on top, which reads its own writes.
 
-use std::{ops::Bound, sync::Arc};
+use std::{cell::Cell, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
@@ -14,6 +14,13 @@ use super::{
     record::{AllChanges, Source},
     row_hash,
 };
+
+thread_local!(static ROWS_SCANNED: Cell<u64> = const { Cell::new(0) });
+
+/// The rows that scans have read on this thread. The simulator charges CPU time for them, and no decision reads it.
+pub fn rows_scanned() -> u64 {
+    ROWS_SCANNED.get()
+}
 
 /// The state right after a commit. Cheap to clone.
 #[derive(Clone)]
@@ -106,7 +113,8 @@ impl View {
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
         let with_heads = self.0.may_have_heads.then(|| self.clone());
-        Ok(self.scan_stored(table, start, end)?.map(move |row| match (&with_heads, row) {
+        let rows = self.scan_stored(table, start, end)?.inspect(|_| ROWS_SCANNED.set(ROWS_SCANNED.get() + 1));
+        Ok(rows.map(move |row| match (&with_heads, row) {
             (Some(view), Ok((key, row))) => view.joined(table, &key).map(|joined| (key, joined.unwrap_or(row))),
             (_, row) => row,
         }))
@@ -283,7 +291,7 @@ impl Batch {
     /// Writes a row of [`Table::Data`] whose last `value_bytes` are those of the present row. They are not written
     /// again, but reads cost more until the next change of the row, such as [`Self::put_back`].
     pub fn put_head(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
-        if value_bytes < heads::VALUE_BYTES_MIN || self.view.0.tables.heads.is_none() {
+        if value_bytes < heads::VALUE_BYTES_MIN.get() || self.view.0.tables.heads.is_none() {
             self.change(Table::Data, Key::new(key), Some(row));
             return;
         }

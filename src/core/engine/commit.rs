@@ -9,10 +9,11 @@ use super::{Batch, Engine, EngineError, Inner, checkpoint::Occasion, journal::Jo
 use crate::{
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
 };
 
 /// Bytes of a batch that is written in a fraction of a millisecond.
-const BRIEF_BYTES_MAX: u64 = 256 << 10;
+const BRIEF_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 256 << 10);
 
 /// A node that stops leaves the rows that it has applied, for `matrixkv inspect`.
 impl Drop for Inner {
@@ -73,7 +74,7 @@ impl Engine {
     /// Whether a commit of `batch` would only append a short record to the journal, without a sync.
     pub fn is_brief(&self, batch: &Batch) -> bool {
         !batch.must_sync()
-            && batch.bytes() <= BRIEF_BYTES_MAX
+            && batch.bytes() <= BRIEF_BYTES_MAX.get()
             && self.0.writing.try_lock().is_ok()
             && self.journal().as_ref().is_some_and(|journal| self.fits(journal, batch))
     }

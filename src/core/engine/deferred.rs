@@ -13,6 +13,7 @@ use bytes::{Buf, BufMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::key::Key;
+use crate::threshold::{Threshold, threshold};
 
 /// The first and the last key of neighbours in a slice. A slice that goes round the end has two spans.
 pub(super) type Span = (Key, Key);
@@ -20,7 +21,7 @@ pub(super) type Span = (Key, Key);
 /// Takes the place of a value's length where a row is removed.
 const REMOVED: u32 = u32::MAX;
 /// A search begins among the keys of each n-th row, which are few enough to stay in the processor's cache.
-const FENCE_ROWS: usize = 32;
+const FENCE_ROWS: Threshold<usize> = threshold!("fence-rows", 32);
 
 /// A deferred row.
 #[derive(Clone, Copy)]
@@ -59,7 +60,7 @@ pub(super) struct Deferred {
 impl<'a> Extend<Row<'a>> for Deferred {
     fn extend<I: IntoIterator<Item = Row<'a>>>(&mut self, rows: I) {
         for Row { key, value, flush } in rows {
-            if self.len().is_multiple_of(FENCE_ROWS) {
+            if self.len().is_multiple_of(FENCE_ROWS.get()) {
                 self.fences.push(Key::new(key));
             }
             self.oldest = Some(self.oldest.map_or(flush, |oldest| oldest.min(flush)));
@@ -98,8 +99,8 @@ impl Deferred {
 
     /// The rows among which `key` has its place.
     fn near(&self, key: &Key) -> Range<usize> {
-        let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS;
-        from..self.len().min(from + FENCE_ROWS)
+        let from = self.fences.partition_point(|fence| fence <= key).saturating_sub(1) * FENCE_ROWS.get();
+        from..self.len().min(from + FENCE_ROWS.get())
     }
 
     /// The number of rows before `key`.

@@ -10,9 +10,10 @@
 use bytes::Bytes;
 
 use super::{EngineError, Table, flushed::Scanned};
+use crate::threshold::{Threshold, threshold};
 
 /// A shorter value is written again, which costs less than a second row.
-pub(super) const VALUE_BYTES_MIN: usize = 128;
+pub(super) const VALUE_BYTES_MIN: Threshold<usize> = threshold!("head-value-bytes", 128);
 
 /// The row in `heads` for `row`, which ends in a value of `value_bytes`.
 pub(super) fn split_off(row: &[u8], value_bytes: usize) -> Bytes {

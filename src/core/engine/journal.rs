@@ -108,6 +108,9 @@ impl Unwritten {
         if !must_sync {
             return Ok(());
         }
+        if planted(Bug::PretendSync) {
+            return Ok(());
+        }
         self.file.sync()?;
         // The next sync makes the head durable, which is soon enough.
         self.file.write_at(0, &head(self.last))

@@ -3,8 +3,10 @@
 //!
 //! No value depends on a map: an extent is freed by its count alone.
 
+use crate::threshold::{Threshold, threshold};
+
 /// A bit stands for each n-th byte. A value has the bit of the first such byte in it, if there is one.
-const STRIDE: u64 = 256;
+const STRIDE: Threshold<u64> = threshold!("live-map-stride", 256);
 
 /// The default knows of no value.
 #[derive(Default)]
@@ -13,7 +15,7 @@ pub(super) struct LiveMap(Box<[u8]>);
 impl LiveMap {
     /// For an extent of so many bytes, of which redb has no place yet.
     pub fn new(bytes: u64) -> LiveMap {
-        LiveMap(vec![0; bytes.div_ceil(8 * STRIDE) as usize].into())
+        LiveMap(vec![0; bytes.div_ceil(8 * STRIDE.get()) as usize].into())
     }
 
     /// The memory that it takes.
@@ -34,8 +36,9 @@ impl LiveMap {
     }
 
     fn bit(&self, at: u64, bytes: u64) -> Option<(usize, u8)> {
-        let nth = at.div_ceil(STRIDE);
-        Some(((nth / 8) as usize, 1 << (nth % 8))).filter(|(byte, _)| nth * STRIDE < at + bytes && *byte < self.0.len())
+        let nth = at.div_ceil(STRIDE.get());
+        Some(((nth / 8) as usize, 1 << (nth % 8)))
+            .filter(|(byte, _)| nth * STRIDE.get() < at + bytes && *byte < self.0.len())
     }
 }
 
@@ -47,7 +50,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_live_value_is_garbage_and_each_other_long_one_is(values in vec((1..2 * STRIDE, 0..4), 1..50)) {
+        fn no_live_value_is_garbage_and_each_other_long_one_is(values in vec((1..2 * STRIDE.get(), 0..4), 1..50)) {
             let start = |nth: usize| values[..nth].iter().map(|(bytes, _)| bytes).sum::<u64>();
             let (mut map, mut empty) = (LiveMap::new(start(values.len())), LiveMap::default());
             for (nth, &(bytes, flips)) in values.iter().enumerate() {
@@ -56,7 +59,7 @@ mod tests {
             }
             for (nth, &(bytes, flips)) in values.iter().enumerate() {
                 let (is_live, is_garbage) = (flips % 2 == 1, map.is_garbage(start(nth), bytes));
-                prop_assert!(is_live != is_garbage || !is_live && bytes < STRIDE);
+                prop_assert!(is_live != is_garbage || !is_live && bytes < STRIDE.get());
                 prop_assert!(!empty.is_garbage(start(nth), bytes));
             }
         }

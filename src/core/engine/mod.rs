@@ -55,7 +55,7 @@ use std::{
 
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
-pub use batch::{Batch, View};
+pub use batch::{Batch, View, rows_scanned};
 pub use compact::Compaction;
 pub use shrink::Shrinking;
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};

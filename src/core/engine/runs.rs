@@ -13,6 +13,7 @@ use super::deferred::{Deferred, Row, Span};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
 };
 
 /// The runs, by flush and piece.
@@ -23,7 +24,7 @@ pub(super) const SLICES: TableDefinition<u64, (u64, Vec<Keys>)> = TableDefinitio
 type Keys = (&'static [u8], &'static [u8]);
 
 /// Bytes of a piece of a run. redb rounds a page up to a power of two.
-const PIECE_BYTES: usize = (64 << 10) - 64;
+const PIECE_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
 /// The number of an empty piece, which says that the flush has saved its slice.
 const LAST_PIECE: u32 = u32::MAX;
 
@@ -86,7 +87,7 @@ pub(super) fn save(
     transaction: &WriteTransaction,
 ) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(RUNS)?;
-    for (nth, piece) in (0..).zip(run.encoded().chunks(PIECE_BYTES)) {
+    for (nth, piece) in (0..).zip(run.encoded().chunks(PIECE_BYTES.get())) {
         runs.insert((flush, nth), piece)?;
     }
     if !slice.is_empty() {

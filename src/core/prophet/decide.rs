@@ -14,6 +14,7 @@ use crate::{
     log,
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{Fact, Peer, PeerRole, ReplicaId, ShardId, StoreId},
     wire::{ShardOrder, ShardStep, StoreInfo, StoreState},
 };
@@ -23,9 +24,9 @@ const HEARD_ENOUGH: f64 = 0.8;
 /// The least time that a new replica has for its snapshot: enough for a large shard over a slow link.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(600);
 /// Shards that the patrol checks in one turn.
-const PATROLLED_AT_ONCE: usize = 4096;
+const PATROLLED_AT_ONCE: Threshold<usize> = threshold!("patrolled-shards", 4096);
 /// Operators that a scheduler starts in one turn.
-const STARTED_AT_ONCE: usize = 64;
+const STARTED_AT_ONCE: Threshold<usize> = threshold!("started-operators", 64);
 /// Decisions about stores that are remembered.
 const DECISIONS_MAX: usize = 64;
 
@@ -107,7 +108,7 @@ impl Prophet {
             }
         };
         let mut shards = self.view.shards.range(from..).map(|(shard, _)| *shard);
-        let part: Vec<_> = shards.by_ref().take(PATROLLED_AT_ONCE).collect();
+        let part: Vec<_> = shards.by_ref().take(PATROLLED_AT_ONCE.get()).collect();
         self.patrolled = shards.next();
         part.into_iter().for_each(|shard| self.check(shard));
     }
@@ -203,7 +204,7 @@ impl Prophet {
     fn balance(&mut self, kind: Kind, schedule: Scheduler) {
         let mut search = self.searches.remove(&kind).unwrap_or_default();
         search.begin();
-        for _ in 0..STARTED_AT_ONCE {
+        for _ in 0..STARTED_AT_ONCE.get() {
             let cluster = self.look().filter(|cluster| cluster.limit_reached(kind).is_none());
             let found = cluster.and_then(|cluster| schedule(&cluster, &mut search));
             if found.is_none_or(|(shard, draft)| self.start(shard, draft).is_err()) {

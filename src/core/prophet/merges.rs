@@ -12,12 +12,13 @@ use super::{Command, Prophet, Waiting, cluster::Cluster};
 use crate::{
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, PeerRole, Shard, ShardId, StoreId},
     wire::{BorderOrder, Leaderless, ProphetReply, ShardHeartbeat},
 };
 
 /// Shards that take part in merges at once.
-const MERGING_MAX: usize = 256;
+const MERGING_MAX: Threshold<usize> = threshold!("merging-shards", 256);
 /// A merge that is not reported after so many heartbeats of a shard may be ordered again.
 const HEARTBEATS_OF_PATIENCE: u32 = 3;
 
@@ -186,7 +187,7 @@ impl Prophet {
         // Shards that an older build has created do not know that their border is to stay.
         let is_initial = meta.is_initial(known, &self.config.initial_split_keys);
         let is_initial = if planted(Bug::MergePinned) { false } else { is_initial };
-        if ordered.len() >= MERGING_MAX || settings.merge_after.is_zero() || is_initial {
+        if ordered.len() >= MERGING_MAX.get() || settings.merge_after.is_zero() || is_initial {
             return None;
         }
         let (left, right) = self.pair(known).ok()?;

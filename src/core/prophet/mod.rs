@@ -56,12 +56,13 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, Outcome, Outgoing},
+    threshold::{Threshold, threshold},
     types::{ClusterId, ClusterVersion, Fact, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId},
     wire::{JoinReply, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
 };
 
 /// Ids that a leader takes from the counter at once. It never uses those that are left when it loses the leadership.
-const IDS_AT_ONCE: u64 = 1024;
+const IDS_AT_ONCE: Threshold<u64> = threshold!("reserved-ids", 1024);
 /// Heartbeats of a store between two writes of all last heartbeats.
 const HEARTBEATS_PER_SAVE: u32 = 6;
 /// The interval at which the schedulers run and silent stores are looked for.
@@ -246,7 +247,7 @@ impl Prophet {
         self.ids = 0..0;
         if planted(Bug::GiveIdTwice) {
             let next = self.meta().filter(|_| self.group.leads()).map(|meta| meta.next_id());
-            self.ids = next.map_or(0..0, |next| next.saturating_sub(IDS_AT_ONCE).max(1)..next);
+            self.ids = next.map_or(0..0, |next| next.saturating_sub(IDS_AT_ONCE.get()).max(1)..next);
         }
         self.asked_ids = false;
         self.next_save = self.now + self.store_heartbeat_interval() * HEARTBEATS_PER_SAVE;
@@ -255,8 +256,8 @@ impl Prophet {
 
     fn refill_ids(&mut self) {
         let left = self.ids.end - self.ids.start;
-        if self.group.leads() && left < IDS_AT_ONCE / 2 && !self.asked_ids {
-            self.asked_ids = self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE });
+        if self.group.leads() && left < IDS_AT_ONCE.get() / 2 && !self.asked_ids {
+            self.asked_ids = self.propose(Waiting::Ids, &Command::TakeIds { count: IDS_AT_ONCE.get() });
         }
     }
 

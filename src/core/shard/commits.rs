@@ -5,14 +5,17 @@
 
 use std::collections::VecDeque;
 
-use crate::wire::TxnId;
+use crate::{
+    threshold::{Threshold, threshold},
+    wire::TxnId,
+};
 
 /// How long a commit is remembered, in milliseconds of the shard's time. Its coordinator has given up by then.
 const MILLIS: u64 = 10_000;
 /// Blocks that are remembered. On a hot shard that is 64 times as many commits.
-const BLOCKS_MAX: usize = 2048;
+const BLOCKS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
 /// The newest blocks, among which a commit looks for its own. A second block for the same numbers only takes space.
-const BLOCKS_SEARCHED: usize = 16;
+const BLOCKS_SEARCHED: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
 /// The recent commits of a shard.
 #[derive(Clone, Debug, Default)]
@@ -62,12 +65,13 @@ impl Commits {
 
     pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
         let (first, bit) = place(id);
-        if let Some(block) = self.blocks.iter_mut().rev().take(BLOCKS_SEARCHED).find(|block| block.first == first) {
+        if let Some(block) = self.blocks.iter_mut().rev().take(BLOCKS_SEARCHED.get()).find(|block| block.first == first)
+        {
             *block = Block { first, bits: block.bits | bit, revision, time };
             return;
         }
         while let Some(oldest) = self.blocks.front()
-            && (self.blocks.len() >= BLOCKS_MAX || time.saturating_sub(oldest.time) > MILLIS)
+            && (self.blocks.len() >= BLOCKS_MAX.get() || time.saturating_sub(oldest.time) > MILLIS)
         {
             self.miss_up_to(oldest.revision);
             self.blocks.pop_front();
@@ -100,7 +104,7 @@ mod tests {
         assert_eq!([1, 2].map(|number| commits.outcome(id(number), number)), [Some(false), Some(true)]);
         assert_eq!(commits.outcome(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
         (100_000..200_000).for_each(|number| commits.add(id(number), number, 0));
-        assert_eq!((commits.outcome(id(2), 2), commits.blocks.len()), (None, BLOCKS_MAX));
+        assert_eq!((commits.outcome(id(2), 2), commits.blocks.len()), (None, BLOCKS_MAX.get()));
         commits.add(id(300_000), 200_000, MILLIS + 1);
         assert_eq!([199_999, 200_000].map(|number| commits.outcome(id(number), number)), [None, Some(false)]);
     }

@@ -13,12 +13,13 @@ use crate::{
     engine::{Batch, EngineError, Glimpse, Table},
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{Cause, KeyRange},
     wire::{Changed, Happened},
 };
 
 /// Deleted ranges that a machine remembers. Its row is written in each turn, so it must stay small.
-const RANGES_MAX: usize = 16;
+const RANGES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 /// A sweep ends after so many rows, or bytes of rows.
 const SLICE: (usize, usize) = (2048, 1 << 20);
 /// The same for the deletion itself. A small range needs no further command.
@@ -82,8 +83,8 @@ impl KvMachine {
         let own = range.shared_with(&self.shard.range).filter(|_| self.is_current(epoch_version, &range.start));
         let Some(range) = own else { return Ok(Reply::StaleEpoch(self.shard.clone())) };
         let deleted = &mut self.tail_mut().deleted;
-        if deleted.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= RANGES_MAX {
-            return Ok(Reply::Later(format!("the rows of {RANGES_MAX} deleted ranges are not swept yet")));
+        if deleted.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= RANGES_MAX.get() {
+            return Ok(Reply::Later(format!("the rows of {} deleted ranges are not swept yet", RANGES_MAX.get())));
         }
         deleted.retain(|earlier| !range.covers(&earlier.range));
         self.revision += 1;

@@ -15,6 +15,7 @@ use crate::{
     engine::{Batch, EngineError, Table, View},
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{Cause, KeyRange, Peer, RowChange, RowState, Shard, ShardId},
     wire::{Changed, Happened},
 };
@@ -22,6 +23,10 @@ use crate::{
 /// After a recovery from a lost majority, versions go on at the number of losses, shifted by this. That is above all
 /// earlier ones, because no shard makes 2^44 writes between two losses.
 const LOSS_BIT: u32 = 44;
+
+/// The revision and the time of a cluster's first shards are multiples of this. Years of use cannot be simulated, so
+/// some seeds begin with high revisions, and with clocks that lie far apart.
+const FIRST_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
 /// Reads a field of a row that may end before it.
 fn zero_if_missing<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(row: D) -> Result<T, D::Error> {
@@ -95,7 +100,7 @@ impl Stored {
     pub fn with_sums(sums: Sums, content: Option<&Content>) -> Stored {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
-        Stored { sums, state: RowState { hash: sums.content, version, expiry } }
+        Stored { sums, state: RowState { hash: sums.content, bytes: sums.bytes, version, expiry } }
     }
 }
 
@@ -188,6 +193,13 @@ impl KvMachine {
     /// A shard without keys.
     pub fn empty(shard: Shard) -> KvMachine {
         KvMachine::new(shard, Sums::default())
+    }
+
+    /// One of a cluster's first shards.
+    pub(crate) fn first(shard: Shard) -> KvMachine {
+        let age = FIRST_AGE.get() * (shard.id.0 % 7);
+        let machine = KvMachine::empty(shard);
+        KvMachine { revision: machine.revision + age, time: age, ..machine }.opened()
     }
 
     /// The descriptor.

@@ -11,12 +11,13 @@ use crate::{
     engine::EngineError,
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::KeyRange,
     wire::{Holder, RangeAnswer, Seen},
 };
 
 /// Rows among which a page that begins at an expired key looks for others, so that one entry removes many.
-const EXPIRED_ROWS_MAX: usize = 1024;
+const EXPIRED_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
 
 /// A page of rows.
 pub(crate) struct Page<T = Bytes> {
@@ -58,7 +59,7 @@ pub(crate) fn look(
         let Ok(row) = shard.row(key)? else { break };
         seen.push(row.seen(*needs_value, (time, overdue), machine.revision, newest.last_removal(key)));
         bytes += row.value_bytes() as u64;
-        if bytes >= ROW_BYTES_MAX {
+        if bytes >= ROW_BYTES_MAX.get() {
             break;
         }
     }
@@ -173,7 +174,7 @@ fn expired_keys(shard: &ShardView, range: &KeyRange, bytes_max: usize, since: Si
             keys.push((key.clone(), expiry));
         }
         rows += 1;
-        rows < EXPIRED_ROWS_MAX
+        rows < EXPIRED_ROWS_MAX.get()
     })?;
     Ok(scanned.map_or(Unread::NotOwned, |_| Unread::Expired(keys)))
 }

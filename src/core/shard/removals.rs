@@ -6,8 +6,10 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::threshold::{Threshold, threshold};
+
 /// Removals that are remembered.
-const REMOVALS_MAX: usize = 256;
+const REMOVALS_MAX: Threshold<usize> = threshold!("remembered-removals", 256);
 
 /// These removals.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +36,7 @@ impl Removals {
     }
 
     pub fn add(&mut self, key: &[u8], revision: u64) {
-        if self.last.len() == REMOVALS_MAX
+        if self.last.len() == REMOVALS_MAX.get()
             && let Some((_, oldest)) = self.last.pop_front()
         {
             self.floor = self.floor.max(oldest);
@@ -58,7 +60,7 @@ mod tests {
         let mut removals = Removals::since(7);
         removals.add(b"gone", 8);
         assert_eq!((removals.latest(b"gone"), removals.latest(b"other")), (8, 7));
-        (0..=REMOVALS_MAX as u64).for_each(|number| removals.add(&number.to_be_bytes(), 9 + number));
+        (0..=REMOVALS_MAX.get() as u64).for_each(|number| removals.add(&number.to_be_bytes(), 9 + number));
         assert_eq!((removals.latest(b"gone"), removals.latest(b"other")), (9, 9));
     }
 }

@@ -16,6 +16,7 @@ use crate::{
     engine::{Batch, EngineError},
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::Cause,
     wire::{
         Change, Effect, Found, Holder, Judged, Lifetime, Program, Ran, Seen, Settlements, Slot, Take, TxnAnswer, TxnId,
@@ -24,7 +25,7 @@ use crate::{
 };
 
 /// Bytes of rows after which a request takes no further key.
-pub(super) const ROW_BYTES_MAX: u64 = 1 << 20;
+pub(super) const ROW_BYTES_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
 
 /// One for each key of a command. Most commands have few.
 type Few<T> = SmallVec<[T; 2]>;
@@ -62,7 +63,7 @@ impl KvMachine {
             probe!("a command of a transaction is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        if self.entry_bytes >= ROW_BYTES_MAX {
+        if self.entry_bytes >= ROW_BYTES_MAX.get() {
             return Ok(Reply::Crowded);
         }
         self.learn_time(proposal.time);
@@ -95,7 +96,7 @@ impl KvMachine {
 impl Applying<'_> {
     /// Whether the command may go on with this key.
     fn may_take(&self, key: &[u8]) -> bool {
-        self.bytes < ROW_BYTES_MAX && self.machine.shard.range.contains(key)
+        self.bytes < ROW_BYTES_MAX.get() && self.machine.shard.range.contains(key)
     }
 
     /// Without `is_whole` the value may be left out, and must not be written back.

@@ -1,9 +1,12 @@
 //! A limit on background work in one turn, so that a large replica does not hold up the store.
 
-use crate::engine::{Batch, EngineError, Glimpse, Table};
+use crate::{
+    engine::{Batch, EngineError, Glimpse, Table},
+    threshold::{Threshold, threshold},
+};
 
 /// Rows that one turn touches.
-const SLICE_ROWS: usize = 2048;
+const SLICE_ROWS: Threshold<usize> = threshold!("slice-rows", 2048);
 
 /// The rest of a turn's budget.
 pub struct Budget {
@@ -14,7 +17,7 @@ pub struct Budget {
 impl Budget {
     /// A budget of `bytes`, and of a fixed number of rows.
     pub fn of_bytes(bytes: u64) -> Budget {
-        Budget { bytes, rows: SLICE_ROWS }
+        Budget { bytes, rows: SLICE_ROWS.get() }
     }
 
     /// Counts a row of `bytes`. The last row may exceed the budget.

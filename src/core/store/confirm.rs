@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use super::{Send, Store};
 use crate::{
+    threshold::{Threshold, threshold},
     types::StoreId,
     wire::{ConfirmStep, Confirmation},
 };
 
 /// Confirmations in one message, which fits into the shortest frame.
-const MESSAGE_MAX: usize = 512;
+const MESSAGE_MAX: Threshold<usize> = threshold!("confirmations", 512);
 
 /// The confirmations of a turn.
 #[derive(Default)]
@@ -59,7 +60,7 @@ impl Store {
     pub(super) fn send_confirmations(&mut self) {
         for (to, mut confirmations) in std::mem::take(&mut self.confirmations.outgoing) {
             while !confirmations.is_empty() {
-                let rest = confirmations.split_off(confirmations.len().min(MESSAGE_MAX));
+                let rest = confirmations.split_off(confirmations.len().min(MESSAGE_MAX.get()));
                 let confirmations = std::mem::replace(&mut confirmations, rest);
                 self.out.send_before_commit.push(Send::Confirm { to, confirmations });
             }

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{KeyRange, ShardId},
     wire::{Changed, Happened},
 };
@@ -20,7 +21,7 @@ use crate::{
 /// Bytes of a change beside its key and its value, about.
 const CHANGE_BYTES: usize = 2 * size_of::<Changed>();
 /// Floors of one history. Each merge adds one.
-const FLOORS_MAX: usize = 256;
+const FLOORS_MAX: Threshold<usize> = threshold!("history-floors", 256);
 
 /// The changes of one replica.
 pub struct History {
@@ -168,7 +169,7 @@ impl Histories {
         if planted(Bug::MergeRaisesFloors) {
             history.floor = history.floor.max(revision);
         }
-        if history.floors.len() == FLOORS_MAX {
+        if history.floors.len() == FLOORS_MAX.get() {
             history.floor = history.floor.max(history.floors.remove(0).1);
         }
         let revision = if planted(Bug::MergeWithoutFloor) { 0 } else { revision };

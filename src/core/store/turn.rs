@@ -20,14 +20,15 @@ use crate::{
     probe::probe,
     raft::{Group, GroupReady, Outgoing},
     shard::{Event, Reply, ShardView},
+    threshold::{Threshold, threshold},
     types::{Fact, Instant, ShardId},
     wire::RaftMessage,
 };
 
 /// Bytes of old log entries that a turn reads for followers that lag, in all shards together.
-const LOG_BYTES_READ: u64 = 2 << 20;
+const LOG_BYTES_READ: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20);
 /// Bytes of old rows that a turn reads to apply entries, in all shards together. The batch may get a copy of each.
-const ROW_BYTES_READ: u64 = 2 << 20;
+const ROW_BYTES_READ: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
 /// Where `raft.batch-bytes-max` asks for short turns, they read the bytes of so many entries.
 const ROW_BYTES_ENTRIES: u64 = 64;
 
@@ -200,8 +201,9 @@ impl Store {
         self.work_on_claims(batch)?;
 
         // 4. The raft groups append and apply entries, and answer requests.
-        let read_bytes_max = LOG_BYTES_READ / self.dirty.len().max(1) as u64;
-        self.turns.row_bytes_left = ROW_BYTES_READ.min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
+        let read_bytes_max = LOG_BYTES_READ.get() / self.dirty.len().max(1) as u64;
+        self.turns.row_bytes_left =
+            ROW_BYTES_READ.get().min(ROW_BYTES_ENTRIES * self.config.group.batch_bytes_max.max(1));
         if let Some(last) = self.turns.used_up_by.take() {
             for shard in self.dirty.split_off(&ShardId(last.0 + 1)) {
                 self.turn(shard, read_bytes_max, batch)?;

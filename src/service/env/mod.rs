@@ -56,6 +56,11 @@ pub trait Env: Clone + Send + Sync + 'static {
         std::future::ready(())
     }
 
+    /// Resolves when a CPU would have done `work`. A real node has spent that time already.
+    fn compute(&self, _work: Work) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+
     /// The monotonic clock of this node.
     fn now(&self) -> Instant;
 
@@ -123,6 +128,17 @@ pub trait Env: Clone + Send + Sync + 'static {
 
     /// Takes a fact of a state machine. Only the simulator uses it.
     fn observe(&self, _fact: &Fact) {}
+}
+
+/// The size of a turn of a state machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Requests and messages that it has taken.
+    pub inputs: u64,
+    /// Bytes of those inputs, and of the rows that it writes.
+    pub bytes: u64,
+    /// Rows that it has read in scans.
+    pub rows_scanned: u64,
 }
 
 /// Accepts byte streams.

@@ -81,7 +81,7 @@ impl<E: Env> Front<E> {
         keys: &[(Bytes, bool)],
         deadline: Instant,
     ) -> Result<Option<Vec<Seen>>, Failure> {
-        let mut reading = self.gathering(keys, SHARDS_AT_ONCE, deadline);
+        let mut reading = self.gathering(keys, SHARDS_AT_ONCE.get(), deadline);
         let first = self.gather(&mut reading, TxnOp::Look, |_, _| {}).await?.map_err(|_| unexpected())?;
         let mut is_moment = !first.iter().any(|seen| seen.is_in_doubt);
         if planted(Bug::ReadOnce) {
@@ -89,8 +89,9 @@ impl<E: Env> Front<E> {
         }
         if is_moment && reading.requests > 1 {
             let again: Vec<_> = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-            let second =
-                self.gather(&mut self.gathering(&again, SHARDS_AT_ONCE, deadline), TxnOp::Look, |_, _| {}).await?;
+            let second = self
+                .gather(&mut self.gathering(&again, SHARDS_AT_ONCE.get(), deadline), TxnOp::Look, |_, _| {})
+                .await?;
             let is_same = |(second, first): (&Seen, &Seen)| !second.is_in_doubt && second.is_unchanged_since(first);
             is_moment = second.is_ok_and(|second| second.iter().zip(&first).all(is_same));
         }
@@ -157,7 +158,7 @@ impl<E: Env> Front<E> {
             // The next try meets a failure again.
             self.router.ask_shard(TxnOp::Run(program, None), until).map(drop)
         };
-        stream::iter(self.router.by_shard(uses)).for_each_concurrent(SHARDS_AT_ONCE, wait).await;
+        stream::iter(self.router.by_shard(uses)).for_each_concurrent(SHARDS_AT_ONCE.get(), wait).await;
     }
 
     /// The deadline of a request that may wait for a key, and so its place in the line. The rest of the time is for the
@@ -179,7 +180,8 @@ impl<E: Env> Front<E> {
         }
         let holder = &own.holder;
         own.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
-        let mut holding = self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE }, self.end_of_waiting(deadline));
+        let mut holding =
+            self.gathering(keys, if waits { 1 } else { SHARDS_AT_ONCE.get() }, self.end_of_waiting(deadline));
         holding.yields = yields;
         if planted(Bug::HoldOutOfOrder) {
             let is_reversed = waits && holder.id.number % 2 == 1;

@@ -17,6 +17,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::txn::unexpected,
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},
     wire::{
         Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, Step, Test, TxnAnswer, TxnOp, When,
@@ -25,7 +26,7 @@ use crate::{
 };
 
 /// Bytes of a program and of the values that it has found, up to which they are sent to the shard of its first key.
-const COMMIT_BYTES_MAX: u64 = 64 << 10;
+const COMMIT_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 /// Bytes that count for each key of such a program, beside the key and its values.
 const KEY_BYTES_BESIDE: usize = 64;
 
@@ -208,7 +209,7 @@ impl<E: Env> Front<E> {
     /// Whether a program and so many bytes of its keys' values make a short command.
     fn is_short(&self, program: &Program, found_bytes: usize, wanted: Wanted<'_>) -> bool {
         let keys = wanted.uses.iter().map(|(key, _)| 2 * key.len() + KEY_BYTES_BESIDE).sum::<usize>();
-        (program.bytes() + found_bytes + keys) as u64 <= COMMIT_BYTES_MAX.min(self.router.entry_bytes_max() / 2)
+        (program.bytes() + found_bytes + keys) as u64 <= COMMIT_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2)
     }
 
     /// Holds the keys from the place `first` on, and leaves the rest to one command of the first shard. That saves the

@@ -25,10 +25,11 @@ use super::{answers::json_body, bodies::held, rows};
 use crate::{
     env::Env,
     front::{BodyMemory, COUNTED_BYTES_MIN, Front, Full, Share},
+    threshold::{Threshold, threshold},
 };
 
 /// Bytes that are escaped at once. It is a multiple of three, so that pieces of base64 need no padding.
-const PIECE_BYTES: usize = 24 << 10;
+const PIECE_BYTES: Threshold<usize> = threshold!("escaped-piece-bytes", 24 << 10);
 
 /// The way in which bytes stand in a JSON string.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +61,7 @@ impl Escaped<'_> {
         Escaped {
             memory: &front.memory,
             countable: front.limits.bodies_bytes_max(),
-            buffered: front.limits.header_bytes_max + 7 * PIECE_BYTES,
+            buffered: front.limits.header_bytes_max + 7 * PIECE_BYTES.get(),
             shares: Vec::new(),
             parts: VecDeque::new(),
             length: 0,
@@ -94,9 +95,9 @@ impl Escaped<'_> {
 
     /// Adds to a string that is open.
     pub fn add(&mut self, form: Form, bytes: &Bytes) -> Result<(), Full> {
-        if bytes.len() <= PIECE_BYTES {
+        if bytes.len() <= PIECE_BYTES.get() {
             form.write(bytes, &mut self.tail);
-            return if self.tail.len() > 2 * PIECE_BYTES { self.count_tail() } else { Ok(()) };
+            return if self.tail.len() > 2 * PIECE_BYTES.get() { self.count_tail() } else { Ok(()) };
         }
         self.count_tail()?;
         self.count(bytes.len())?;
@@ -142,7 +143,7 @@ impl Escaped<'_> {
 impl Form {
     /// Takes a piece from the start of `rest`, and escapes it. No character is cut in two.
     fn next_piece(self, rest: &mut Bytes) -> Vec<u8> {
-        let most = rest.len().min(PIECE_BYTES);
+        let most = rest.len().min(PIECE_BYTES.get());
         let is_boundary = |end: &usize| rest.get(*end).is_none_or(|byte| byte & 0xc0 != 0x80);
         let end = match self {
             Form::Base64 => most,
@@ -225,7 +226,7 @@ mod tests {
         let ends: [&[u8]; 4] =
             ["\u{1f600}\u{20ac}\"".as_bytes(), b"\xf0\x9f\x98\0\\", &[0x80; 9], b"\xe2\x82\xe2\x82\xac"];
         for (end, before) in ends.iter().flat_map(|end| (0..9).map(move |before| (end, before))) {
-            let value = Bytes::from([&vec![b'v'; PIECE_BYTES - before][..], end].concat());
+            let value = Bytes::from([&vec![b'v'; PIECE_BYTES.get() - before][..], end].concat());
             for (form, whole) in [
                 (Form::Text, String::from_utf8_lossy(&value).into_owned()),
                 (Form::Base64, BASE64_STANDARD.encode(&value)),

@@ -28,6 +28,7 @@ use crate::{
     front::{Front, Full},
     probe::probe_each,
     router::Answer,
+    threshold::{Threshold, threshold},
     types::{KeyRange, ReplicaId, ShardId, StoreId},
     wire::{self, AdminRequest, CutId, OperatorInfo, ProphetReply, ProphetRequest},
 };
@@ -37,7 +38,7 @@ const SCAN_ROWS: usize = 100;
 /// Rows in a page of a scan at most.
 const SCAN_ROWS_MAX: usize = 10_000;
 /// Bytes of keys and values in a page of a scan, about.
-const SCAN_BYTES_MAX: usize = 1 << 20;
+const SCAN_BYTES_MAX: Threshold<usize> = threshold!("scan-page-bytes", 1 << 20);
 
 /// `POST /split {"key": ...}`: the key becomes the first one of a new shard.
 pub(super) async fn split<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
@@ -98,9 +99,11 @@ pub(super) async fn scan<E: Env>(Authorized(front): Authorized<E>, uri: Uri) -> 
         Err(error) => return plain_error(&error),
     };
     let scanned = match moment {
-        Moment::PerShard => front.scan(range, rows_max, SCAN_BYTES_MAX).await.map(|rows| (rows, None)),
-        Moment::New => front.scan_consistent(range, rows_max, SCAN_BYTES_MAX).await,
-        Moment::Of(cut) => front.scan_in(cut, range, rows_max, SCAN_BYTES_MAX).await.map(|rows| (rows, Some(cut))),
+        Moment::PerShard => front.scan(range, rows_max, SCAN_BYTES_MAX.get()).await.map(|rows| (rows, None)),
+        Moment::New => front.scan_consistent(range, rows_max, SCAN_BYTES_MAX.get()).await,
+        Moment::Of(cut) => {
+            front.scan_in(cut, range, rows_max, SCAN_BYTES_MAX.get()).await.map(|rows| (rows, Some(cut)))
+        }
     };
     match scanned {
         Ok((Answer::Rows { rows, next }, cut)) => {

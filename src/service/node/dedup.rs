@@ -7,10 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{Incarnation, NodeToken};
+use crate::{
+    threshold::{Threshold, threshold},
+    types::{Incarnation, NodeToken},
+};
 
 /// Numbers that are remembered for each sender.
-const WINDOW: usize = 4096;
+const WINDOW: Threshold<usize> = threshold!("duplicate-window", 4096);
 /// Senders that are remembered: far more than a cluster has nodes.
 const SENDERS: usize = 1024;
 
@@ -55,7 +58,7 @@ impl Dedup {
         if origin.seq <= window.floor || !window.seen.insert(origin.seq) {
             return false;
         }
-        if window.seen.len() > WINDOW {
+        if window.seen.len() > WINDOW.get() {
             window.floor = window.seen.pop_first().expect("it is not empty");
         }
         true
@@ -88,10 +91,10 @@ mod tests {
     #[test]
     fn memory_is_bounded_and_what_was_forgotten_counts_as_seen() {
         let mut dedup = Dedup::default();
-        for seq in 10..10 + 2 * WINDOW as u64 {
+        for seq in 10..10 + 2 * WINDOW.get() as u64 {
             assert!(dedup.is_new(origin(1, seq)));
         }
         assert!(!dedup.is_new(origin(1, 1)) && !dedup.is_new(origin(1, 11)));
-        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW);
+        assert!(dedup.senders[&NodeToken(1)].seen.len() <= WINDOW.get());
     }
 }

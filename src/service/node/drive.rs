@@ -17,17 +17,18 @@ use super::{
     watchdog::Watch,
 };
 use crate::{
-    engine::{Batch, Engine, EngineError, View},
-    env::{Disk, Env, Space, within},
+    engine::{Batch, Engine, EngineError, View, rows_scanned},
+    env::{Disk, Env, Space, Work, within},
     metrics::Metrics,
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{DiskFact, Fact, Instant, Steady},
 };
 
 /// Inputs in one turn. This limits its batch, and the delay of a tick.
-const INPUTS_PER_TURN: usize = 1024;
+const INPUTS_PER_TURN: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// Once its inputs have this many bytes a turn takes no more of them: its batch and messages hold several copies.
-const BYTES_PER_TURN: usize = 4 << 20;
+const BYTES_PER_TURN: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
 
 /// Two readings of the clock are at most this many ticks apart for the machine. So a clock that jumps, or a process
 /// that was paused, does not make all peers look silent.
@@ -121,8 +122,20 @@ pub(super) async fn drive<E: Env, M: Driven>(
 ) -> Result<M, EngineError> {
     let steady = Steady::new(env.now(), setup.tick_interval * LEAP_TICKS_MAX);
     let (next_tick, syncs, pace) = (env.now() + setup.tick_interval, Syncs::new(), Pace::default());
-    let mut driver =
-        Driver { env, engine, machine, setup, deliver, steady, next_tick, view: None, syncs, pace, is_short: false };
+    let mut driver = Driver {
+        env,
+        engine,
+        machine,
+        setup,
+        deliver,
+        steady,
+        next_tick,
+        view: None,
+        syncs,
+        pace,
+        is_short: false,
+        work: Work::default(),
+    };
     // The start may have left a full segment.
     driver.setup.flush.begin(&driver.env, &driver.engine);
     while !driver.machine.is_over() && driver.take_inputs(&mut inbox).await {
@@ -146,6 +159,8 @@ struct Driver<E, M: Driven, D> {
     pace: Pace,
     /// Whether the disk has less than the reserve, and enough for deletions.
     is_short: bool,
+    /// The size of the next turn so far.
+    work: Work,
 }
 
 impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
@@ -162,7 +177,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.setup.metrics.throttled_writes(released as u64);
         let glance = self.machine.has_throttled_writes().then(|| clock + FLUSH_GLANCE);
         let end = pause.filter(|_| waits).into_iter().chain(glance).fold(self.next_tick, Instant::min);
-        while count < INPUTS_PER_TURN && bytes < BYTES_PER_TURN {
+        while count < INPUTS_PER_TURN.get() && bytes < BYTES_PER_TURN.get() {
             let next = match inbox.try_recv() {
                 Ok(next) => Some(next),
                 Err(mpsc::error::TryRecvError::Disconnected) => None,
@@ -186,6 +201,8 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
             M::deduct_wait(&mut input, clock);
             self.machine.step(self.steady.at(clock), input);
         }
+        self.work.inputs += count as u64;
+        self.work.bytes += bytes as u64;
         true
     }
 
@@ -244,8 +261,13 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let watch = self.setup.watch.clone();
         let _underway = watch.begin();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
+        let scanned_before = rows_scanned();
         let Turn { send_before_commit, send_after_commit, mut facts } = self.machine.ready(&mut batch)?;
+        self.work.rows_scanned += rows_scanned() - scanned_before;
+        self.work.bytes += batch.bytes();
+        // The checks take the time of a fact for that of its step, so no time may pass before these.
         facts.extract_if(.., |fact| fact.is_early()).for_each(|fact| self.env.observe(&fact));
+        self.env.compute(std::mem::take(&mut self.work)).await;
         (self.deliver)(&self.machine, send_before_commit);
         let (mut staged, mut space) = (None, None);
         let (bytes, must_sync, durable) = (batch.bytes(), batch.must_sync(), self.engine.last_durable());

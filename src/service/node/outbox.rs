@@ -10,15 +10,16 @@ use crate::{
     log,
     probe::probe,
     store::{self, Send, StoreStats},
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, StoreId},
     wire::{Body, DataReply, RaftMessage, Response, ShardHeartbeat},
 };
 
 /// From so many sends of a turn on, the raft messages for a store share envelopes.
-const SHARED_FROM: usize = 8;
+const SHARED_FROM: Threshold<usize> = threshold!("shared-envelope-from", 8);
 /// Messages in such an envelope, and the bytes of one at most. Together they fit into the shortest frame.
-const SHARED_MAX: usize = 64;
-const SHARED_BYTES_MAX: usize = 8 << 10;
+const SHARED_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
+const SHARED_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
 
 /// Delivers the messages of a store.
 pub(super) struct Outbox<E: Env> {
@@ -31,16 +32,16 @@ pub(super) struct Outbox<E: Env> {
 
 impl<E: Env> Outbox<E> {
     pub fn deliver(&mut self, sends: Vec<Send>) {
-        let may_share = sends.len() >= SHARED_FROM && self.parts.router.knows(ClusterVersion::DIRECT_READS);
+        let may_share = sends.len() >= SHARED_FROM.get() && self.parts.router.knows(ClusterVersion::DIRECT_READS);
         let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for send in sends {
             match send {
                 Send::Raft { to, bulk: false, message }
-                    if may_share && message.range.is_none() && message.message.len() <= SHARED_BYTES_MAX =>
+                    if may_share && message.range.is_none() && message.message.len() <= SHARED_BYTES_MAX.get() =>
                 {
                     let messages = shared.entry(to).or_default();
                     messages.push(message);
-                    if messages.len() == SHARED_MAX {
+                    if messages.len() == SHARED_MAX.get() {
                         self.send_shared(to, std::mem::take(messages));
                     }
                 }

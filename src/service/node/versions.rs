@@ -8,6 +8,7 @@ use std::{
 use crate::{
     env::Sender,
     router::watch::{Issuer, Issuers},
+    threshold::{Threshold, threshold},
     types::{FolderVersion, NodeToken},
 };
 
@@ -15,7 +16,7 @@ use crate::{
 pub(super) const VERSIONS_MAX: usize = 256;
 /// Batch numbers of other nodes are rounded down to a multiple of this before they are written. Otherwise the nodes
 /// would keep each other writing.
-const COARSE: u64 = 256;
+const COARSE: Threshold<u64> = threshold!("folder-version-step", 256);
 
 /// The last version of other nodes' data folders. Cheap to clone.
 #[derive(Clone)]
@@ -73,7 +74,8 @@ impl LastVersions {
 
     /// The versions with rounded batch numbers.
     pub fn coarse(&self) -> BTreeMap<NodeToken, FolderVersion> {
-        let round = |version: FolderVersion| FolderVersion { batch: version.batch - version.batch % COARSE, ..version };
+        let round =
+            |version: FolderVersion| FolderVersion { batch: version.batch - version.batch % COARSE.get(), ..version };
         self.lock().iter().map(|(node, version)| (*node, round(*version))).collect()
     }
 }

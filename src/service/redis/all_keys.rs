@@ -14,12 +14,13 @@ use crate::{
     env::Env,
     front::{Front, Pool, Tally},
     router::Answer,
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
     wire::{Op, Read, ReadDetail},
 };
 
 /// Rows and bytes of a page.
-const ROWS: usize = 1000;
+const ROWS: Threshold<usize> = threshold!("redis-page-rows", 1000);
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 /// Memory of a key beside its bytes, about.
 const KEY_BYTES: usize = 64;
@@ -38,7 +39,7 @@ pub(super) async fn page<E: Env>(
     rows_max: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>), Failure> {
     let range = KeyRange { start: start.to_vec(), end: Vec::new() };
-    match front.scan(range, rows_max.clamp(1, ROWS), PAGE_BYTES).await? {
+    match front.scan(range, rows_max.clamp(1, ROWS.get()), PAGE_BYTES).await? {
         Answer::Rows { rows, next } => Ok((rows.into_iter().map(|(key, _)| key).collect(), next)),
         _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
     }
@@ -48,7 +49,7 @@ pub(super) async fn page<E: Env>(
 pub(super) async fn count<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
     let (mut count, mut next) = (0, Some(Bytes::new()));
     while let Some(start) = next {
-        let (keys, more) = page(front, start, ROWS).await?;
+        let (keys, more) = page(front, start, ROWS.get()).await?;
         (count, next) = (count + keys.len() as i64, more);
     }
     Ok(Reply::Number(count))
@@ -69,7 +70,7 @@ pub(super) async fn census<E: Env>(front: &Front<E>) -> Result<Option<Census>, F
     for _ in 0..CENSUS_PAGES {
         let Some(start) = next else { break };
         let keys;
-        (keys, next) = page(front, start, ROWS).await?;
+        (keys, next) = page(front, start, ROWS.get()).await?;
         for key in keys {
             sample.extend(Some(key).filter(|_| count % stride == 0));
             count += 1;
@@ -96,7 +97,7 @@ pub(super) async fn keys<E: Env>(batch: &Batch<E>, pattern: &Pattern) -> Result<
     let (mut found, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
     let mut memory = Tally::default();
     while let Some(start) = next {
-        let (keys, more) = page(&batch.front, start, ROWS).await?;
+        let (keys, more) = page(&batch.front, start, ROWS.get()).await?;
         let matching = keys.into_iter().map(empty_key::named).filter(|key| pattern.matches(key));
         found.extend(matching.inspect(|key| bytes += KEY_BYTES + key.len()).map(Reply::Text));
         if bytes > KEYS_BYTES_MAX.min(batch.front.memory.capacity(Pool::Answers)) {
@@ -122,10 +123,10 @@ async fn flush_key_by_key<E: Env>(front: &Front<E>) -> Result<Reply, Failure> {
     let (mut next, mut is_begun) = (Some(Bytes::new()), false);
     let partly = |failure: Failure| Failure::Unknown(format!("some keys are removed: {failure}"));
     while let Some(start) = next {
-        let found = page(&front, start, ROWS).await;
+        let found = page(&front, start, ROWS.get()).await;
         let (keys, more) = if is_begun { found.map_err(partly)? } else { found? };
         is_begun |= !keys.is_empty();
-        for some in keys.chunks(KEYS_AT_ONCE) {
+        for some in keys.chunks(KEYS_AT_ONCE.get()) {
             let deletions = some.iter().map(|key| front.execute(Op::delete(key.clone())));
             join_all(deletions).await.into_iter().try_for_each(|result| result.map(drop)).map_err(partly)?;
         }

@@ -11,6 +11,7 @@ use crate::{
     env::{Env, within},
     front::{Front, Full, InFlight, Pool, Tally},
     probe::probe,
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, Instant},
 };
 
@@ -22,7 +23,7 @@ const COMMIT_TIME: Duration = Duration::from_millis(150);
 /// gets no byte within its timeout sends the whole pipeline again.
 const FLUSH_AFTER: Duration = Duration::from_millis(200);
 /// Keys that a connection works on at once.
-pub(super) const KEYS_AT_ONCE: usize = 64;
+pub(super) const KEYS_AT_ONCE: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// Bytes of a connection's requests, and as many of its replies, that are not counted. So short commands work while
 /// other clients fill the memory.
 pub(super) const FREE_BYTES: usize = 16 << 10;
@@ -99,7 +100,7 @@ impl<E: Env> Batch<E> {
         Batch {
             front,
             running: 1,
-            keys_max: KEYS_AT_ONCE,
+            keys_max: KEYS_AT_ONCE.get(),
             is_uncounted: false,
             is_refused: false,
             hits: 0,

@@ -21,13 +21,14 @@ use crate::{
     front::{Caller, Front, Full, Pool, Tally},
     log,
     probe::probe,
+    threshold::{Threshold, threshold},
     types::Role,
 };
 
 /// Requests that are taken at once.
-const PIPELINE_MAX: usize = 1024;
+const PIPELINE_MAX: Threshold<usize> = threshold!("pipeline-requests", 1024);
 /// Memory of requests up to which more of them are read, to be taken at once.
-const PIPELINE_BYTES: usize = 1 << 20;
+const PIPELINE_BYTES: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
 /// Arguments of one request.
 const ARGS_MAX: usize = 65_536;
 /// A client that is not known may not fill the memory.
@@ -85,7 +86,7 @@ impl Arrived {
         let is_known = front.caller.demand(Role::Client).is_ok();
         let allowed = if is_known { Allowed { bytes: front.limits.body_bytes_max, args: ARGS_MAX } } else { STRANGER };
         // The request after `AUTH` has the limits of the user.
-        let requests_max = if is_known { PIPELINE_MAX } else { 1 };
+        let requests_max = if is_known { PIPELINE_MAX.get() } else { 1 };
         while self.requests.len() < requests_max {
             let request = self.reader.next(&mut socket.input, allowed)?;
             let bytes = request.as_ref().map_or(0, Request::memory);
@@ -102,7 +103,7 @@ impl Arrived {
                     break;
                 }
                 None => {
-                    let is_short = self.bytes + self.reader.memory() < PIPELINE_BYTES;
+                    let is_short = self.bytes + self.reader.memory() < PIPELINE_BYTES.get();
                     if !(fits && is_short && front.memory.can_spare(Pool::Requests, 0) && socket.read_now()) {
                         break;
                     }

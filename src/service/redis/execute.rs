@@ -93,7 +93,7 @@ impl<E: Env> Batch<E> {
     async fn read_keys(&self, keys: &[(Bytes, OnKey)], memory: &mut Tally) -> Result<Vec<Reply>, Halt> {
         let (mut replies, mut bytes) = (vec![Reply::Nil; keys.len()], 0);
         let max = self.front.memory.capacity(Pool::Answers);
-        for (keys, replies) in keys.chunks(KEYS_AT_ONCE).zip(replies.chunks_mut(KEYS_AT_ONCE)) {
+        for (keys, replies) in keys.chunks(KEYS_AT_ONCE.get()).zip(replies.chunks_mut(KEYS_AT_ONCE.get())) {
             let mut running = FuturesUnordered::new();
             for (place, on_key) in keys.iter().enumerate() {
                 running.push(self.one_of_several(on_key).map(move |result| (place, result)));
@@ -113,7 +113,7 @@ impl<E: Env> Batch<E> {
 
     async fn write_keys(&self, keys: &[(Bytes, OnKey)]) -> Result<Vec<Reply>, Failure> {
         let mut results = Vec::with_capacity(keys.len());
-        for some in keys.chunks(KEYS_AT_ONCE) {
+        for some in keys.chunks(KEYS_AT_ONCE.get()) {
             results.extend(join_all(some.iter().map(|on_key| self.one_of_several(on_key))).await);
         }
         let is_unknown = |failure: &Failure| matches!(failure, Failure::Unknown(_));

@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::threshold::{Threshold, threshold};
+
 /// Bytes from which a text is a part of its own, and at which a part of shorter ones ends.
-const PART_BYTES: usize = 32 << 10;
+const PART_BYTES: Threshold<usize> = threshold!("redis-reply-part-bytes", 32 << 10);
 
 /// The bytes that are not written yet.
 #[derive(Default)]
@@ -29,7 +31,7 @@ impl Output {
     /// Adds a text with its length.
     pub fn text(&mut self, text: Bytes) {
         self.line(b'$', &text.len().to_string());
-        if text.len() < PART_BYTES {
+        if text.len() < PART_BYTES.get() {
             self.copy(&text);
         } else {
             self.end_part();
@@ -40,7 +42,7 @@ impl Output {
     }
 
     fn copy(&mut self, bytes: &[u8]) {
-        if self.tail.len() + bytes.len() > PART_BYTES {
+        if self.tail.len() + bytes.len() > PART_BYTES.get() {
             self.end_part();
         }
         self.tail.extend_from_slice(bytes);

@@ -27,13 +27,14 @@ use crate::{
     front::Tally,
     planted::{Bug, planted},
     probe::probe,
+    threshold::{Threshold, threshold},
 };
 
 /// Bytes of replies for which commands run at once, if they are as long as those before.
-const REPLIES_BYTES: usize = 2 << 20;
+const REPLIES_BYTES: Threshold<usize> = threshold!("pipeline-reply-bytes", 2 << 20);
 
 /// Writes to one key that count as one key of the commands that run at once.
-const WRITES_OF_KEY: usize = 4;
+const WRITES_OF_KEY: Threshold<usize> = threshold!("pipeline-writes-of-key", 4);
 
 /// Commands of which none writes a key that an earlier one reads.
 #[derive(Default)]
@@ -81,8 +82,8 @@ impl Together {
                 batch.running = 1;
             }
             next += writer.put(&self.commands[next..], &mut replies[next..], batch);
-            let fitting = if next < end { 1 } else { REPLIES_BYTES / writer.longest };
-            batch.keys_max = fitting.min(2 * batch.keys_max).clamp(1, KEYS_AT_ONCE);
+            let fitting = if next < end { 1 } else { REPLIES_BYTES.get() / writer.longest };
+            batch.keys_max = fitting.min(2 * batch.keys_max).clamp(1, KEYS_AT_ONCE.get());
             socket.go_on(batch).await?;
         }
         Ok(())
@@ -207,8 +208,8 @@ fn count_at_once<'a>(commands: impl Iterator<Item = &'a OnKeys>, keys_max: usize
     let (mut keys, mut before, mut repeats) = (0, None, 0);
     let fits = |command: &&'a OnKeys| {
         // Waves would be narrow otherwise, where each `SET` has its `EXPIRE`. After long replies each command counts.
-        let is_repeat = keys_max == KEYS_AT_ONCE && command.0.len() == 1 && before == Some(&command.0[0].0);
-        repeats = if is_repeat && !is_read(command) { (repeats + 1) % WRITES_OF_KEY } else { 0 };
+        let is_repeat = keys_max == KEYS_AT_ONCE.get() && command.0.len() == 1 && before == Some(&command.0[0].0);
+        repeats = if is_repeat && !is_read(command) { (repeats + 1) % WRITES_OF_KEY.get() } else { 0 };
         before = command.0.first().map(|(key, _)| key);
         keys += if repeats == 0 { command.0.len() } else { 0 };
         keys <= keys_max
@@ -254,7 +255,7 @@ mod tests {
         expected[7] = Start::Like(6);
         assert_eq!(starts(&texts.map(command)), expected);
         let pairs = ["SET a 1", "EXPIRE a 9", "SET b 1", "EXPIRE b 9"].map(|text| command(text).1);
-        assert_eq!(count_at_once(pairs.iter().cycle(), KEYS_AT_ONCE), 2 * KEYS_AT_ONCE);
+        assert_eq!(count_at_once(pairs.iter().cycle(), KEYS_AT_ONCE.get()), 2 * KEYS_AT_ONCE.get());
         assert_eq!(count_at_once(pairs.iter().cycle(), 1), 1);
     }
 }

@@ -9,12 +9,13 @@ use super::{Answer, PAUSE_MAX, PAUSE_MIN, Router, lock};
 use crate::{
     client::Failure,
     env::{Backoff, Env},
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange},
     wire::{Op, ProphetReply, ProphetRequest, RangeAnswer, RangeOp},
 };
 
 /// Shards that one request asks at once.
-const SHARDS_AT_ONCE: usize = 32;
+const SHARDS_AT_ONCE: Threshold<usize> = threshold!("range-deletion-shards", 32);
 
 /// The state of a deletion, for all its shards.
 #[derive(Default)]
@@ -32,7 +33,7 @@ impl<E: Env> Router<E> {
         // After a failure no command begins, but those under way end: their outcomes decide between 503 and 504.
         let results = stream::iter(pieces).map(|piece| self.delete_in_turn(piece, &progress));
         let first_failure = async |first: Result<(), Failure>, result| first.and(result);
-        match results.buffer_unordered(SHARDS_AT_ONCE).fold(Ok(()), first_failure).await {
+        match results.buffer_unordered(SHARDS_AT_ONCE.get()).fold(Ok(()), first_failure).await {
             Err(failure) if progress.may_have_deleted.load(Relaxed) => {
                 Err(Failure::Unknown(format!("a part of the keys may be deleted; a repetition finishes it: {failure}")))
             }

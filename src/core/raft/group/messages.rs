@@ -89,7 +89,7 @@ impl<M: Machine> Group<M> {
         }
         let is_known = self.machine.as_ref().is_some_and(|machine| machine.peer(from.replica).is_some());
         if !is_known {
-            while self.heard.len() >= STRANGERS_MAX {
+            while self.heard.len() >= STRANGERS_MAX.get() {
                 self.heard.pop_first();
             }
             self.heard.insert(from.replica, from);
@@ -170,7 +170,7 @@ impl<M: Machine> Group<M> {
         let is_snapshot = kind == MessageType::MsgSnapshot;
         // The receiver may have to create its replica first, which it does only where the range is free.
         let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || asks_for_vote(kind);
-        let bulk = bytes.len() > BULK_BYTES || is_snapshot;
+        let bulk = bytes.len() > BULK_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();

@@ -42,22 +42,23 @@ use super::{
 use crate::{
     engine::{Batch, EngineError, Table, View, entry_key, format6, group_key},
     planted::{Bug, planted},
+    threshold::{Threshold, threshold},
     types::{Epoch, Fact, Incarnation, Instant, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId, StoreId},
     wire::{RaftMessage, decode, encode},
 };
 
 /// Bytes. A larger message goes over the bulk channel, so that it does not delay heartbeats.
-const BULK_BYTES: usize = 256 << 10;
+const BULK_BYTES: Threshold<usize> = threshold!("bulk-message-bytes", 256 << 10);
 /// Bytes of committed entries that one turn applies, about.
-const APPLY_BYTES_MAX: u64 = 8 << 20;
+const APPLY_BYTES_MAX: Threshold<u64> = threshold!("apply-bytes", 8 << 20);
 /// An entry ends with so many commands that may read a row without replacing it.
-const ROW_READS_MAX: u32 = 32;
+const ROW_READS_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
 /// A leader refuses proposals while this many times `compact_bytes` are uncommitted.
 const UNCOMMITTED: u64 = 4;
 /// Transfers of one replica while its node stops. Nodes that stop together would hand a group back and forth.
 const HAND_OVERS_MAX: u8 = 2;
 /// Senders outside of the descriptor whose stores are remembered.
-const STRANGERS_MAX: usize = 64;
+const STRANGERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
 /// A snapshot without progress for this many election time-outs is lost, and is sent again.
 const SNAPSHOT_ELECTIONS: usize = 4;
 /// No replica has missed more elections than this.
@@ -478,7 +479,7 @@ fn raft_config(config: &GroupConfig, row: &GroupRow) -> raft::Config {
         skip_bcast_commit: !config.sends_commits,
         pre_vote: true,
         max_uncommitted_size: UNCOMMITTED * config.compact_bytes.max(config.max_entry_bytes),
-        max_committed_size_per_ready: APPLY_BYTES_MAX,
+        max_committed_size_per_ready: APPLY_BYTES_MAX.get(),
         ..Default::default()
     }
 }

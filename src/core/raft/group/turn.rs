@@ -236,7 +236,7 @@ impl<M: Machine> Group<M> {
                 tokens.push(token);
                 commands.push(Bytes::from(command));
                 reads += u32::from(row_use == RowUse::Reads);
-                if matches!(row_use, RowUse::Copies | RowUse::Brings) || reads == ROW_READS_MAX {
+                if matches!(row_use, RowUse::Copies | RowUse::Brings) || reads == ROW_READS_MAX.get() {
                     break;
                 }
             }
@@ -306,7 +306,7 @@ impl<M: Machine> Group<M> {
             "a turn has read its share of rows, and leaves committed entries to the next one"
         );
         let bytes: usize = entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum();
-        self.has_backlog = bytes as u64 > self.config.compact_bytes.min(APPLY_BYTES_MAX);
+        self.has_backlog = bytes as u64 > self.config.compact_bytes.min(APPLY_BYTES_MAX.get());
         self.committed = entries;
     }
 

@@ -26,7 +26,7 @@ use crate::{
 impl Store {
     /// Reads rows for all splits that need some.
     pub(in crate::store) fn work_on_splits(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(split::SLICE_BYTES);
+        let mut budget = Budget::of_bytes(split::SLICE_BYTES.get());
         for shard in self.features.splits.scanning() {
             if budget.is_over() {
                 break;
@@ -96,7 +96,7 @@ impl Store {
 
     /// Reads the rows for the jobs that need them. `view` has all that the groups have applied.
     pub(in crate::store) fn work_on_merges(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(merge::SLICE_BYTES);
+        let mut budget = Budget::of_bytes(merge::SLICE_BYTES.get());
         let due: Vec<_> = self.features.merges.due(&self.replicas, self.features.cuts.is_paused()).collect();
         for shard in due {
             if budget.is_over() {

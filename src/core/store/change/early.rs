@@ -10,12 +10,16 @@ use std::collections::BTreeMap;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::{types::ShardId, wire::RaftMessage};
+use crate::{
+    threshold::{Threshold, threshold},
+    types::ShardId,
+    wire::RaftMessage,
+};
 
 /// Messages that wait for one replica.
-const HELD_MAX: usize = 8;
+const HELD_MAX: Threshold<usize> = threshold!("early-messages", 8);
 /// Replicas for which messages wait.
-const MISSING_MAX: usize = 1024;
+const MISSING_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
 /// Bytes of an append that may wait. A new leader's first append is an empty entry; longer ones are sent again.
 const HELD_APPEND_MAX: usize = 1 << 10;
 
@@ -36,12 +40,12 @@ pub fn is_short(message: &RaftMessage) -> bool {
 impl EarlyMessages {
     /// Keeps a message.
     pub fn hold(&mut self, message: RaftMessage) {
-        if !self.0.contains_key(&message.shard) && self.0.len() >= MISSING_MAX {
+        if !self.0.contains_key(&message.shard) && self.0.len() >= MISSING_MAX.get() {
             self.0.pop_first();
         }
         let held = self.0.entry(message.shard).or_default();
         held.retain(|before| before.from.replica != message.from.replica || kind(before) != kind(&message));
-        if held.len() < HELD_MAX {
+        if held.len() < HELD_MAX.get() {
             held.push(message);
         }
     }
@@ -80,10 +84,11 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let mut held = EarlyMessages::default();
-        for shard in 0..2 * MISSING_MAX as u64 {
-            (0..2 * HELD_MAX as u64).for_each(|from| held.hold(message(shard, from, MessageType::MsgRequestVote, 5)));
+        for shard in 0..2 * MISSING_MAX.get() as u64 {
+            (0..2 * HELD_MAX.get() as u64)
+                .for_each(|from| held.hold(message(shard, from, MessageType::MsgRequestVote, 5)));
         }
-        assert_eq!(held.0.len(), MISSING_MAX);
-        assert!(held.0.values().all(|messages| messages.len() == HELD_MAX));
+        assert_eq!(held.0.len(), MISSING_MAX.get());
+        assert!(held.0.values().all(|messages| messages.len() == HELD_MAX.get()));
     }
 }

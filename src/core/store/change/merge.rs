@@ -22,12 +22,13 @@ use crate::{
         lifecycle::replica::Replicas,
         route,
     },
+    threshold::{Threshold, threshold},
     types::{Instant, KeyRange, Peer, Shard, ShardId},
     wire::{DataReply, Frozen, Op, RangeAnswer, Refusal},
 };
 
 /// Bytes of rows that one turn reads, and one shard more.
-pub const SLICE_BYTES: u64 = 256 << 10;
+pub const SLICE_BYTES: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
 /// Bytes of a row beside its key and its content.
 const ROW_BYTES: usize = 8;
 /// An administrator's merge holds back writes for at most this time before the shard is frozen.

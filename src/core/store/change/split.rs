@@ -26,14 +26,15 @@ use crate::{
         feature::{Conditions, Context, Feature},
         route,
     },
+    threshold::{Threshold, threshold},
     types::{Epoch, Fact, Instant, KeyRange, ReplicaId, Shard, ShardId},
     wire::{Answer, DataReply, Refusal, Written, decode},
 };
 
 /// Bytes of rows that one turn reads.
-pub const SLICE_BYTES: u64 = 256 << 10;
+pub const SLICE_BYTES: Threshold<u64> = threshold!("split-slice-bytes", 256 << 10);
 /// Jobs at once. More shards wait.
-const JOBS_MAX: usize = 64;
+const JOBS_MAX: Threshold<usize> = threshold!("split-jobs", 64);
 /// A job that waits for longer is dropped.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause before a failed split is tried again.
@@ -154,7 +155,7 @@ impl Splits {
             self.end(shard, Refusal::Unavailable("the split was not done in time".into()), cx);
         }
         for (shard, group) in cx.replicas.groups().filter(|(_, group)| group.leads()) {
-            if self.jobs.len() >= JOBS_MAX {
+            if self.jobs.len() >= JOBS_MAX.get() {
                 break;
             }
             let Some(machine) = group.machine().filter(|machine| machine.bytes() > cx.config.settings.shard_capacity)

@@ -13,7 +13,7 @@ use crate::{
 impl Store {
     /// Goes on with the scans for TTLs, and removes expired keys.
     pub(in crate::store) fn work_on_lifetimes(&mut self, view: &View) -> Result<(), EngineError> {
-        let mut budget = Budget::of_bytes(SLICE_BYTES);
+        let mut budget = Budget::of_bytes(SLICE_BYTES.get());
         for shard in self.features.lifetimes.walking() {
             let mut holds = Vec::new();
             let walked = self.features.lifetimes.walk(shard, view, &mut budget, &mut holds, &context!(self));

@@ -32,25 +32,28 @@ use crate::{
     probe::probe,
     raft::{Group, Outcome},
     shard::{Command, Head, KvMachine, OVERDUE_MILLIS, Reply},
+    threshold::{Threshold, threshold},
     types::{Instant, ShardId},
     wire::Holder,
 };
 
 /// Bytes of rows that one turn looks at.
-const SLICE_BYTES: u64 = 256 << 10;
+const SLICE_BYTES: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
 /// Bytes of keys that one entry removes, and one key more.
-const ENTRY_BYTES: usize = 16 << 10;
+const ENTRY_BYTES: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// Keys that are known of each shard at least, however many shards there are.
 const KNOWN_MIN: usize = 1024;
+/// Keys that are known of one shard at most. In a server only the memory limits them.
+const KNOWN_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
 /// The leader writes the time down after so many milliseconds without another entry that has one. A shard loses that
 /// much at most if all its replicas restart.
-const TIME_MAX: u64 = 60_000;
+const TIME_MAX: Threshold<u64> = threshold!("shard-time-millis", 60_000);
 /// A shard proposes no further batch while so many keys are being removed, so that many expiries do not fill its turns.
-const REMOVING_MAX: usize = 128;
+const REMOVING_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
 
 /// Bytes of keys that one entry of this store removes, and one key more.
 fn entry_bytes(config: &StoreConfig) -> usize {
-    ENTRY_BYTES.min(config.group.max_entry_bytes as usize / 2)
+    ENTRY_BYTES.get().min(config.group.max_entry_bytes as usize / 2)
 }
 
 /// The keys of a shard that expire next, as its leader knows them.
@@ -110,12 +113,12 @@ impl Expiries {
     /// under way, so that an entry has many, but not until reads would wait for them.
     fn next_removal(&mut self, written: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
         let is_urgent = self.known.first_due().is_some_and(|due| self.is_overdue(due));
-        let may_add = is_urgent && self.removing.values().map(Vec::len).sum::<usize>() < REMOVING_MAX;
+        let may_add = is_urgent && self.removing.values().map(Vec::len).sum::<usize>() < REMOVING_MAX.get();
         if !self.removing.is_empty() && !may_add {
             return None;
         }
         let expired = self.known.take_expired(self.time, bytes_max);
-        let must_write_time = self.must_write_time || self.time > written + TIME_MAX;
+        let must_write_time = self.must_write_time || self.time > written + TIME_MAX.get();
         (!expired.is_empty() || must_write_time && self.known.has_some()).then_some(expired)
     }
 
@@ -202,7 +205,7 @@ impl Lifetimes {
             *clock = Clock { since: Instant(1), time: 1 };
         }
         expiries.time = clock.at(cx.now).max(machine.time());
-        expiries.known_max = keys.max(KNOWN_MIN);
+        expiries.known_max = keys.max(KNOWN_MIN).min(KNOWN_MAX.get());
         Some((expiries, machine))
     }
 

@@ -359,7 +359,7 @@ fn read(shard: &ShardView, time: u64, step: &CutStep, bytes: &mut usize) -> Resu
         }),
         CutStep::Page { range, rows_max, bytes_max } => {
             let mut rows = Vec::new();
-            let scanned = shard.scan(range, SCAN_BYTES_MAX.min(*bytes_max as usize), |key, row| {
+            let scanned = shard.scan(range, SCAN_BYTES_MAX.get().min(*bytes_max as usize), |key, row| {
                 let is_taken = rows.len() < *rows_max as usize;
                 let Pinned { content, writer } = row.pinned();
                 let content = content.map(|content| content.found(time, true));

@@ -28,12 +28,13 @@ use crate::{
     probe::probe,
     raft::{Group, Outcome, Refused},
     shard::{Blocked, Command, Proposal, Reply, ShardView, Transacted, Unread},
+    threshold::{Threshold, threshold},
     types::{ClusterVersion, Fact, KeyRange, Shard, ShardRoute, Stale},
     wire::{Answer, DataReply, DataRequest, Found, Op, RangeOp, Refusal, TxnAnswer, Written},
 };
 
 /// Routes in one refusal.
-const ROUTES_MAX: usize = 64;
+const ROUTES_MAX: Threshold<usize> = threshold!("routes-in-refusal", 64);
 
 impl Store {
     pub(super) fn request(&mut self, ticket: Ticket, request: DataRequest) {
@@ -154,7 +155,7 @@ impl Store {
             range.start.clone_from(&named.range.start);
         }
         let shards = self.keys.shards_in(&range);
-        let last = shards.len().saturating_sub(ROUTES_MAX);
+        let last = shards.len().saturating_sub(ROUTES_MAX.get());
         shards[last..].iter().filter_map(|shard| self.replicas.route(*shard, self.id)).collect()
     }
 

@@ -118,7 +118,7 @@ impl Polls {
             }
         }
         parts.sort_by_key(|part| part.shard);
-        let (until, bytes_max) = (cx.now + wait.min(WAIT_MAX), SCAN_BYTES_MAX.min(bytes_max as usize));
+        let (until, bytes_max) = (cx.now + wait.min(WAIT_MAX), SCAN_BYTES_MAX.get().min(bytes_max as usize));
         let mut poll = Waiting { parts, until, bytes_max, asks_followers };
         if wait.is_zero()
             || !unknown.is_empty()

@@ -11,12 +11,13 @@ use crate::{
     raft::Refused,
     shard::{Command, KvMachine},
     store::{Store, feature::context, tokens::Proposer},
+    threshold::{Threshold, threshold},
     types::{KeyRange, ShardId},
     wire::{Op, RangeAnswer, RangeOp, TxnOp},
 };
 
 /// Shards that sweep at once.
-const SWEEPS_MAX: usize = 8;
+const SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 8);
 
 /// The part of a range that one command may delete.
 enum Deletable {
@@ -100,7 +101,7 @@ impl Store {
         let is_due = |shard: &ShardId| {
             self.replicas.led_machine(*shard).is_some_and(KvMachine::has_deleted_ranges) && !sweeping.contains(shard)
         };
-        let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX - sweeping.len());
+        let due = self.unsettled.iter().copied().filter(is_due).take(SWEEPS_MAX.get() - sweeping.len());
         for shard in due.collect::<Vec<_>>() {
             self.propose(shard, &Command::Sweep, Proposer::Sweep);
         }

@@ -8,6 +8,7 @@ use crate::{
     raft::Group,
     shard::{self, Blocked, Content, Current, NotOwned, Page, ShardView, Since, Unread},
     store::{Send, lifecycle::replica::Replicas},
+    threshold::{Threshold, threshold},
     types::ShardId,
     wire::{
         Answer, DataReply, Exported, Found, HeldView, Op, RangeAnswer, RangeOp, Read, ReadDetail, TxnAnswer, TxnId,
@@ -16,7 +17,7 @@ use crate::{
 };
 
 /// Bytes of rows in one page of a scan or an export.
-pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
+pub(super) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
 
 /// The times of a shard for a read. The default is for a shard without lifetimes.
 #[derive(Clone, Copy, Default)]
@@ -56,7 +57,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
     Ok(match op {
         Op::Read(read) => return read_key(shard, read, reader),
         Op::Scan { range, rows_max, bytes_max } => {
-            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX));
+            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX.get()));
             let page = shard::scan(shard, range, limits, since)?;
             page.map(|Page { rows, next, .. }| DataReply::Done(Answer::Rows { rows, next }))
         }
@@ -75,7 +76,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &Reader) -> Result<Result<DataRe
         }
         Op::Range(op) => {
             let RangeOp::List { range, rows_max, bytes_max } = &**op else { unreachable!("only a list is a read") };
-            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX));
+            let limits = (*rows_max as usize, (*bytes_max as usize).min(SCAN_BYTES_MAX.get()));
             shard::list(shard, range, limits, since, times.now.unwrap_or(0).max(shard.time()?))?.map(Into::into)
         }
         Op::Write(_) | Op::Split { .. } => unreachable!("only reads wait for a read index"),
@@ -122,7 +123,7 @@ pub fn read_page(
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
     let mut lifetimes = Vec::new();
     let on_expiry = |row, expiry: u64| lifetimes.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
-    let page = shard::export(shard, from, SCAN_BYTES_MAX.min(bytes_max as usize), on_expiry)?;
+    let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
     Ok(page.map(|Page { rows, next, end }| {
         let next = next.filter(|next| *next != end).map(|next| (next, held));
         DataReply::Done(Answer::Exported(Exported { rows, end, next, lifetimes: time.map(|_| lifetimes) }))

@@ -11,6 +11,7 @@ use crate::{
     probe::probe,
     raft::Group,
     store::Store,
+    threshold::{Threshold, threshold},
     types::Instant,
     wire::{Op, TxnOp},
 };
@@ -18,7 +19,7 @@ use crate::{
 /// A write waits for its time-out divided by this at most.
 const PATIENCE: u32 = 4;
 /// Bytes of waiting writes that go on in one turn, and one write more. All of them could fill the journal at once.
-const RELEASE_BYTES: usize = 1 << 20;
+const RELEASE_BYTES: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
 
 /// The writes that wait for a flush.
 #[derive(Default)]
@@ -62,7 +63,7 @@ impl Store {
         };
         let mut bytes = 0;
         let goes_on = |(write, _): &mut (Waiting, u64)| {
-            let goes_on = bytes < RELEASE_BYTES && is_due(write);
+            let goes_on = bytes < RELEASE_BYTES.get() && is_due(write);
             bytes += if goes_on { write.op.bytes() } else { 0 };
             goes_on
         };

@@ -24,14 +24,15 @@ use crate::{
         feature::{Context, Feature},
         keyspace::KeySpace,
     },
+    threshold::{Threshold, threshold},
     types::{Fact, Shard, ShardId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotState},
 };
 
 /// Snapshots received at once. More are refused, and sent again later.
-const RECEIVING_MAX: usize = 64;
+const RECEIVING_MAX: Threshold<usize> = threshold!("snapshots-received", 64);
 /// Chunks ahead of the next one that may wait. Others are dropped, and sent again.
-const WAITING_MAX: u32 = 64;
+const WAITING_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
 /// A snapshot without progress is given up after this many election time-outs. Its sender gives up sooner.
 const PATIENCE_ELECTIONS: u64 = 8;
 
@@ -64,7 +65,7 @@ impl Receiving {
     /// Takes a chunk that is not staged yet. It may be early.
     fn take(&mut self, chunk: SnapshotChunk) {
         self.silent_ticks = 0;
-        if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX) {
+        if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX.get()) {
             probe!(chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
             self.waiting.insert(chunk.number, chunk);
         }
@@ -171,7 +172,7 @@ impl Receivings {
         let shard = chunk.head.shard;
         self.stop(shard, keys);
         let Some(range) = chunk.head.range.clone() else { return Ok(()) };
-        if !keys.is_free(shard, &range) || self.by_shard.len() >= RECEIVING_MAX {
+        if !keys.is_free(shard, &range) || self.by_shard.len() >= RECEIVING_MAX.get() {
             probe!("a snapshot is refused since another replica still has its keys");
             answer(&chunk, SnapshotState::Refused, out);
             return Err(Occupied);
@@ -305,12 +306,12 @@ mod tests {
         let (waiting, sums) = (BTreeMap::new(), Sums::default());
         let mut receiving =
             Receiving { head: head(), id: ID, term: 5, stage: 1, next: 10, waiting, sums, silent_ticks: 3 };
-        for number in (11..4 * WAITING_MAX).rev().chain(0..10) {
+        for number in (11..4 * WAITING_MAX.get()).rev().chain(0..10) {
             receiving.take(SnapshotChunk::new(ID, number, false, head(), &[]));
         }
-        assert!(receiving.waiting.keys().copied().eq(11..10 + WAITING_MAX));
+        assert!(receiving.waiting.keys().copied().eq(11..10 + WAITING_MAX.get()));
         assert!(!receiving.has_next() && receiving.silent_ticks == 0);
         receiving.take(SnapshotChunk::new(ID, 10, false, head(), &[]));
-        assert!(receiving.has_next() && receiving.waiting.len() == WAITING_MAX as usize);
+        assert!(receiving.has_next() && receiving.waiting.len() == WAITING_MAX.get() as usize);
     }
 }

@@ -7,15 +7,16 @@ use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Message, RangeMap};
+use crate::threshold::{Threshold, threshold};
 
 /// The first byte of tokens and steps.
 const FORMAT: u8 = 1;
 
 /// A token with more spans is long.
-const SHORT_SPANS_MAX: usize = 16;
+const SHORT_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
 
 /// A token is also long if the borders inside its range have more bytes.
-const SHORT_BYTES_MAX: usize = 1024;
+const SHORT_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 
 /// The reason why a text is no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -103,8 +104,8 @@ impl Token {
     /// Whether each event has the whole token as its `id`.
     pub fn is_short(&self) -> bool {
         let inner = || self.spans.within(&self.start, &self.end).skip(1);
-        inner().nth(SHORT_SPANS_MAX - 1).is_none()
-            && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_BYTES_MAX
+        inner().nth(SHORT_SPANS_MAX.get() - 1).is_none()
+            && inner().map(|(start, ..)| start.len()).sum::<usize>() <= SHORT_BYTES_MAX.get()
     }
 
     /// The `step` that leads to this token from one that differs only within the ranges `changed`.

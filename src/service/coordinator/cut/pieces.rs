@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
+    threshold::{Threshold, threshold},
     types::{Instant, KeyRange},
     wire::{CutId, CutReply},
 };
@@ -10,7 +11,7 @@ use crate::{
 /// While pages are read, all stores of the cut hear of it at this interval, so that they keep their views.
 const REMIND_EVERY: Duration = Duration::from_secs(2);
 /// Cuts whose pieces a node remembers.
-const KNOWN_MAX: usize = 16;
+const KNOWN_MAX: Threshold<usize> = threshold!("cached-cuts", 16);
 
 /// The pieces of a cut by their first keys: the keys of each, and the address of its store.
 #[derive(Default)]
@@ -51,14 +52,14 @@ pub(super) struct KnownCuts(BTreeMap<CutId, (Arc<Pieces>, Instant)>);
 impl KnownCuts {
     /// Remembers a cut. A full cache evicts the cut whose stores heard of it longest ago.
     pub fn insert(&mut self, cut: CutId, pieces: Pieces, now: Instant) -> Arc<Pieces> {
-        if self.0.len() >= KNOWN_MAX
+        if self.0.len() >= KNOWN_MAX.get()
             && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, (_, reminded))| *reminded)
         {
             self.0.remove(&oldest);
         }
         let pieces = Arc::new(pieces);
         self.0.insert(cut, (pieces.clone(), now));
-        assert!(self.0.len() <= KNOWN_MAX, "the cache of cuts is bounded");
+        assert!(self.0.len() <= KNOWN_MAX.get(), "the cache of cuts is bounded");
         pieces
     }
 
@@ -85,7 +86,7 @@ mod tests {
     fn a_cut_that_is_read_reminds_its_stores_once_and_outlasts_idle_cuts() {
         let pieces = || Pieces::new(&["a".into()], vec![Some(CutReply::Pieces(vec![KeyRange::default()]))]);
         let mut known = KnownCuts::default();
-        for id in 1..=KNOWN_MAX as u64 {
+        for id in 1..=KNOWN_MAX.get() as u64 {
             known.insert(CutId(id), pieces(), Instant::default());
         }
         let now = Instant::default() + REMIND_EVERY;

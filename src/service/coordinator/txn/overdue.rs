@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::{
+    threshold::{Threshold, threshold},
     types::{Instant, ShardId, StoreId},
     wire::{LongHold, TxnId},
 };
@@ -17,7 +18,7 @@ use crate::{
 /// Transactions of others that a node looks after at once. Its store reports the rest again.
 const RESOLVING_MAX: usize = 8192;
 /// Those of them that have a request on its way to one [`Target`].
-const AT_ONCE: usize = 256;
+const AT_ONCE: Threshold<usize> = threshold!("overdue-questions", 256);
 /// A hold lasts too long when a request for its key would fail.
 const LONG_HOLD: Duration = Duration::from_secs(5);
 /// A hold that the store has not reported for this time is over.
@@ -75,7 +76,7 @@ impl OverdueLocks {
             return queue;
         }
         self.queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = Arc::new(Semaphore::new(AT_ONCE));
+        let queue = Arc::new(Semaphore::new(AT_ONCE.get()));
         self.queues.insert(target, Arc::downgrade(&queue));
         queue
     }
@@ -122,9 +123,9 @@ mod tests {
         let (paused, other, at) = (StoreId(1), StoreId(2), |seconds| Instant::default() + Duration::from_secs(seconds));
         let mut overdue = OverdueLocks::default();
         let queue = overdue.queue(Target::Coordinator(paused));
-        let _asking = queue.try_acquire_many(AT_ONCE as u32).unwrap();
+        let _asking = queue.try_acquire_many(AT_ONCE.get() as u32).unwrap();
         assert_eq!(overdue.queue(Target::Coordinator(paused)).available_permits(), 0);
-        assert_eq!(overdue.queue(Target::Coordinator(other)).available_permits(), AT_ONCE);
+        assert_eq!(overdue.queue(Target::Coordinator(other)).available_permits(), AT_ONCE.get());
         overdue.note_question(paused, false, at(2));
         assert!(overdue.is_silent_since(paused, at(1)));
         // A later question is asked, since the coordinator may have resumed.

@@ -25,17 +25,18 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::{Router, lock, txn::unexpected},
+    threshold::{Threshold, threshold},
     types::ClusterVersion,
     wire::{Holder, KEYS_MAX, Settlements, TxnAnswer, TxnId, TxnOp, encoded_bytes},
 };
 
 /// Shards that a transaction asks at once.
-pub(crate) const SHARDS_AT_ONCE: usize = 64;
+pub(crate) const SHARDS_AT_ONCE: Threshold<usize> = threshold!("transaction-shards", 64);
 /// The last writes of short transactions wait so long for the node's next request, and then share a sync with it.
 /// Otherwise that request would wait for theirs.
 const SETTLE_AFTER: Duration = Duration::from_millis(1);
 /// Bytes of a command that several transactions share.
-const SHARED_BYTES_MAX: u64 = 64 << 10;
+const SHARED_BYTES_MAX: Threshold<u64> = threshold!("shared-command-bytes", 64 << 10);
 /// The anchors of finished transactions gather for this time, and share a command. No request waits for them.
 const FORGET_AFTER: Duration = Duration::from_millis(20);
 
@@ -121,7 +122,7 @@ impl<E: Env> Settler<E> {
         let mut all = std::mem::take(&mut *lock(&self.short));
         all.sort_by(|(a, _), (b, _)| a.cmp(b));
         let (shards, mut all) = (self.router.by_shard(&all), all.into_iter().map(|(_, short)| short));
-        let bytes_max = SHARED_BYTES_MAX.min(self.router.entry_bytes_max() / 2) as usize;
+        let bytes_max = SHARED_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
         let commands = shards.into_iter().flat_map(|shard| share(all.by_ref().take(shard.len()), bytes_max));
         stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |shared| self.end_together(shared)).await;
     }
@@ -172,7 +173,7 @@ impl<E: Env> Settler<E> {
         // A shard that fails keeps no other one from its keys.
         stream::iter(parts)
             .map(release)
-            .buffer_unordered(SHARDS_AT_ONCE)
+            .buffer_unordered(SHARDS_AT_ONCE.get())
             .collect::<Vec<_>>()
             .await
             .into_iter()

@@ -13,6 +13,7 @@ use crate::{
         within,
     },
     log,
+    threshold::{Threshold, threshold},
     wire::Body,
 };
 
@@ -20,7 +21,7 @@ use crate::{
 const READ_BYTES: usize = 64 << 10;
 
 /// Bytes of frames in one write. A larger frame is written alone.
-const WRITE_BYTES: usize = 256 << 10;
+const WRITE_BYTES: Threshold<usize> = threshold!("link-write-bytes", 256 << 10);
 
 /// After a refusal this side reads on for this time and this many bytes, until the other side closes. Closing a socket
 /// with unread bytes would reset it, and the reset could overtake the reason.
@@ -210,7 +211,7 @@ impl<E: Env> Writer<E> {
             outbox.filled().await;
             // Otherwise each request that a node passes on would have a system call of its own, on both nodes.
             shared.env.let_others_run().await;
-            let bodies = outbox.take(WRITE_BYTES as u64);
+            let bodies = outbox.take(WRITE_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_hung_up() {
                 // The other side closes too when it reads the end, and so the reader ends.
                 let _ = self.stream.shutdown().await;
@@ -242,7 +243,7 @@ impl<E: Env> Writer<E> {
         self.inside_frame = false;
         self.frames.clear();
         // Returns the memory that a large frame needed.
-        self.frames.shrink_to(2 * WRITE_BYTES);
+        self.frames.shrink_to(2 * WRITE_BYTES.get());
         Ok(())
     }
 

@@ -15,14 +15,15 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::watch::{Entry, Gap, Item, LongValue, parts},
+    threshold::{Threshold, threshold},
     types::KeyRange,
     wire::Span,
 };
 
 /// A longer event is shared with the other watchers, and not copied.
-const COPIED_BYTES_MAX: usize = 2 << 10;
+const COPIED_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
 /// After more changed ranges than this, the next event has the whole token.
-const STEP_RANGES_MAX: usize = 256;
+const STEP_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
 
 pub(super) struct Cursor {
     pub token: Token,
@@ -70,7 +71,7 @@ impl Output {
         if let Some(long) = &item.long {
             self.put_shared(Bytes::from_owner(LongText(long.clone())));
         }
-        if item.lines.len() <= COPIED_BYTES_MAX {
+        if item.lines.len() <= COPIED_BYTES_MAX.get() {
             self.tail.reserve(item.lines.len() + 128);
             return self.put(&item.lines);
         }
@@ -246,7 +247,7 @@ impl Cursor {
 
     fn set(&mut self, range: KeyRange, revision: Option<u64>) {
         self.token.spans.set(&range.start, &range.end, revision);
-        self.changed.take_if(|changed| changed.len() == STEP_RANGES_MAX);
+        self.changed.take_if(|changed| changed.len() == STEP_RANGES_MAX.get());
         if let Some(changed) = &mut self.changed {
             changed.push(range);
         }

@@ -58,7 +58,7 @@ impl<E: Env> Watches<E> {
         // By default this limit is that of all connections, and means that there is none for one client.
         let has_client_limit = limits.connections_per_client_max < limits.connections_max;
         Watches {
-            pages: semaphore((feeds.memory.bytes_max / 2 / (PAGE_GROWTH * PAGE_BYTES)).max(4)),
+            pages: semaphore((feeds.memory.bytes_max / 2 / (PAGE_GROWTH * PAGE_BYTES.get())).max(4)),
             long_values: semaphore(feeds.memory.bytes_max),
             watchers: semaphore(limits.watchers_max),
             watchers_max: limits.watchers_max,

@@ -14,6 +14,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::watch::{Entry, Item, Page, Subscription},
+    threshold::{Threshold, threshold},
     types::{Instant, KeyRange},
     wire::{Happened, News, Polled, Span},
 };
@@ -21,9 +22,9 @@ use crate::{
 /// The time between two events `position`.
 const KEEP_ALIVE: Duration = Duration::from_secs(4);
 /// Bytes that are written at once, about.
-const OUTPUT_BYTES: usize = 16 << 10;
+const OUTPUT_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Rows in a page of a list.
-const PAGE_ROWS: u32 = 1000;
+const PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
 /// The pause after a poll that has brought nothing.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -182,7 +183,7 @@ impl<E: Env> Watcher<E> {
     }
 
     fn take_entries(&mut self) {
-        while self.cursor.output.bytes < OUTPUT_BYTES {
+        while self.cursor.output.bytes < OUTPUT_BYTES.get() {
             let Some(entry) = self.fetched.pop_front().or_else(|| self.pop_queue()) else { return };
             self.cursor.take(&entry);
         }
@@ -245,7 +246,7 @@ impl<E: Env> Watcher<E> {
 
     async fn list(&mut self, range: KeyRange) -> Result<(), Failure> {
         if let Some(mut reserved) = self.reserve_page().await {
-            let Page { rows, span } = self.front.router.list(&range, PAGE_ROWS).await?;
+            let Page { rows, span } = self.front.router.list(&range, PAGE_ROWS.get()).await?;
             let memory = &self.front.watches.feeds.memory.clone();
             let long = rows.iter().map(|(key, row)| memory.long_values.unshared_bytes(key, row.version, &row.value));
             if self.reserve_long_values(&mut reserved, long.sum()) {

@@ -23,6 +23,7 @@ use crate::{
     env::Env,
     probe::probe,
     router::{Router, lock},
+    threshold::{Threshold, threshold},
     types::{Instant, KeyRange, StoreId},
     wire::{News, Polled, Span},
 };
@@ -30,10 +31,10 @@ use crate::{
 /// The wait of a poll. A silent store is noticed after about twice this time.
 const WAIT: Duration = Duration::from_secs(1);
 /// With so many short polls under way, ranges without changes gather for a [`BEAT`] before their next one.
-const SHORT_POLLS_MAX: usize = 64;
+const SHORT_POLLS_MAX: Threshold<usize> = threshold!("short-polls", 64);
 const BEAT: Duration = Duration::from_millis(20);
 /// Searches at once. A dead store may have led thousands of shards.
-const SEARCHES_MAX: usize = 64;
+const SEARCHES_MAX: Threshold<usize> = threshold!("leader-searches", 64);
 /// The least time of a search after a store has named no leader, and after it has not answered.
 const PAUSE: Duration = Duration::from_millis(10);
 const LONG_PAUSE: Duration = Duration::from_millis(100);
@@ -80,7 +81,7 @@ impl<E: Env> Feeds<E> {
             memory,
             is_running: AtomicBool::new(false),
             has_work: Notify::new(),
-            searches: Semaphore::new(SEARCHES_MAX),
+            searches: Semaphore::new(SEARCHES_MAX.get()),
             numbers: AtomicU64::new(0),
         })
     }
@@ -197,7 +198,7 @@ impl<E: Env> Task<E> {
     fn send_polls(&mut self, hub: &mut Hub, mut busy: Vec<KeyRange>) {
         let router = self.feeds.router.clone();
         let now = router.env.now();
-        if self.short_polls < SHORT_POLLS_MAX || now.since(self.last_beat) >= BEAT {
+        if self.short_polls < SHORT_POLLS_MAX.get() || now.since(self.last_beat) >= BEAT {
             self.last_beat = now;
             busy.append(&mut hub.due);
         }
@@ -216,7 +217,7 @@ impl<E: Env> Task<E> {
             }
         }
         for (store, spans) in polls {
-            spans.chunks(POLL_SPANS).for_each(|spans| self.send_poll(hub, store, spans.to_vec()));
+            spans.chunks(POLL_SPANS.get()).for_each(|spans| self.send_poll(hub, store, spans.to_vec()));
         }
     }
 
@@ -224,7 +225,7 @@ impl<E: Env> Task<E> {
         let feeds = self.feeds.clone();
         let number = feeds.numbers.fetch_add(1, Relaxed);
         spans.iter().for_each(|span| hub.assign(&span.range, Errand::Poll(number)));
-        self.short_polls += usize::from(spans.len() < POLL_SPANS);
+        self.short_polls += usize::from(spans.len() < POLL_SPANS.get());
         let poll = async move {
             let answer = feeds.router.poll(store, spans.clone(), WAIT, false).await;
             Done::Poll { number, store, spans, answer }
@@ -242,7 +243,7 @@ impl<E: Env> Task<E> {
                 return Vec::new();
             }
         };
-        self.short_polls -= usize::from(spans.len() < POLL_SPANS);
+        self.short_polls -= usize::from(spans.len() < POLL_SPANS.get());
         let poll = Errand::Poll(number);
         let has_failed = answer.is_none();
         probe!(has_failed, "the poll of a watch gets no answer");

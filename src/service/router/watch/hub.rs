@@ -10,12 +10,13 @@ use super::{
 };
 use crate::{
     api::watch::{Code, RangeMap},
+    threshold::{Threshold, threshold},
     types::KeyRange,
     wire::{Changed, Span},
 };
 
 /// With so many separate spans in a shard the feed takes all its keys, so that polls stay short.
-const SHARD_SPANS_MAX: usize = 8;
+const SHARD_SPANS_MAX: Threshold<usize> = threshold!("shard-spans", 8);
 
 /// The errand that asks for the changes of some keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,15 +75,15 @@ impl Hub {
 
     /// Whether the next watcher in this shard should bring a position for all of it.
     pub fn is_crowded(&self, shard: &KeyRange) -> bool {
-        self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX - 1).is_some()
+        self.positions.within(&shard.start, &shard.end).nth(2 * SHARD_SPANS_MAX.get() - 1).is_some()
     }
 
     /// The spans of a shard for its next poll. One poll for all of them lets their positions meet. Keys that no watcher
     /// wants any more lose their positions.
     pub fn spans_to_poll(&mut self, shard: &KeyRange) -> Vec<Span> {
-        let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX).map(|topic| topic.range.clone());
+        let wanted = self.watchers.overlapping(shard).take(SHARD_SPANS_MAX.get()).map(|topic| topic.range.clone());
         let wanted: Vec<_> = wanted.collect();
-        if wanted.len() < SHARD_SPANS_MAX {
+        if wanted.len() < SHARD_SPANS_MAX.get() {
             for KeyRange { start, end } in shard.without(wanted) {
                 self.positions.set(&start, &end, None);
                 self.errands.set(&start, &end, Errand::None);

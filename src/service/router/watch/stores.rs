@@ -10,16 +10,17 @@ use crate::{
     env::Env,
     probe::probe,
     router::{Answer, Router, lock},
+    threshold::{Threshold, threshold},
     types::{KeyRange, ShardRoute, StoreId},
     wire::{Forwarded, Found, News, Poll, Polled, RangeAnswer, RangeOp, Response, Span},
 };
 
 /// Bytes of keys and values in an answer of a store, about.
-pub(crate) const PAGE_BYTES: usize = 128 << 10;
+pub(crate) const PAGE_BYTES: Threshold<usize> = threshold!("watch-page-bytes", 128 << 10);
 /// Spans in a poll, about. After each answer all of them are sent again.
-pub(super) const POLL_SPANS: usize = 64;
+pub(super) const POLL_SPANS: Threshold<usize> = threshold!("poll-spans", 64);
 /// Shards that one watch asks for their revisions at once.
-const SHARDS_AT_ONCE: usize = 16;
+const SHARDS_AT_ONCE: Threshold<usize> = threshold!("watch-shards", 16);
 /// The time for a store's answer, beyond the poll's wait and a tick.
 const PATIENCE: Duration = Duration::from_millis(900);
 /// The time for a follower to catch up, when the leader has forgotten changes.
@@ -35,7 +36,7 @@ pub(crate) struct Page {
 impl<E: Env> Router<E> {
     /// The first rows of `range`, from one shard.
     pub(crate) async fn list(&self, range: &KeyRange, rows_max: u32) -> Result<Page, Failure> {
-        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: PAGE_BYTES as u32 };
+        let op = RangeOp::List { range: range.clone(), rows_max, bytes_max: PAGE_BYTES.get() as u32 };
         let Answer::Range(RangeAnswer::Listed { rows, next, revision }) = self.execute(op.into()).await? else {
             return Err(Failure::NotNow("a list got a reply of an unexpected type".into()));
         };
@@ -47,7 +48,7 @@ impl<E: Env> Router<E> {
     /// finds the leaders, and wakes shards that have none.
     pub(crate) async fn present(&self, range: &KeyRange) -> Result<Vec<Span>, Failure> {
         let pieces = lock(&self.state).cache.cut(range);
-        stream::iter(pieces).map(|piece| self.present_in_turn(piece)).buffered(SHARDS_AT_ONCE).try_concat().await
+        stream::iter(pieces).map(|piece| self.present_in_turn(piece)).buffered(SHARDS_AT_ONCE.get()).try_concat().await
     }
 
     async fn present_in_turn(&self, mut rest: KeyRange) -> Result<Vec<Span>, Failure> {
@@ -85,7 +86,7 @@ impl<E: Env> Router<E> {
         asks_followers: bool,
     ) -> Option<Vec<Polled>> {
         let address = lock(&self.address_book).stores.get(&store)?.client_address.clone();
-        let poll = Poll { spans: spans.clone(), wait, bytes_max: PAGE_BYTES as u32, asks_followers };
+        let poll = Poll { spans: spans.clone(), wait, bytes_max: PAGE_BYTES.get() as u32, asks_followers };
         match self.detours.call(&address, Forwarded::Poll(Box::new(poll)), wait + self.tick + PATIENCE).await {
             Ok(Response::Polled(Ok(mut parts))) => {
                 let is_part = |part: &Polled| {
@@ -147,7 +148,7 @@ impl<E: Env> Router<E> {
             let pieces = lock(&self.state).cache.cut(&range);
             pieces.into_iter().map(move |range| Span { range, revision })
         });
-        let mut spans: Vec<_> = pieces.take(POLL_SPANS).collect();
+        let mut spans: Vec<_> = pieces.take(POLL_SPANS.get()).collect();
         let first = spans.first().expect("the watcher is behind").range.clone();
         let mut news = Vec::new();
         if let Some(store) = self.store_to_poll(&first.start) {

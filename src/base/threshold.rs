@@ -1,0 +1,91 @@
+//! Thresholds: sizes and counts at which the code takes another path, such as the rows of one turn or the bytes of one
+//! page. A simulated cluster is far too small to reach their real values, so some seeds make them tiny.
+//!
+//! A server always has the usual values. A limit that users can see is a setting or a plain constant, not a threshold.
+//!
+//! Values are set for one thread, since the simulator runs each seed on a thread of its own. Give a new threshold a row
+//! in `sim/src/knobs/thresholds.rs`.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    marker::PhantomData,
+};
+
+/// Declares a threshold with its name in plans: `const PAGE_ROWS: Threshold<u32> = threshold!("page-rows", 1000);`.
+#[macro_export]
+macro_rules! declare_threshold {
+    ($name:literal, $usual:expr) => {{
+        $crate::probe::submit!($crate::threshold::Declared { name: $name, usual: $usual as u64 });
+        $crate::threshold::Threshold::new($crate::threshold::Declared { name: $name, usual: $usual as u64 })
+    }};
+}
+pub use declare_threshold as threshold;
+
+/// The name and the usual value of a threshold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Declared {
+    /// Its name in plans.
+    pub name: &'static str,
+    /// Its value in a server.
+    pub usual: u64,
+}
+
+inventory::collect!(Declared);
+
+/// A threshold whose value is a `T`.
+pub struct Threshold<T>(Declared, PhantomData<T>);
+
+thread_local! {
+    static IS_ANY_SET: Cell<bool> = const { Cell::new(false) };
+    static VALUES: RefCell<BTreeMap<String, u64>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+impl<T: TryFrom<u64>> Threshold<T> {
+    #[doc(hidden)]
+    pub const fn new(declared: Declared) -> Self {
+        Threshold(declared, PhantomData)
+    }
+
+    /// Its value on this thread.
+    #[inline]
+    pub fn get(self) -> T {
+        let value = if IS_ANY_SET.get() { value_here(self.0.name, self.0.usual) } else { self.0.usual };
+        T::try_from(value).ok().expect("the value of a threshold fits its type")
+    }
+}
+
+#[cold]
+fn value_here(name: &str, usual: u64) -> u64 {
+    VALUES.with_borrow(|values| values.get(name).copied()).unwrap_or(usual)
+}
+
+/// All thresholds of this build, by name.
+pub fn declared() -> Vec<Declared> {
+    let mut all: Vec<_> = inventory::iter::<Declared>.into_iter().copied().collect();
+    all.sort();
+    all
+}
+
+/// Gives thresholds other values on this thread, in place of earlier ones. Call it before a run, since all replicas
+/// must apply their entries by the same values.
+pub fn set(values: BTreeMap<String, u64>) {
+    IS_ANY_SET.set(!values.is_empty());
+    VALUES.set(values);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROWS: Threshold<u32> = threshold!("rows-of-a-test", 1000);
+
+    #[test]
+    fn a_threshold_has_its_usual_value_unless_it_is_set() {
+        assert_eq!(declared(), [Declared { name: "rows-of-a-test", usual: 1000 }]);
+        set([("rows-of-a-test".into(), 2)].into());
+        assert_eq!(ROWS.get(), 2);
+        set([("another".into(), 2)].into());
+        assert_eq!(ROWS.get(), 1000);
+    }
+}
