@@ -13,6 +13,7 @@
 //! simulator.
 
 mod bandwidth;
+mod cpu;
 mod disk;
 mod net;
 mod network;
@@ -29,15 +30,17 @@ use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use madsim::runtime::{Handle, NodeHandle, Runtime};
 use matrixkv::{
-    env::{Env, Names, NetworkEvent, NetworkSetup, stream_network::StreamNetwork},
+    env::{Env, Names, NetworkEvent, NetworkSetup, Work, stream_network::StreamNetwork},
     types::{Fact, Instant, Rng},
+    wire::Body,
 };
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3;
 
+pub use cpu::Cpu;
 pub use disk::{Among, DiskCounters, Image, SimDisk, SimFile};
 pub use net::{KillKind, NameTrouble, Net, NetCounters, Policy, SimListener, SimNetwork, SimStream};
-pub use network::EitherNetwork;
+pub use network::{EitherNetwork, TappedNetwork};
 #[cfg(not(test))]
 pub use node::run_node;
 pub use recording::{NodeState, Recording};
@@ -49,6 +52,9 @@ const EPOCH: Duration = Duration::from_secs(1_780_000_000);
 
 /// Receives every fact that the state machines of one node report.
 pub type FactSink = Arc<dyn Fn(&Fact) + Send + Sync>;
+
+/// Sees every message that one node hands to its network.
+pub type Tap = Arc<dyn Fn(&Body) + Send + Sync>;
 
 /// How envelopes travel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,26 +98,52 @@ struct Inner {
     facts: FactSink,
     kind: NetworkKind,
     machine: NodeHandle,
+    cpu: Cpu,
+    tap: Option<Tap>,
 }
 
 impl SimEnv {
     /// The world of an incarnation that starts now.
     pub fn new(setup: SimEnvSetup) -> Self {
+        Self::of_server(setup, Cpu::default(), None)
+    }
+
+    /// As [`Self::new`], where work takes the time of `cpu`, and `tap` sees the messages.
+    pub fn of_server(setup: SimEnvSetup, cpu: Cpu, tap: Option<Tap>) -> Self {
         let SimEnvSetup { node, seed, disk, net, trace, facts, kind } = setup;
         assert_eq!(seed, net.seed(), "one seed decides a world");
         let (disk, clock) = (disk.mount(), net.start_host(node));
         let losing = net.clone();
         disk.when_power_is_lost(move || losing.kill_node(node, KillKind::Power));
         let machine = Handle::current().get_node(madsim::plugin::node()).expect("the node that runs this exists");
-        SimEnv(Arc::new(Inner { node, disk, net, names: Names::default(), clock, trace, facts, kind, machine }))
+        SimEnv(Arc::new(Inner {
+            node,
+            disk,
+            net,
+            names: Names::default(),
+            clock,
+            trace,
+            facts,
+            kind,
+            machine,
+            cpu,
+            tap,
+        }))
     }
 }
 
 impl Env for SimEnv {
-    type Network = EitherNetwork;
+    type Network = TappedNetwork;
     type Disk = SimDisk;
     type Stream = SimStream;
     type Listener = SimListener;
+
+    async fn compute(&self, work: Work) {
+        let takes = self.0.cpu.enqueue(time::now().unwrap_or(0), work);
+        if !takes.is_zero() {
+            time::pause(takes).await;
+        }
+    }
 
     fn now(&self) -> Instant {
         self.0.clock.show(time::now().unwrap_or(0))
@@ -162,17 +194,18 @@ impl Env for SimEnv {
         self.0.names.is_awaited(address)
     }
 
-    async fn network(&self, setup: NetworkSetup) -> io::Result<(EitherNetwork, mpsc::Receiver<NetworkEvent>)> {
-        match self.0.kind {
+    async fn network(&self, setup: NetworkSetup) -> io::Result<(TappedNetwork, mpsc::Receiver<NetworkEvent>)> {
+        let (network, events) = match self.0.kind {
             NetworkKind::Datagrams => {
                 let (network, events) = SimNetwork::start(&self.0.net, self.0.node, setup)?;
-                Ok((EitherNetwork::Datagrams(network), events))
+                (EitherNetwork::Datagrams(network), events)
             }
             NetworkKind::Streams => {
                 let (network, events) = StreamNetwork::start(self.clone(), setup).await?;
-                Ok((EitherNetwork::Streams(network), events))
+                (EitherNetwork::Streams(network), events)
             }
-        }
+        };
+        Ok((TappedNetwork { network, disk: self.0.disk.clone(), tap: self.0.tap.clone() }, events))
     }
 
     fn observe(&self, fact: &Fact) {

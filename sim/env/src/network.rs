@@ -1,4 +1,4 @@
-//! The two networks that a node may have in the simulator.
+//! The two networks that a node may have in the simulator, and the tap in front of them.
 
 use matrixkv::{
     env::{Channel, LinkFailure, Network, PeerVerdict, Via, stream_network::StreamNetwork},
@@ -6,7 +6,7 @@ use matrixkv::{
     wire::Body,
 };
 
-use super::{SimEnv, SimNetwork};
+use super::{SimDisk, SimEnv, SimNetwork, Tap};
 
 /// One of them.
 #[derive(Clone)]
@@ -51,5 +51,39 @@ impl Network for EitherNetwork {
             EitherNetwork::Datagrams(network) => network.judge_peer(channel, address, node, verdict),
             EitherNetwork::Streams(network) => network.judge_peer(channel, address, node, verdict),
         }
+    }
+}
+
+/// The network of a node, whose messages a check sees before they leave.
+#[derive(Clone)]
+pub struct TappedNetwork {
+    pub(crate) network: EitherNetwork,
+    pub(crate) disk: SimDisk,
+    pub(crate) tap: Option<Tap>,
+}
+
+impl Network for TappedNetwork {
+    fn send(&self, channel: Channel, address: &str, body: Body) {
+        // Nothing leaves a machine without power.
+        if let Some(tap) = self.tap.as_ref().filter(|_| self.disk.is_alive()) {
+            tap(&body);
+        }
+        self.network.send(channel, address, body);
+    }
+
+    fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool {
+        self.network.withdraw(channel, address, call)
+    }
+
+    fn reply(&self, via: &Via, body: Body) {
+        self.network.reply(via, body);
+    }
+
+    fn failures(&self) -> Vec<LinkFailure> {
+        self.network.failures()
+    }
+
+    fn judge_peer(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerVerdict) {
+        self.network.judge_peer(channel, address, node, verdict);
     }
 }

@@ -158,7 +158,7 @@ async fn live(env: SimEnv, node: usize, nodes: usize, incarnation: u64) -> Resul
     Ok(())
 }
 
-fn answer(network: &EitherNetwork, via: &Via, body: Body) {
+fn answer(network: &TappedNetwork, via: &Via, body: Body) {
     if let Body::Request { call, .. } = body {
         let response = Response::Routes { routes: vec![], stores: vec![] };
         network.reply(via, Body::Response { call, response });

@@ -114,6 +114,11 @@ impl Content {
         self.sync();
     }
 
+    /// The file as it was at the last sync.
+    pub(super) fn as_synced(&self) -> Content {
+        Content { bytes: self.durable.clone(), durable: self.durable.clone(), ..Content::default() }
+    }
+
     /// Loses any part of what was not synced. How many bytes were put back, whether they differed or not: redb fills
     /// new pages with a pattern in debug builds only, so what the bytes were must not be seen in a trace.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {

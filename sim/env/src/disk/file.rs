@@ -73,6 +73,7 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        super::coroutine::pause();
         let mut machine = self.disk.admitted()?;
         let content = || self.file.lock().expect("no holder panics");
         let synced = machine.operate(Operation::Sync, &self.path, |_| {

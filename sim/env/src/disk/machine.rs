@@ -73,6 +73,8 @@ pub(super) struct Machine {
     pub(super) capacity: u64,
     /// Whether the file system takes back the space of discarded bytes.
     pub(super) has_holes: bool,
+    /// Whether offloaded work pauses at its syncs.
+    pub(super) interleaves: bool,
     /// The writes that a sync waits for.
     pub(super) writes: Bandwidth,
     pub(super) counters: DiskCounters,
@@ -106,6 +108,7 @@ impl Machine {
             stalled_until: 0,
             capacity: CAPACITY,
             has_holes: true,
+            interleaves: false,
             writes: Bandwidth::default(),
             counters: DiskCounters::default(),
             reads: None,

@@ -14,9 +14,11 @@
 //!   once. Its tasks may run on until the world kills them; their messages are dropped.
 //!
 //! Limits of the model: reads and single writes take no time, what is done inside [`Disk::offload`] takes time by its
-//! syncs, which wait for all earlier writes where the disk has a bandwidth.
+//! syncs, which wait for all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless
+//! [`SimDisk::interleave`] was called. Even then it interleaves only with tasks, and not with other such work.
 
 mod content;
+mod coroutine;
 mod file;
 mod machine;
 mod names;
@@ -35,6 +37,7 @@ use matrixkv::env::{Disk, Lock, Space};
 pub use file::SimFile;
 
 use self::{
+    coroutine::Pausing,
     machine::{CAPACITY, Countdown, Machine, Operation},
     names::Names,
 };
@@ -45,6 +48,9 @@ const MOMENT: Duration = Duration::from_secs(1);
 
 /// How often what waits for a stall looks whether it is over.
 const GLANCE: Duration = Duration::from_millis(20);
+
+/// Interleaved work pauses for this part of a sync's time. Other work waits meanwhile, so it must not be much.
+const PAUSE_PART: u32 = 4;
 
 /// The operations and faults of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,6 +65,7 @@ pub struct DiskCounters {
     pub errors: u64,
     pub full: u64,
     pub bits_flipped: u64,
+    pub interleavings: u64,
 }
 
 /// A handle to a disk: the world's, which never dies, or a process's, see [`SimDisk::mount`]. Cheap to clone.
@@ -66,6 +73,8 @@ pub struct DiskCounters {
 pub struct SimDisk {
     machine: Arc<Mutex<Machine>>,
     generation: u64,
+    /// Held by the offloaded work of this process that has begun, if it may pause: other work could block on its locks.
+    worker: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Which changes are counted until a fault comes.
@@ -92,7 +101,7 @@ impl SimDisk {
     /// An empty disk of `node`'s machine.
     pub fn new(seed: u64, node: usize, trace: Trace) -> Self {
         let machine = Machine::new(node, trace, rng_for(seed, "disk", &[node as u64]));
-        Self { machine: Arc::new(Mutex::new(machine)), generation: 1 }
+        Self { machine: Arc::new(Mutex::new(machine)), generation: 1, worker: Arc::default() }
     }
 
     fn machine(&self) -> MutexGuard<'_, Machine> {
@@ -108,7 +117,7 @@ impl SimDisk {
 
     /// A handle for the process that starts now.
     pub fn mount(&self) -> SimDisk {
-        SimDisk { machine: self.machine.clone(), generation: self.machine().generation }
+        SimDisk { machine: self.machine.clone(), generation: self.machine().generation, worker: Arc::default() }
     }
 
     /// Calls `alarm` when power is lost inside an operation of the process that runs now.
@@ -152,6 +161,13 @@ impl SimDisk {
     /// As [`Self::arm_crash`], where only these changes count.
     pub fn arm_crash_among(&self, among: Among, operation: u64) {
         self.machine().crash_in = Some(Countdown { among, left: operation });
+    }
+
+    /// A crash that is armed comes inside the next change, of whichever file.
+    pub fn hasten_crash(&self) {
+        if let Some(countdown) = &mut self.machine().crash_in {
+            *countdown = Countdown { among: Among::All, left: 1 };
+        }
     }
 
     /// The `operation`-th change from now fails, once.
@@ -220,6 +236,11 @@ impl SimDisk {
     pub fn set_latency(&self, low: Duration, high: Duration) {
         assert!(low <= high);
         self.machine().latency = (low, high);
+    }
+
+    /// From now on offloaded work pauses before each sync of a file, and other tasks run meanwhile.
+    pub fn interleave(&self) {
+        self.machine().interleaves = true;
     }
 
     /// Bytes that all files together may take. Holes take none, as on the disks of today.
@@ -310,6 +331,14 @@ impl SimDisk {
         Image(self.machine().names.copied())
     }
 
+    /// A new disk with the files whose names begin with `prefix`, as a power cut would leave them that loses every byte
+    /// which is not synced.
+    pub fn synced_part(&self, prefix: &str) -> SimDisk {
+        let copy = SimDisk::new(0, 0, Trace::new());
+        copy.machine().names = self.machine().names.synced_part(prefix);
+        copy
+    }
+
     /// Puts a copy in the place of all files. The process must be dead.
     pub fn put_back(&self, image: &Image) {
         let mut machine = self.machine();
@@ -325,6 +354,33 @@ impl SimDisk {
     /// The operations and faults so far.
     pub fn counters(&self) -> DiskCounters {
         self.machine().counters
+    }
+
+    /// Does `work` with a pause before each of its syncs.
+    async fn interleaved<T: Send + 'static>(&self, work: Box<dyn FnOnce() -> T + Send>) -> T {
+        let (disk, (sender, result)) = (self.clone(), tokio::sync::oneshot::channel());
+        // A task of its own, since a thread goes on also while its caller waits for something else.
+        madsim::task::spawn(async move {
+            // Declared first, so that work which is dropped ends before the next one begins.
+            let _worker = disk.worker.lock().await;
+            let mut work = Pausing::new(work);
+            loop {
+                if let Some(value) = work.resume() {
+                    return drop(sender.send(value));
+                }
+                let pause = {
+                    let mut machine = disk.machine();
+                    machine.counters.interleavings += 1;
+                    machine.draw_latency() / PAUSE_PART
+                };
+                time::pause(pause).await;
+            }
+        });
+        match result.await {
+            Ok(value) => value,
+            // The process was killed.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     /// Resolves when it is `at` and no stall is on; never, if the process is dead by then.
@@ -426,9 +482,12 @@ impl Disk for SimDisk {
                 (machine.draw_latency(), machine.draw_share())
             };
             disk.wait_until(began + first.mul_f64(share).as_nanos() as u64).await;
-            let before = disk.counters().syncs;
-            let value = work();
-            let syncs = disk.counters().syncs - before;
+            let (counting, interleaves) = (disk.clone(), disk.machine().interleaves);
+            let work = move || {
+                let before = counting.counters().syncs;
+                (work(), counting.counters().syncs - before)
+            };
+            let (value, syncs) = if interleaves { disk.interleaved(Box::new(work)).await } else { work() };
             let more: Duration = (1..syncs).map(|_| disk.machine().draw_latency()).sum();
             let written = if syncs > 0 { disk.machine().writes.drained_at(began) } else { began };
             disk.wait_until(written + (first + more).as_nanos() as u64).await;

@@ -100,6 +100,16 @@ impl Names {
         Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }
     }
 
+    /// The files whose names begin with `prefix`, each as it was at its last sync.
+    pub(super) fn synced_part(&self, prefix: &str) -> Names {
+        let is_meant = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix));
+        let copy = |(path, file): (&PathBuf, &Inode)| {
+            (path.clone(), Arc::new(Mutex::new(file.lock().expect("no holder panics").as_synced())))
+        };
+        let now: BTreeMap<_, _> = self.now.iter().filter(|(path, _)| is_meant(path)).map(copy).collect();
+        Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }
+    }
+
     /// Loses any of the changes that were not synced, and what needs them. How many.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {
         let mode = rng.below(3);

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{EitherNetwork, NetworkKind, SimDisk, SimEnv, SimEnvSetup, run_seed};
+use crate::{NetworkKind, SimDisk, SimEnv, SimEnvSetup, TappedNetwork, run_seed};
 
 const KINDS: [NetworkKind; 2] = [NetworkKind::Datagrams, NetworkKind::Streams];
 const SEED: u64 = 7;
@@ -34,7 +34,7 @@ struct World {
 
 /// A node whose events the test takes.
 struct TestNode {
-    network: EitherNetwork,
+    network: TappedNetwork,
     events: mpsc::Receiver<NetworkEvent>,
 }
 

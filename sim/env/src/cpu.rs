@@ -1,0 +1,61 @@
+//! The CPU of a machine. A turn of a state machine costs time by a fixed model, so the host's speed changes no run.
+//!
+//! Limits of the model: a machine has one core, which Store and Prophet share. Parsing, encoding and scripts are free.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use matrixkv::env::Work;
+
+/// Nanoseconds for a turn, and for each of its inputs, bytes and scanned rows: about what a server's core takes.
+const TURN_NANOS: u64 = 10_000;
+const INPUT_NANOS: u64 = 3000;
+const BYTE_NANOS: u64 = 1;
+const ROW_NANOS: u64 = 500;
+
+/// A CPU. Cheap to clone; all clones are one. By default work takes no time.
+#[derive(Clone, Default)]
+pub struct Cpu(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    slowdown: u32,
+    /// The true time in nanoseconds at which all work is done that has begun.
+    busy_until: u64,
+}
+
+impl Cpu {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// From now on work takes so many times as long as on a server's core; 0 is no time.
+    pub fn set_slowdown(&self, slowdown: u32) {
+        self.state().slowdown = slowdown;
+    }
+
+    /// Queues `work` at `now`. Gives the time until it is done.
+    pub(crate) fn enqueue(&self, now: u64, Work { inputs, bytes, rows_scanned }: Work) -> Duration {
+        let mut state = self.state();
+        let nanos = TURN_NANOS + inputs * INPUT_NANOS + bytes * BYTE_NANOS + rows_scanned * ROW_NANOS;
+        state.busy_until = state.busy_until.max(now) + nanos * u64::from(state.slowdown);
+        Duration::from_nanos(state.busy_until - now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_takes_time_by_its_size_and_waits_for_earlier_work() {
+        let (cpu, scan) = (Cpu::default(), Work { inputs: 10, bytes: 10_000, rows_scanned: 1900 });
+        assert_eq!(cpu.enqueue(0, scan), Duration::ZERO);
+        cpu.set_slowdown(2);
+        assert_eq!(cpu.enqueue(0, scan), Duration::from_millis(2));
+        assert_eq!(cpu.enqueue(1_000_000, Work::default()), Duration::from_micros(1020));
+        assert_eq!(cpu.enqueue(9_000_000, Work::default()), Duration::from_micros(20));
+    }
+}
