@@ -75,6 +75,7 @@ const LOST_VALUES: &[Invariant] = &[Linearizable, Durable, Applied, Keys, LogMat
 fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
     use Finder::*;
     match bug {
+        Bug::PretendSync => (&[Durable], &[Test("causes.rs")]),
         Bug::AcknowledgeBeforeCommit => (
             &[Linearizable, Durable],
             &[Scenario("crashes::leader_killed_with_proposals_in_flight"), Test("workloads.rs")],

@@ -44,8 +44,6 @@ pub(super) struct Changes {
     of_ranges: BTreeMap<(Place, ShardId), (KeyRange, Reports)>,
     /// The keys that went on with the replica of one node, and the losses of its shard until then.
     recoveries: Vec<(KeyRange, u64, usize)>,
-    /// When a replica of these keys began without the history before.
-    lost_histories: Vec<(Duration, KeyRange)>,
 }
 
 impl Change {
@@ -95,23 +93,9 @@ impl Changes {
                 let key = (Place::of_command(*epoch, *index, *command), *shard);
                 self.of_ranges.entry(key).or_insert((range.clone(), reports)).1.nodes |= bit(node);
             }
-            Fact::Recovers { range, epoch } => {
-                self.recoveries.push((range.clone(), epoch.losses(), node));
-                self.lose_history(at, range.clone());
-            }
-            // The fact does not name the keys of the snapshot.
-            Fact::Installed { .. } => self.lose_history(at, KeyRange::all()),
-            Fact::Merged { right, .. } => self.lose_history(at, right.range.clone()),
+            Fact::Recovers { range, epoch } => self.recoveries.push((range.clone(), epoch.losses(), node)),
             _ => {}
         }
-    }
-
-    pub fn lose_history(&mut self, at: Duration, range: KeyRange) {
-        self.lost_histories.push((at, range));
-    }
-
-    pub fn has_lost_history(&self, range: &KeyRange, since: Duration) -> bool {
-        self.lost_histories.iter().rev().take_while(|(at, _)| *at >= since).any(|(_, lost)| lost.overlaps(range))
     }
 
     /// The keys of `range` that have ever changed.

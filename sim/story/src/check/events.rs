@@ -45,6 +45,14 @@ pub(super) struct Fault {
     pub(super) at: Duration,
     pub(super) until: Duration,
     pub(super) text: String,
+    /// The nodes that the text names. Without any it may concern all.
+    nodes: Vec<usize>,
+}
+
+impl Fault {
+    fn may_concern(&self, node: usize) -> bool {
+        self.nodes.is_empty() || self.nodes.contains(&node)
+    }
 }
 
 impl Events {
@@ -68,7 +76,7 @@ impl Events {
 
     /// A fault happened, and lasts for so long.
     pub(super) fn fault(&mut self, at: Duration, lasts: Duration, text: String) {
-        self.faults.push(Fault { at, until: at + lasts, text });
+        self.faults.push(Fault { at, until: at + lasts, nodes: show::nodes_in(&text).collect(), text });
     }
 
     /// No fault acts any more.
@@ -79,12 +87,15 @@ impl Events {
 
     /// See [`super::Observer::is_unharmed`]. A node may stay away for longer than its fault was to last.
     pub(super) fn is_unharmed(&self, node: usize, since: Duration) -> bool {
-        let spares = |text: &str| {
-            let is_cut = CUTS.iter().any(|kind| text.starts_with(kind));
-            is_cut || show::nodes_in(text).next().is_some() && show::nodes_in(text).all(|named| named != node)
-        };
+        let spares = |fault: &Fault| CUTS.iter().any(|kind| fault.text.starts_with(kind)) || !fault.may_concern(node);
         let has_run = self.starts.get(&node).is_some_and(|start| *start <= since);
-        has_run && self.faults.iter().all(|fault| fault.until + FIRST_COMMIT < since || spares(&fault.text))
+        has_run && self.faults.iter().all(|fault| fault.until + FIRST_COMMIT < since || spares(fault))
+    }
+
+    /// The last start of `node`, or the end of the last fault that may concern it.
+    pub(super) fn last_harm(&self, node: usize) -> Duration {
+        let faults = self.faults.iter().filter(|fault| fault.may_concern(node));
+        faults.map(|fault| fault.until).chain(self.starts.get(&node).copied()).max().unwrap_or_default()
     }
 
     /// The shard that had `key` at that time.

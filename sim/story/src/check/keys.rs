@@ -22,7 +22,7 @@ use crate::show;
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
 /// The key of a transaction's anchor has these bytes before its id.
-const ANCHOR: &[u8] = b"!txn.";
+pub(crate) const ANCHOR: &[u8] = b"!txn.";
 
 /// The place of a change in the chain of its key. Each split, merge and lost majority raises the epoch's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -307,7 +307,7 @@ fn judge_time(RowChange { cause, time, before, after, .. }: &RowChange, time_bef
     (is_removed && is_early).then(|| format!("removes {} as expired at {time} ms", describe(*before)))
 }
 
-fn describe(RowState { hash, version, expiry }: RowState) -> String {
+fn describe(RowState { hash, version, expiry, .. }: RowState) -> String {
     let until = expiry.map_or(String::new(), |expiry| format!(" until {expiry} ms"));
     match version {
         Some(version) => format!("version {version}{until} (row {hash:016x})"),
@@ -323,10 +323,10 @@ mod tests {
     use super::*;
 
     const WRITE: Cause = Cause::Write { id: None, is_done: true };
-    const NONE: RowState = RowState { hash: 0, version: None, expiry: None };
+    const NONE: RowState = RowState { hash: 0, bytes: 0, version: None, expiry: None };
 
     fn value(version: u64) -> RowState {
-        RowState { hash: version, version: Some(version), expiry: Some(500) }
+        RowState { hash: version, bytes: 1, version: Some(version), expiry: Some(500) }
     }
 
     fn change(cause: Cause, time: u64, before: RowState, after: RowState) -> RowChange {

@@ -104,17 +104,22 @@ impl Logs {
         Some((Invariant::Applied, message))
     }
 
-    /// A member of one of `shards` that has not applied all that another one has.
-    pub(super) fn laggard<'a>(&self, shards: impl Iterator<Item = &'a Shard>) -> Option<String> {
+    /// A member of one of `shards` that has not applied all that another one has, unless it `is_lost`.
+    pub(super) fn laggard<'a>(
+        &self,
+        shards: impl Iterator<Item = &'a Shard>,
+        is_lost: impl Fn(&Shard, &Peer) -> bool,
+    ) -> Option<String> {
         let mut applied = BTreeMap::new();
         for ((node, shard, replica), index) in &self.applied {
             applied.insert((*shard, *replica), (*node, *index));
         }
         shards.into_iter().find_map(|shard| {
             let member = |peer: &Peer| applied.get(&(shard.id, peer.replica)).copied();
-            let most = shard.peers.iter().filter_map(member).map(|(_, index)| index).max()?;
+            let peers = || shard.peers.iter().filter(|peer| !is_lost(shard, peer));
+            let most = peers().filter_map(member).map(|(_, index)| index).max()?;
             let behind = |peer: &&Peer| member(peer).is_none_or(|(_, index)| index < most);
-            let peer = shard.peers.iter().find(behind)?;
+            let peer = peers().find(behind)?;
             let applied = member(peer).map_or("nothing".into(), |(_, index)| format!("up to index {index}"));
             let (replica, store, shard) = (peer.replica, peer.store, shard.id);
             Some(format!("{replica} of {shard} on {store} has applied {applied}, and another one up to {most}"))

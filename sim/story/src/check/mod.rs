@@ -11,13 +11,15 @@ mod by_key;
 mod changes;
 pub mod comeback;
 mod coverage;
+mod disturbances;
 pub mod down;
 pub mod durable;
 pub mod election;
 mod events;
 mod fresh;
+mod histories;
 pub mod idle;
-mod keys;
+pub(crate) mod keys;
 pub mod linear;
 pub mod log;
 pub mod matching;
@@ -49,19 +51,20 @@ use std::{
 };
 
 use futures_channel::oneshot;
-use matrixkv::types::{Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, Stale, StoreId};
+use matrixkv::types::{ClusterVersion, DiskFact, Epoch, Fact, KeyRange, ReplicaId, Shard, ShardId, Stale, StoreId};
 
 pub use self::{
     borders::BorderCommand,
     by_key::Finding,
     coverage::{Feature, Reached},
+    disturbances::Undisturbed,
     moment::Moment,
     story::{Line, Story},
 };
 use self::{
-    borders::Borders, changes::Changes, coverage::Coverage, election::Elections, events::Events, fresh::Reads,
-    idle::Unfinished, keys::Keys, log::Logs, members::Members, pauses::Pauses, quarantine::Quarantine, ranges::Ranges,
-    synced::Synced, users::Users,
+    borders::Borders, changes::Changes, coverage::Coverage, disturbances::Disturbances, election::Elections,
+    events::Events, fresh::Reads, histories::Histories, idle::Unfinished, keys::Keys, log::Logs, members::Members,
+    pauses::Pauses, quarantine::Quarantine, ranges::Ranges, synced::Synced, users::Users,
 };
 pub use crate::invariant::Invariant;
 use crate::{history::Operation, show};
@@ -156,6 +159,8 @@ struct Inner {
     logs: Logs,
     keys: Keys,
     changes: Changes,
+    histories: Histories,
+    disturbances: Disturbances,
     reads: Reads,
     synced: Synced,
     pauses: Pauses,
@@ -167,10 +172,13 @@ struct Inner {
     unfinished: Unfinished,
     /// Since when the cluster is fully replicated and calm, if it is.
     calm_since: Option<Duration>,
-    /// When a transaction held a key for the first time.
-    first_hold: Option<Duration>,
-    /// When a replica won an election or proposed a split, and when a merge began or was applied.
-    leader_changes: Vec<Duration>,
+    /// When a store got a request of each cluster version for the first time.
+    first_uses: BTreeMap<ClusterVersion, Duration>,
+    /// When a replica won an election or proposed a split, and when a merge began or was applied, each with its keys.
+    /// Prophet's group has none.
+    leader_changes: Vec<(Duration, Option<KeyRange>)>,
+    /// The time and node of each commit that has written all rows to redb at once.
+    checkpoints: Vec<(Duration, usize)>,
     /// Faults that wait for a moment.
     waiting: Vec<(Moment, oneshot::Sender<usize>)>,
     tally: Tally,
@@ -197,11 +205,16 @@ impl Observer {
         inner.last_seen = at;
         inner.count(fact);
         if inner.stops_a_clock(fact) {
-            inner.leader_changes.push(at);
+            let keys = inner.keys_of(fact);
+            inner.leader_changes.push((at, keys));
         }
-        if matches!(fact, Fact::Wrote { change, .. } if change.is_held) {
-            inner.first_hold.get_or_insert(at);
+        match fact {
+            Fact::Uses { version } => _ = inner.first_uses.entry(*version).or_insert(at),
+            Fact::Disk(DiskFact::WroteThrough(_)) => inner.checkpoints.push((at, node)),
+            _ => {}
         }
+        inner.histories.fact(node, at, fact);
+        inner.disturbances.fact(at, fact);
         inner.events.fact(node, at, fact);
         inner.coverage.fact(node, at, fact);
         inner.changes.fact(node, at, fact);
@@ -389,9 +402,36 @@ impl Observer {
         violated
     }
 
-    /// Whether a transaction had held a key by this time.
-    pub fn has_seen_holds_by(&self, at: Duration) -> bool {
-        self.lock().first_hold.is_some_and(|first| first <= at)
+    /// The time by which the cluster surely had `version`, since a store got a request that needs it or a later one.
+    pub fn version_since(&self, version: ClusterVersion) -> Option<Duration> {
+        self.lock().first_uses.range(version..).map(|(_, at)| *at).min()
+    }
+
+    /// The most commits of one node since this time that have written all rows to redb at once.
+    pub fn checkpoints_since(&self, since: Duration) -> usize {
+        let inner = self.lock();
+        let recent = &inner.checkpoints[inner.checkpoints.partition_point(|(at, _)| *at < since)..];
+        recent.iter().map(|(_, node)| recent.iter().filter(|(_, other)| other == node).count()).max().unwrap_or(0)
+    }
+
+    /// The shard of `key` since its last change, and since the last fault of `asked` or of a node with a replica.
+    /// `None` while it is being merged, or a replica is damaged or on no node.
+    pub fn undisturbed(&self, key: &[u8], asked: Option<usize>) -> Option<Undisturbed> {
+        let inner = self.lock();
+        let shard = inner.ranges.shards_now().find(|shard| shard.range.contains(key))?;
+        if inner.ranges.is_frozen(shard.id) || inner.ranges.is_absorbed(shard.id) || inner.quarantine.is_damaged() {
+            return None;
+        }
+        let homes = shard.peers.iter().map(|peer| inner.ranges.node_of(shard.id, peer.replica));
+        let nodes: Vec<_> = homes.chain(asked.map(Some)).collect::<Option<_>>()?;
+        let last_harm = nodes.iter().map(|node| inner.events.last_harm(*node)).max()?;
+        Some(Undisturbed { shard: shard.id, nodes, since: last_harm.max(inner.disturbances.last(shard.id)) })
+    }
+
+    /// Whether a member of some shard has gone with its folder, and is not replaced yet.
+    pub fn misses_a_replica(&self) -> bool {
+        let inner = self.lock();
+        inner.ranges.shards_now().any(|shard| shard.peers.iter().any(|peer| inner.ranges.is_lost(shard, peer)))
     }
 
     /// A key that a transaction holds, according to the facts.
@@ -401,12 +441,23 @@ impl Observer {
 
     /// The fault in the events of a watch, if there is one. It must have all changes that were applied before `due`.
     pub fn judge_watch(&self, watched: &watch::Watched, due: Duration) -> Result<(), watch::Wrong> {
-        watched.judge(&self.lock().changes, due)
+        let inner = self.lock();
+        watched.judge(&inner.changes, &inner.histories, due)
     }
 
-    /// Whether a replica of one of these keys may have lost its history of changes since `since`, without trimming.
+    /// Each store keeps so many bytes of changes for watches.
+    pub fn keep_history(&self, bytes_max: u64) {
+        self.lock().histories.bytes_max = bytes_max;
+    }
+
+    /// Whether a replica of one of these keys may have lost or trimmed a change after `since`.
     pub fn has_lost_history(&self, range: &KeyRange, since: Duration) -> bool {
-        self.lock().changes.has_lost_history(range, since)
+        self.lock().histories.may_be_lost(range, since)
+    }
+
+    /// The bytes of all changes since this time, at most.
+    pub fn bytes_changed_since(&self, since: Duration) -> u64 {
+        self.lock().histories.all_bytes_since(since)
     }
 
     /// From now on each of `nodes` has to report once that nothing is under way.
@@ -436,9 +487,12 @@ impl Observer {
 
     /// The bounds of lifetimes as of now, if these clocks run ahead.
     pub fn timing(&self, clocks: model::FastClocks) -> model::Timing {
-        let inner = self.lock();
-        let leader_changes = inner.calm_since.map(|_| inner.leader_changes.clone()).unwrap_or_default();
-        model::Timing { clocks, calm_since: inner.calm_since, leader_changes }
+        self.lock().timing(clocks, |_| true)
+    }
+
+    /// The same for these keys, whose lifetimes the changes of other shards do not delay.
+    pub fn timing_of(&self, keys: &[&[u8]], clocks: model::FastClocks) -> model::Timing {
+        self.lock().timing(clocks, |range| range.is_some_and(|range| keys.iter().any(|key| range.contains(key))))
     }
 
     /// Whether `node` has run since `since`, and no fault can have delayed it or its connections to clients.
@@ -459,7 +513,7 @@ impl Observer {
         inner.logs.started(node);
         inner.ranges.started(node);
         inner.pauses.started(node);
-        inner.changes.lose_history(at, KeyRange::all());
+        inner.histories.started(node, at);
     }
 
     /// The node at which this moment comes next; `None` where the run ends before.
@@ -495,10 +549,10 @@ impl Observer {
         self.lock().ranges.lingering()
     }
 
-    /// A replica that has not applied all that another one of its shard has.
+    /// A replica that has not applied all that another one of its shard has, and has not gone with its folder.
     pub fn laggard(&self) -> Option<String> {
         let inner = self.lock();
-        inner.logs.laggard(inner.ranges.shards_now())
+        inner.logs.laggard(inner.ranges.shards_now(), |shard, peer| inner.ranges.is_lost(shard, peer))
     }
 
     /// The replica of `shard` on `node` was damaged on purpose. False if another one is damaged and not replaced yet.
@@ -515,6 +569,11 @@ impl Observer {
     /// Whether any replica was ever damaged on purpose.
     pub fn was_damaged(&self) -> bool {
         self.lock().quarantine.was_damaged()
+    }
+
+    /// Whether a replica that was damaged on purpose has gone out of service for this panic.
+    pub fn is_panic_of_damage(&self, message: &str) -> bool {
+        self.lock().quarantine.explains(message)
     }
 
     /// The leader of each group in its highest term, according to the facts.
@@ -611,6 +670,23 @@ impl Inner {
             Fact::Merged { right, .. } => self.ranges.newest(right.id).is_some(),
             _ => false,
         }
+    }
+
+    /// The keys whose clock `fact` may stop.
+    fn keys_of(&self, fact: &Fact) -> Option<KeyRange> {
+        match fact {
+            Fact::Frozen { shard, .. } | Fact::Merged { left: shard, .. } => Some(shard.range.clone()),
+            Fact::BecameLeader { shard, .. } | Fact::SplitProposed { shard } => {
+                self.ranges.newest(*shard).map(|shard| shard.range.clone())
+            }
+            _ => None,
+        }
+    }
+
+    /// The bounds of lifetimes, with the changes of leaders whose keys count.
+    fn timing(&self, clocks: model::FastClocks, counts: impl Fn(Option<&KeyRange>) -> bool) -> model::Timing {
+        let changes = self.leader_changes.iter().filter(|(_, keys)| self.calm_since.is_some() && counts(keys.as_ref()));
+        model::Timing { clocks, calm_since: self.calm_since, leader_changes: changes.map(|(at, _)| *at).collect() }
     }
 
     fn report_moment(&mut self, node: usize, fact: &Fact) {

@@ -13,6 +13,8 @@ pub struct Quarantine {
     /// Damaged, and not destroyed yet.
     damaged: BTreeSet<(usize, ShardId)>,
     was_damaged: bool,
+    /// The reasons for which damaged replicas went out of service.
+    reasons: Vec<String>,
 }
 
 impl Quarantine {
@@ -30,6 +32,11 @@ impl Quarantine {
         self.was_damaged
     }
 
+    /// Whether a damaged replica has gone out of service for this panic.
+    pub(super) fn explains(&self, panic: &str) -> bool {
+        self.reasons.iter().filter_map(|why| why.split_once("panic: ")).any(|(_, why)| panic.starts_with(why))
+    }
+
     pub(super) fn is_damaged(&self) -> bool {
         !self.damaged.is_empty()
     }
@@ -41,6 +48,10 @@ impl Quarantine {
                 Invariant::Quarantined,
                 format!("{replica} of {shard} on node{node}, which no fault had damaged: {why}"),
             )),
+            Fact::Quarantined { why, .. } => {
+                self.reasons.push(why.clone());
+                None
+            }
             Fact::Destroyed { shard, .. } => {
                 self.damaged.remove(&(node, *shard));
                 None

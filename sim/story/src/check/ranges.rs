@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{Epoch, Fact, KeyRange, PeerRole, ReplicaId, Shard, ShardId, StoreId};
+use matrixkv::types::{Epoch, Fact, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId};
 
 use super::{Found, Invariant, ReplicaKey};
 use crate::show;
@@ -128,6 +128,12 @@ impl Ranges {
     /// The newest descriptor of every shard.
     pub(super) fn shards_now(&self) -> impl Iterator<Item = &Shard> {
         self.newest.values()
+    }
+
+    /// Whether this member of `shard` is on a store whose folder is lost.
+    pub(super) fn is_lost(&self, shard: &Shard, peer: &Peer) -> bool {
+        let is_on_its_store = |lost| self.homes.get(lost).is_some_and(|(_, store)| *store == peer.store);
+        self.node_of(shard.id, peer.replica).is_none() && self.lost.iter().any(is_on_its_store)
     }
 
     /// Whether a merge of `shard` into its neighbour is committed.

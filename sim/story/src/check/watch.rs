@@ -3,14 +3,22 @@
 //! A watch has a *beginning* for each key: its own, and another one after each `read-again`. From there on it has no
 //! gap, however often it is resumed. A beginning lies after all changes that were applied before it was asked for, and
 //! before all that were applied after it was announced. With a list, the listed value is that of the beginning.
+//!
+//! A key is read again only if a store may have lost its history after the last change that the watch has of it.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use matrixkv::types::KeyRange;
 
 pub use super::changes::Change;
-use super::changes::{Applied, Changes};
+use super::{
+    changes::{Applied, Changes},
+    histories::Histories,
+};
 use crate::show;
 
 /// Events and changes that a violation shows, up to the wrong one.
@@ -68,31 +76,43 @@ struct Follower<'a> {
 }
 
 impl Watched {
-    pub(super) fn judge(&self, changes: &Changes, due: Duration) -> Result<(), Wrong> {
-        let mut keys: BTreeSet<_> = changes.keys(&self.range).collect();
-        for (at, heard) in &self.heard {
-            let is_inside = match heard {
-                Heard::Row(key, _) | Heard::Key(key, _) => {
-                    keys.insert(key);
-                    self.range.contains(key)
-                }
-                Heard::Range(range) | Heard::ReadAgain(range) => self.range.covers(range),
-                Heard::Listed => true,
+    pub(super) fn judge(&self, changes: &Changes, histories: &Histories, due: Duration) -> Result<(), Wrong> {
+        // The places of the events of each key, and of those that may concern any key.
+        let mut of_keys: BTreeMap<_, Vec<usize>> = changes.keys(&self.range).map(|key| (key, Vec::new())).collect();
+        let mut of_all = Vec::new();
+        for (place, (at, heard)) in self.heard.iter().enumerate() {
+            let (is_inside, places) = match heard {
+                Heard::Row(key, _) | Heard::Key(key, _) => (self.range.contains(key), of_keys.entry(key).or_default()),
+                Heard::Range(range) | Heard::ReadAgain(range) => (self.range.covers(range), &mut of_all),
+                Heard::Listed => (true, &mut of_all),
             };
+            places.push(place);
             if !is_inside {
                 return Err(Wrong::Event(format!("at {} it gets {heard:?}, beyond its keys", show::time(*at))));
             }
         }
-        let known = keys.into_iter().filter(|key| !self.unknown.contains(key));
-        let faults = known.filter_map(|key| self.judge_key(key, &changes.of_key(key), due).err());
+        let known = of_keys.into_iter().filter(|(key, _)| !self.unknown.contains(key));
+        let faults = known.filter_map(|(key, mut places)| {
+            places.extend(&of_all);
+            places.sort_unstable();
+            self.judge_key(key, &places, &changes.of_key(key), histories, due).err()
+        });
         faults.min_by_key(|wrong| matches!(wrong, Wrong::Behind(_))).map_or(Ok(()), Err)
     }
 
-    fn judge_key(&self, key: &Bytes, changes: &[Applied], due: Duration) -> Result<(), Wrong> {
+    /// Judges the events at `places`, which are all that concern `key`.
+    fn judge_key(
+        &self,
+        key: &Bytes,
+        places: &[usize],
+        changes: &[Applied],
+        histories: &Histories,
+        due: Duration,
+    ) -> Result<(), Wrong> {
         let earliest = changes.iter().take_while(|applied| applied.at < self.asked).count();
         let mut follower = Follower { changes, lists: self.lists, earliest, next: None };
         follower.begin(self.began);
-        for (at, heard) in &self.heard {
+        for (at, heard) in places.iter().map(|place| &self.heard[*place]) {
             let before = follower.place();
             let fits = match heard {
                 Heard::Row(of, version) if of == key => follower.next.is_none() && follower.list(Some(*version), *at),
@@ -102,7 +122,8 @@ impl Watched {
                 Heard::ReadAgain(range) if range.contains(key) => {
                     follower.earliest = before;
                     follower.begin(*at);
-                    true
+                    let since = changes[..before].last().map_or(self.asked, |last| last.at.max(self.asked));
+                    histories.may_be_lost(&KeyRange::of_key(key), since)
                 }
                 _ => true,
             };
@@ -111,7 +132,8 @@ impl Watched {
                     Heard::Row(_, version) => format!("version {version} in its list"),
                     Heard::Key(_, change) => format!("the {change}"),
                     Heard::Range(_) => format!("the {}", Change::DeleteRange),
-                    _ => "the end of a list without it".into(),
+                    Heard::ReadAgain(_) => "`read-again`, although no store has lost a later change".into(),
+                    Heard::Listed => "the end of a list without it".into(),
                 };
                 let (key, at, around) = (show::bytes(key), show::time(*at), around(changes, before));
                 return Err(Wrong::Event(format!("key {key}: at {at} it gets {got}; {around}")));
@@ -185,18 +207,26 @@ impl Follower<'_> {
 
 #[cfg(test)]
 mod tests {
+    use matrixkv::types::{Epoch, Fact};
+
     use super::{Change::*, *};
 
     /// The key has a put, a put, a delete and a put, in the seconds 1 to 4. The watch is asked for after the first one,
     /// and begins before the third one. Its events arrive in second 9.
     fn judge(lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
-        let at = Duration::from_secs;
+        judge_after_loss(8, lists, heard)
+    }
+
+    /// The same, where a replica loses its history in this second.
+    fn judge_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
+        let (at, mut histories, places) = (Duration::from_secs, Histories::default(), Vec::from_iter(0..heard.len()));
+        histories.fact(0, at(second), &Fact::Recovers { range: KeyRange::all(), epoch: Epoch::FIRST });
         let applied = |(second, change)| Applied { change, at: at(second), is_doubtful: false };
         let changes: Vec<_> = (1..).zip([Put(1), Put(2), Delete, Put(4)]).map(applied).collect();
         let heard = heard.iter().map(|heard| (at(9), heard.clone())).collect();
         let (asked, began) = (at(3) / 2, at(5) / 2);
         let watched = Watched { range: KeyRange::all(), lists, asked, began, heard, unknown: KeyRange::all() };
-        watched.judge_key(&"k".into(), &changes, at(10))
+        watched.judge_key(&"k".into(), &places, &changes, &histories, at(10))
     }
 
     fn events(changes: &[Change]) -> Vec<Heard> {
@@ -229,6 +259,8 @@ mod tests {
         let again = vec![Heard::ReadAgain(KeyRange::all())];
         assert_eq!(judge(true, &[row(1), again.clone(), row(4)].concat()), Ok(()));
         assert!(judge(true, &[row(4), again.clone(), row(2)].concat()).is_err(), "the second list is older");
-        assert_eq!(judge(false, &[events(&[Put(2)]), again].concat()), Ok(()));
+        assert_eq!(judge(false, &[events(&[Put(2)]), again.clone()].concat()), Ok(()));
+        let needless = [events(&[Put(2), Delete, Put(4)]), again].concat();
+        assert!(judge_after_loss(3, false, &needless).is_err(), "the watch was past the loss");
     }
 }

@@ -1,0 +1,110 @@
+//! When a store may have lost the history of a key, which is the only excuse for a `read-again`: its replica began
+//! anew, or the store has applied more changes since than it keeps.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use matrixkv::types::{Fact, KeyRange, ShardId};
+
+/// Bytes that a store counts for a change beside its key and value, at most.
+const CHANGE_BYTES: u64 = 256;
+
+/// The losses so far.
+#[derive(Default)]
+pub(super) struct Histories {
+    /// The bytes of changes that a store keeps.
+    pub bytes_max: u64,
+    /// When a replica of these keys began without the history before, ascending.
+    losses: Vec<(Duration, KeyRange)>,
+    /// The keys of each replica by node and shard, and the time of its last snapshot.
+    replicas: BTreeMap<(usize, ShardId), (KeyRange, Option<Duration>)>,
+    /// For each node, the bytes of all changes that it has applied up to a time, ascending.
+    applied: BTreeMap<usize, Vec<(Duration, u64)>>,
+}
+
+impl Histories {
+    /// `node` reports `fact`.
+    pub fn fact(&mut self, node: usize, at: Duration, fact: &Fact) {
+        match fact {
+            Fact::Wrote { change, .. } => {
+                self.count(node, at, CHANGE_BYTES + change.after.bytes.max(change.key.len() as u64));
+            }
+            Fact::RangeDeleted { range, .. } => {
+                self.count(node, at, CHANGE_BYTES + (range.start.len() + range.end.len()) as u64);
+            }
+            // The changes of the right half count twice for a while.
+            Fact::Split { .. } => self.count(node, at, self.bytes_since(node, Duration::ZERO).min(self.bytes_max)),
+            Fact::Recovers { range, .. } => self.losses.push((at, range.clone())),
+            Fact::Merged { right, .. } => self.losses.push((at, right.range.clone())),
+            // The fact does not name the keys of the snapshot. The descriptor of the same turn does.
+            Fact::Installed { shard, .. } => {
+                if let Some((range, installed)) = self.replicas.get_mut(&(node, *shard)) {
+                    *installed = Some(at);
+                    self.losses.push((at, range.clone()));
+                } else {
+                    self.replicas.insert((node, *shard), (KeyRange::all(), Some(at)));
+                }
+            }
+            Fact::Described { shard, .. } => {
+                let before = self.replicas.insert((node, shard.id), (shard.range.clone(), None));
+                if before.is_some_and(|(_, installed)| installed == Some(at)) {
+                    self.losses.push((at, shard.range.clone()));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// `node` starts. Its disk may have replicas that it never reported, so this concerns all keys.
+    pub fn started(&mut self, node: usize, at: Duration) {
+        if self.replicas.keys().any(|(home, _)| *home == node) {
+            self.losses.push((at, KeyRange::all()));
+        }
+    }
+
+    fn count(&mut self, node: usize, at: Duration, bytes: u64) {
+        let applied = self.applied.entry(node).or_default();
+        applied.push((at, bytes + applied.last().map_or(0, |(_, all)| *all)));
+    }
+
+    /// The bytes of the changes that `node` has applied from `since` on.
+    fn bytes_since(&self, node: usize, since: Duration) -> u64 {
+        let applied = self.applied.get(&node).map_or(&[][..], Vec::as_slice);
+        let sum = |changes: &[(Duration, u64)]| changes.last().map_or(0, |(_, all)| *all);
+        sum(applied) - sum(&applied[..applied.partition_point(|(at, _)| *at < since)])
+    }
+
+    /// The bytes of the changes that all nodes together have applied from `since` on.
+    pub fn all_bytes_since(&self, since: Duration) -> u64 {
+        self.applied.keys().map(|node| self.bytes_since(*node, since)).sum()
+    }
+
+    /// Whether a store may lack a change of `range` that was first applied after `since`.
+    pub fn may_be_lost(&self, range: &KeyRange, since: Duration) -> bool {
+        let mut losses = self.losses.iter().rev().take_while(|(at, _)| *at >= since);
+        losses.any(|(_, lost)| lost.overlaps(range))
+            || self.applied.keys().any(|node| self.bytes_since(*node, since) > self.bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use matrixkv::types::{Epoch, ReplicaId, Shard};
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_excuses_only_its_own_keys_and_older_positions() {
+        let (secs, id, replica) = (Duration::from_secs, ShardId(7), ReplicaId(1));
+        let mut histories = Histories { bytes_max: 1000, ..Histories::default() };
+        let shard = Shard { id, range: KeyRange::of_prefix(b"a"), epoch: Epoch::FIRST, peers: Vec::new() };
+        histories.started(0, secs(1));
+        histories.fact(0, secs(5), &Fact::Installed { shard: id, replica, index: 9, rolling: 0, data: 0 });
+        histories.fact(0, secs(5), &Fact::Described { replica, shard, voters: None });
+        let is_excused = |histories: &Histories, key, since| histories.may_be_lost(&KeyRange::of_key(key), secs(since));
+        assert!(is_excused(&histories, b"a1", 4));
+        assert!(!is_excused(&histories, b"a1", 6) && !is_excused(&histories, b"b", 0));
+        histories.count(0, secs(7), 600);
+        histories.count(0, secs(8), 600);
+        assert!(is_excused(&histories, b"b", 7) && !is_excused(&histories, b"b", 8));
+    }
+}
