@@ -35,6 +35,7 @@ const KNOBS: &[(&str, f64, &[u64])] = &[
     ("answers", 0.05, &[1]),
     ("capacity", 0.1, &[16, 40]),
     ("unsynced", 0.4, &[1]),
+    ("history", 0.1, &[1, 400]),
 ];
 
 /// The stores and keys of a schedule.
@@ -96,6 +97,10 @@ pub(super) enum Move {
     Route,
     FillDisk,
     Mend,
+    Transact,
+    Moment,
+    Follow,
+    Merge,
 }
 
 /// Each move with its usual weight, and the chance that a schedule has it.
@@ -128,6 +133,10 @@ const MOVES: &[(Move, u64, f64)] = &[
     (Move::Route, 1, 0.3),
     (Move::FillDisk, 1, 0.08),
     (Move::Mend, 3, 1.0),
+    (Move::Transact, 8, 0.25),
+    (Move::Moment, 4, 0.2),
+    (Move::Follow, 8, 0.25),
+    (Move::Merge, 4, 0.25),
 ];
 
 /// The kind of a request.
@@ -144,10 +153,21 @@ pub(super) enum Ask {
     Once,
     Expiring,
     Edit,
+    List,
+    Look,
+    Clear,
+    Program,
 }
 
-const READS: &[(Ask, u64, f64)] =
-    &[(Ask::Get, 2, 0.7), (Ask::Read, 2, 1.0), (Ask::Fetch, 1, 0.4), (Ask::Scan, 1, 0.4), (Ask::Export, 2, 0.25)];
+const READS: &[(Ask, u64, f64)] = &[
+    (Ask::Get, 2, 0.7),
+    (Ask::Read, 2, 1.0),
+    (Ask::Fetch, 1, 0.4),
+    (Ask::Scan, 1, 0.4),
+    (Ask::Export, 2, 0.25),
+    (Ask::List, 1, 0.15),
+    (Ask::Look, 1, 0.15),
+];
 
 const WRITES: &[(Ask, u64, f64)] = &[
     (Ask::Set, 3, 1.0),
@@ -156,6 +176,8 @@ const WRITES: &[(Ask, u64, f64)] = &[
     (Ask::Once, 4, 0.35),
     (Ask::Expiring, 3, 0.3),
     (Ask::Edit, 3, 0.25),
+    (Ask::Clear, 1, 0.2),
+    (Ask::Program, 2, 0.15),
 ];
 
 /// Choices with their weights.

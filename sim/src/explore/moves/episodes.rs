@@ -10,6 +10,10 @@ use crate::{
 /// The turns for which an ambush waits.
 const AMBUSH_TURNS_MAX: usize = 20;
 
+/// What the others do while a store is absent.
+const MEANWHILE: [Move; 7] =
+    [Move::Writes, Move::Writes, Move::Split, Move::Relocate, Move::Run, Move::Transact, Move::Merge];
+
 impl Player {
     /// A store misses what the others do, and then meets them again with its old state and its old messages.
     pub(super) fn absence(&mut self, store: u64) {
@@ -138,7 +142,7 @@ impl Player {
         }
         for _ in 0..self.rng.between(1, 3) {
             self.focus = self.any_store();
-            let next = pick(&mut self.rng, &[Move::Writes, Move::Writes, Move::Split, Move::Relocate, Move::Run]);
+            let next = pick(&mut self.rng, &MEANWHILE);
             if self.rng.chance(0.2) {
                 self.moves(2);
             } else {

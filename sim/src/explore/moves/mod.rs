@@ -2,6 +2,7 @@
 
 mod episodes;
 mod faults;
+mod features;
 mod requests;
 
 use std::{fmt::Write as _, time::Duration};
@@ -172,6 +173,10 @@ impl Player {
             Move::Route => command!(self, "learn asked"),
             Move::FillDisk => command!(self, "free {store} {}", pick(&mut self.rng, &[0, 1000, 1 << 30])),
             Move::Mend => self.mend(),
+            Move::Transact => self.transact(),
+            Move::Moment => self.moment(),
+            Move::Follow => self.follow(store),
+            Move::Merge => self.merge(),
         }
         self.depth -= 1;
     }

@@ -56,6 +56,8 @@ impl Player {
                 command!(self, "scan {store} {from} {}{end}", pick(&mut self.rng, &[1, 2, 9]));
             }
             Ask::Export => command!(self, "export {store} {from}"),
+            Ask::List => command!(self, "list {store} {from} * {}", pick(&mut self.rng, &[1, 2, 9])),
+            Ask::Look => command!(self, "txn {store} look {}", self.some_keys().join(" ")),
             _ => command!(self, "read {store} {key}"),
         }
     }
@@ -82,6 +84,11 @@ impl Player {
                 let rest = [String::new(), format!(" if {condition}"), format!(" for {millis}"), " for ever".into()];
                 command!(self, "edit {store} {key} {edit}{operand}{}", pick(&mut self.rng, &rest));
             }
+            Ask::Clear => {
+                let (first, end) = (pick(&mut self.rng, &["a", key]), pick(&mut self.rng, &["*", "u"]));
+                command!(self, "clear {store} {first} {end}");
+            }
+            Ask::Program => command!(self, "txn {store} run {}", self.changes()),
             _ => command!(self, "set {store} {key} {value}"),
         }
     }

@@ -2,15 +2,16 @@
 //! a history lacks: versions, conditions, lifetimes, and the answers to copies of a write.
 //!
 //! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
-//! first page. A transaction writes with its first decision. The end of a lifetime is a removal that is never
+//! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that its holds have
+//! found, between its first decision and the first answer that shows the commit. The end of a lifetime is a removal that is never
 //! answered, as in `workload::lifetime`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Edit, Exported, Found, Lifetime, Op, ReadDetail, Step, StepResult, TxnAnswer, TxnOp,
-    When, Write, WriteDetail, Written,
+    Answer, Change, DataReply, Edit, Exported, Found, Lifetime, Op, RangeAnswer, RangeOp, ReadDetail, Step, StepResult,
+    TxnAnswer, TxnOp, When, Write, WriteDetail, Written,
 };
 
 use crate::history::{Event, EventType, Function, Value};
@@ -94,7 +95,7 @@ impl Call<'_> {
     /// The contents that it writes as a transaction, unless it is known not to have happened.
     fn committed(&self) -> Vec<(String, Content)> {
         let Op::Txn(op) = &self.request.op else { return Vec::new() };
-        let is_done = |answer: &Answer| matches!(answer, Answer::Txn(TxnAnswer::Ran(_) | TxnAnswer::Decided { .. }));
+        let is_done = |answer: &Answer| self.shows_commit() || matches!(answer, Answer::Txn(TxnAnswer::Ran(_)));
         match &**op {
             _ if self.answer.is_some_and(|(_, answer)| !is_done(answer)) => Vec::new(),
             TxnOp::Run(program, _) => {
@@ -115,6 +116,31 @@ impl Call<'_> {
         }
     }
 
+    fn txn(&self) -> Option<&TxnOp> {
+        let Op::Txn(op) = &self.request.op else { return None };
+        Some(op)
+    }
+
+    /// The content of `key`, if this call has held it for the transaction of `decision`.
+    fn held_for(&self, decision: &Call, key: &str) -> Option<Content> {
+        let (TxnOp::Hold(take), TxnOp::Decide(holder, _)) = (self.txn()?, decision.txn()?) else { return None };
+        let Answer::Txn(TxnAnswer::Seen(seen)) = self.answer.filter(|_| take.holder == *holder)?.1 else { return None };
+        let (_, seen) = take.keys.iter().zip(seen).find(|((held, _), _)| held == key)?;
+        Some(seen.found.as_ref().map(|found| text(&found.value)))
+    }
+
+    /// Whether its answer shows that a transaction has committed.
+    fn shows_commit(&self) -> bool {
+        matches!(self.answer, Some((_, Answer::Txn(TxnAnswer::Decided { .. } | TxnAnswer::Committed(_)))))
+    }
+
+    /// Takes in a copy of this decision. A missing anchor may be the work of a copy without an answer.
+    fn merge_decision(&mut self, copy: &Self) {
+        if !self.shows_commit() && (copy.shows_commit() || copy.answer.is_none()) {
+            self.answer = copy.answer;
+        }
+    }
+
     /// The content before a write, if the answer has it.
     fn old(&self) -> Option<Content> {
         self.write().filter(|write| write.detail == WriteDetail::OldValue)?;
@@ -123,7 +149,7 @@ impl Call<'_> {
 }
 
 /// The history of `requests`, and the first contradiction among their answers that the history does not show.
-pub(super) fn history(requests: &[Request]) -> (Vec<Event>, Option<String>) {
+pub(super) fn history<'a>(requests: impl Iterator<Item = &'a Request>) -> (Vec<Event>, Option<String>) {
     let mut history = History::default();
     let calls = history.calls(requests);
     calls.iter().for_each(|call| history.learn(call));
@@ -133,9 +159,14 @@ pub(super) fn history(requests: &[Request]) -> (Vec<Event>, Option<String>) {
             None => history.read(call, &calls),
         }
         for (key, content) in call.committed() {
-            let f = if content.is_some() { Function::Set } else { Function::Delete };
-            history.add(call, key, f, Value::Text(content), None);
+            let (f, argument) = match calls.iter().find_map(|hold| hold.held_for(call, &key)) {
+                Some(old) => (Function::Cas, Value::Pair([old, content])),
+                None if content.is_some() => (Function::Set, Value::Text(content)),
+                None => (Function::Delete, Value::Text(None)),
+            };
+            history.add(call, key, f, argument, None);
         }
+        history.delete_range(call);
         history.judge_version(call, &calls);
     }
     // An answer in the same nanosecond as a request came in that request's turn, or later.
@@ -160,7 +191,7 @@ impl History {
         self.contradiction.get_or_insert(format!("request {} for key {}: {why}", call.ticket, text(call.key())));
     }
 
-    fn calls<'a>(&mut self, requests: &'a [Request]) -> Vec<Call<'a>> {
+    fn calls<'a>(&mut self, requests: impl Iterator<Item = &'a Request>) -> Vec<Call<'a>> {
         let mut calls: Vec<Call> = Vec::new();
         for (ticket, request) in (1..).zip(requests) {
             let answer = match &request.answer {
@@ -172,7 +203,7 @@ impl History {
             let has_id = call.write().is_some_and(|write| write.id.is_some());
             let is_decision = matches!(&request.op, Op::Txn(op) if matches!(**op, TxnOp::Decide(..)));
             match calls.iter_mut().find(|first| (has_id || is_decision) && first.request.op == request.op) {
-                Some(_) if is_decision => {}
+                Some(first) if is_decision => first.merge_decision(&call),
                 Some(first) => self.merge(first, &call),
                 None => calls.push(call),
             }
@@ -251,6 +282,11 @@ impl History {
             (Op::Scan { range, .. }, Answer::Rows { rows, next }) => {
                 self.read_rows(call, call, rows, next.as_deref().unwrap_or(&range.end));
             }
+            (Op::Range(op), Answer::Range(RangeAnswer::Listed { rows, next, .. })) => {
+                let RangeOp::List { range, rows_max: 1.., .. } = &**op else { return };
+                let rows: Vec<_> = rows.iter().map(|(key, found)| (key.clone(), found.value.clone())).collect();
+                self.read_rows(call, call, &rows, next.as_deref().unwrap_or(&range.end));
+            }
             (Op::Txn(op), Answer::Txn(answer)) => self.read_in_transaction(call, op, answer),
             (Op::Export { view, .. }, Answer::Exported(Exported { rows, end, next, .. })) => {
                 let holds_view = |other: &&Call| match other.answer {
@@ -261,6 +297,20 @@ impl History {
                 self.read_rows(call, first_page, rows, next.as_ref().map_or(end, |(next, _)| next));
             }
             _ => {}
+        }
+    }
+
+    fn delete_range(&mut self, call: &Call) {
+        let Op::Range(op) = &call.request.op else { return };
+        let RangeOp::Delete(range) = &**op else { return };
+        let is_deleted = |key: &&String| match call.answer {
+            Some((_, Answer::Range(RangeAnswer::Next(stop) | RangeAnswer::Held(stop)))) if key.as_bytes() >= stop => {
+                false
+            }
+            _ => range.contains(key.as_bytes()),
+        };
+        for key in self.keys.iter().filter(is_deleted).cloned().collect::<Vec<_>>() {
+            self.add(call, key, Function::Delete, Value::Text(None), None);
         }
     }
 

@@ -1,6 +1,8 @@
 //! The checks of a story with `check`. They are those of a seed: the observer hears every fact, and the answers go to
 //! the linearizability checker.
 
+use std::time::Duration;
+
 use matrixkv::{store::inspect, types::Fact};
 
 use super::{Cluster, Verdict, answers};
@@ -57,13 +59,14 @@ impl Cluster {
     pub fn verdict(self) -> Verdict {
         let mut verdict = Verdict::default();
         if let Some(Checks { observer }) = &self.checks {
-            let (history, contradiction) = answers::history(&self.requests.all);
+            let (history, contradiction) = answers::history(self.requests.all.iter().chain(&self.requests.cuts.scans));
             match linear::check(&history) {
                 Judgement::Linearizable => {}
                 Judgement::Violated(finding) => observer.finding(Invariant::Linearizable, self.now(), finding),
                 Judgement::Undecided(_) => verdict.is_undecided = true,
             }
             contradiction.into_iter().for_each(|why| self.violation(Invariant::Linearizable, why));
+            self.judge_watches(Duration::ZERO);
             self.inspect_disks();
             verdict.violations = observer.finish().0;
             verdict.reached = observer.take_reached();

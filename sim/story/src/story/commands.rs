@@ -70,7 +70,7 @@ impl Cluster {
             return;
         }
         let is_known = self.set_up(&words) || self.drive(&words) || self.disturb(&words) || self.request(&words);
-        let is_known = is_known || self.request_range(&words);
+        let is_known = is_known || self.request_range(&words) || self.coordinate(&words);
         assert!(is_known, "no such command, or not with these words: {line}");
     }
 

@@ -44,6 +44,7 @@ impl Cluster {
     fn end_faults(&mut self) {
         self.network.heal();
         self.requests.router = Router::Asked;
+        self.lapse_pauses();
         for id in self.stores() {
             self.node(id).is_paused = false;
             self.set_pace(id, Pace::Quick);
@@ -68,12 +69,13 @@ impl Cluster {
         }
     }
 
-    /// Goes on with the exports, and names work that is not done.
+    /// Goes on with the exports, transactions, merges and watches, and names work that is not done.
     fn unfinished(&mut self, observer: &Observer) -> Option<String> {
         self.exporters().into_iter().for_each(|id| self.ask_next_page(id));
+        let own = self.go_on_with_transactions().or(self.go_on_with_merges()).or(self.go_on_with_watches());
         let open = (1..).zip(&self.requests.all).find(|(_, request)| request.is_open);
         let open = open.map(|(ticket, request)| format!("store {} has not answered request {ticket}", request.store));
-        let open = open.or_else(|| observer.held_key());
+        let open = open.or(own).or_else(|| observer.held_key());
         open.or_else(|| observer.leak()).or_else(|| observer.laggard()).or_else(|| observer.lingering())
     }
 
@@ -107,6 +109,8 @@ impl Cluster {
     fn serve(&mut self, op: &Op) -> Option<Answer> {
         let mut done = None;
         self.demand(|cluster| {
+            // A merge that was only being prepared may freeze the shard now.
+            cluster.go_on_with_merges();
             let key = op.key().escape_ascii();
             let Some(leader) = cluster.leaders(op.key()).pop() else {
                 return Some(format!("the shard of key {key} has no leader"));

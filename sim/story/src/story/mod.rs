@@ -10,6 +10,8 @@
 mod answers;
 mod checks;
 mod commands;
+mod coordinators;
+mod cuts;
 mod damage;
 mod disk;
 mod garbled;
@@ -21,6 +23,7 @@ mod requests;
 mod settings;
 mod turns;
 mod txn;
+mod watches;
 mod words;
 
 use std::collections::BTreeMap;

@@ -8,7 +8,10 @@ use matrixkv::{
     wire::{MembershipAsk, Recovery, Removal, ShardOrder, ShardStep, StoreOrders},
 };
 
-use super::{Cluster, RIGHT, SHARD, ranges::Offer};
+use super::{
+    Cluster, RIGHT, SHARD,
+    ranges::{Offer, key_before},
+};
 
 /// Prophet as the sender of a message.
 const PROPHET: u64 = 0;
@@ -38,6 +41,12 @@ impl Prophet {
 
     fn removal(&self, MembershipAsk { shard, replica, conf_ver }: MembershipAsk) -> Option<Removal> {
         let known = self.shards.get(&shard)?;
+        // A shard keeps its first key for as long as it exists.
+        let has_absorbed =
+            |left: &Shard| left.epoch.version > known.epoch.version && left.range.contains(&known.range.start);
+        if self.shards.values().any(has_absorbed) {
+            return Some(Removal { shard, replica, epoch: Epoch::ENDED });
+        }
         let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
         is_removed.then_some(Removal { shard, replica, epoch: known.epoch })
     }
@@ -158,8 +167,22 @@ impl Cluster {
                 let ids = Some(self.split_ids(replicas.into()));
                 self.network.send(PROPHET, id, Input::SplitIds { shard, ids });
             }
-            Send::Absorb { shard, right, only_asks, .. } => {
-                self.requests.offers.push(Offer { store: id, shard, right: *right, only_asks, tickets: Vec::new() });
+            Send::Absorb { shard, right, only_asks, start } => {
+                if let Some(route) = self.route(id, &start).filter(|route| route.shard.id == shard) {
+                    self.prophet.learn(route.shard);
+                }
+                let (incarnation, via) = (self.nodes[&id].incarnation, Some(key_before(&start)));
+                let (right, tickets, is_carried) = (*right, Vec::new(), false);
+                self.requests.offers.push(Offer {
+                    store: id,
+                    shard,
+                    right,
+                    only_asks,
+                    tickets,
+                    incarnation,
+                    via,
+                    is_carried,
+                });
             }
             _ if self.checks.is_none() || self.is_cut(id) => {}
             Send::StoreHeartbeat(_) => {

@@ -1,11 +1,11 @@
 //! The commands for ranges, merges and watches. The story stands for the node that carries a frozen shard to its
-//! neighbour, and sends each copy by hand.
+//! neighbour: `absorb` sends each copy by hand, and `carry` does what that node would do next.
 
 use bytes::Bytes;
 use matrixkv::{
     store::{Input, Ticket},
     types::{KeyRange, ShardId},
-    wire::{Answer, BorderOrder, DataReply, Frozen, Poll, RangeOp, Span},
+    wire::{Answer, BorderOrder, DataReply, Frozen, Poll, RangeAnswer, RangeOp, Span},
 };
 
 use super::{Cluster, commands::Words, settings::SELDOM};
@@ -18,6 +18,17 @@ pub(super) struct Offer {
     pub only_asks: bool,
     /// The requests that carry it.
     pub tickets: Vec<u64>,
+    /// The incarnation of its store that waits for the answer.
+    pub incarnation: u64,
+    /// The key to whose shard `carry` sends it; `None` when that is over.
+    pub via: Option<Bytes>,
+    /// Whether `carry` has sent it.
+    pub is_carried: bool,
+}
+
+/// A key between the letter before `start` and `start`, since the borders of stories are letters.
+pub(super) fn key_before(start: &[u8]) -> Bytes {
+    start.first().map_or(Bytes::new(), |letter| vec![letter - 1, u8::MAX].into())
 }
 
 /// `FIRST END` at this place, each of which may be `*`.
@@ -35,11 +46,18 @@ impl Cluster {
             "list" => RangeOp::List { range: range(words, 2), rows_max: words.number(4) as u32, bytes_max: u32::MAX },
             "merge" => RangeOp::Merge(key()),
             "absorb" => {
-                let (count, ticket) = (self.requests.offers.len(), self.requests.all.len() as u64 + 1);
+                let (count, ticket) = (self.requests.offers.len(), self.requests.next_ticket());
                 let nth = words.optional(3).map_or(count, |nth| nth as usize);
                 let offer = self.requests.offers.get_mut(nth.wrapping_sub(1)).expect("the frozen shard is missing");
                 offer.tickets.push(ticket);
                 RangeOp::Absorb { via: key(), right: offer.right.clone(), only_asks: offer.only_asks }
+            }
+            "carry" => {
+                let is_due = |offer: &Offer| offer.store == words.number(1) && offer.via.is_some();
+                if let Some(place) = self.requests.offers.iter().position(is_due) {
+                    self.carry(place, words.optional(2));
+                }
+                return true;
             }
             "idle" => {
                 let shard = self.route(words.number(1), &key()).expect("the shard is missing").shard;
@@ -61,11 +79,51 @@ impl Cluster {
         true
     }
 
+    /// Sends the offer at this place to `store`, or else to the newest leader of the shard before it.
+    fn carry(&mut self, place: usize, store: Option<u64>) {
+        let Some(via) = self.requests.offers[place].via.clone() else { return };
+        let Some(store) = store.or_else(|| self.leaders(&via).pop()) else { return };
+        let ticket = self.requests.next_ticket();
+        let offer = &mut self.requests.offers[place];
+        offer.tickets.push(ticket);
+        offer.is_carried = true;
+        let op = RangeOp::Absorb { via, right: offer.right.clone(), only_asks: offer.only_asks };
+        self.ask(store, op.into());
+    }
+
+    /// The stores with a frozen shard that `carry` would send.
+    pub fn offering(&self) -> Vec<u64> {
+        self.requests.offers.iter().filter(|offer| offer.via.is_some()).map(|offer| offer.store).collect()
+    }
+
+    /// Carries each offer that is due, and names one that has no answer.
+    pub(super) fn go_on_with_merges(&mut self) -> Option<String> {
+        for place in 0..self.requests.offers.len() {
+            if !self.requests.is_any_open(&self.requests.offers[place].tickets) {
+                self.carry(place, None);
+            }
+        }
+        self.offering().first().map(|store| format!("no shard takes the frozen one of store {store}"))
+    }
+
     /// The answer to a frozen shard goes back to its store.
     pub(super) fn answer_offer(&mut self, from: u64, ticket: u64, reply: &DataReply) {
-        let Some(offer) = self.requests.offers.iter().find(|offer| offer.tickets.contains(&ticket)) else { return };
-        let DataReply::Done(Answer::Range(answer)) = reply else { return };
-        let answer = Some(Box::new(answer.clone()));
-        self.network.send(from, offer.store, Input::Absorbed { shard: offer.shard, answer });
+        let Some(offer) = self.requests.offers.iter_mut().find(|offer| offer.tickets.contains(&ticket)) else { return };
+        let answer = match reply {
+            DataReply::Done(Answer::Range(RangeAnswer::Next(further))) if offer.is_carried => {
+                return offer.via.iter_mut().for_each(|via| *via = further.clone());
+            }
+            DataReply::Done(Answer::Range(answer)) => Some(Box::new(answer.clone())),
+            DataReply::Unknown(_) if offer.is_carried => None,
+            _ => return,
+        };
+        let (store, input, was_open) =
+            (offer.store, Input::Absorbed { shard: offer.shard, answer }, offer.via.take().is_some());
+        if !offer.is_carried {
+            self.network.send(from, store, input);
+        } else if was_open && offer.incarnation == self.nodes[&store].incarnation {
+            // A node hands its store one answer, which no network can delay or repeat.
+            self.step(store, input);
+        }
     }
 }

@@ -14,10 +14,13 @@ use super::{
     Cluster, RIGHT, SHARD,
     answers::{self, Request},
     commands::Words,
+    coordinators::Coordinators,
+    cuts::Cuts,
     ranges::Offer,
     settings::SELDOM,
     turns::WAVES_MAX,
-    txn,
+    txn::{self, bytes},
+    watches::Watches,
 };
 use crate::check::Invariant;
 
@@ -48,9 +51,21 @@ pub(super) struct Requests {
     pub offers: Vec<Offer>,
     /// The number of polls so far.
     pub polls: u64,
+    pub coordinators: Coordinators,
+    pub cuts: Cuts,
+    pub watches: Watches,
 }
 
 impl Requests {
+    pub fn next_ticket(&self) -> u64 {
+        self.all.len() as u64 + 1
+    }
+
+    /// Whether a store owes the answer to one of these requests.
+    pub fn is_any_open(&self, tickets: &[u64]) -> bool {
+        tickets.iter().any(|ticket| self.all[*ticket as usize - 1].is_open)
+    }
+
     /// A store has restarted, and will answer none of its requests.
     pub fn give_up(&mut self, store: u64) {
         self.all.iter_mut().filter(|request| request.store == store).for_each(|request| request.is_open = false);
@@ -74,7 +89,8 @@ impl Cluster {
             "remember" => self.requests.router = Router::Remembered(self.store(words.number(1)).status().routes),
             "page" => self.ask_next_page(words.number(1)),
             "txn" => self.ask(words.number(1), txn::op(words, &self.requests.all)),
-            "moment" => self.input(words.number(1), txn::cut_input(words)),
+            "moment" => self.step_cut(words),
+            "follow" => self.follow(words),
             "late" => {
                 let mut request = self.new_request(words.number(1), set(words.word(2), words.word(3)));
                 request.deduct_wait(self.clock(words.number(1)) + SELDOM);
@@ -205,16 +221,15 @@ impl Cluster {
             _ => {}
         }
         self.answer_offer(self.requests.all[ticket as usize - 1].store, ticket, &reply);
+        let now = self.now();
+        self.requests.coordinators.take_answer(ticket, &reply);
+        self.requests.watches.take_answer(ticket, &reply, now);
         let request = &mut self.requests.all[ticket as usize - 1];
         request.is_open = false;
         if request.answer.replace((self.now, reply)).is_some() {
             self.violation(Invariant::Linearizable, format!("request {ticket} is answered a second time"));
         }
     }
-}
-
-fn bytes(word: &str) -> Bytes {
-    Bytes::copy_from_slice(word.as_bytes())
 }
 
 fn set(key: &str, value: &str) -> Op {

@@ -60,6 +60,8 @@ impl Cluster {
     }
 
     pub(super) fn add(&mut self, id: u64) {
+        let history_bytes = self.settings.config.history_bytes_max as u64;
+        self.checks.iter().for_each(|checks| checks.observer.keep_history(history_bytes));
         let disk = Disk::new(self.settings.loses_unsynced);
         let store = self.open(id, 1, &disk);
         self.nodes.insert(
@@ -130,7 +132,7 @@ impl Cluster {
         self.turn_if_quick(id);
     }
 
-    fn step(&mut self, id: u64, input: Input) {
+    pub(super) fn step(&mut self, id: u64, input: Input) {
         let now = self.clock(id);
         self.node(id).store.step(now, input);
     }
@@ -195,7 +197,11 @@ impl Cluster {
         true
     }
 
-    fn dispatch(&mut self, id: u64, send: Send) {
+    fn dispatch(&mut self, id: u64, mut send: Send) {
+        if let Send::Cut { ticket, reply } = &mut send {
+            // The output names the cut.
+            ticket.0 = self.requests.cuts.take_reply(*ticket, reply, self.now).0;
+        }
         if let Some(output) = self
             .output
             .as_mut()
@@ -212,6 +218,11 @@ impl Cluster {
             Send::Alive { to, without } if self.checks.is_some() => (to, Input::Alive { store: StoreId(id), without }),
             Send::Confirm { to, confirmations } => (to, Input::Confirm { store: StoreId(id), confirmations }),
             Send::Reply { ticket, reply } => return self.take_answer(ticket, reply),
+            Send::Overdue(overdue) => return self.requests.coordinators.take_overdue(*overdue),
+            Send::Polled { ticket, polled: Ok(polled) } => {
+                let now = self.now();
+                return self.requests.watches.take_news(ticket, &polled, now);
+            }
             other => return self.send_to_prophet(id, other),
         };
         self.network.send(id, to.0, input);

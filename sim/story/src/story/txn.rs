@@ -1,24 +1,23 @@
-//! The commands `txn` and `moment`: the story coordinates a transaction or a cut, and sends each request by hand.
+//! The command `txn`: the story coordinates a transaction, and sends each request by hand.
 //!
 //! A transaction has a name such as `p1`. That word is the key of its anchor, and its digits are its number.
 
 use bytes::Bytes;
 use matrixkv::{
-    store::{Input, Ticket},
-    types::{Incarnation, KeyRange, StoreId},
+    types::{Incarnation, StoreId},
     wire::{
-        Answer, Change, CutId, CutStep, DataReply, Edit, Effect, Holder, KeyUse, Lifetime, Op, Program, Settlements,
-        Step, Take, TxnAnswer, TxnId, TxnOp,
+        Answer, Change, DataReply, Edit, Effect, Holder, KeyUse, Lifetime, Op, Program, Settlements, Step, Take,
+        TxnAnswer, TxnId, TxnOp,
     },
 };
 
-use super::{answers::Request, commands::Words, settings::SELDOM};
+use super::{answers::Request, commands::Words};
 
-fn bytes(word: &str) -> Bytes {
+pub(super) fn bytes(word: &str) -> Bytes {
     Bytes::copy_from_slice(word.as_bytes())
 }
 
-fn holder(name: &str) -> Holder {
+pub(super) fn holder(name: &str) -> Holder {
     let number = name.trim_start_matches(char::is_alphabetic).parse();
     let number = number.unwrap_or_else(|_| panic!("the end of the transaction's name {name} is no number"));
     Holder { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, anchor: bytes(name) }
@@ -44,23 +43,6 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
         other => panic!("no such request of a transaction: {other}"),
     };
     Op::Txn(op.into())
-}
-
-/// The input of `moment STORE STEP CUT [KEY|scan]`.
-pub(super) fn cut_input(words: &Words) -> Input {
-    let cut = CutId(words.number(3));
-    let step = match words.word(2) {
-        "lapse" => return Input::CutTime { cut, is_over: true },
-        "pause" => CutStep::Pause(SELDOM, words.get(4) != Some("scan")),
-        "resume" => CutStep::Resume,
-        "page" => {
-            let range = KeyRange { start: words.word(4).into(), end: Vec::new() };
-            CutStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
-        }
-        "end" => CutStep::End,
-        other => panic!("no such step of a cut: {other}"),
-    };
-    Input::Cut(Ticket(cut.0), cut, Box::new(step))
 }
 
 /// `KEY=VALUE` writes, `KEY=` removes, and `KEY` reads.

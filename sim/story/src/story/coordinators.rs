@@ -1,0 +1,179 @@
+//! The commands `transact`, `step`, `rescue` and `abandon`: transactions whose next request follows from the answers
+//! so far, as in a node. Unlike the requests of `txn`, they are sound in any order and with any of them left out.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use matrixkv::store::Overdue;
+use matrixkv::wire::{
+    Answer, Change, DataReply, Effect, Holder, KeyUse, Lifetime, Op, Seen, Settlements, Take, TxnAnswer, TxnOp,
+};
+
+use super::{Cluster, commands::Words, txn};
+use crate::check::keys::ANCHOR;
+
+/// A transaction has a coordinator, and another node may end it at the same time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Coordinator,
+    Rescuer,
+}
+
+/// One of the two.
+struct Coordinator {
+    holder: Holder,
+    /// The new value of each key; empty for a deletion.
+    values: BTreeMap<Bytes, Bytes>,
+    /// The effects on the keys that it holds.
+    effects: Settlements,
+    /// The first request is sent until a copy of it is done.
+    requests: VecDeque<TxnOp>,
+    /// The copies of the first request.
+    tickets: Vec<u64>,
+}
+
+impl Coordinator {
+    fn new(holder: Holder, values: BTreeMap<Bytes, Bytes>, waits: bool) -> Coordinator {
+        let keys = values.keys().map(|key| (key.clone(), KeyUse::UPDATE));
+        let hold =
+            |key| TxnOp::Hold(Take { holder: holder.clone(), keys: vec![key], waits, write_id: None, may_grow: true });
+        let requests = std::iter::once((holder.anchor.clone(), KeyUse::default())).chain(keys).map(hold).collect();
+        Coordinator { holder, values, effects: Vec::new(), requests, tickets: Vec::new() }
+    }
+
+    fn rescuer(holder: Holder, keys: impl Iterator<Item = Bytes>) -> Coordinator {
+        let values = keys.filter(|key| *key != holder.anchor).map(|key| (key, Bytes::new())).collect();
+        let requests = [TxnOp::Resolve(holder.clone())].into();
+        Coordinator { holder, values, effects: Vec::new(), requests, tickets: Vec::new() }
+    }
+
+    /// Goes on after the answer to the first request.
+    fn take_answer(&mut self, answer: &TxnAnswer) {
+        self.tickets.clear();
+        match (self.requests.pop_front().expect("it has sent this request"), answer) {
+            (TxnOp::Hold(take), TxnAnswer::Seen(seen)) => self.note_hold(&take.keys[0].0, &seen[0]),
+            (TxnOp::Hold(_), _) => self.requests = [TxnOp::Resolve(self.holder.clone())].into(),
+            (_, TxnAnswer::Decided { settled, has_anchor }) => {
+                let mut rest = self.effects.clone();
+                rest.drain(settled.clone());
+                self.settle(rest, *has_anchor);
+            }
+            (_, TxnAnswer::Committed(effects)) => {
+                let all: BTreeMap<_, _> = self.released().into_iter().chain(effects.clone()).collect();
+                self.settle(all.into_iter().collect(), true);
+            }
+            (_, TxnAnswer::NoAnchor) => self.settle(self.released(), false),
+            (_, TxnAnswer::Settled(1)) => {}
+            (op, _) => panic!("{op:?} is answered with {answer:?}"),
+        }
+    }
+
+    fn note_hold(&mut self, key: &Bytes, seen: &Seen) {
+        let Some(value) = self.values.get(key) else { return };
+        let change = match value.is_empty() {
+            true => seen.found.as_ref().map(|_| Change::Remove),
+            false => Some(Change::Put(value.clone(), Lifetime::Forever)),
+        };
+        let effect = change.map(|change| Effect { version: seen.revision, change: Some(change), remember: None });
+        self.effects.push((key.clone(), effect));
+        if self.requests.is_empty() {
+            self.requests.push_back(TxnOp::Decide(self.holder.clone(), self.effects.clone()));
+        }
+    }
+
+    fn released(&self) -> Settlements {
+        self.values.keys().map(|key| (key.clone(), None)).collect()
+    }
+
+    /// The anchor goes last, since it is the only record of the commit.
+    fn settle(&mut self, keys: Settlements, has_anchor: bool) {
+        let Holder { id, anchor } = self.holder.clone();
+        self.requests = keys.into_iter().map(|key| TxnOp::Settle(id, vec![key])).collect();
+        self.requests.extend(has_anchor.then(|| TxnOp::Forget(vec![(anchor, id)])));
+    }
+}
+
+/// By anchor, which is the name of the transaction and a mark by which the checks know anchors.
+#[derive(Default)]
+pub(super) struct Coordinators(BTreeMap<(Bytes, Role), Coordinator>);
+
+impl Coordinators {
+    pub fn take_answer(&mut self, ticket: u64, reply: &DataReply) {
+        let DataReply::Done(Answer::Txn(answer)) = reply else { return };
+        if let Some(sender) = self.0.values_mut().find(|sender| sender.tickets.contains(&ticket)) {
+            sender.take_answer(answer);
+        }
+    }
+
+    /// A store reports keys that are held for too long. Its node would end their transaction.
+    pub fn take_overdue(&mut self, Overdue { holder, keys, .. }: Overdue) {
+        if self.0.contains_key(&(holder.anchor.clone(), Role::Coordinator)) {
+            self.rescue(holder, keys);
+        }
+    }
+
+    fn rescue(&mut self, holder: Holder, keys: Vec<Bytes>) {
+        let name = (holder.anchor.clone(), Role::Rescuer);
+        if self.0.get(&name).is_none_or(|rescuer| rescuer.requests.is_empty()) {
+            self.0.insert(name, Coordinator::rescuer(holder, keys.into_iter()));
+        }
+    }
+}
+
+impl Cluster {
+    /// These commands. False for all others.
+    pub(super) fn coordinate(&mut self, words: &Words) -> bool {
+        let anchor = || [words.word(1).as_bytes(), ANCHOR].concat().into();
+        let holder = || Holder { anchor: anchor(), ..txn::holder(words.word(1)) };
+        let all = &mut self.requests.coordinators;
+        match words.word(0) {
+            "transact" => {
+                let pairs = (2..).map_while(|place| words.get(place)?.split_once('='));
+                let values = pairs.map(|(key, value)| (txn::bytes(key), txn::bytes(value))).collect();
+                let coordinator = Coordinator::new(holder(), values, words.after("wait").is_some());
+                all.0.entry((holder().anchor, Role::Coordinator)).or_insert(coordinator);
+            }
+            "step" => self.send_next(&(holder().anchor, Role::Coordinator), words.optional(2)),
+            "rescue" => {
+                let Some(first) = all.0.get(&(holder().anchor, Role::Coordinator)) else { return true };
+                all.rescue(holder(), first.values.keys().cloned().collect());
+                self.send_next(&(holder().anchor, Role::Rescuer), words.optional(2));
+            }
+            "abandon" => {
+                if let Some(coordinator) = all.0.get_mut(&(holder().anchor, Role::Coordinator)) {
+                    (coordinator.requests, coordinator.tickets) = Default::default();
+                }
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Sends the next request to `store`, or else to the newest leader of its key.
+    fn send_next(&mut self, name: &(Bytes, Role), store: Option<u64>) {
+        let Some(op) = self.requests.coordinators.0.get(name).and_then(|sender| sender.requests.front()) else {
+            return;
+        };
+        let op = Op::Txn(op.clone().into());
+        let Some(store) = store.or_else(|| self.leaders(op.key()).pop()) else { return };
+        let ticket = self.requests.next_ticket();
+        self.requests.coordinators.0.entry(name.clone()).and_modify(|sender| sender.tickets.push(ticket));
+        self.ask(store, op);
+    }
+
+    /// The names of the transactions whose coordinators have more to send.
+    pub fn unfinished_transactions(&self) -> Vec<String> {
+        let all = self.requests.coordinators.0.iter();
+        let open = all.filter(|((_, role), sender)| *role == Role::Coordinator && !sender.requests.is_empty());
+        open.map(|((name, _), _)| name[..name.len() - ANCHOR.len()].escape_ascii().to_string()).collect()
+    }
+
+    /// Sends each request that is due, and names a transaction that is not over.
+    pub(super) fn go_on_with_transactions(&mut self) -> Option<String> {
+        let open = self.requests.coordinators.0.iter().filter(|(_, sender)| !sender.requests.is_empty());
+        let open: Vec<_> =
+            open.map(|(name, sender)| (name.clone(), self.requests.is_any_open(&sender.tickets))).collect();
+        open.iter().filter(|(_, waits)| !waits).for_each(|(name, _)| self.send_next(name, None));
+        open.first().map(|((name, _), _)| format!("transaction {} is not over", name.escape_ascii()))
+    }
+}

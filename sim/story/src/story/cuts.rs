@@ -1,0 +1,101 @@
+//! The command `moment`: the steps of cuts, and their pages as reads.
+//!
+//! A cut is consistent because each piece is current from its store's pause until the coordinator resumes it. So a page
+//! counts as a scan at that time. A key that a transaction may write is left out, since its anchor decides about it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use matrixkv::{
+    store::{Input, Ticket},
+    types::KeyRange,
+    wire::{Answer, CutId, CutPage, CutReply, CutRow, CutStep, DataReply, Op},
+};
+
+use super::{Cluster, answers::Request, commands::Words, settings::SELDOM};
+
+/// The cuts of a story.
+#[derive(Default)]
+pub(super) struct Cuts {
+    /// The store, cut and step of each ticket.
+    steps: Vec<(u64, CutId, CutStep)>,
+    /// When a store has reported its pause, and when it was first asked to resume after that.
+    pauses: BTreeMap<(u64, CutId), (u64, Option<u64>)>,
+    /// The pages so far.
+    pub scans: Vec<Request>,
+}
+
+impl Cuts {
+    /// Gives the cut that the reply belongs to.
+    pub fn take_reply(&mut self, Ticket(ticket): Ticket, reply: &CutReply, now: u64) -> CutId {
+        let (store, cut, step) = self.steps[ticket as usize].clone();
+        match (step, reply, self.pauses.get(&(store, cut))) {
+            (_, CutReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
+            (CutStep::Page { range, .. }, CutReply::Page(page), Some((paused, Some(resumed)))) => {
+                let (at, until) = (*paused, *resumed);
+                self.scans.extend(scans(range.start, page).into_iter().map(|(op, answer)| Request {
+                    store,
+                    op,
+                    at,
+                    answer: Some((until, DataReply::Done(answer))),
+                    is_open: false,
+                }));
+            }
+            _ => {}
+        }
+        cut
+    }
+}
+
+/// The parts of a page between the keys that transactions may write.
+fn scans(mut start: Vec<u8>, page: &CutPage) -> Vec<(Op, Answer)> {
+    let (mut scans, mut rows) = (Vec::new(), Vec::new());
+    let mut finish = |range: KeyRange, rows| {
+        scans.push((Op::Scan { range, rows_max: u32::MAX, bytes_max: u32::MAX }, Answer::Rows { rows, next: None }));
+    };
+    for CutRow { key, content, writer } in &page.rows {
+        if writer.is_some() {
+            let start = std::mem::replace(&mut start, KeyRange::of_key(key).end);
+            finish(KeyRange { start, end: key.to_vec() }, std::mem::take(&mut rows));
+        } else {
+            rows.extend(content.as_ref().map(|(value, _): &(Bytes, _)| (key.clone(), value.clone())));
+        }
+    }
+    finish(KeyRange { start, end: page.next.as_ref().unwrap_or(&page.end).to_vec() }, rows);
+    scans
+}
+
+impl Cluster {
+    /// `moment STORE STEP CUT [KEY|scan]`.
+    pub(super) fn step_cut(&mut self, words: &Words) {
+        let (store, cut) = (words.number(1), CutId(words.number(3)));
+        let step = match words.word(2) {
+            time @ ("hurry" | "lapse") => return self.input(store, Input::CutTime { cut, is_over: time == "lapse" }),
+            "pause" => CutStep::Pause(SELDOM, words.get(4) != Some("scan")),
+            "resume" => CutStep::Resume,
+            "page" => {
+                let range = KeyRange { start: words.word(4).into(), end: Vec::new() };
+                CutStep::Page { range, rows_max: u32::MAX, bytes_max: u32::MAX }
+            }
+            "end" => CutStep::End,
+            other => panic!("no such step of a cut: {other}"),
+        };
+        self.send_cut_step(store, cut, step);
+    }
+
+    fn send_cut_step(&mut self, store: u64, cut: CutId, step: CutStep) {
+        let cuts = &mut self.requests.cuts;
+        if let (CutStep::Resume, Some((_, resumed))) = (&step, cuts.pauses.get_mut(&(store, cut))) {
+            resumed.get_or_insert(self.now + 1);
+        }
+        let ticket = Ticket(cuts.steps.len() as u64);
+        cuts.steps.push((store, cut, step.clone()));
+        self.input(store, Input::Cut(ticket, cut, Box::new(step)));
+    }
+
+    /// The time of every pause is over. The views stay, and the stores must give them up by themselves.
+    pub(super) fn lapse_pauses(&mut self) {
+        let cuts: BTreeSet<_> = self.requests.cuts.steps.iter().map(|(store, cut, _)| (*store, *cut)).collect();
+        cuts.into_iter().for_each(|(store, cut)| self.input(store, Input::CutTime { cut, is_over: true }));
+    }
+}

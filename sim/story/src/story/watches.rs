@@ -1,0 +1,134 @@
+//! The command `follow`: a watch of one key from the start of the story, which polls any store and is judged by W.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use matrixkv::{
+    store::{Input, Ticket},
+    types::KeyRange,
+    wire::{Answer, Changed, DataReply, Happened, News, Poll, Polled, RangeAnswer, RangeOp, Span},
+};
+
+use super::{Cluster, commands::Words};
+use crate::check::{
+    Invariant,
+    watch::{Change, Heard, Watched, Wrong},
+};
+
+/// How long a poll waits for a change, if it does.
+const WAIT: Duration = Duration::from_secs(1);
+
+struct Watch {
+    watched: Watched,
+    /// It has all changes up to this one. `None` while it needs a new beginning.
+    revision: Option<u64>,
+    /// The polls from that revision, or else the requests for a beginning. Answers to older ones are dropped.
+    tickets: Vec<u64>,
+}
+
+impl Watch {
+    fn new(key: &[u8]) -> Watch {
+        let (range, unknown) = (KeyRange::of_key(key), KeyRange { start: vec![0], end: vec![0] });
+        let watched =
+            Watched { range, lists: false, asked: Duration::ZERO, began: Duration::ZERO, heard: vec![], unknown };
+        Watch { watched, revision: Some(0), tickets: Vec::new() }
+    }
+
+    fn go_on_from(&mut self, revision: Option<u64>) {
+        if std::mem::replace(&mut self.revision, revision) != revision {
+            self.tickets.clear();
+        }
+    }
+
+    fn heard(&self, Changed { key, happened, .. }: &Changed) -> Heard {
+        let change = match happened {
+            Happened::Put { version, .. } => Change::Put(*version),
+            Happened::Delete => Change::Delete,
+            Happened::Expire => Change::Expire,
+            Happened::DeleteRange(end) => {
+                let deleted = KeyRange { start: key.to_vec(), end: end.to_vec() };
+                return Heard::Range(deleted.shared_with(&self.watched.range).unwrap_or(deleted));
+            }
+        };
+        Heard::Key(key.clone(), change)
+    }
+}
+
+/// By key.
+#[derive(Default)]
+pub(super) struct Watches(BTreeMap<Bytes, Watch>);
+
+impl Watches {
+    pub fn take_news(&mut self, Ticket(ticket): Ticket, polled: &[Polled], now: Duration) {
+        let is_meant = |watch: &&mut Watch| watch.revision.is_some() && watch.tickets.contains(&ticket);
+        let Some(watch) = self.0.values_mut().find(is_meant) else { return };
+        match polled.first().map(|polled| &polled.news) {
+            Some(News::Changes(changes, last)) => {
+                let heard: Vec<_> = changes.iter().map(|changed| (now, watch.heard(changed))).collect();
+                watch.watched.heard.extend(heard);
+                watch.go_on_from(Some(*last));
+            }
+            Some(News::Forgotten) => watch.go_on_from(None),
+            Some(News::Elsewhere(_)) | None => {}
+        }
+    }
+
+    pub fn take_answer(&mut self, ticket: u64, reply: &DataReply, now: Duration) {
+        let DataReply::Done(Answer::Range(RangeAnswer::Listed { revision, .. })) = reply else { return };
+        let is_meant = |watch: &&mut Watch| watch.revision.is_none() && watch.tickets.contains(&ticket);
+        let Some(watch) = self.0.values_mut().find(is_meant) else { return };
+        watch.watched.heard.push((now, Heard::ReadAgain(watch.watched.range.clone())));
+        watch.go_on_from(Some(*revision));
+    }
+}
+
+impl Cluster {
+    /// `follow STORE KEY [wait] [any]`.
+    pub(super) fn follow(&mut self, words: &Words) {
+        let wait = words.after("wait").map_or(Duration::ZERO, |_| WAIT);
+        self.poll_key(
+            words.number(1),
+            Bytes::copy_from_slice(words.word(2).as_bytes()),
+            wait,
+            words.after("any").is_some(),
+        );
+    }
+
+    fn poll_key(&mut self, store: u64, key: Bytes, wait: Duration, asks_followers: bool) {
+        let (range, next_ticket) = (KeyRange::of_key(&key), self.requests.next_ticket());
+        let watch = self.requests.watches.0.entry(key).or_insert_with_key(|key| Watch::new(key));
+        let Some(revision) = watch.revision else {
+            watch.tickets.push(next_ticket);
+            return self.ask(store, RangeOp::List { range, rows_max: 0, bytes_max: u32::MAX }.into());
+        };
+        self.requests.polls += 1;
+        watch.tickets.push(self.requests.polls);
+        let poll = Poll { spans: vec![Span { range, revision }], wait, bytes_max: u32::MAX, asks_followers };
+        self.input(store, Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
+    }
+
+    /// Reports each wrong event. Gives the keys whose watches lack a change from before `due`, and what they lack.
+    pub(super) fn judge_watches(&self, due: Duration) -> Vec<(Bytes, String)> {
+        let Some(checks) = &self.checks else { return Vec::new() };
+        let mut behind = Vec::new();
+        for (key, watch) in &self.requests.watches.0 {
+            match checks.observer.judge_watch(&watch.watched, due) {
+                Ok(()) => {}
+                Err(Wrong::Event(why)) => self.violation(Invariant::Watch, why),
+                Err(Wrong::Behind(why)) => behind.push((key.clone(), why)),
+            }
+        }
+        behind
+    }
+
+    /// Each watch that is behind asks the leader of its key. Names one of them.
+    pub(super) fn go_on_with_watches(&mut self) -> Option<String> {
+        let behind = self.judge_watches(self.now());
+        for (key, _) in &behind {
+            if let Some(leader) = self.leaders(key).pop() {
+                self.poll_key(leader, key.clone(), Duration::ZERO, false);
+            }
+        }
+        behind.into_iter().next().map(|(_, why)| format!("a watch is behind: {why}"))
+    }
+}
