@@ -7,19 +7,23 @@
 //! - each purpose has a generator of its own ([`seeded_rng`]), so that adding or removing a knob leaves the others as
 //!   they were.
 
+mod config;
+mod draw;
+mod focus;
 mod last_fault;
 mod lasting_fault;
 mod mistaken;
 mod saved;
 mod show;
+pub(crate) mod thresholds;
 mod workload;
 
-use std::{collections::BTreeSet, time::Duration};
-
-use matrixkv::{
-    config::Config,
-    types::{ClusterVersion, Rng},
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
+
+use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -58,6 +62,9 @@ pub const RARE_HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// `[limits] disk-reserve` of every node, where values are small.
 pub const DISK_RESERVE: u64 = 8 << 20;
+
+/// The time of a busy turn on a server's core.
+const TURN_MAX: Duration = Duration::from_micros(200);
 
 /// The keys of `[limits]` for [`Knobs::short_queues`].
 const SHORT_QUEUES: &str =
@@ -147,6 +154,18 @@ pub struct Knobs {
     /// is none.
     #[serde(default)]
     pub zones: usize,
+    /// The time that a message takes longer between two zones.
+    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    pub zone_distance: Duration,
+    /// A turn of a node takes so many times as long as on a server's core; 0 is no time.
+    #[serde(default)]
+    pub cpu_slowdown: u32,
+    /// Whether a node's other tasks run while its work on the disk is half done.
+    #[serde(default)]
+    pub interleaves: bool,
+    /// Keys that one client writes and reads in bursts, beside those of the other clients.
+    #[serde(default)]
+    pub bulk_keys: usize,
     /// Clients.
     pub clients: usize,
     /// Shards that the key space is cut into from the start.
@@ -294,6 +313,9 @@ pub struct Knobs {
     /// A fault that comes in place of the last faults, and never ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasting_fault: Option<LastingFault>,
+    /// The [thresholds](matrixkv::threshold) of the server that have another value than usual.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub thresholds: BTreeMap<String, u64>,
     /// How messages between nodes travel.
     pub transport: Transport,
     /// How envelopes travel while no fault says otherwise.
@@ -404,181 +426,6 @@ pub(crate) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
 }
 
 impl Knobs {
-    /// The knobs of `seed`.
-    pub fn draw(seed: u64) -> Self {
-        Self::draw_plain(seed).with_drawn_load()
-    }
-
-    /// The same with the plain load that scenarios begin from: five keys at least, which each client reads and writes.
-    pub fn draw_plain(seed: u64) -> Self {
-        let mut world = seeded_rng(seed, "world");
-        let nodes = PROPHET_NODES + world.between(1, 2) as usize;
-        let keys = world.between(5, 30) as usize;
-        let mut load = seeded_rng(seed, "load");
-        let mut raft = seeded_rng(seed, "raft");
-        let mut prophet = seeded_rng(seed, "prophet");
-        let mut disk = seeded_rng(seed, "disk");
-        let mut net = seeded_rng(seed, "links");
-        let mut split = seeded_rng(seed, "split");
-        let mut down = seeded_rng(seed, "down-times");
-        let mut chunks = seeded_rng(seed, "chunks");
-        // Many clients that ask now and then: some are free to ask while others wait for a node that does not answer.
-        let crowd = seeded_rng(seed, "crowd").chance(0.25);
-        let clients = load.between(3, 8) as usize;
-        let clients = if crowd { clients * 8 } else { clients };
-        let (value_bytes_max, skew) = (pick(&mut load, &[24, 24, 200, 4000]), pick(&mut load, &[1, 2, 3]));
-        let think_max = millis(pick(&mut load, &[20, 60, 200])) * if crowd { 8 } else { 1 };
-        let sparse = seeded_rng(seed, "sparse").chance(0.75);
-        let old_builds = seeded_rng(seed, "builds").chance(0.25);
-        let has_users = !old_builds && seeded_rng(seed, "users").chance(0.45);
-        Self {
-            seed,
-            nodes,
-            prophet_nodes: if nodes == 5 && seeded_rng(seed, "members").chance(0.5) { 5 } else { PROPHET_NODES },
-            replicas: pick(&mut seeded_rng(seed, "replicas"), &[3, 3, 3, 3, 3, 3, 3, 3, 1, 2, 4, 5]).min(nodes),
-            joiners_replicas: None,
-            zones: pick(&mut seeded_rng(seed, "zones"), &[0, 0, 0, 2, 3]),
-            clients,
-            shards: world.between(1, 8).min(keys as u64) as usize,
-            shard_capacity: pick(&mut split, &[16, 64, 256, 1024, 8192, 64 << 20]),
-            merge_after: Duration::ZERO,
-            split_load: 0,
-            history_bytes: None,
-            keys,
-            key_shape: pick(
-                &mut seeded_rng(seed, "key-shape"),
-                &[
-                    KeyShape::Short,
-                    KeyShape::Short,
-                    KeyShape::Short,
-                    KeyShape::Short,
-                    KeyShape::Alike,
-                    KeyShape::Odd,
-                    KeyShape::Longest,
-                ],
-            ),
-            value_bytes_max,
-            large_value_bytes: pick(
-                &mut seeded_rng(seed, "large-values"),
-                &[0, 0, 0, 0, 0, 0, 0, 0, 64 << 10, 64 << 10, 300 << 10, 1_200_000],
-            ),
-            skew,
-            think_max: if sparse { think_max.max(sparse_pause(clients)) } else { think_max },
-            request_deadline: millis(pick(&mut load, &[500, 1000, 2000, 5000])),
-            requests_max: pick(
-                &mut seeded_rng(seed, "requests"),
-                &[usual_requests(), usual_requests(), usual_requests(), 6],
-            ),
-            short_queues: seeded_rng(seed, "queues").chance(0.25),
-            tick: millis(pick(&mut raft, &[40, 60, 100])),
-            heartbeat_ticks: raft.between(1, 3),
-            election_ticks: raft.between(8, 14),
-            quiet_after_ticks: pick(&mut seeded_rng(seed, "quiet"), &[0, 2, 10, 30]),
-            batch_bytes_max: pick(&mut raft, &[64, 1024, 256 * 1024]),
-            inflight_max: pick(&mut raft, &[2, 16, 256]),
-            compact_threshold: pick(&mut raft, &[4, 16, 64, 256]),
-            // Where values are long, or batches large.
-            compacts_replicated: seeded_rng(seed, "replicated").chance(0.6),
-            compact_bytes: pick(&mut seeded_rng(seed, "log-bytes"), &[usual_log_bytes(), usual_log_bytes(), 16 << 10]),
-            chunk_bytes: pick(&mut chunks, &[64, 256, 4096, 4 << 20]),
-            chunks_max: pick(&mut chunks, &[1, 2, 8]),
-            shard_heartbeat: millis(pick(&mut prophet, &[300, 600, 1000])),
-            store_heartbeat: millis(pick(&mut prophet, &[300, 600, 1000])),
-            peer_down_time: pick(&mut down, &[millis(2000), millis(6000), LONG_DOWN_TIME]),
-            store_down_time: pick(&mut down, &[millis(2000), millis(6000), LONG_DOWN_TIME]),
-            membership_check: millis(pick(&mut down, &[500, 2000, 6000])),
-            founding_wait: millis(pick(&mut prophet, &[1000, 2000])),
-            disk_latency: pick(
-                &mut disk,
-                &[(micros(20), micros(100)), (micros(50), millis(2)), (millis(1), millis(8))],
-            ),
-            // From every few commits to hardly ever.
-            journal_bytes_max: pick(
-                &mut seeded_rng(seed, "checkpoint"),
-                &[8 << 10, 32 << 10, 128 << 10, usual_journal_bytes()],
-            ),
-            // From every start to none: a file is a few hundred kilobytes, and grows by doubling.
-            file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
-            disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
-            workloads: draw_workloads(seed, !old_builds),
-            transaction_round: usual_transaction_round(),
-            mix: Mix::Both,
-            exports: false,
-            deletes_ranges: false,
-            watches: 0,
-            backs_up: false,
-            migrates: false,
-            bursts: false,
-            ages: false,
-            old_builds,
-            // Older builds refuse most of it.
-            speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
-            has_users,
-            changes_users: has_users,
-            is_inspected: seeded_rng(seed, "inspected").chance(0.4),
-            last_faults: LastFault::draw(seed),
-            lasting_fault: None,
-            transport: if net.chance(0.2) { Transport::Streams } else { Transport::Datagrams },
-            links: draw_links(&mut net),
-            starts: draw_starts(seed, nodes),
-        }
-    }
-
-    /// The knobs of `seed` for real processes: what only a simulated disk bears is left out.
-    pub fn draw_real(seed: u64) -> Self {
-        let drawn = Knobs::draw_plain(seed);
-        let mut down = seeded_rng(seed, "real down-times");
-        Knobs {
-            nodes: 5,
-            prophet_nodes: PROPHET_NODES,
-            changes_users: false,
-            is_inspected: false,
-            clients: 8,
-            shard_capacity: drawn.shard_capacity.max(256),
-            journal_bytes_max: drawn.journal_bytes_max.max(128 << 10),
-            think_max: millis(60),
-            peer_down_time: pick(&mut down, &[millis(6000), LONG_DOWN_TIME]),
-            store_down_time: pick(&mut down, &[millis(6000), LONG_DOWN_TIME]),
-            disk_stall_max: millis(60_000),
-            workloads: Workload::ALL.iter().copied().collect(),
-            transaction_round: millis(200),
-            old_builds: false,
-            last_faults: Vec::new(),
-            short_queues: false,
-            transport: Transport::Streams,
-            starts: draw_starts(seed, 5),
-            ..drawn
-        }
-    }
-
-    /// The knobs of `seed` for another store than MatrixKV: those of its clients are used, and those that faults are
-    /// drawn from.
-    pub fn draw_foreign(seed: u64, nodes: usize) -> Self {
-        let drawn = Knobs::draw_real(seed);
-        Knobs {
-            nodes,
-            // Each node may have the only copy of a key.
-            replicas: 1,
-            keys: drawn.keys.min(10),
-            key_shape: KeyShape::Short,
-            value_bytes_max: 24,
-            large_value_bytes: 0,
-            request_deadline: millis(1000),
-            workloads: BTreeSet::new(),
-            speaks_redis: false,
-            has_users: false,
-            links: Links {
-                latency: (Duration::ZERO, Duration::ZERO),
-                loss: 0.0,
-                duplicate: 0.0,
-                late: 0.0,
-                ..drawn.links
-            },
-            starts: vec![Duration::ZERO; nodes],
-            ..drawn
-        }
-    }
-
     /// Whether the nodes serve the Redis protocol. An older build does not know that section of the configuration.
     pub fn has_redis(&self) -> bool {
         !self.old_builds
@@ -608,23 +455,51 @@ impl Knobs {
         self.workloads.contains(&Workload::Transactions)
     }
 
+    /// The longest time that a message usually takes between two nodes.
+    pub fn latency_max(&self) -> Duration {
+        self.links.latency.1 + self.zone_distance
+    }
+
+    /// The longest time that a turn with one sync takes. Interleaved work may wait for a part of a flush.
+    pub fn sync_max(&self) -> Duration {
+        self.disk_latency.1 * if self.interleaves { 2 } else { 1 } + TURN_MAX * self.cpu_slowdown
+    }
+
+    /// The pairs of nodes in different zones.
+    pub(crate) fn distant_pairs(&self) -> impl Iterator<Item = (usize, usize)> {
+        let pairs = (0..self.nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
+        pairs.filter(|(a, b)| zone(*a, self.zones) != zone(*b, self.zones))
+    }
+
+    /// The bytes of changes that a store keeps for watches.
+    pub(crate) fn history_bytes_max(&self) -> u64 {
+        self.config(0, &Place::simulated).limits.history_bytes_max() as u64
+    }
+
+    /// The bytes of changes that a store surely keeps. With few floors any merge may cost it the rest.
+    pub(crate) fn sure_history_bytes(&self) -> u64 {
+        if self.thresholds.contains_key("history-floors") { 0 } else { self.history_bytes_max() }
+    }
+
     /// `[limits] cut-pause-max`. Half of it must be enough for two commits, as an administrator would choose it.
     fn cut_pause_max(&self) -> Duration {
-        let commit = self.links.latency.1 * 2 + self.disk_latency.1 * 4;
+        let commit = self.latency_max() * 2 + self.sync_max() * 4;
         (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).max(millis(50))
     }
 
     /// The longest pause for a cut on a node without faults. The timer of the pause may find the store in a commit, or
     /// its inbox full, and then the next tick ends the pause.
     pub(crate) fn longest_pause(&self) -> Duration {
-        self.cut_pause_max() + self.disk_latency.1 * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
+        self.cut_pause_max() + self.sync_max() * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
     }
 
     /// Keys that are used beside the registers, at most.
     pub fn keys_beside(&self) -> usize {
         let tenant = if self.changes_users { TENANT_KEYS } else { 0 };
         let backup = if self.backs_up { BACKUP_KEYS } else { 0 };
-        tenant + backup + self.workloads.iter().map(|workload| workload.keys_max(self)).sum::<usize>()
+        // Hundreds of them share a shard.
+        let bulk = self.bulk_keys / 100;
+        tenant + backup + bulk + self.workloads.iter().map(|workload| workload.keys_max(self)).sum::<usize>()
     }
 
     /// In how many lanes processes are counted: each client takes its own number, and after an unknown outcome the next
@@ -656,11 +531,6 @@ impl Knobs {
         DISK_RESERVE + 64 * self.large_value_bytes as u64
     }
 
-    fn replicas_in_file(&self, node: usize) -> usize {
-        let joins = (1..self.prophet_nodes).contains(&node);
-        self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
-    }
-
     /// Whether what clients write may outgrow a shard, or their requests split one.
     pub fn splits(&self) -> bool {
         self.shard_capacity < 1 << 20 || self.split_load > 0
@@ -669,12 +539,6 @@ impl Knobs {
     /// Whether Prophet merges shards.
     pub fn merges(&self) -> bool {
         !self.merge_after.is_zero()
-    }
-
-    /// The keys of `[prophet.schedule]` for merges and splits by load. An older build does not know them.
-    fn border_keys(&self) -> String {
-        let (millis, load) = (self.merge_after.as_millis(), self.split_load);
-        if self.old_builds { String::new() } else { format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n") }
     }
 
     /// Whether no run sees the end of what a replica or a store may be silent for.
@@ -691,89 +555,6 @@ impl Knobs {
     pub fn host(node: usize) -> String {
         format!("node{node}")
     }
-
-    /// The configuration of `node`, through the very parser that reads a file, and with `--shard-capacity`. `place`
-    /// says where each node is.
-    pub(crate) fn config(&self, node: usize, place: &dyn Fn(usize) -> Place) -> Config {
-        let text = self.config_text_at(node, place);
-        let file = format!("{}.toml", Self::host(node));
-        match saved::read_as_saved(&text, &file, seeded_rng(self.seed, &file)) {
-            Ok(mut config) => {
-                config.set_shard_capacity(self.shard_capacity);
-                config
-            }
-            Err(error) => panic!("the simulator wrote a bad configuration: {error}\n{text}"),
-        }
-    }
-
-    /// The first configuration of `node` as text.
-    pub(crate) fn config_text(&self, node: usize) -> String {
-        self.config_text_at(node, &Place::simulated)
-    }
-
-    /// The configuration of `node` as text, where `place` says where each node is.
-    pub(crate) fn config_text_at(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
-        let Place { bind, host, port, data } = place(node);
-        let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
-        let members = self.prophet_nodes;
-        let membership = if node < members { member_keys(&bind, port) } else { external_keys(members, place) };
-        let etcd = if node < members { etcd_section(node, members, place) } else { String::new() };
-        format!(
-            "addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
-             addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
-             dir-data = {data:?}\nlabels = {labels}\n\
-             {redis}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
-             quiet-after-ticks = {quiet}\nbatch-bytes-max = {batch}\nmax-inflight-msgs = {inflight}\n\
-             [raft.raft-log]\ncompact-threshold = {compact}\nkeep-replicated = {replicated}\n\
-             compact-bytes = \"{log_bytes}B\"\n\
-             [snapshot]\nsnap-chunk-size = \"{chunk}B\"\nmax-concurrency-snap-chunks = {chunks}\n\
-             [replication]\nmax-peer-down-time = {peer_down}\nshard-state-check-duration = {check}\n\
-             shard-heartbeat-duration = {shard_heartbeat}\nstore-heartbeat-duration = {store_heartbeat}\n\
-             [prophet]\nname = \"node{node}\"\nfounding-wait = {founding}\n{membership}{etcd}\
-             [prophet.schedule]\nmax-container-down-time = {store_down}\n{borders}\
-             [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
-             [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
-             journal-bytes-max = {journal}\ncut-pause-max = {pause}\n\
-             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}",
-            borders = self.border_keys(),
-            history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
-            queues = if self.short_queues { SHORT_QUEUES } else { "" },
-            labels =
-                if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },
-            names = if self.zones > 0 { "[\"zone\"]" } else { "[]" },
-            requests = self.requests_max,
-            reserve = self.disk_reserve(),
-            raft = port + 1,
-            client = port + 2,
-            redis =
-                if self.has_redis() { format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS) } else { String::new() },
-            tick = ms(self.tick),
-            heartbeat = self.heartbeat_ticks,
-            election = self.election_ticks,
-            quiet = self.quiet_after_ticks,
-            batch = self.batch_bytes_max,
-            inflight = self.inflight_max,
-            compact = self.compact_threshold,
-            replicated = if self.compacts_replicated { 1 } else { 1 << 20 },
-            log_bytes = self.compact_bytes,
-            chunk = self.chunk_bytes,
-            chunks = self.chunks_max,
-            shard_heartbeat = ms(self.shard_heartbeat),
-            store_heartbeat = ms(self.store_heartbeat),
-            founding = ms(self.founding_wait),
-            peer_down = ms(self.peer_down_time),
-            store_down = ms(self.store_down_time),
-            check = ms(self.membership_check),
-            replicas = self.replicas_in_file(node),
-            // JSON's escapes are valid in TOML.
-            splits = serde_json::json!(self.split_keys()),
-            deadline = ms(self.request_deadline),
-            pause = ms(self.cut_pause_max()),
-            journal = self.journal_bytes_max,
-            slack = self.file_slack_max,
-            stall = ms(self.disk_stall_max),
-        )
-    }
 }
 
 /// Where the node serves the Redis protocol whose HTTP address this is.
@@ -782,81 +563,14 @@ pub fn redis_address(http: &str) -> String {
     format!("{host}:{}", port.parse::<u16>().expect("a port is a number") + REDIS)
 }
 
-fn member_keys(bind: &str, port: u16) -> String {
-    format!("prophet-node = true\nrpc-addr = \"{bind}:{}\"\n", port + 3)
-}
-
-fn external_keys(members: usize, place: &dyn Fn(usize) -> Place) -> String {
-    let url = |Place { host, port, .. }: Place| format!("http://{host}:{}", port + 4);
-    let urls: Vec<_> = (0..members).map(|member| url(place(member))).collect();
-    format!("external-etcd = {urls:?}\n")
-}
-
-fn etcd_section(node: usize, members: usize, place: &dyn Fn(usize) -> Place) -> String {
-    let Place { bind, host, port, .. } = place(node);
-    let others = (0..members).filter(|member| *member != node && node != 0).map(place);
-    let join: Vec<_> = others.map(|Place { host, port, .. }| format!("http://{host}:{}", port + 5)).collect();
-    format!(
-        "rpc-advertise-addr = \"{host}:{rpc}\"\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
-         client-urls = \"http://{bind}:{urls}\"\nadvertise-client-urls = \"http://{host}:{urls}\"\n\
-         peer-urls = \"http://{bind}:{peers}\"\nadvertise-peer-urls = \"http://{host}:{peers}\"\n",
-        join = join.join(","),
-        rpc = port + 3,
-        urls = port + 4,
-        peers = port + 5,
-    )
-}
-
 /// The longest pause of each of so many clients that are sparse together.
 fn sparse_pause(clients: usize) -> Duration {
     (Duration::from_secs(1) * clients as u32 / SPARSE_REQUESTS).saturating_sub(USUAL_ANSWER) * 2
 }
 
-/// Links are quick or slow, and now and then somewhat unreliable without any fault.
-fn draw_links(rng: &mut Rng) -> Links {
-    let latency = pick(rng, &[(micros(50), micros(300)), (micros(200), millis(3)), (millis(1), millis(15))]);
-    let flaky = rng.chance(0.3);
-    let rate = |flaky: bool, rate: f64| if flaky { rate } else { 0.0 };
-    Links {
-        latency,
-        loss: rate(flaky, 0.005),
-        duplicate: rate(flaky, 0.01),
-        late: rate(flaky, 0.01),
-        late_by: millis(50),
-    }
-}
-
-/// The counter wherever the nodes know it. About every second seed has one more workload, and now and then all.
-fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Workload> {
-    let mut rng = seeded_rng(seed, "workloads");
-    let mut workloads = match rng.below(16) {
-        0..8 => BTreeSet::new(),
-        15 => BTreeSet::from([Workload::Set, Workload::Monotonic, Workload::Churn]),
-        _ => BTreeSet::from([pick(&mut rng, &[Workload::Set, Workload::Monotonic, Workload::Churn])]),
-    };
-    if has_redis {
-        workloads.insert(Workload::Counter);
-    } else {
-        workloads.remove(&Workload::Counter);
-    }
-    workloads
-}
-
-/// All at once, or any order over some seconds.
-fn draw_starts(seed: u64, nodes: usize) -> Vec<Duration> {
-    let mut rng = seeded_rng(seed, "starts");
-    let spread = millis(pick(&mut rng, &[0, 200, 4000]));
-    let mut starts: Vec<_> = (0..nodes).map(|_| rng.duration(Duration::ZERO, spread)).collect();
-    // A store that joins a cluster which is at work.
-    if rng.chance(0.25) {
-        starts[nodes - 1] = rng.duration(millis(6000), millis(14_000));
-    }
-    starts
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{draw::draw_workloads, *};
 
     #[test]
     fn every_node_of_many_seeds_has_a_valid_configuration() {

@@ -17,6 +17,7 @@ use crate::{
     env::KillKind,
     fault::{Drained, Injected, Network, Site, heal_links, post},
     plan::{Change, Timed},
+    record::Excuse,
     world::{State, World},
 };
 
@@ -88,7 +89,8 @@ impl Nemesis for Tasks {
 
 async fn inject(site: Site<World>, Timed { at, fault }: Timed) {
     site.cluster.sleep_until(at).await;
-    if fault.simulate(&site).await == Injected::Skipped {
+    let is_skipped = fault.simulate(&site).await == Injected::Skipped;
+    if site.cluster.record().excuse(Excuse::SkippedFault, is_skipped) {
         site.cluster.record().count(&format!("skipped {}", site.name), 1);
     }
 }

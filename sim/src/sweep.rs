@@ -1,6 +1,6 @@
 //! Many seeds, some at a time. It fails if a seed fails or cannot be decided; and, when it is long enough to tell, if a
-//! kind of fault never happened, a probe was never reached, or fewer than half of the operations were done: such a
-//! sweep has tested little.
+//! kind of fault never happened, a probe was never reached, an excuse applied too often, or fewer than half of the
+//! operations were done: such a sweep has tested little.
 
 use std::{
     io::IsTerminal,
@@ -18,7 +18,7 @@ use matrixkv::probe::{self, Probe};
 
 use crate::{
     plan::Profile,
-    record::{Counters, Reaches},
+    record::{Counters, Excuse, Reaches},
     run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
 };
 
@@ -142,6 +142,9 @@ impl Sums {
             }
         }
         let is_ordinary = *profile == Profile::all() && self.simulated.as_secs() >= self.seeds * LENGTH.as_secs();
+        if is_ordinary && self.seeds >= SEEDS_TO_JUDGE {
+            complaints.extend(too_wide_excuses(&self.counters));
+        }
         if is_ordinary && self.seeds >= SEEDS_TO_REACH_ALL {
             let never =
                 |Probe { situation, file, line }| format!("no seed reached this probe: {situation} ({file}:{line})");
@@ -176,6 +179,12 @@ impl Sums {
         text + &format!("{} of {} probes reached", probes.len() - self.unreached().len(), probes.len())
     }
 
+    /// A line for each excuse, with the share of its occasions at which it applied.
+    pub fn describe_excuses(&self) -> String {
+        let line = |excuse: &Excuse| format!("\n  {excuse:<16} {}", excuse.describe(self.counters.share(*excuse)));
+        format!("excuses:{}", Excuse::ALL.iter().map(line).collect::<String>())
+    }
+
     /// How fast it was, and what it did.
     pub fn describe(&self) -> String {
         let per_minute = self.seeds as f64 * 60.0 / self.wall.as_secs_f64().max(1e-9);
@@ -187,6 +196,13 @@ impl Sums {
             self.wall.as_secs_f64()
         )
     }
+}
+
+/// A complaint for each excuse that has applied more often in these ordinary seeds than it may.
+pub fn too_wide_excuses(counters: &Counters) -> Vec<String> {
+    let wide = Excuse::ALL.iter().filter(|excuse| excuse.is_too_wide(counters.share(**excuse)));
+    wide.map(|excuse| format!("the excuse `{excuse}` is too wide: {}", excuse.describe(counters.share(*excuse)).trim()))
+        .collect()
 }
 
 /// A bar on a terminal, lines elsewhere.
@@ -239,7 +255,7 @@ impl Screen {
 mod tests {
     use super::*;
     use crate::fault::Fault;
-    use crate::record::{DONE, REFUSED};
+    use crate::record::{DONE, REFUSED, Share};
 
     #[test]
     fn a_long_sweep_without_a_fault_or_with_few_operations_is_not_good() {
@@ -254,6 +270,16 @@ mod tests {
         sums.counters.add(REFUSED, 1);
         assert_eq!(sums.complaints(&Profile::all()), ["only 10 of 21 operations were done"]);
         assert_eq!(Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all()).len(), Fault::kinds().len() + 1);
+    }
+
+    #[test]
+    fn a_long_sweep_fails_over_an_excuse_that_always_applies() {
+        for excuse in Excuse::ALL {
+            let mut sums = Sums { seeds: SEEDS_TO_JUDGE, simulated: LENGTH * SEEDS_TO_JUDGE as u32, ..Sums::default() };
+            let before = sums.complaints(&Profile::all()).len();
+            sums.counters.add_excuse(*excuse, Share { excused: 99, occasions: 100 });
+            assert_eq!(sums.complaints(&Profile::all()).len(), before + 1, "{excuse}");
+        }
     }
 
     #[test]

@@ -24,7 +24,7 @@ const READ_TRY_MAX: Duration = Duration::from_secs(1);
 
 /// A message on its way, and a commit of its receiver.
 fn step(knobs: &Knobs) -> Duration {
-    knobs.links.latency.1 + knobs.disk_latency.1 * 2
+    knobs.latency_max() + knobs.sync_max() * 2
 }
 
 /// The time after `fault` within which `shard`, with so many voters, has its next leader, if that takes so many terms.

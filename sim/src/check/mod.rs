@@ -5,5 +5,6 @@ pub mod converge;
 pub mod failover;
 pub mod ledger;
 pub mod sums;
+pub mod wire;
 
 pub use matrixkv_story::check::*;

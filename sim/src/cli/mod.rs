@@ -227,6 +227,7 @@ fn sweep(sweep: &Sweep, output: &Output) -> Result<bool, String> {
     println!("profile {profile}");
     let sums = sweep.run();
     println!("{}", sums.describe_probes());
+    println!("{}", sums.describe_excuses());
     println!("{}", sums.describe());
     let complaints = sums.complaints(profile);
     complaints.iter().for_each(|complaint| println!("{complaint}"));

@@ -59,7 +59,7 @@ pub async fn audit(world: &World) {
         world.misleads(why);
     }
     // A replica on a lost store can follow no command.
-    if world.knobs().is_inspected && !world.lost_a_folder() {
+    if world.knobs().is_inspected && !world.is_incomplete() {
         refuse_to_lose_data(world, node).await;
         command(world, node, &mut rng).await;
     }

@@ -14,19 +14,23 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use matrixkv::{
     client::http::{Answer, Connection},
     env::{Env, within},
+    types::ClusterVersion,
 };
 
 use crate::{
     env::SimEnv,
     foreign::ForeignStore,
     knobs::{Knobs, redis_address},
-    record::Record,
+    record::{Excuse, Record},
     show,
     world::{FIRST_CLIENT, State, World, client_machine},
 };
 
 /// How long a node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The heartbeats of a store after which it knows a new version of its healed cluster.
+const NEWS_HEARTBEATS: u32 = 3;
 
 /// A request of the simulator itself, which the history does not record.
 pub struct Question {
@@ -120,6 +124,33 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// Whether the folder of a node was lost for good.
     fn lost_a_folder(&self) -> bool;
 
+    /// Whether the folder of `node` was lost for good.
+    fn lost_its_folder(&self, _node: usize) -> bool {
+        self.lost_a_folder()
+    }
+
+    /// A write of `key` that was sent to `node` at `asked` is done now.
+    fn note_write(&self, _key: &[u8], _node: usize, _asked: Duration) {}
+
+    /// The time since which no fault or change has concerned the shard of `key` or `node`, if the cluster knows one.
+    fn steady_since(&self, _key: &[u8], _node: Option<usize>) -> Option<Duration> {
+        None
+    }
+
+    /// Whether the cluster has been fully replicated and without faults since `at`, overloaded on purpose or not.
+    fn is_healed_since(&self, at: Duration) -> bool {
+        self.record().observer.is_calm_since(at)
+    }
+
+    /// Whether a node may have refused a request at `asked` since it did not know that the cluster has `version`. In a
+    /// healed cluster a few heartbeats bring a version to every node.
+    fn may_lack(&self, version: ClusterVersion, asked: Duration) -> bool {
+        let before = asked.saturating_sub(self.knobs().store_heartbeat * NEWS_HEARTBEATS);
+        let was_raised = || self.record().observer.version_since(version).is_some_and(|since| since <= before);
+        self.record()
+            .excuse(Excuse::OldVersion, self.knobs().old_builds && !(was_raised() && self.is_healed_since(before)))
+    }
+
     /// Whether the settings of the cluster may differ from those of the knobs.
     fn has_changed_settings(&self) -> bool {
         false
@@ -190,6 +221,22 @@ impl Cluster for World {
 
     fn lost_a_folder(&self) -> bool {
         self.lost_a_folder()
+    }
+
+    fn lost_its_folder(&self, node: usize) -> bool {
+        self.lost_its_folder(node)
+    }
+
+    fn note_write(&self, key: &[u8], node: usize, asked: Duration) {
+        self.note_write(key, node, asked);
+    }
+
+    fn steady_since(&self, key: &[u8], node: Option<usize>) -> Option<Duration> {
+        self.steady_since(key, node)
+    }
+
+    fn is_healed_since(&self, at: Duration) -> bool {
+        self.truth().is_calm_since(at)
     }
 
     fn has_changed_settings(&self) -> bool {

@@ -77,7 +77,7 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     if is_converged && (!cluster.lost_a_folder() || wanted.is_replaced(up)) {
         converge::judge_health(&get(cluster, someone, "/status").await?)?;
     }
-    if knobs.has_users && !cluster.lost_a_folder() {
+    if knobs.has_users {
         users::are_strangers_refused(cluster).await?;
     }
     cluster.record().observer.lingering().map_or(Ok(()), Err)

@@ -46,6 +46,11 @@ async fn shards(world: &impl Cluster, node: usize) -> Option<Shards> {
     serde_json::from_str(&body).ok()
 }
 
+async fn shards_on(world: &impl Cluster, node: usize) -> Vec<u64> {
+    let shards = shards(world, node).await.and_then(|shards| shards.shards).unwrap_or_default();
+    shards.into_iter().map(|shard| shard.shard_id).collect()
+}
+
 /// The store of `node`, if it runs.
 pub(super) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
     if !world.nodes_up().contains(&node) {
@@ -182,9 +187,14 @@ impl FaultType for Move {
         let (cluster, group) = (&site.cluster, self.group);
         let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped };
         let Some(asked) = running_node(cluster, group) else { return Injected::Skipped };
-        let all = shards(cluster, asked).await.and_then(|shards| shards.shards).unwrap_or_default();
+        let (own, mut all) = (shards_on(cluster, self.node).await, shards_on(cluster, asked).await);
+        // A shard that the command fits, if there is one. Otherwise the command must be refused.
+        let fits = |shard: &u64| own.contains(shard) != (self.what == MoveKind::Add);
+        if all.iter().any(fits) {
+            all.retain(fits);
+        }
         let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped };
-        let shard = all[index as usize].shard_id;
+        let shard = all[index as usize];
         if self.what == MoveKind::Remove {
             cluster.record().observer.may_shrink(ShardId(shard));
         }

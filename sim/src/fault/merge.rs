@@ -117,7 +117,7 @@ impl FaultType for MergeAndSplit {
 
     /// A merge takes about ten messages and commits, one after the other.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
-        let delay = rng.duration(Duration::ZERO, (knobs.links.latency.1 + knobs.disk_latency.1) * 6);
+        let delay = rng.duration(Duration::ZERO, (knobs.latency_max() + knobs.disk_latency.1) * 6);
         MergeAndSplit { group: rng.below(64), node: draw_node(knobs, rng), delay, lasts: draw_span(rng, 500, 4000) }
     }
 

@@ -121,7 +121,7 @@ impl OldMessages {
         let mut paused = if self.meanwhile == Meanwhile::Paused { world.pause(node) } else { None };
         world.sleep(self.after).await;
         // A client may have to connect first. Its request must be waiting in the node when the burst comes.
-        let asking = (world.knobs().links.latency.1 * 4).min(self.every);
+        let asking = (world.knobs().latency_max() * 4).min(self.every);
         for _ in 0..BURSTS {
             world.rush();
             world.sleep(asking).await;

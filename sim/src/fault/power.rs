@@ -15,8 +15,8 @@ use crate::{
     world::{State, World},
 };
 
-/// How long an armed crash waits for its disk operation.
-const ARMED_MAX: Duration = Duration::from_secs(5);
+/// How long an armed crash waits for its disk operation. Then any next operation will do, for as long again.
+const ARMED_MAX: Duration = Duration::from_millis(2500);
 
 /// A node loses power.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -204,9 +204,12 @@ async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Durat
     let disk = world.disk(node);
     let patience = world.now() + ARMED_MAX;
     while !disk.crashed() {
-        if world.state(node) != State::Up || world.now() > patience {
+        if world.state(node) != State::Up || world.now() > patience + ARMED_MAX {
             disk.disarm();
             return Injected::Skipped;
+        }
+        if world.now() > patience {
+            disk.hasten_crash();
         }
         world.sleep(GLANCE).await;
     }

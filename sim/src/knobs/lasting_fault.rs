@@ -28,6 +28,11 @@ pub enum LastingFault {
         #[serde(with = "span")]
         waits: Duration,
     },
+    /// The CPU of a leader is slow.
+    SlowCpu {
+        /// Its turns take so many times as long as on a server's core.
+        slowdown: u32,
+    },
     /// A node misses writes, and returns behind a narrow link.
     NarrowLink {
         /// The bandwidth of the link.
@@ -51,7 +56,7 @@ impl LastingFault {
     fn draw(seed: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting fault");
         let kilobytes = |kilobytes: u64| NonZeroU64::new(kilobytes * 1000).expect("it is not zero");
-        match rng.below(6) {
+        match rng.below(7) {
             0 => LastingFault::DistantNode { round_trip: millis(pick(rng, &[2, 200, 600, 600])) },
             1 => LastingFault::NarrowDisk { bytes_per_second: kilobytes(pick(rng, &[30, 100, 10_000])) },
             2 => LastingFault::StarvedNode { waits: millis(pick(rng, &[5, 90, 450])) },
@@ -60,7 +65,8 @@ impl LastingFault {
                 missed_bytes: pick(rng, &[1 << 20, 4 << 20, 12 << 20]),
             },
             4 => LastingFault::SmallDisk { holes: rng.chance(0.6) },
-            _ => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            5 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            _ => LastingFault::SlowCpu { slowdown: pick(rng, &[2, 200, 2000]) },
         }
     }
 
@@ -92,7 +98,9 @@ impl Knobs {
             nodes: 3,
             prophet_nodes: 3,
             replicas: 3,
-            zones: 0,
+            zones: 3,
+            zone_distance: micros(pick(&mut seeded_rng(seed, "lasting zones"), &[0, 500])),
+            cpu_slowdown: 1,
             starts: vec![Duration::ZERO; 3],
             shards: pick(&mut seeded_rng(seed, "lasting shards"), &[3, 6, 9]),
             clients: 2,
@@ -134,6 +142,7 @@ impl fmt::Display for LastingFault {
             LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
                 write!(f, "a node misses {missed_bytes} bytes, behind a link of {bytes_per_second} bytes a second")
             }
+            LastingFault::SlowCpu { slowdown } => write!(f, "turns take {slowdown} times as long"),
             LastingFault::SmallDisk { holes: true } => f.write_str("a small disk fills up"),
             LastingFault::SmallDisk { holes: false } => f.write_str("a small disk without holes fills up"),
             LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),

@@ -9,6 +9,8 @@ impl fmt::Display for Knobs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Knobs { nodes, prophet_nodes, shards, replicas, .. } = self;
         let zones = if self.zones > 1 { format!(" in {} zones", self.zones) } else { String::new() };
+        let zones =
+            if self.zone_distance.is_zero() { zones } else { format!("{zones} {} apart", time(self.zone_distance)) };
         let starts = list(self.starts.iter().copied().map(time));
         writeln!(f, "  cluster  {nodes} nodes{zones}, the first {prophet_nodes} with Prophet, started at {starts}")?;
         let capacity = self.shard_capacity;
@@ -32,7 +34,18 @@ impl fmt::Display for Knobs {
         )?;
         let (low, high) = self.disk_latency;
         let stall = time(self.disk_stall_max);
-        writeln!(f, "  disks    {} to {} an operation; a node gives up after {stall}", time(low), time(high))?;
+        let beside = if self.interleaves { ", beside other tasks" } else { "" };
+        writeln!(f, "  disks    {} to {} an operation{beside}; a node gives up after {stall}", time(low), time(high))?;
+        if self.cpu_slowdown > 0 {
+            writeln!(f, "  CPUs     a turn takes {} times as long as on a server", self.cpu_slowdown)?;
+        }
+        if !self.thresholds.is_empty() {
+            writeln!(
+                f,
+                "  server   {}",
+                list(self.thresholds.iter().map(|(name, value)| format!("{name} = {value}")))
+            )?;
+        }
         if let Some(fault) = self.lasting_fault {
             writeln!(f, "  lasting  {fault}")?;
         }
@@ -76,6 +89,9 @@ impl Knobs {
         if self.watches > 0 {
             let history = self.history_bytes.map_or(String::new(), |bytes| format!(" on {bytes} bytes of history"));
             write!(f, "; {} watches{history}", self.watches)?;
+        }
+        if self.bulk_keys > 0 {
+            write!(f, "; bursts on {} more keys", self.bulk_keys)?;
         }
         f.write_str(if self.backs_up { "; a backup" } else { "" })?;
         f.write_str(if self.migrates { "; a migration" } else { "" })?;

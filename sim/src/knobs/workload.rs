@@ -114,13 +114,19 @@ impl Knobs {
         let is_cheap = self.large_value_bytes == 0 && self.shard_capacity >= TINY;
         self.backs_up = is_cheap && seeded_rng(self.seed, "backs up").chance(0.4);
         self.workloads.extend(seeded_rng(self.seed, "transactions").chance(0.8).then_some(Workload::Transactions));
-        if self.has_transactions() {
-            // A transaction may wait for those of all other clients, and each takes its shards one after the other.
-            let commit = self.links.latency.1 * 2 + self.disk_latency.1;
-            self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
-        }
         self.migrates = seeded_rng(self.seed, "migrates").chance(0.1);
         self.draw_ranges();
+        self
+    }
+
+    /// These knobs with a deadline that a calm cluster can keep.
+    pub(super) fn with_enough_time(mut self) -> Self {
+        // A transaction may wait for those of all other clients, and each takes its shards one after the other. With
+        // tiny thresholds any request takes many turns.
+        if self.has_transactions() || !self.thresholds.is_empty() {
+            let commit = self.latency_max() * 2 + self.sync_max();
+            self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
+        }
         self
     }
 

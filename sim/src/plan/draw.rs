@@ -11,12 +11,27 @@ use crate::{
         BadNames, CONTACT_MARGIN, EMPTY_PATIENCE, Fault, FaultType, Isolate, Kill, Kind, Pause, Upkeep, WrongAddress,
         needs_no_link,
     },
-    knobs::{Knobs, seeded_rng},
+    knobs::{Knobs, Transport, seeded_rng},
     target::Target,
 };
 
 /// The time without other faults before a damage.
 const CALM: Duration = Duration::from_secs(6);
+
+/// The share of its kinds that a sparse plan keeps.
+const SPARSE_KINDS: f64 = 0.25;
+
+/// Whether a fault of this kind can find something to harm in a run with these knobs.
+fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
+    let fits = match kind.name {
+        "bad-frames" | "stranger" => knobs.transport == Transport::Streams,
+        "old-messages" | "held-messages" => knobs.transport == Transport::Datagrams,
+        "add-replica" => knobs.nodes > knobs.replicas,
+        "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
+        _ => true,
+    };
+    fits && (knobs.nodes > 1 || needs_no_link(kind.name))
+}
 
 impl Plan {
     /// The plan of the knobs' seed for a run of `length`, with the faults of `profile`.
@@ -24,9 +39,11 @@ impl Plan {
         let mut plan = Plan::empty(length);
         let faulty = plan.draw_liveness(knobs, profile.liveness());
         let until = plan.liveness.as_ref().map_or(plan.heal_at, |liveness| liveness.from);
+        // Among many faults hardly any shard is steady, so that nearly every request may fail.
+        let mut sparse = seeded_rng(knobs.seed, "sparse faults");
+        let kept = if sparse.chance(profile.sparse()) { SPARSE_KINDS } else { 1.0 };
+        let kinds = Fault::kinds().into_iter().filter(|kind| sparse.chance(kept) && is_possible(kind, knobs));
         // Before a minority fails for good, no voter may be lost: each group must be able to spare the minority.
-        let is_possible = |kind: &Kind| knobs.nodes > 1 || needs_no_link(kind.name);
-        let kinds = Fault::kinds().into_iter().filter(is_possible);
         for kind in kinds.filter(|kind| faulty.is_none() || !kind.takes_a_voter) {
             let Some(Frequency { chance, most }) = profile.frequency(kind.name) else { continue };
             let mut rng = seeded_rng(knobs.seed, kind.name);

@@ -207,6 +207,15 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("shards", knobs.shards, 1, knobs.keys)?;
     within("skew", knobs.skew as usize, 1, 100)?;
     within("transaction-round in ms", knobs.transaction_round.as_millis() as usize, 1, 60_000)?;
+    within("bulk-keys", knobs.bulk_keys, 0, if knobs.has_redis() { 100_000 } else { 0 })?;
+    within("cpu-slowdown", knobs.cpu_slowdown as usize, 0, 10_000)?;
+    within(
+        "zone-distance in ms",
+        knobs.zone_distance.as_millis() as usize,
+        0,
+        if knobs.zones > 1 { 10_000 } else { 0 },
+    )?;
+    crate::knobs::thresholds::check(&knobs.thresholds).map_err(|why| format!("knobs.thresholds.{why}"))?;
     check_links(&knobs.links).map_err(|why| format!("knobs.links: {why}"))?;
     if let Some(fault) = knobs.lasting_fault {
         fault.check(knobs).map_err(|why| format!("knobs.lasting-fault: {why}"))?;

@@ -27,6 +27,7 @@ pub struct Profile {
     name: String,
     about: String,
     liveness: f64,
+    sparse: f64,
     has_lasting_fault: bool,
     faults: BTreeMap<String, Frequency>,
 }
@@ -47,6 +48,8 @@ struct Written {
     about: String,
     #[serde(default)]
     liveness: f64,
+    #[serde(default)]
+    sparse: f64,
     #[serde(default, rename = "lasting-fault")]
     has_lasting_fault: bool,
     faults: BTreeMap<String, Frequency>,
@@ -93,6 +96,11 @@ impl Profile {
         self.liveness
     }
 
+    /// The chance that a seed keeps only a few of its kinds.
+    pub fn sparse(&self) -> f64 {
+        self.sparse
+    }
+
     /// Whether each seed ends with a [`crate::knobs::LastingFault`].
     pub fn has_lasting_fault(&self) -> bool {
         self.has_lasting_fault
@@ -109,10 +117,12 @@ impl Profile {
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let Written { about, liveness, has_lasting_fault, faults } =
+        let Written { about, liveness, sparse, has_lasting_fault, faults } =
             toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
-        if !(0.0..=1.0).contains(&liveness) {
-            return Err(format!("{name}: liveness: {liveness}, must be 0 to 1"));
+        for (key, chance) in [("liveness", liveness), ("sparse", sparse)] {
+            if !(0.0..=1.0).contains(&chance) {
+                return Err(format!("{name}: {key}: {chance}, must be 0 to 1"));
+            }
         }
         for (kind, Frequency { chance, most }) in &faults {
             if !Fault::kinds().iter().any(|known| known.name == kind) {
@@ -125,7 +135,7 @@ impl Profile {
                 return Err(format!("{name}: faults.{kind}.most: {most}, must be 1 to {MOST_MAX}"));
             }
         }
-        Ok(Profile { name: name.to_owned(), about, liveness, has_lasting_fault, faults })
+        Ok(Profile { name: name.to_owned(), about, liveness, sparse, has_lasting_fault, faults })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The record of a run. The world writes into it, and a panic does not destroy it.
 
 mod counters;
+mod excuse;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,6 +12,7 @@ use std::{
 use matrixkv::probe;
 
 pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
+pub use excuse::{Excuse, Share};
 
 use crate::{
     check::{Finding, Invariant, Observer, ledger::Ledger},
@@ -37,6 +39,8 @@ pub struct Record {
     earlier: Arc<Mutex<Vec<Event>>>,
     /// Values with a lifetime: when each was acknowledged, and for how long it lives.
     lifetimes: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
+    /// The same of the last such value of each key, until the key is read after its end.
+    unseen_ends: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
     look: Arc<Mutex<Option<Look>>>,
     asked: Arc<Mutex<Vec<Asked>>>,
     aloud: bool,
@@ -55,6 +59,17 @@ impl Record {
     /// Adds `n` to a counter.
     pub fn count(&self, name: &str, n: u64) {
         lock(&self.counters).add(name, n);
+    }
+
+    /// Counts an occasion of `excuse`, and gives `applies` back.
+    pub fn excuse(&self, excuse: Excuse, applies: bool) -> bool {
+        self.count_excuse(excuse, Share { excused: applies.into(), occasions: 1 });
+        applies
+    }
+
+    /// Counts several occasions of `excuse`.
+    pub fn count_excuse(&self, excuse: Excuse, share: Share) {
+        lock(&self.counters).add_excuse(excuse, share);
     }
 
     /// Adds how often the nodes reached each probe.
@@ -110,6 +125,18 @@ impl Record {
     /// A write of `value` was acknowledged at `now`; the key is removed after `lifetime`.
     pub fn note_lifetime(&self, value: &str, now: Duration, lifetime: Duration) {
         lock(&self.lifetimes).insert(value.to_owned(), (now, lifetime));
+    }
+
+    /// The same write was one of `key`.
+    pub fn await_end(&self, key: &str, now: Duration, lifetime: Duration) {
+        lock(&self.unseen_ends).insert(key.to_owned(), (now, lifetime));
+    }
+
+    /// Takes out the time and the lifetime of the last such write of `key`, if that lifetime is over by `now`.
+    pub fn take_end(&self, key: &str, now: Duration) -> Option<(Duration, Duration)> {
+        let mut ends = lock(&self.unseen_ends);
+        ends.get(key).filter(|(written, lifetime)| *written + *lifetime < now)?;
+        ends.remove(key)
     }
 
     /// When this value was acknowledged, and its lifetime, if it has one.

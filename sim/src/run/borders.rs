@@ -64,7 +64,7 @@ async fn judge(world: &World, merges: bool) -> Result<(), String> {
         return Err(format!("this one is frozen, or left over from a merge: {}", show::shard(shard)));
     }
     // Only shards that have all their replicas are merged.
-    if let Some(shard) = observer.needless_shard().filter(|_| merges && !world.lost_a_folder()) {
+    if let Some(shard) = observer.needless_shard().filter(|_| merges && !world.is_incomplete()) {
         return Err(format!("this one has no rows, and is not merged: {}", show::shard(&shard)));
     }
     let node = *world.nodes_up().last().ok_or("no node is up")?;

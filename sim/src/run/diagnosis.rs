@@ -104,7 +104,7 @@ pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<()
 
 /// A down-time that is shorter than the interval between heartbeats makes no store of a calm cluster Down.
 pub(super) async fn shorten_down_time(world: &World) {
-    if world.knobs().store_heartbeat < RARE_HEARTBEAT || world.lost_a_folder() {
+    if world.knobs().store_heartbeat < RARE_HEARTBEAT || world.is_incomplete() {
         return;
     }
     let held_down = || world.record().observer.tally().stores_down;

@@ -20,6 +20,7 @@ use crate::{
     knobs::{Transport, seeded_rng},
     nemesis::Tasks,
     plan::Plan,
+    record::Excuse,
     show, workload,
     world::{State, World},
 };
@@ -63,12 +64,17 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     let mut watchers = workload::Watchers::start(world, plan.end_at);
     let backup =
         knobs.backs_up.then(|| world.watcher().spawn(workload::back_up_under_faults(world.clone(), plan.heal_at)));
+    let bulk = (knobs.bulk_keys > 0).then(|| world.watcher().spawn(workload::load_bulk(world.clone(), plan.clone())));
     let converged = under_faults::<Tasks, _>(world, plan, recover(world, plan)).await.expect("clients do not die");
     let backup = match backup.filter(|_| converged) {
         Some(backup) => backup.await.expect("clients do not die"),
         None => None,
     };
     if converged {
+        if let Some(bulk) = bulk {
+            let bulk = bulk.await.expect("clients do not die");
+            world.watcher().spawn(bulk.audit()).await.expect("clients do not die");
+        }
         if let Some(tenancy) = tenancy {
             let tenancy = tenancy.await.expect("clients do not die");
             world.watcher().spawn(tenancy.audit()).await.expect("clients do not die");
@@ -101,7 +107,7 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
             return End { simulated: world.now(), reads_from };
         }
         // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
-        if !world.lost_a_folder() && world.fewest_replicas() >= 3 {
+        if !world.is_incomplete() && world.fewest_replicas() >= 3 {
             lose_leaders(world, plan).await;
         }
         list_all_keys(world).await;
@@ -182,7 +188,7 @@ fn start_nodes(world: &World) {
 async fn demand_everything_everywhere(world: &World) {
     let bound = world.knobs().election_timeout() * 20 + Duration::from_secs(5);
     let until = world.now() + bound;
-    while let Some(laggard) = world.record().observer.laggard().filter(|_| !world.lost_a_folder()) {
+    while let Some(laggard) = world.record().observer.laggard() {
         if world.now() >= until {
             let message = format!("{} after the last write {laggard}", show::time(bound));
             return world.record().violation(Invariant::Converged, world.now(), message);
@@ -194,7 +200,7 @@ async fn demand_everything_everywhere(world: &World) {
 /// V: no node has a request, a reservation or half a snapshot left that it will never finish, and no key is held.
 async fn demand_nothing_under_way(world: &World) {
     let observer = &world.record().observer;
-    if world.has_stuck_merge() {
+    if world.record().excuse(Excuse::StuckMerge, world.has_stuck_merge()) {
         observer.excuse_merges();
     }
     observer.demand_nothing_under_way(&world.nodes_in(State::Up));
@@ -214,7 +220,7 @@ async fn demand_nothing_under_way(world: &World) {
 /// would campaign, no replica gets a message. Only datagrams can be told apart on their way.
 async fn demand_quiet(world: &World) {
     let knobs = world.knobs();
-    if knobs.quiet_after_ticks == 0 || knobs.transport != Transport::Datagrams || world.lost_a_folder() {
+    if knobs.quiet_after_ticks == 0 || knobs.transport != Transport::Datagrams || world.is_incomplete() {
         return;
     }
     // Prophet may still be moving replicas and leaders.
@@ -249,7 +255,8 @@ async fn stop_nodes(world: &World) {
 /// match.
 fn recount(world: &World) {
     // A bit that flipped may be read here for the first time.
-    let nodes = world.nodes_in(State::Down).into_iter().filter(|node| !world.is_spoiled(*node));
+    let is_sound = |node: &usize| !world.record().excuse(Excuse::FlippedBit, world.is_spoiled(*node));
+    let nodes = (0..world.knobs().nodes).filter(is_sound).filter(|node| world.state(*node) == State::Down);
     for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
         world.record().violation(invariant, world.now(), message);
     }

@@ -10,9 +10,13 @@ use futures_util::future::{Either, select};
 
 use super::drive::End;
 use crate::{
+    check::model::FastClocks,
     check::{Finding, Invariant, ledger::Ledger, linear},
     history::Event,
     knobs::Workload,
+    plan::Plan,
+    record::Share,
+    workload::fast_clocks,
     world::World,
 };
 
@@ -23,12 +27,13 @@ const FIRST_LOOK: Duration = Duration::from_secs(6);
 struct Looks {
     workloads: BTreeSet<Workload>,
     ledger: Ledger,
+    clocks: FastClocks,
     next: Duration,
 }
 
 impl Looks {
-    fn new(workloads: BTreeSet<Workload>, ledger: Ledger) -> Self {
-        Looks { workloads, ledger, next: FIRST_LOOK }
+    fn new(workloads: BTreeSet<Workload>, ledger: Ledger, clocks: FastClocks) -> Self {
+        Looks { workloads, ledger, clocks, next: FIRST_LOOK }
     }
 
     /// The fault in `history`, if it is time for a look and there is one.
@@ -41,7 +46,7 @@ impl Looks {
         if let linear::Judgement::Violated(finding) = linear::check(history) {
             return Some((Invariant::Linearizable, finding));
         }
-        if let Some((_, finding)) = self.ledger.judge() {
+        if let Some((_, finding)) = self.ledger.judge(&self.clocks, &mut Share::default()) {
             return Some((Invariant::Transactions, finding));
         }
         self.workloads.iter().find_map(|workload| {
@@ -52,9 +57,9 @@ impl Looks {
 }
 
 /// Takes `course` until it ends, or until something is violated.
-pub async fn until_violated(world: &World, course: impl Future<Output = End>) -> End {
+pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = End>) -> End {
     let record = world.record();
-    let mut looks = Looks::new(world.knobs().workloads.clone(), record.ledger.clone());
+    let mut looks = Looks::new(world.knobs().workloads.clone(), record.ledger.clone(), fast_clocks(plan));
     record.judge_as_it_grows(Box::new(move |history| looks.look(history)));
     let violated = record.observer.first_violation();
     match select(pin!(course), violated).await {

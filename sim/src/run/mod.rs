@@ -30,7 +30,7 @@ use std::{
 use madsim::runtime::Runtime;
 use matrixkv::{
     planted::{self, Bug},
-    probe,
+    probe, threshold,
 };
 use matrixkv_story::panic;
 
@@ -48,7 +48,8 @@ use crate::{
     knobs::Knobs,
     linear::write_events,
     plan::{Plan, Profile},
-    record::Record,
+    record::{Excuse, Record, Share},
+    workload::fast_clocks,
     world::World,
 };
 
@@ -132,7 +133,7 @@ pub fn run(options: Options) -> Report {
 fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     let (at, limit) = (Duration::from_nanos(trace.last_at()), watchdog::STUCK_AFTER.as_secs());
     let last = trace.tail().pop().unwrap_or_default();
-    let message = format!("a task loops without waiting: {limit} s of CPU time have passed since `{}`", last.trim());
+    let message = format!("a task loops without waiting, or blocks on a lock: {limit} s after `{}`", last.trim());
     write_files(&Options { history: None, ..options.clone() }, &[], trace);
     Report {
         knobs: options.knobs,
@@ -156,13 +157,16 @@ fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
 fn run_here(options: Options, trace: Trace, watchdog: &Watchdog) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
+    threshold::set(options.knobs.thresholds.clone());
     probe::listen();
     let record = Record::default();
     let outcome = watchdog.watch(|| panic::catch(|| simulate(&options, &record, &trace)));
     let end = match outcome {
         Ok((end, contained)) => {
-            let unplanned = contained.into_iter().filter(|_| !record.observer.was_damaged());
-            unplanned.for_each(|message| record.violation(Invariant::Panic, end.simulated, message));
+            let (excused, unplanned): (Vec<_>, Vec<_>) =
+                contained.into_iter().partition(|message| record.observer.is_panic_of_damage(message));
+            record.excuse(Excuse::DamagedReplica, !excused.is_empty());
+            unplanned.into_iter().for_each(|message| record.violation(Invariant::Panic, end.simulated, message));
             end
         }
         Err(message) => {
@@ -209,7 +213,7 @@ fn simulate(options: &Options, record: &Record, trace: &Trace) -> End {
         let course = drive::drive(&world, &options.plan);
         let end = match options.until {
             Until::End => course.await,
-            Until::FirstViolation => early::until_violated(&world, course).await,
+            Until::FirstViolation => early::until_violated(&world, &options.plan, course).await,
         };
         (world, end)
     });
@@ -238,9 +242,11 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
         let wrong = workload.check(history, end.reads_from).expect("a recorded history is well-formed");
         wrong.into_iter().for_each(|finding| record.observer.finding(workload.invariant(), at, finding));
     }
-    if let Some((seen, finding)) = record.ledger.judge() {
+    let mut twins = Share::default();
+    if let Some((seen, finding)) = record.ledger.judge(&fast_clocks(plan), &mut twins) {
         record.observer.finding(Invariant::Transactions, seen, finding);
     }
+    record.count_excuse(Excuse::MissingTwin, twins);
     let keys = (0..knobs.keys).map(|key| knobs.key(key));
     let missing = serving::check(history, keys, &plan.serving).expect("a recorded history is well-formed");
     missing.into_iter().for_each(|finding| record.observer.finding(Invariant::Converged, at, finding));

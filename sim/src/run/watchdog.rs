@@ -1,7 +1,8 @@
-//! Notices a run whose simulated time stands still, because a task loops without waiting.
+//! Notices a run whose simulated time stands still, because a task loops without waiting, or blocks on a lock.
 //!
 //! The watchdog counts the CPU time of the run's thread, so a busy machine or a low priority fails no seed. Where the
-//! system does not show that time, nothing is noticed. A thread cannot be killed, so it loops until the process exits.
+//! system does not show that time, nothing is noticed. A thread that sleeps at every look is blocked, since a run never
+//! waits for anything real. A thread cannot be killed, so it loops until the process exits.
 
 use std::{
     path::{Path, PathBuf},
@@ -48,11 +49,16 @@ impl Watchdog {
             work(&watchdog)
         });
         let thread = thread.expect("the system has a thread to spare");
-        let mut progress = None;
+        let (mut progress, mut looks_asleep) = (None, 0);
         while ended.recv_timeout(self.limit / LOOKS) == Err(RecvTimeoutError::Timeout) {
             let watched = self.watched.lock().expect("no holder panics").clone();
             let Some(used) = watched.as_deref().and_then(cpu_time) else { continue };
             let simulated = self.trace.last_at();
+            let is_blocked = progress == Some((simulated, used)) && watched.as_deref().is_some_and(is_asleep);
+            looks_asleep = if is_blocked { looks_asleep + 1 } else { 0 };
+            if looks_asleep == LOOKS {
+                return None;
+            }
             match progress {
                 Some((at, used_then)) if at == simulated && used - used_then >= self.limit => return None,
                 Some((at, _)) if at == simulated => {}
@@ -69,6 +75,12 @@ impl Watchdog {
         *self.watched.lock().expect("no holder panics") = None;
         result
     }
+}
+
+/// Whether the state in a thread's `stat` file is an interruptible sleep. A thread that waits for a CPU is running.
+fn is_asleep(stat: &Path) -> bool {
+    std::fs::read_to_string(stat)
+        .is_ok_and(|text| text.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S')))
 }
 
 /// The user and system time in a thread's `stat` file, which are its fields 14 and 15.
@@ -101,11 +113,19 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_advances_or_gets_no_cpu_is_not_stuck() {
+    fn a_thread_that_blocks_is_noticed() {
+        let (release, blocked) = mpsc::channel::<()>();
+        let block = move || blocked.recv_timeout(LIMIT * 600);
+        let result = Watchdog::new(Trace::new(), LIMIT).run("blocks".into(), move |watchdog| watchdog.watch(block));
+        drop(release);
+        assert_eq!(result, None);
+    }
+
+    #[test]
+    fn a_run_that_advances_is_not_stuck() {
         let trace = Trace::new();
         let watchdog = Watchdog::new(trace.clone(), LIMIT);
         let work = move || {
-            std::thread::sleep(LIMIT * 3);
             for now in (0..).take_while(|_| own_cpu_time() < LIMIT * 3) {
                 trace.note(now, 0, "step", []);
             }

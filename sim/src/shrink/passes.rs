@@ -150,7 +150,12 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 28] = [
+    let changes: [&dyn Fn(&mut Knobs); 33] = [
+        &|knobs| knobs.thresholds.clear(),
+        &|knobs| knobs.bulk_keys = 0,
+        &|knobs| knobs.cpu_slowdown = 0,
+        &|knobs| knobs.interleaves = false,
+        &|knobs| knobs.zone_distance = Duration::ZERO,
         &|knobs| knobs.changes_users = false,
         &|knobs| knobs.is_inspected = false,
         &|knobs| knobs.workloads.clear(),

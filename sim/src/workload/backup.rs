@@ -65,7 +65,7 @@ pub async fn back_up_under_faults(world: World, heal_at: Duration) -> Option<Bac
     let moments = if world.knobs().has_transactions() { Moments::One } else { Moments::PerShard };
     if moments == Moments::One {
         // Transactions are under way then.
-        let (round, latency) = (world.knobs().transaction_round, world.knobs().links.latency.1);
+        let (round, latency) = (world.knobs().transaction_round, world.knobs().latency_max());
         at = round * at.div_duration_f64(round) as u32 + rng.duration(Duration::ZERO, latency * 8);
     }
     let written = write_rows(&world, &env, &mut rng, at).await;
@@ -148,13 +148,13 @@ fn judge(
     has_user: bool,
     began: Duration,
 ) -> Result<(), String> {
-    // Prophet, or a shard with few replicas, may have lost acknowledged changes with the folder.
-    if world.lost_a_folder() {
-        return Ok(());
-    }
     let may_lack_lifetimes = world.knobs().old_builds && backup.gaps().iter().any(|gap| gap.contains("lifetimes"));
     let written = written.into_iter().filter(|(_, (_, lifetime))| lifetime.is_none() || !may_lack_lifetimes);
     has_rows(&content.rows, &written.collect(), LIFETIME / 10)?;
+    // An old copy of a folder may answer for Prophet before its node notices what it is.
+    if (0..world.knobs().nodes).any(|node| world.may_have_forgotten(node)) && content.metadata["fresh"] != true {
+        return Ok(());
+    }
     let truth = world.truth();
     let known_by = if content.metadata["fresh"] == true { truth.known_by(began) } else { Duration::ZERO };
     if has_user && known_by == began && content.users().is_empty() {

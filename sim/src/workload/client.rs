@@ -18,7 +18,7 @@ use crate::{
     cluster::Cluster,
     foreign::Program,
     history::{Event, EventType, Function, Value},
-    record::{DONE, REFUSED, UNKNOWN},
+    record::{DONE, Excuse, REFUSED, UNKNOWN},
     show,
 };
 
@@ -154,12 +154,38 @@ impl<G: Cluster> Client<G> {
 
     /// V: once the cluster is fully replicated and calm, every request is done.
     pub fn demand_done(&self, asked_at: Duration, node: usize, answered: &Observed, what: impl Fn() -> String) {
-        let is_due = self.cluster.record().observer.is_calm_since(asked_at) && self.cluster.nodes_up().contains(&node);
-        if !matches!(answered, Observed::Done(_) | Observed::Unmet) && is_due {
-            let how = if *answered == Observed::Refused { "refuses" } else { "does not know the outcome of" };
-            let message = format!("the cluster is fully replicated and calm, and node{node} {how} {}", what());
-            self.cluster.record().violation(Invariant::Converged, self.cluster.now(), message);
+        self.demand_done_if(false, asked_at, node, answered, what);
+    }
+
+    /// V: the same, and also among faults if the request's shard `is_steady` for its node.
+    pub fn demand_done_if(
+        &self,
+        is_steady: bool,
+        asked_at: Duration,
+        node: usize,
+        answered: &Observed,
+        what: impl Fn() -> String,
+    ) {
+        let (cluster, record) = (&self.cluster, self.cluster.record());
+        let is_calm = cluster.is_healed_since(asked_at) && cluster.nodes_up().contains(&node);
+        if record.excuse(Excuse::FailedRequest, !is_calm && !is_steady) {
+            return;
         }
+        let may_refuse = record.excuse(Excuse::Overload, cluster.knobs().is_overloaded_on_purpose());
+        let how = match answered {
+            Observed::Refused if !may_refuse => "refuses",
+            Observed::Unknown => "does not know the outcome of",
+            _ => return,
+        };
+        let state = if is_calm { "the cluster is fully replicated and calm" } else { "no fault concerns the shard" };
+        record.violation(Invariant::Converged, cluster.now(), format!("{state}, and node{node} {how} {}", what()));
+    }
+
+    /// The last use of the oldest connection to `node`, or now. A fault after that time may have broken it.
+    pub fn connected_since(&mut self, node: usize) -> Duration {
+        let redis = self.redis.get_mut().expect("it is never locked").get(&node).map(|(_, used)| *used);
+        let kept = self.connections.get(&node).map(|(_, used)| *used).into_iter().chain(redis);
+        kept.filter(|used| !self.may_be_broken(*used)).min().unwrap_or(self.cluster.now())
     }
 
     /// V: a node that no fault has harmed answers within `limit`, whatever happens to the others. The answer to a
@@ -167,7 +193,8 @@ impl<G: Cluster> Client<G> {
     pub fn demand_in_time(&self, node: usize, asked_at: Duration, limit: Duration, what: impl Fn() -> String) {
         let (record, now) = (self.cluster.record(), self.cluster.now());
         let is_late = G::IS_SIMULATED && now - asked_at > limit + TRAVEL_MAX;
-        if is_late && self.cluster.nodes_up().contains(&node) && record.observer.is_unharmed(node, asked_at) {
+        let is_unharmed = self.cluster.nodes_up().contains(&node) && record.observer.is_unharmed(node, asked_at);
+        if !record.excuse(Excuse::LateAnswer, !is_unharmed) && is_late {
             let (what, waited, limit) = (what(), show::time(now - asked_at), show::time(limit));
             let message = format!("node{node} has not answered {what} for {waited}, and must within {limit}");
             record.violation(Invariant::Converged, now, message);
@@ -177,6 +204,11 @@ impl<G: Cluster> Client<G> {
     /// The bounds of lifetimes, as of now.
     pub fn timing(&self) -> Timing {
         self.cluster.record().observer.timing(self.clocks.clone())
+    }
+
+    /// The same for these keys alone.
+    pub fn timing_of(&self, keys: &[&[u8]]) -> Timing {
+        self.cluster.record().observer.timing_of(keys, self.clocks.clone())
     }
 
     /// The connection to `node` for the Redis protocol, if there is one that can be used.
@@ -241,8 +273,7 @@ impl<G: Cluster> Client<G> {
     /// that is over has broken it.
     pub fn may_be_broken(&self, used: Duration) -> bool {
         let now = self.cluster.now();
-        let observer = &self.cluster.record().observer;
-        now - used > IDLE_MAX || observer.is_calm_since(now) && !observer.is_calm_since(used)
+        now - used > IDLE_MAX || self.cluster.is_healed_since(now) && !self.cluster.is_healed_since(used)
     }
 
     /// The output of `answer`, unless it takes longer than a client waits.

@@ -3,9 +3,12 @@
 
 use std::{ops::Range, time::Duration};
 
-use matrixkv::http::{
-    export::{Next, Page, path},
-    rows::{escape, unescape},
+use matrixkv::{
+    http::{
+        export::{Next, Page, path},
+        rows::{escape, unescape},
+    },
+    types::ClusterVersion,
 };
 
 use super::{
@@ -42,8 +45,8 @@ pub(super) async fn export_some(
     let failure = export(client, node, first, pause).await.err();
     let answered = if failure.is_none() { Observed::Done(None) } else { Observed::Refused };
     client.count(&answered);
-    // A cluster with older builds knows no exports.
-    if let Some(why) = failure.filter(|why| !why.contains(TOO_MANY) && !client.cluster.knobs().old_builds) {
+    let may_be_unknown = client.cluster.may_lack(ClusterVersion::REPORTS, asked_at);
+    if let Some(why) = failure.filter(|why| !why.contains(TOO_MANY) && !may_be_unknown) {
         let observer = &client.cluster.record().observer;
         client.demand_done(asked_at, node, &answered, || format!("an export from {}: {why}", observer.key(&from)));
     }

@@ -6,11 +6,15 @@ use std::time::Duration;
 
 use super::client::{Ask, Client, Observed};
 use crate::{
-    check::{Invariant, model::FastClocks},
+    check::{
+        Invariant,
+        model::{FastClocks, Timing},
+    },
     cluster::Cluster,
     fault::Fault,
     history::{Event, EventType, Function, Value},
     plan::{Plan, Timed},
+    record::Excuse,
     show,
 };
 
@@ -42,7 +46,7 @@ pub(super) fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
 }
 
 /// The clocks that the faults of `plan` make run ahead.
-pub(super) fn fast_clocks(plan: &Plan) -> FastClocks {
+pub(crate) fn fast_clocks(plan: &Plan) -> FastClocks {
     let gain = |fault: &Fault| match fault {
         Fault::ClockJump(jump) => Some(jump.by),
         Fault::ClockDrift(drift) => Some(drift.lasts * u32::try_from(drift.millionths).ok()? / 1_000_000),
@@ -61,19 +65,43 @@ pub(super) fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observe
     match (answered, ask.lifetime, &ask.value) {
         (Observed::Done(_), Some(lifetime), Some(value)) => {
             client.cluster.record().note_lifetime(value, client.cluster.now(), lifetime);
+            client.cluster.record().await_end(&ask.key, client.cluster.now(), lifetime);
         }
-        (Observed::Done(Some(found)), None, _) => judge_found(client, &ask.key, found, asked_at),
+        (Observed::Done(found), None, _) if ask.f == Function::Get => {
+            if let Some((written, lifetime)) = client.cluster.record().take_end(&ask.key, asked_at) {
+                let is_due = must_be_gone(client, &ask.key, written, lifetime, asked_at);
+                client.cluster.record().excuse(Excuse::LateExpiry, !is_due);
+            }
+            found.iter().for_each(|found| judge_found(client, &ask.key, found, asked_at));
+        }
         _ => {}
     }
 }
 
-/// V, fourth part: in a calm cluster a value is gone 20 ms after its lifetime, and little later if leaders change.
-pub(super) fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
-    let (record, timing) = (client.cluster.record(), client.timing());
-    let Some((written, lifetime)) = record.lifetime(found) else { return };
+/// Whether a read of `key` at `asked_at` must not find a value that was `written` then.
+fn must_be_gone(
+    client: &Client<impl Cluster>,
+    key: &str,
+    written: Duration,
+    lifetime: Duration,
+    asked_at: Duration,
+) -> bool {
+    let mut timing = client.timing_of(&[key.as_bytes()]);
+    // Among faults a shard counts all time too, as long as none concerns it.
+    if client.cluster.steady_since(key.as_bytes(), None).is_some_and(|since| since <= written) {
+        timing = Timing { calm_since: Some(written), leader_changes: Vec::new(), ..timing };
+    }
     let grace = lifetime + lifetime / 4 + GRACE;
-    let is_late = asked_at > written + grace && record.observer.is_calm_since(asked_at - grace);
-    if is_late || timing.is_over(written, lifetime, asked_at) {
+    let is_late = asked_at > written + grace && client.cluster.record().observer.is_calm_since(asked_at - grace);
+    is_late || timing.is_over(written, lifetime, asked_at)
+}
+
+/// V, fourth part: in a calm or steady shard a value is gone 20 ms after its lifetime, and little later if its
+/// leader changes.
+pub(super) fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
+    let record = client.cluster.record();
+    let Some((written, lifetime)) = record.lifetime(found) else { return };
+    if must_be_gone(client, key, written, lifetime, asked_at) {
         let (key, age) = (record.observer.key(key), show::time(asked_at - written));
         let message =
             format!("{key} was written with a TTL of {} and is still there after {age}", show::time(lifetime));

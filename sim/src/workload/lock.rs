@@ -80,7 +80,7 @@ impl<G: Cluster> Locker<G> {
     }
 
     fn is_over(&self, at: Duration) -> bool {
-        self.client.timing().is_over(self.lock.granted, self.lock.lifetime, at)
+        self.client.timing_of(&[KEY.as_bytes()]).is_over(self.lock.granted, self.lock.lifetime, at)
     }
 
     async fn wait_for_end(&self) {

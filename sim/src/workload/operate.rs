@@ -5,7 +5,7 @@
 //! write is unknown. Then the client goes on under another process number, since the old operation may still be under
 //! way.
 
-use matrixkv::{client::http::RequestError, http::kv};
+use matrixkv::{client::http::RequestError, http::kv, types::ClusterVersion};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
@@ -21,7 +21,7 @@ impl<G: Cluster> Client<G> {
     pub async fn operate(&mut self, node: usize, ask: &Ask) -> Observed {
         let node = self.cluster.foreign().map_or(node, |store| store.file.node_for(ask.f, node));
         self.write_down(EventType::Invoke, node, ask, ask.recorded());
-        let asked_at = self.cluster.now();
+        let (asked_at, connected_since) = (self.cluster.now(), self.connected_since(node));
         lifetime::begins(self, ask);
         let answer =
             if ask.id.is_some() { once::exchange(self, node, ask).await } else { self.exchange(node, ask).await };
@@ -30,12 +30,17 @@ impl<G: Cluster> Client<G> {
             answer => answer,
         };
         self.count(&answered);
-        // A cluster with older builds knows neither lifetimes nor ids.
-        let is_known = ask.lifetime.is_none() && ask.id.is_none() || !self.cluster.knobs().old_builds;
-        if is_known {
-            self.demand_done(asked_at, node, &answered, || {
+        let is_plain = ask.lifetime.is_none() && ask.id.is_none();
+        if is_plain || !self.cluster.may_lack(ask.version(), asked_at) {
+            let steady_since = self.cluster.steady_since(ask.key.as_bytes(), Some(node));
+            // The copies of a write with an id go through other nodes too.
+            let is_steady = ask.id.is_none() && steady_since.is_some_and(|since| since <= connected_since);
+            self.demand_done_if(is_steady, asked_at, node, &answered, || {
                 format!("a {:?} of {}: {why}", ask.f, self.cluster.record().observer.key(&ask.key))
             });
+        }
+        if ask.f != Function::Get && ask.id.is_none() && matches!(answered, Observed::Done(_)) {
+            self.cluster.note_write(ask.key.as_bytes(), node, asked_at);
         }
         lifetime::judge(self, ask, &answered, asked_at);
         let event_type = match answered {
@@ -80,6 +85,11 @@ impl<G: Cluster> Client<G> {
 }
 
 impl Ask {
+    /// The cluster version from which on its lifetime or its id is known.
+    fn version(&self) -> ClusterVersion {
+        if self.id.is_some() { ClusterVersion::WRITE_IDS } else { ClusterVersion::LIFETIMES }
+    }
+
     /// Its value in the history.
     fn recorded(&self) -> Value {
         match &self.found {

@@ -78,7 +78,7 @@ impl<G: Cluster> Prober<G> {
             }
         });
         let stopping = async {
-            self.cluster.sleep(self.cluster.knobs().links.latency.1 + Duration::from_micros(100)).await;
+            self.cluster.sleep(self.cluster.knobs().latency_max() + Duration::from_micros(100)).await;
             stop();
         };
         join(join_all(writes), stopping).await.0.into_iter().collect()
@@ -114,7 +114,7 @@ impl<G: Cluster> Prober<G> {
         let answered = self.operate(client, node, f, key).await;
         let deadline = if knobs.speaks_redis { REDIS_ANSWER_MAX } else { knobs.request_deadline };
         // A connection, a login and the request take a round trip each.
-        let way = knobs.links.latency.1 * 6 + Duration::from_millis(10);
+        let way = knobs.latency_max() * 6 + Duration::from_millis(10);
         match self.cluster.now() - asked_at {
             took if took <= deadline + way => Ok(answered),
             took => Err(format!("node{node} takes {} to answer for {}", show::time(took), self.words(key))),

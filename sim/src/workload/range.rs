@@ -1,7 +1,7 @@
 //! Requests that write several keys: the deletion of a range, and a transaction of plain writes. The history has a
 //! write of each key from the request to its answer, so the checker of registers judges them.
 
-use matrixkv::client::http::RequestError;
+use matrixkv::{client::http::RequestError, types::ClusterVersion};
 use serde_json::{Value as Json, json};
 
 use super::{
@@ -68,8 +68,7 @@ pub(super) async fn write_all(
         None => (Observed::Unknown, "no answer in time".into()),
     };
     client.count(&answered);
-    // A cluster with older builds knows neither request.
-    if !client.cluster.knobs().old_builds {
+    if !client.cluster.may_lack(ClusterVersion::RANGES, asked_at) {
         client.demand_done(asked_at, node, &answered, || format!("POST {path} {:.200}: {why}", body.to_string()));
     }
     let event_type = match answered {

@@ -37,7 +37,7 @@ pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, 
     let mut is_full = false;
     loop {
         let round = cluster.now().div_duration_f64(ROUND) as u32 + 1;
-        let jitter = tide.rng.duration(Duration::ZERO, cluster.knobs().links.latency.1 * 4);
+        let jitter = tide.rng.duration(Duration::ZERO, cluster.knobs().latency_max() * 4);
         cluster.think((ROUND * round + jitter).saturating_sub(cluster.now())).await;
         if cluster.now() >= until {
             return;

@@ -11,6 +11,8 @@
 mod counters;
 mod places;
 mod processes;
+mod steady;
+mod tap;
 mod truth;
 
 use std::{
@@ -36,9 +38,9 @@ use tokio::sync::Notify;
 pub use self::{places::Advertised, truth::Truth};
 use crate::{
     check::Invariant,
-    env::{Clock, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace},
+    env::{Clock, Cpu, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace},
     knobs::{HTTP_PORT, Knobs, Links, READERS, Transport},
-    record::Record,
+    record::{Excuse, Record},
     target::Target,
 };
 
@@ -68,6 +70,7 @@ pub enum State {
 struct Node {
     machine: Option<NodeId>,
     disk: SimDisk,
+    cpu: Cpu,
     /// Where it serves HTTP; its other ports follow.
     port: u16,
     /// The address that its configuration has wrong, if there is one.
@@ -131,6 +134,10 @@ impl World {
     pub fn new(knobs: Knobs, trace: Trace, record: Record) -> Self {
         let net = Net::new(knobs.seed, trace.clone());
         net.set_default_policy(knobs.links.policy());
+        for (a, b) in knobs.distant_pairs() {
+            net.set_distance(a, b, knobs.zone_distance);
+        }
+        record.observer.keep_history(knobs.sure_history_bytes());
         let nodes = (0..knobs.nodes).map(|node| Node::new(&knobs, node, &trace)).collect();
         let watcher = client_machine(knobs.clients + READERS);
         record.observer.want_voters(knobs.replicas.min(knobs.nodes));
@@ -251,6 +258,11 @@ impl World {
         self.nodes()[node].disk.clone()
     }
 
+    /// The CPU of `node`.
+    pub fn cpu(&self, node: usize) -> Cpu {
+        self.nodes()[node].cpu.clone()
+    }
+
     /// Where `node` is in its incarnation.
     pub fn state(&self, node: usize) -> State {
         self.nodes()[node].state
@@ -265,6 +277,19 @@ impl World {
     /// Whether some node's folder was lost for good.
     pub fn lost_a_folder(&self) -> bool {
         self.nodes().iter().any(|node| node.lost_folder)
+    }
+
+    /// Whether the folder of `node` was lost for good.
+    pub fn lost_its_folder(&self, node: usize) -> bool {
+        self.nodes()[node].lost_folder
+    }
+
+    /// Whether a lost folder has left a gap: a node that stays out, or a replica that is not replaced. A check that
+    /// needs a whole cluster is excused then.
+    pub fn is_incomplete(&self) -> bool {
+        let has_gap =
+            || self.nodes_in(State::Up).len() < self.0.knobs.nodes || self.0.record.observer.misses_a_replica();
+        self.0.record.excuse(Excuse::LostFolder, self.lost_a_folder() && has_gap())
     }
 
     /// Whether a merge waits for a member whose folder is lost, and that no other one has replaced.
@@ -320,7 +345,7 @@ impl World {
     pub fn env(&self, node: usize) -> SimEnv {
         let disk = if node < FIRST_CLIENT { self.disk(node) } else { new_disk(&self.0.knobs, node, &self.0.trace) };
         let world = self.clone();
-        SimEnv::new(SimEnvSetup {
+        let setup = SimEnvSetup {
             node,
             seed: self.0.knobs.seed,
             disk,
@@ -331,7 +356,12 @@ impl World {
                 Transport::Datagrams => NetworkKind::Datagrams,
                 Transport::Streams => NetworkKind::Streams,
             },
-        })
+        };
+        if node >= FIRST_CLIENT {
+            return SimEnv::new(setup);
+        }
+        let world = self.clone();
+        SimEnv::of_server(setup, self.cpu(node), Some(Arc::new(move |body| world.tap(node, body))))
     }
 
     fn hear(&self, node: usize, fact: &Fact) {
@@ -359,7 +389,10 @@ impl World {
 
 impl Node {
     fn new(knobs: &Knobs, node: usize, trace: &Trace) -> Self {
+        let cpu = Cpu::default();
+        cpu.set_slowdown(knobs.cpu_slowdown);
         Node {
+            cpu,
             machine: None,
             disk: new_disk(knobs, node, trace),
             port: HTTP_PORT,
@@ -414,6 +447,9 @@ pub fn client_machine(client: usize) -> NodeHandle {
 fn new_disk(knobs: &Knobs, node: usize, trace: &Trace) -> SimDisk {
     let disk = SimDisk::new(knobs.seed, node, trace.clone());
     disk.set_latency(knobs.disk_latency.0, knobs.disk_latency.1);
+    if knobs.interleaves {
+        disk.interleave();
+    }
     disk
 }
 

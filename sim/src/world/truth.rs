@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::MutexGuard, time::Duration};
 
 use matrixkv::types::Fact;
 
-use super::World;
+use super::{World, steady::Served, tap::Tapped};
 use crate::{
     check::{Invariant, progress::Progress, rivals::Rivals, settings::Settings},
     knobs::{Knobs, Place},
@@ -37,6 +37,9 @@ pub struct Truth {
     pub calm_since: Option<Duration>,
     /// Until when clients begin no request.
     pub clients_wait_until: Duration,
+    /// The raft messages of all nodes.
+    pub(crate) tapped: Tapped,
+    pub(super) served: Served,
 }
 
 impl Truth {
@@ -52,6 +55,8 @@ impl Truth {
             row_sources: Vec::new(),
             calm_since: None,
             clients_wait_until: Duration::ZERO,
+            tapped: Tapped::new(knobs.seed),
+            served: Served::new(),
         }
     }
 

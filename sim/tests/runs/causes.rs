@@ -53,3 +53,9 @@ fn replicas_that_differ_are_explained_by_the_key_the_odd_replica_and_its_flushes
     let flush = format!("{odd}: the flush to store.redb ends");
     assert!(report.story.lines.iter().any(|line| line.text == flush), "{report}");
 }
+
+/// The node's facts say that its entries are durable, so only its messages and its disk show the bug.
+#[test]
+fn a_sync_that_is_only_reported_is_found_without_a_power_cut() {
+    fails(Bug::PretendSync, busy(1), Invariant::Durable, "a power cut now would leave");
+}

@@ -5,17 +5,21 @@
 //! - The twins are equal, unless the lifetime of one may be over.
 //! - A twin has the value of a write that no other one had replaced before.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use super::{Content, Key, Step, Transaction, Wrong};
-use crate::history::Outcome;
+use crate::{check::model::FastClocks, history::Outcome, record::Share};
 
-/// The first wrong read of `all`.
-pub(super) fn judge(all: &[Transaction]) -> Option<Wrong<'_>> {
+/// Shards count whole milliseconds.
+const ROUNDING: Duration = Duration::from_millis(2);
+
+/// The first wrong read of `all`. `excuses` counts the reads of twins, and those in which a twin may have expired.
+pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks, excuses: &mut Share) -> Option<Wrong<'a>> {
     let mut done = all.iter().filter(|transaction| transaction.outcome == Outcome::Done);
     done.find_map(|reader| {
         let others = || all.iter().filter(|other| !std::ptr::eq(*other, reader));
-        let why = judge_accounts(reader, others()).and_then(|()| judge_twins(reader, others())).err()?;
+        let why =
+            judge_accounts(reader, others()).and_then(|()| judge_twins(reader, others(), clocks, excuses)).err()?;
         Some((why, vec![reader]))
     })
 }
@@ -68,16 +72,24 @@ fn judge_accounts<'a>(
     Ok(())
 }
 
-/// The last write of the twins in a transaction: its value, and whether that has a lifetime.
-fn twin_write(transaction: &Transaction) -> Option<(Content, bool)> {
+/// The last write of the twins in a transaction: its value, and whether its lifetime may be over by `until`.
+fn twin_write(transaction: &Transaction, clocks: &FastClocks, until: Duration) -> Option<(Content, bool)> {
+    let counted = until.saturating_sub(transaction.asked) + clocks.gain(transaction.asked, until) + ROUNDING;
     transaction.steps.iter().rev().find_map(|step| match step {
-        Step::Set(_, number, lifetime) => Some((Some(number.to_string()), lifetime.is_some())),
+        Step::Set(_, number, lifetime) => {
+            Some((Some(number.to_string()), lifetime.is_some_and(|lifetime| lifetime <= counted)))
+        }
         Step::Delete(_) => Some((None, false)),
         _ => None,
     })
 }
 
-fn judge_twins<'a>(reader: &Transaction, others: impl Iterator<Item = &'a Transaction>) -> Result<(), String> {
+fn judge_twins<'a>(
+    reader: &Transaction,
+    others: impl Iterator<Item = &'a Transaction>,
+    clocks: &FastClocks,
+    excuses: &mut Share,
+) -> Result<(), String> {
     let before_own = reader.steps.iter().take_while(|step| !matches!(step, Step::Set(..) | Step::Delete(_)));
     let found: Vec<_> = before_own
         .filter_map(|step| if let Step::Read(Key::Twin(_), found) = step { Some(found) } else { None })
@@ -85,7 +97,8 @@ fn judge_twins<'a>(reader: &Transaction, others: impl Iterator<Item = &'a Transa
     if found.is_empty() {
         return Ok(());
     }
-    let writes: Vec<_> = others.filter_map(|other| Some((other, twin_write(other)?))).collect();
+    let until = reader.answered.expect("it is done");
+    let writes: Vec<_> = others.filter_map(|other| Some((other, twin_write(other, clocks, until)?))).collect();
     let last =
         writes.iter().map(|(writer, _)| *writer).filter(|writer| writer.precedes(reader)).max_by_key(|last| last.asked);
     let is_current =
@@ -93,6 +106,8 @@ fn judge_twins<'a>(reader: &Transaction, others: impl Iterator<Item = &'a Transa
     let mut possible: Vec<_> =
         writes.iter().filter(|(writer, _)| is_current(writer)).map(|(_, write)| write.clone()).collect();
     possible.extend(last.is_none().then_some((None, false)));
+    excuses.occasions += 1;
+    excuses.excused += u64::from(possible.iter().any(|(_, may_end)| *may_end));
     let explains =
         |(value, may_end): &(Content, bool)| found.iter().all(|found| *found == value || *may_end && found.is_none());
     match possible.iter().any(explains) {

@@ -15,10 +15,11 @@ use std::{
     time::Duration,
 };
 
-use super::Finding;
+use super::{Finding, model::FastClocks};
 use crate::{
     history::Outcome,
     knobs::{KeyShape, Knobs, TRANSACTION_KEYS},
+    record::Share,
     show,
 };
 
@@ -161,12 +162,14 @@ impl Ledger {
         self.lock().push(Transaction { client, how, asked, answered, outcome: Outcome::Done, steps });
     }
 
-    /// The first violation, and when a client has seen it.
-    pub fn judge(&self) -> Option<(Duration, Finding)> {
+    /// The first violation, and when a client has seen it. `excuses` counts the reads in which a twin may have expired.
+    pub fn judge(&self, clocks: &FastClocks, excuses: &mut Share) -> Option<(Duration, Finding)> {
         let mut all = self.lock().clone();
         all.sort_by_key(|transaction| transaction.asked);
-        let (why, shown) =
-            [lists::judge(&all), bank::judge(&all)].into_iter().flatten().min_by_key(|(_, shown)| seen_at(shown))?;
+        let (why, shown) = [lists::judge(&all), bank::judge(&all, clocks, excuses)]
+            .into_iter()
+            .flatten()
+            .min_by_key(|(_, shown)| seen_at(shown))?;
         let lines = (1..).zip(&shown).map(|(number, transaction)| format!("\n  T{number}: {transaction}"));
         let message = why + &lines.collect::<String>();
         Some((seen_at(&shown), Finding { kind: None, message, operations: Vec::new() }))

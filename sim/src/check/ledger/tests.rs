@@ -16,7 +16,7 @@ fn judge(write: &[Step], outcome: Outcome, read_at: u64, found: &[(Key, &str)]) 
     }
     let found = found.iter().map(|(key, text)| (*key, (!text.is_empty()).then(|| text.to_string())));
     ledger.read(1, "a read".into(), [secs(read_at); 2], found.collect());
-    ledger.judge().map(|(_, finding)| finding.message)
+    ledger.judge(&FastClocks::default(), &mut Share::default()).map(|(_, finding)| finding.message)
 }
 
 /// A write shows wholly or not at all, once it is done, and never if it has failed.
@@ -52,4 +52,5 @@ fn twins_are_equal_unless_a_lifetime_ends() {
     let write = |lifetime| [Step::Set(a, 3, lifetime), Step::Set(b, 3, lifetime)];
     demand_atomic(&write(None), &[(a, ""), (b, "")], &[(a, "3"), (b, "")], &[(a, "3"), (b, "3")]);
     assert_eq!(judge(&write(Some(Duration::from_secs(1))), Outcome::Done, 5, &[(a, "3"), (b, "")]), None);
+    assert!(judge(&write(Some(Duration::from_secs(5))), Outcome::Done, 5, &[(a, "3"), (b, "")]).is_some());
 }

@@ -23,7 +23,7 @@ use self::{
     tenant::{SPREAD_WITHIN, Tenant},
 };
 use super::{Cluster, Question, probe};
-use crate::{check::Invariant, knobs::pick, world::World};
+use crate::{check::Invariant, knobs::pick, record::Excuse, world::World};
 
 const NAME: &str = "client";
 
@@ -124,10 +124,12 @@ pub async fn try_as_stranger(cluster: impl Cluster) {
     let mut closed = BTreeSet::new();
     loop {
         for node in cluster.nodes_up() {
-            match ask_without_token(&cluster, node).await {
+            let status = ask_without_token(&cluster, node).await;
+            // An old copy of a folder may lack the user, and so does a second cluster.
+            let may_have_forgotten = cluster.record().excuse(Excuse::ForgottenUsers, cluster.lost_its_folder(node));
+            match status {
                 Ok(401) => drop(closed.insert(node)),
-                // An old copy of a folder may lack the user, and so does a second cluster.
-                Ok(200) if closed.contains(&node) && !cluster.lost_a_folder() => {
+                Ok(200) if closed.contains(&node) && !may_have_forgotten => {
                     let message = format!("node{node} serves a request without a token, and had refused one before");
                     cluster.record().violation(Invariant::Access, cluster.now(), message);
                     return;

@@ -21,7 +21,7 @@ impl Disaster {
         let world = self.world.clone();
         let (until, mut next_merge) = (world.now() + PATIENCE * 2, world.now());
         // The first moment of a merge would always be the freeze.
-        let step = (world.knobs().links.latency.1 + world.knobs().disk_latency.1) * (pick % 4) as u32 / 2;
+        let step = (world.knobs().latency_max() + world.knobs().disk_latency.1) * (pick % 4) as u32 / 2;
         let mut merging_since = None;
         while world.now() < until {
             let merging = world.record().observer.merging();

@@ -2,6 +2,7 @@
 //! steady load. Times and bytes are taken from the simulated clock, network and disks. Only the progress of replicas is
 //! what the nodes report.
 
+mod administrator;
 mod load;
 mod recovery;
 mod service;
@@ -29,6 +30,7 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
     };
     let (node, load) = (leader.node, Load::new(world, leader.node));
     world.record().fault("lasting", world.now(), Duration::ZERO, &format!("node{node}: {fault}"));
+    let lost_before = world.truth().tapped.wire.lost_leaders();
     let judged = match fault {
         LastingFault::DistantNode { round_trip } => {
             let others = (0..world.knobs().nodes).filter(|other| *other != node);
@@ -41,12 +43,23 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
         LastingFault::StarvedNode { waits } => {
             service::demand(&load, || drop(spawn(starve(world.clone(), node, waits)))).await
         }
+        LastingFault::SlowCpu { slowdown } => service::demand(&load, || world.cpu(node).set_slowdown(slowdown)).await,
         LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
             recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
         }
         LastingFault::SmallDisk { holes } => recovery::free_space(&load, node, holes).await,
         LastingFault::DamagedValues { nodes } => recovery::repair(&load, node, nodes).await,
     };
+    // Damage needs the nodes one after the other to be killed.
+    let is_sound = |other| other != node && !matches!(fault, LastingFault::DamagedValues { nodes: 2.. });
+    let lost = world.truth().tapped.wire.lost_leaders();
+    let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {
+        Some((shard, term, leader)) => Err((
+            Invariant::Service,
+            format!("the sound node{leader} loses {shard} in term {term} without a hand-over"),
+        )),
+        None => Ok(()),
+    });
     if let Err((invariant, why)) = judged {
         world.record().violation(invariant, world.now(), format!("node{node}: {fault}, and {why}"));
     }

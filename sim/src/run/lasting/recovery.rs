@@ -1,5 +1,5 @@
-//! Recovery and cost: a node catches up behind a narrow link, deleting frees a small disk, and damage is repaired, all
-//! without an administrator.
+//! Recovery and cost: a node catches up behind a narrow link, deleting frees a small disk, and damage is repaired. Where
+//! that does not happen by itself, the status must name the node and a remedy that works.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -7,6 +7,7 @@ use madsim::time::sleep;
 
 use super::{
     Broken,
+    administrator::follow_status,
     load::{Load, VALUE_BYTES},
 };
 use crate::{
@@ -55,9 +56,8 @@ pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_
     let (sent, needed) = (world.net().bytes_sent_to(node) - sent_before, (missed + meanwhile) * VALUE_BYTES);
     let bytes = format!("was sent {sent} bytes for {needed} bytes of values");
     // Only the last writes may still be on their way.
-    let lag = wait_for(world, world.knobs().election_timeout(), || world.record().observer.laggard()).await;
-    if let Some(laggard) = lag {
-        return Err((Invariant::Recovery, format!("after {} it {bytes}: {laggard}", show::time(limit))));
+    if let Some(lag) = lag_despite_remedy(load, node, world.knobs().election_timeout()).await {
+        return Err((Invariant::Recovery, format!("after {} it {bytes}: {lag}", show::time(limit))));
     }
     if sent > needed * 3 / 2 + OVERHEAD_BYTES {
         return Err((Invariant::Cost, format!("it {bytes}")));
@@ -78,8 +78,8 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool) -> Res
         load.insist(load.delete(number)).await?;
     }
     let later = format!("{} after all its values were deleted", show::time(HEALS_WITHIN));
-    if let Some(laggard) = wait_for(world, HEALS_WITHIN, || world.record().observer.laggard()).await {
-        return Err((Invariant::Recovery, format!("{later} {laggard}")));
+    if let Some(lag) = lag_despite_remedy(load, node, HEALS_WITHIN).await {
+        return Err((Invariant::Recovery, format!("{later} {lag}")));
     }
     // Below its reserve a store refuses writes.
     let kept = || disk.used().checked_sub(used_before).filter(|kept| *kept > SPARE_BYTES);
@@ -113,7 +113,24 @@ pub(super) async fn repair(load: &Load, first: usize, count: usize) -> Result<()
     // The first reads may be the ones that find the damage.
     _ = read_everywhere(world, &reads).await;
     sleep(HEALS_WITHIN).await;
-    read_everywhere(world, &reads).await
+    let Err((invariant, why)) = read_everywhere(world, &reads).await else { return Ok(()) };
+    let mut advice = Vec::new();
+    for node in (first..first + count).map(|node| node % nodes) {
+        advice.push(follow_status(load, node).await.unwrap_or_else(|why| why));
+    }
+    sleep(HEALS_WITHIN).await;
+    read_everywhere(world, &reads).await.map_err(|_| (invariant, format!("{why}; {}", advice[0])))
+}
+
+/// The replica that lags after `limit`, unless the remedy of the status for `node` ends that.
+async fn lag_despite_remedy(load: &Load, node: usize, limit: Duration) -> Option<String> {
+    let laggard = || load.world.record().observer.laggard();
+    let lag = wait_for(&load.world, limit, laggard).await?;
+    let advice = match follow_status(load, node).await {
+        Ok(advice) => wait_for(&load.world, HEALS_WITHIN, laggard).await.map(|_| advice)?,
+        Err(why) => why,
+    };
+    Some(format!("{lag}; {advice}"))
 }
 
 /// Sends each read through each node. A wrong value is a violation at once.

@@ -25,6 +25,7 @@ use crate::{
     },
     cluster::Cluster,
     knobs::COMMAND_KEYS,
+    record::Excuse,
 };
 
 /// How the keys begin.
@@ -72,7 +73,7 @@ impl<G: Cluster> Owner<G> {
         let hot = self.rng.below(COMMAND_KEYS as u64) as usize;
         let turns = join_all(self.lanes[..lanes].iter_mut().map(|lane| lane.take_turn(&self.keys, hot))).await;
         turns.iter().filter_map(|turn| turn.new_id).for_each(|slot| self.keys[slot].ids += 1);
-        let timing = self.lanes[0].client.timing();
+        let timing = self.lanes[0].client.timing_of(&self.keys.iter().map(|key| &key.name[..]).collect::<Vec<_>>());
         let mut results: Vec<_> = (0..COMMAND_KEYS).map(|slot| self.judge_counts(slot, &turns, &timing)).collect();
         for (slot, result) in results.iter_mut().enumerate() {
             let calls = calls_on(slot, &turns, None);
@@ -83,6 +84,7 @@ impl<G: Cluster> Owner<G> {
         let is_confused = turns.iter().any(|turn| turn.is_confused);
         for (slot, result) in results.into_iter().enumerate() {
             let cluster = &self.lanes[0].client.cluster;
+            cluster.record().excuse(Excuse::UnjudgedRound, is_confused || result == Err(Stuck::TooManyUnknown));
             match result {
                 Ok(()) if !is_confused && self.keys[slot].ids < IDS_MAX => continue,
                 Err(Stuck::Wrong(why)) if !is_confused => {

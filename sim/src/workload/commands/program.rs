@@ -97,7 +97,7 @@ impl<G: Cluster> Lane<G> {
         // must do every request, so `may_be_broken` ends such a client when the calm begins.
         let is_calm = cluster.record().observer.is_calm_since(self.now());
         if !is_calm && self.rng.chance(0.5) {
-            let latency = cluster.knobs().links.latency.1.max(Duration::from_millis(1));
+            let latency = cluster.knobs().latency_max().max(Duration::from_millis(1));
             client = client.with_timeout(self.rng.duration(latency * 2, latency * 8));
         }
         Program { client: Arc::new(client), has_retries, used: self.now() }

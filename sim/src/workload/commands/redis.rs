@@ -230,7 +230,9 @@ impl<G: Cluster> Lane<G> {
         let (asked, prefix) = (self.now(), &keys[0].prefix);
         let tail = pick(&mut self.rng, &["*", "?/*", "[0-9]*", "[^a-z]\\/*?", "[10]/*0*"]);
         let pattern = format!("{prefix}{tail}");
-        let count = self.rng.chance(0.6).then(|| self.rng.between(4, 40));
+        // `COUNT` counts the keys that do not match too, and all pages share one deadline.
+        let others = self.client.cluster.knobs().bulk_keys as u64;
+        let count = self.rng.chance(0.6).then(|| self.rng.between(4, 40) + others / 4);
         let listed = self.client.in_time_for_all_shards(all_keys(&mut [connection], &pattern, count)).await;
         let listed = listed.unwrap_or(Err(Reply::Error("UNKNOWN no answer in time".into())));
         let answer =

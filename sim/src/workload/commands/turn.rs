@@ -133,7 +133,7 @@ impl<G: Cluster> Lane<G> {
         if self.rng.chance(0.5) {
             self.node = self.rng.below(self.client.cluster.knobs().nodes as u64) as usize;
         }
-        let latency = self.client.cluster.knobs().links.latency.1;
+        let latency = self.client.cluster.knobs().latency_max();
         self.client.cluster.sleep(self.rng.duration(Duration::ZERO, latency * 3)).await;
         match self.rng.below(20) {
             0..12 => Box::pin(self.speak_redis(keys)).await,

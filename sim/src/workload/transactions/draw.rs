@@ -69,12 +69,12 @@ impl<G: Cluster> Teller<G> {
     /// Some lifetimes end while the next transaction holds the twins.
     pub fn draw_twin_write(&mut self) -> Vec<Step> {
         let (number, knobs) = (self.new_number(), self.client.cluster.knobs());
-        let soon = (knobs.links.latency.1 + knobs.disk_latency.1).as_millis() as u64 * 10 + 2;
+        let soon = (knobs.latency_max() + knobs.disk_latency.1).as_millis() as u64 * 10 + 2;
         let millis = pick(&mut self.rng, &[soon, 2 * knobs.transaction_round.as_millis() as u64]);
         let lifetime = Duration::from_millis(self.rng.between(1, millis));
-        match self.rng.below(4) {
+        match self.rng.below(5) {
             0 => Key::TWINS.map(Step::Delete).into(),
-            1 => Key::TWINS.map(|key| Step::Set(key, number, None)).into(),
+            1 | 2 => Key::TWINS.map(|key| Step::Set(key, number, None)).into(),
             _ => Key::TWINS.map(|key| Step::Set(key, number, Some(lifetime))).into(),
         }
     }

@@ -33,7 +33,7 @@ const SPLITS_MAX: u64 = 2;
 /// renames a key once after that.
 pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, heal_at: Duration, until: Duration) {
     let cluster = client.cluster.clone();
-    let (period, latency) = (cluster.knobs().transaction_round, cluster.knobs().links.latency.1);
+    let (period, latency) = (cluster.knobs().transaction_round, cluster.knobs().latency_max());
     let mut teller = Teller::new(client, place, rng);
     let splits = if place == 0 { teller.rng.between(0, SPLITS_MAX) } else { 0 };
     let mut splits: Vec<_> = (0..splits).map(|_| teller.rng.duration(Duration::ZERO, heal_at)).collect();

@@ -9,6 +9,7 @@ use super::teller::{End, Teller};
 use crate::{
     check::ledger::{Content, Key, PREFIX},
     cluster::{Cluster, call::encoded},
+    record::Excuse,
 };
 
 /// The first key behind those of the transactions.
@@ -64,7 +65,8 @@ impl<G: Cluster> Teller<G> {
         let is_moving = matches!(&end, End::Refused(why) if why.contains("a shard has no leader"))
             && !self.client.timing().is_steady_since(asked)
             && self.client.cluster.record().observer.is_calm_since(asked);
-        self.judge_end("a scan of one moment", self.node, asked, if is_crowded || is_moving { End::Unmet } else { end })
+        let is_excused = self.client.cluster.record().excuse(Excuse::RefusedCut, is_crowded || is_moving);
+        self.judge_end("a scan of one moment", self.node, asked, if is_excused { End::Unmet } else { end })
     }
 
     async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use matrixkv::types::Rng;
+use matrixkv::types::{ClusterVersion, Rng};
 
 use crate::{
     check::{
@@ -11,11 +11,12 @@ use crate::{
     },
     cluster::Cluster,
     knobs::Workload,
+    record::Excuse,
     workload::client::{Client, Observed},
 };
 
-/// All nodes of a calm cluster know its version after this time.
-const NEWS_MAX: Duration = Duration::from_secs(15);
+/// The syncs of a commit that writes all rows to redb at once.
+const CHECKPOINT_SYNCS: u32 = 4;
 
 /// A client that asks one node at a time.
 pub(super) struct Teller<G: Cluster> {
@@ -76,7 +77,7 @@ impl<G: Cluster> Teller<G> {
     /// Now and then the time after which the client vanishes: some part of what a transaction takes.
     pub fn draw_patience(&mut self, chance: f64) -> Option<Duration> {
         let knobs = self.client.cluster.knobs();
-        let step = knobs.links.latency.1 + knobs.disk_latency.1;
+        let step = knobs.latency_max() + knobs.disk_latency.1;
         self.rng.chance(chance).then(|| self.rng.duration(Duration::ZERO, step * 6))
     }
 
@@ -98,6 +99,15 @@ impl<G: Cluster> Teller<G> {
         self.judge_end(how, node, at, end)
     }
 
+    /// Whether the request has used up its deadline while checkpoints could keep one node busy all the time. Where a
+    /// batch is larger than the journal, each commit in a lock's wait queue takes several syncs instead of one.
+    fn has_waited_for_checkpoints(&self, asked_at: Duration) -> bool {
+        let (knobs, record) = (self.client.cluster.knobs(), self.client.cluster.record());
+        let busy = || knobs.disk_latency.1 * CHECKPOINT_SYNCS * record.observer.checkpoints_since(asked_at) as u32;
+        let is_over = self.now() - asked_at >= knobs.request_deadline;
+        record.excuse(Excuse::Checkpoints, is_over && busy() >= knobs.request_deadline)
+    }
+
     /// Counts a request. In a calm cluster it must be done, however many clients want its keys.
     pub fn judge_end(&self, how: &str, node: usize, asked_at: Duration, end: End) -> bool {
         let cluster = &self.client.cluster;
@@ -114,9 +124,7 @@ impl<G: Cluster> Teller<G> {
         };
         self.client.count(if outcome == "abandoned" { &Observed::Unknown } else { &observed });
         cluster.record().count(&format!("transactions {outcome}"), 1);
-        // A cluster that began with older builds has transactions only if all nodes were upgraded.
-        if !cluster.knobs().old_builds || cluster.record().observer.has_seen_holds_by(asked_at.saturating_sub(NEWS_MAX))
-        {
+        if !self.has_waited_for_checkpoints(asked_at) && !cluster.may_lack(ClusterVersion::TRANSACTIONS, asked_at) {
             self.client.demand_done(asked_at, node, &observed, || format!("{how}: {why}"));
         }
         matches!(observed, Observed::Done(_) | Observed::Unmet)

@@ -20,7 +20,7 @@ use matrixkv::{
     api::watch::{Code, Event, Message, Position},
     client::Client as Program,
     env::within,
-    types::{KeyRange, Rng},
+    types::{ClusterVersion, KeyRange, Rng},
 };
 
 use self::{
@@ -35,8 +35,8 @@ use crate::{
     },
     cluster::Cluster,
     env::SimEnv,
-    knobs::{KeyShape, pick, seeded_rng},
-    record::DONE,
+    knobs::{pick, seeded_rng},
+    record::Excuse,
     show,
     world::World,
 };
@@ -56,8 +56,9 @@ const WATCH_MAX: Duration = Duration::from_secs(25);
 /// The longest time for which a slow watcher reads nothing.
 const STALL_MAX: Duration = Duration::from_secs(8);
 
-/// No store trims a history of so many bytes, unless the knobs say so.
-const UNTRIMMED_BYTES: u64 = 2 << 20;
+/// A watcher's queue holds this part of the bytes of a store's history. An event in JSON may be six times its change.
+const QUEUE_PART: u64 = 4;
+const EVENT_GROWTH: u64 = 6;
 
 /// The watchers of a run.
 pub struct Watchers {
@@ -72,6 +73,8 @@ struct Watcher {
     rng: Rng,
     due: Arc<OnceLock<Duration>>,
     is_slow: bool,
+    /// The bytes of events that a node keeps for one watcher.
+    queue_bytes: u64,
 }
 
 /// A watch, over all its connections.
@@ -81,6 +84,8 @@ struct Watch {
     watched: Watched,
     /// The values according to the events.
     mirror: BTreeMap<Bytes, Option<Bytes>>,
+    /// The arrival of the last event of each key.
+    heard_at: BTreeMap<Bytes, Duration>,
     /// The node of the last connection.
     node: usize,
 }
@@ -94,7 +99,8 @@ impl Watchers {
             let mut rng = seeded_rng(world.knobs().seed, &format!("watcher {number}"));
             let is_slow = number == 1 || rng.chance(0.2);
             world.watcher().spawn(async move {
-                Watcher { env: own.watcher_env(), world: own, rng, due, is_slow }.work(end_at).await
+                let queue_bytes = own.knobs().history_bytes_max() / QUEUE_PART;
+                Watcher { env: own.watcher_env(), world: own, rng, due, is_slow, queue_bytes }.work(end_at).await
             })
         };
         Watchers { tasks: (0..world.knobs().watches).map(start).collect(), due }
@@ -163,9 +169,8 @@ impl Watcher {
                 }
                 self.read(watch, stream, leaves_at).await?
             }
-            Err(Refusal { status: Some(400 | 403), why }) if !world.lost_a_folder() => return Err(why),
-            // A cluster with older builds knows no watches.
-            Err(Refusal { status: Some(404), .. }) if world.knobs().old_builds => None,
+            Err(Refusal { status: Some(400 | 403), why }) if !world.lost_its_folder(watch.node) => return Err(why),
+            Err(Refusal { status: Some(404), .. }) if world.may_lack(ClusterVersion::RANGES, asked) => None,
             Err(Refusal { why, .. }) => Some(why),
         };
         match ended {
@@ -207,9 +212,13 @@ impl Watcher {
             (heard_at, messages_left) = (world.now(), messages_left - 1);
             watch.advance(&message)?;
             self.hear(watch, message.event.clone())?;
+            let may_be_slow = world.record().excuse(Excuse::SlowWatch, has_stalled || self.may_overflow(watch));
             match message.event {
-                Event::Error { code: Code::Slow, .. } => return Ok(None),
-                Event::Error { code: Code::Forbidden, error } if !world.lost_a_folder() => return Err(error),
+                Event::Error { code: Code::Slow, .. } if may_be_slow => return Ok(None),
+                Event::Error { code: Code::Slow, error } => return Err(format!("{error}, although it reads at once")),
+                Event::Error { code: Code::Forbidden, error } if !world.lost_its_folder(watch.node) => {
+                    return Err(error);
+                }
                 Event::Error { error, .. } => return Ok(Some(error)),
                 _ => {}
             }
@@ -222,21 +231,28 @@ impl Watcher {
         let kind = if let Event::Error { code, .. } = event { code.into() } else { event.name() };
         record.count(&format!("events of watches: {kind}"), 1);
         let Some(heard) = watch.apply(event) else { return Ok(()) };
-        if let Heard::ReadAgain(range) = &heard
-            && !self.may_be_trimmed()
-            && !record.observer.has_lost_history(range, watch.watched.asked)
-        {
-            return Err(format!("it must read {} again, although no replica has lost a change", show::range(range)));
+        match &heard {
+            // The check of the events knows more of each key that has changed.
+            Heard::ReadAgain(range) if !record.observer.has_lost_history(range, watch.watched.asked) => {
+                return Err(format!(
+                    "it must read {} again, although no replica has lost a change",
+                    show::range(range)
+                ));
+            }
+            Heard::Key(key, _) | Heard::Row(key, _) => {
+                let since = watch.heard_at.insert(key.clone(), self.world.now()).unwrap_or(watch.watched.asked);
+                record.excuse(Excuse::ReadAgain, record.observer.has_lost_history(&KeyRange::of_key(key), since));
+            }
+            _ => {}
         }
         watch.watched.heard.push((self.world.now(), heard));
         Ok(())
     }
 
-    fn may_be_trimmed(&self) -> bool {
-        let knobs = self.world.knobs();
-        let key_bytes = if knobs.key_shape == KeyShape::Short { 256 } else { 4096 };
-        let bytes = key_bytes + knobs.value_bytes_max.max(knobs.large_value_bytes) as u64;
-        knobs.history_bytes.is_some() || self.world.record().counters().get(DONE) * bytes > UNTRIMMED_BYTES
+    /// Whether more has changed since the watch began than its queue holds. It may have been away for all that time.
+    fn may_overflow(&self, watch: &Watch) -> bool {
+        let changed = self.world.record().observer.bytes_changed_since(watch.watched.asked);
+        changed * EVENT_GROWTH > self.queue_bytes
     }
 
     /// Judges the events so far. True if the run is over, and the watch has all its changes.
@@ -288,7 +304,14 @@ impl Watch {
         let (range, lists) = (subject.range.clone(), subject.lists);
         let (asked, began, unknown) = (Duration::MAX, Duration::MAX, crate::fault::witness_keys());
         let watched = Watched { range, lists, asked, began, heard: Vec::new(), unknown };
-        Watch { subject, position: Position::default(), watched, mirror: BTreeMap::new(), node: 0 }
+        Watch {
+            subject,
+            position: Position::default(),
+            watched,
+            mirror: BTreeMap::new(),
+            heard_at: BTreeMap::new(),
+            node: 0,
+        }
     }
 
     /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed

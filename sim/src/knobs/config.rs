@@ -1,0 +1,128 @@
+//! The configuration of each node, as the text of its file.
+
+use std::time::Duration;
+
+use matrixkv::config::Config;
+
+use super::{Knobs, Place, REDIS, SHORT_QUEUES, saved, seeded_rng, zone};
+
+impl Knobs {
+    fn replicas_in_file(&self, node: usize) -> usize {
+        let joins = (1..self.prophet_nodes).contains(&node);
+        self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
+    }
+
+    /// The keys of `[prophet.schedule]` for merges and splits by load. An older build does not know them.
+    fn border_keys(&self) -> String {
+        let (millis, load) = (self.merge_after.as_millis(), self.split_load);
+        if self.old_builds { String::new() } else { format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n") }
+    }
+
+    /// The configuration of `node`, through the very parser that reads a file, and with `--shard-capacity`. `place`
+    /// says where each node is.
+    pub(crate) fn config(&self, node: usize, place: &dyn Fn(usize) -> Place) -> Config {
+        let text = self.config_text_at(node, place);
+        let file = format!("{}.toml", Self::host(node));
+        match saved::read_as_saved(&text, &file, seeded_rng(self.seed, &file)) {
+            Ok(mut config) => {
+                config.set_shard_capacity(self.shard_capacity);
+                config
+            }
+            Err(error) => panic!("the simulator wrote a bad configuration: {error}\n{text}"),
+        }
+    }
+
+    /// The first configuration of `node` as text.
+    pub(crate) fn config_text(&self, node: usize) -> String {
+        self.config_text_at(node, &Place::simulated)
+    }
+
+    /// The configuration of `node` as text, where `place` says where each node is.
+    pub(crate) fn config_text_at(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
+        let Place { bind, host, port, data } = place(node);
+        let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
+        let members = self.prophet_nodes;
+        let membership = if node < members { member_keys(&bind, port) } else { external_keys(members, place) };
+        let etcd = if node < members { etcd_section(node, members, place) } else { String::new() };
+        format!(
+            "addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
+             addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
+             dir-data = {data:?}\nlabels = {labels}\n\
+             {redis}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
+             quiet-after-ticks = {quiet}\nbatch-bytes-max = {batch}\nmax-inflight-msgs = {inflight}\n\
+             [raft.raft-log]\ncompact-threshold = {compact}\nkeep-replicated = {replicated}\n\
+             compact-bytes = \"{log_bytes}B\"\n\
+             [snapshot]\nsnap-chunk-size = \"{chunk}B\"\nmax-concurrency-snap-chunks = {chunks}\n\
+             [replication]\nmax-peer-down-time = {peer_down}\nshard-state-check-duration = {check}\n\
+             shard-heartbeat-duration = {shard_heartbeat}\nstore-heartbeat-duration = {store_heartbeat}\n\
+             [prophet]\nname = \"node{node}\"\nfounding-wait = {founding}\n{membership}{etcd}\
+             [prophet.schedule]\nmax-container-down-time = {store_down}\n{borders}\
+             [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
+             [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
+             journal-bytes-max = {journal}\ncut-pause-max = {pause}\n\
+             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}",
+            borders = self.border_keys(),
+            history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
+            queues = if self.short_queues { SHORT_QUEUES } else { "" },
+            labels =
+                if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },
+            names = if self.zones > 0 { "[\"zone\"]" } else { "[]" },
+            requests = self.requests_max,
+            reserve = self.disk_reserve(),
+            raft = port + 1,
+            client = port + 2,
+            redis =
+                if self.has_redis() { format!("[redis]\naddr = \"{bind}:{}\"\n", port + REDIS) } else { String::new() },
+            tick = ms(self.tick),
+            heartbeat = self.heartbeat_ticks,
+            election = self.election_ticks,
+            quiet = self.quiet_after_ticks,
+            batch = self.batch_bytes_max,
+            inflight = self.inflight_max,
+            compact = self.compact_threshold,
+            replicated = if self.compacts_replicated { 1 } else { 1 << 20 },
+            log_bytes = self.compact_bytes,
+            chunk = self.chunk_bytes,
+            chunks = self.chunks_max,
+            shard_heartbeat = ms(self.shard_heartbeat),
+            store_heartbeat = ms(self.store_heartbeat),
+            founding = ms(self.founding_wait),
+            peer_down = ms(self.peer_down_time),
+            store_down = ms(self.store_down_time),
+            check = ms(self.membership_check),
+            replicas = self.replicas_in_file(node),
+            // JSON's escapes are valid in TOML.
+            splits = serde_json::json!(self.split_keys()),
+            deadline = ms(self.request_deadline),
+            pause = ms(self.cut_pause_max()),
+            journal = self.journal_bytes_max,
+            slack = self.file_slack_max,
+            stall = ms(self.disk_stall_max),
+        )
+    }
+}
+
+fn member_keys(bind: &str, port: u16) -> String {
+    format!("prophet-node = true\nrpc-addr = \"{bind}:{}\"\n", port + 3)
+}
+
+fn external_keys(members: usize, place: &dyn Fn(usize) -> Place) -> String {
+    let url = |Place { host, port, .. }: Place| format!("http://{host}:{}", port + 4);
+    let urls: Vec<_> = (0..members).map(|member| url(place(member))).collect();
+    format!("external-etcd = {urls:?}\n")
+}
+
+fn etcd_section(node: usize, members: usize, place: &dyn Fn(usize) -> Place) -> String {
+    let Place { bind, host, port, .. } = place(node);
+    let others = (0..members).filter(|member| *member != node && node != 0).map(place);
+    let join: Vec<_> = others.map(|Place { host, port, .. }| format!("http://{host}:{}", port + 5)).collect();
+    format!(
+        "rpc-advertise-addr = \"{host}:{rpc}\"\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
+         client-urls = \"http://{bind}:{urls}\"\nadvertise-client-urls = \"http://{host}:{urls}\"\n\
+         peer-urls = \"http://{bind}:{peers}\"\nadvertise-peer-urls = \"http://{host}:{peers}\"\n",
+        join = join.join(","),
+        rpc = port + 3,
+        urls = port + 4,
+        peers = port + 5,
+    )
+}

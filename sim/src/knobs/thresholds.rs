@@ -1,0 +1,148 @@
+//! The values that seeds give the server's [thresholds](matrixkv::threshold), so that a small cluster takes the paths
+//! of a large one.
+
+use std::collections::BTreeMap;
+
+use matrixkv::threshold;
+
+use super::{pick, seeded_rng};
+
+/// The threshold with which a cluster begins old.
+const FIRST_AGE: &str = "first-shard-age";
+
+/// Revisions and milliseconds that lie just before the end of 32 bits, and some years of them.
+const AGES: [u64; 2] = [(1 << 32) - 100, 1 << 38];
+
+/// Each other threshold with its tiny value. No request may fail for that value in a calm cluster.
+const TINY: &[(&str, u64)] = &[
+    ("apply-bytes", 100),
+    ("brief-batch-bytes", 64),
+    ("bulk-message-bytes", 200),
+    ("cached-cuts", 1),
+    ("chunks-ahead", 2),
+    ("command-row-bytes", 200),
+    ("commit-blocks", 2),
+    ("commit-blocks-searched", 1),
+    ("confirmations", 1),
+    ("copied-event-bytes", 16),
+    ("duplicate-window", 32),
+    ("early-messages", 1),
+    ("entry-row-reads", 1),
+    ("escaped-piece-bytes", 24),
+    ("expired-rows", 2),
+    ("expiring-keys", 1),
+    ("expiry-entry-bytes", 1),
+    ("expiry-slice-bytes", 64),
+    ("fence-rows", 2),
+    ("folder-version-step", 16),
+    ("head-value-bytes", 1),
+    ("history-floors", 1),
+    ("known-expiries", 2),
+    ("leader-searches", 1),
+    ("link-write-bytes", 64),
+    ("list-page-rows", 2),
+    ("live-map-stride", 16),
+    ("merge-slice-bytes", 32),
+    ("merging-shards", 2),
+    ("missing-replicas", 1),
+    ("optimistic-commit-bytes", 100),
+    ("overdue-questions", 1),
+    ("patrolled-shards", 2),
+    ("pipeline-bytes", 1000),
+    ("pipeline-reply-bytes", 100),
+    ("pipeline-requests", 2),
+    ("pipeline-writes-of-key", 2),
+    ("poll-spans", 1),
+    ("range-deletion-shards", 1),
+    ("redis-keys-at-once", 2),
+    ("redis-page-rows", 3),
+    ("redis-reply-part-bytes", 16),
+    ("remembered-removals", 2),
+    ("reserved-ids", 64),
+    ("routes-in-refusal", 1),
+    ("run-piece-bytes", 64),
+    ("scan-page-bytes", 64),
+    ("shard-spans", 1),
+    ("shard-time-millis", 2000),
+    ("shared-command-bytes", 100),
+    ("shared-envelope-bytes", 100),
+    ("shared-envelope-from", 2),
+    ("shared-envelope-messages", 2),
+    ("short-polls", 1),
+    ("short-token-bytes", 8),
+    ("short-token-spans", 2),
+    ("slice-rows", 2),
+    ("snapshots-received", 1),
+    ("split-jobs", 1),
+    ("split-slice-bytes", 32),
+    ("started-operators", 1),
+    ("store-page-bytes", 64),
+    ("sweeps", 1),
+    ("throttle-release-bytes", 1),
+    ("token-step-ranges", 2),
+    ("transaction-shards", 1),
+    ("turn-input-bytes", 1000),
+    ("turn-inputs", 4),
+    ("turn-log-bytes", 200),
+    ("turn-row-bytes", 100),
+    ("unknown-senders", 2),
+    ("unswept-ranges", 2),
+    ("unwritten-checksums", 2),
+    ("watch-output-bytes", 1),
+    ("watch-page-bytes", 64),
+    ("watch-shards", 1),
+];
+
+/// The tiny thresholds of `seed`: none, a few, or a quarter of all. Many more would make any cluster slow.
+pub(super) fn draw_tiny(seed: u64) -> BTreeMap<String, u64> {
+    let chance = pick(&mut seeded_rng(seed, "tiny thresholds"), &[0.0, 0.1, 0.25]);
+    // Each has a generator of its own, so that a new threshold leaves the others as they were.
+    let tiny = TINY.iter().filter(|(name, _)| seeded_rng(seed, name).chance(chance));
+    tiny.map(|(name, value)| (name.to_string(), *value)).collect()
+}
+
+/// The threshold of a cluster that begins old, for some seeds.
+pub(super) fn draw_age(seed: u64) -> Option<(String, u64)> {
+    let mut rng = seeded_rng(seed, FIRST_AGE);
+    rng.chance(0.35).then(|| (FIRST_AGE.into(), pick(&mut rng, &AGES)))
+}
+
+/// Whether the server has these thresholds, and can work with their values.
+pub(crate) fn check(thresholds: &BTreeMap<String, u64>) -> Result<(), String> {
+    let declared = threshold::declared();
+    for (name, value) in thresholds {
+        let Some(known) = declared.iter().find(|known| known.name == name) else {
+            return Err(format!("{name}: there is no such threshold"));
+        };
+        let tiny = TINY.iter().find(|(known, _)| known == name);
+        let (least, most) = tiny.map_or((0, AGES[1]), |(_, tiny)| (*tiny, known.usual));
+        if !(least..=most).contains(value) {
+            return Err(format!("{name}: {value}, must be {least} to {most}"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn seeds_draw_each_threshold_of_the_server() {
+        let drawn = (0..200).flat_map(|seed| draw_tiny(seed).into_iter().chain(draw_age(seed)));
+        let drawn: BTreeMap<_, _> = drawn.collect();
+        assert_eq!(check(&drawn), Ok(()));
+        let declared: Vec<_> = threshold::declared().iter().map(|declared| declared.name).collect();
+        assert_eq!(BTreeSet::from_iter(&declared).len(), declared.len(), "a name is declared twice");
+        assert_eq!(Vec::from_iter(drawn.keys()), declared);
+    }
+
+    #[test]
+    fn a_wrong_name_or_value_is_refused() {
+        let refusal = |name: &str, value| check(&[(name.into(), value)].into()).unwrap_err();
+        assert_eq!(refusal("slice-row", 2), "slice-row: there is no such threshold");
+        assert_eq!(refusal("slice-rows", 0), "slice-rows: 0, must be 2 to 2048");
+    }
+}
