@@ -373,7 +373,8 @@ impl<M: Machine> Group<M> {
 
     /// The shard whose keys the next committed entry needs. The replica applies nothing meanwhile.
     pub(crate) fn claim(&self) -> Option<&Shard> {
-        self.claim.as_deref()
+        // A snapshot that raft has just taken covers that entry, and its rows lie at those keys already.
+        self.claim.as_deref().filter(|_| self.raft.snap().is_none())
     }
 
     /// Those keys are free during the next turn.
