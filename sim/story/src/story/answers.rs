@@ -3,8 +3,8 @@
 //!
 //! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
 //! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that its holds have
-//! found, between its first decision and the first answer that shows the commit. The end of a lifetime is a removal that is never
-//! answered, as in `workload::lifetime`.
+//! found, between its first decision and the first answer that shows the commit. The end of a lifetime is a removal
+//! that is never answered, as in `workload::lifetime`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

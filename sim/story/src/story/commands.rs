@@ -38,6 +38,19 @@ impl<'a> Words<'a> {
         self.0.iter().rposition(|word| *word == keyword).map(|place| place + 1)
     }
 
+    /// The words from `place` on are among `allowed`.
+    pub fn allow(&self, place: usize, allowed: &[&str]) {
+        if let Some(word) = self.0.iter().skip(place).find(|word| !allowed.contains(word)) {
+            panic!("{}: no such word here: {word}", self.0.join(" "));
+        }
+    }
+
+    /// The number at `place`, which is the last word, if the command has that word.
+    pub fn last_number(&self, place: usize) -> Option<u64> {
+        self.allow(place + 1, &[]);
+        self.get(place).map(|_| self.number(place))
+    }
+
     /// `FROM TO KIND` after the first word, each of which may be `*`.
     fn filter(&self) -> Filter {
         let store = |place| (self.word(place) != "*").then(|| self.number(place));

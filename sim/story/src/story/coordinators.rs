@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use matrixkv::store::Overdue;
 use matrixkv::wire::{
-    Answer, Change, DataReply, Effect, Holder, KeyUse, Lifetime, Op, Seen, Settlements, Take, TxnAnswer, TxnOp,
+    Answer, Change, DataReply, Effect, Holder, KeyUse, Lifetime, Op, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp,
 };
+use matrixkv::{store::Overdue, types::StoreId};
 
 use super::{Cluster, commands::Words, txn};
 use crate::check::keys::ANCHOR;
@@ -124,22 +124,28 @@ impl Cluster {
     /// These commands. False for all others.
     pub(super) fn coordinate(&mut self, words: &Words) -> bool {
         let anchor = || [words.word(1).as_bytes(), ANCHOR].concat().into();
-        let holder = || Holder { anchor: anchor(), ..txn::holder(words.word(1)) };
+        // The letter stands for the coordinator's store, so that `f1` and `g1` are two transactions.
+        let id = || TxnId { store: StoreId(words.word(1).as_bytes()[0].into()), ..txn::holder(words.word(1)).id };
+        let holder = || Holder { id: id(), anchor: anchor() };
         let all = &mut self.requests.coordinators;
         match words.word(0) {
             "transact" => {
-                let pairs = (2..).map_while(|place| words.get(place)?.split_once('='));
-                let values = pairs.map(|(key, value)| (txn::bytes(key), txn::bytes(value))).collect();
+                let pair = |place| words.get(place)?.split_once('=').filter(|(key, _)| !key.is_empty());
+                let pairs: Vec<_> = (2..).map_while(pair).collect();
+                assert!(!pairs.is_empty(), "the first change of the transaction is missing");
+                words.allow(2 + pairs.len(), &["wait"]);
+                let values = pairs.into_iter().map(|(key, value)| (txn::bytes(key), txn::bytes(value))).collect();
                 let coordinator = Coordinator::new(holder(), values, words.after("wait").is_some());
                 all.0.entry((holder().anchor, Role::Coordinator)).or_insert(coordinator);
             }
-            "step" => self.send_next(&(holder().anchor, Role::Coordinator), words.optional(2)),
+            "step" => self.send_next(&(holder().anchor, Role::Coordinator), words.last_number(2)),
             "rescue" => {
                 let Some(first) = all.0.get(&(holder().anchor, Role::Coordinator)) else { return true };
                 all.rescue(holder(), first.values.keys().cloned().collect());
-                self.send_next(&(holder().anchor, Role::Rescuer), words.optional(2));
+                self.send_next(&(holder().anchor, Role::Rescuer), words.last_number(2));
             }
             "abandon" => {
+                words.allow(2, &[]);
                 if let Some(coordinator) = all.0.get_mut(&(holder().anchor, Role::Coordinator)) {
                     (coordinator.requests, coordinator.tickets) = Default::default();
                 }

@@ -69,6 +69,11 @@ impl Cluster {
     /// `moment STORE STEP CUT [KEY|scan]`.
     pub(super) fn step_cut(&mut self, words: &Words) {
         let (store, cut) = (words.number(1), CutId(words.number(3)));
+        match words.word(2) {
+            "page" => words.allow(5, &[]),
+            "pause" => words.allow(4, &["scan"]),
+            _ => words.allow(4, &[]),
+        }
         let step = match words.word(2) {
             time @ ("hurry" | "lapse") => return self.input(store, Input::CutTime { cut, is_over: time == "lapse" }),
             "pause" => CutStep::Pause(SELDOM, words.get(4) != Some("scan")),

@@ -156,8 +156,15 @@ mod tests {
         let (output, verdict) = run(story);
         assert!(output.contains("leads term") && verdict.mistake.is_none(), "{output}");
         assert_eq!(run(&format!("\u{feff}{}", story.replace('\n', "\r\n"))).0, output);
-        for (wrong, why) in [("stores 1\nfrob", "line 2: no such command"), ("stores x", "line 1: "), ("", "stores N")]
-        {
+        for (wrong, why) in [
+            ("stores 1\nfrob", "line 2: no such command"),
+            ("stores x", "line 1: "),
+            ("", "stores N"),
+            ("transact f1 a=1 b c=3", "no such word here: b"),
+            ("transact f1 wait a=1", "is missing"),
+            ("step f1 two", "is no number"),
+            ("stores 1\nfollow 1 a anny", "no such word here: anny"),
+        ] {
             assert!(run(wrong).1.mistake.is_some_and(|mistake| mistake.contains(why)), "{wrong}");
         }
     }

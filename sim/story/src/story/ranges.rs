@@ -53,9 +53,11 @@ impl Cluster {
                 RangeOp::Absorb { via: key(), right: offer.right.clone(), only_asks: offer.only_asks }
             }
             "carry" => {
-                let is_due = |offer: &Offer| offer.store == words.number(1) && offer.via.is_some();
+                let (from, to) = (words.number(1), words.last_number(2));
+                assert!(self.stores().contains(&from), "there is no store {from}");
+                let is_due = |offer: &Offer| offer.store == from && offer.via.is_some();
                 if let Some(place) = self.requests.offers.iter().position(is_due) {
-                    self.carry(place, words.optional(2));
+                    self.carry(place, to);
                 }
                 return true;
             }

@@ -85,6 +85,7 @@ impl Watches {
 impl Cluster {
     /// `follow STORE KEY [wait] [any]`.
     pub(super) fn follow(&mut self, words: &Words) {
+        words.allow(3, &["wait", "any"]);
         let wait = words.after("wait").map_or(Duration::ZERO, |_| WAIT);
         self.poll_key(
             words.number(1),
