@@ -484,7 +484,7 @@ impl Knobs {
     /// `[limits] cut-pause-max`. Half of it must be enough for two commits, as an administrator would choose it.
     fn cut_pause_max(&self) -> Duration {
         let commit = self.latency_max() * 2 + self.sync_max() * 4;
-        (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).max(millis(50))
+        (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).clamp(millis(50), millis(1000))
     }
 
     /// The longest pause for a cut on a node without faults. The timer of the pause may find the store in a commit, or

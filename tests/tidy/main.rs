@@ -65,7 +65,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "judge",
         ],
     ),
-    ("src/base", &["log", "planted", "probe", "types", "text", "config", "wire", "disk"]),
+    ("src/base", &["log", "planted", "probe", "threshold", "types", "text", "config", "wire", "disk"]),
     ("src/core", &["health", "env", "engine", "raft", "shard", "store", "prophet"]),
     // With the modules of the crates below, since `api` and `env` may not import all of those.
     (
@@ -74,6 +74,7 @@ const LAYERS: [(&str, &[&str]); 6] = [
             "api",
             "planted",
             "probe",
+            "threshold",
             "types",
             "text",
             "config",

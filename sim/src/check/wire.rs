@@ -41,7 +41,7 @@ pub struct Promise {
     shard: ShardId,
     replica: ReplicaId,
     term: u64,
-    /// What is promised.
+    /// The content.
     pub kept: Kept,
 }
 
@@ -129,9 +129,11 @@ impl Promise {
     }
 
     fn lack(&self, view: &View) -> Result<Option<String>, EngineError> {
-        // A message may have waited for a sync that has also destroyed its sender.
         let Some(row) = GroupRow::read(view, self.shard)?.filter(|row| row.replica == self.replica) else {
-            return Ok(None);
+            // A message may have waited for a sync that has also destroyed its sender. Prophet keeps no tombstones.
+            let may_be_gone =
+                self.shard == ShardId::METADATA || view.get(Table::Tombstone, &group_key(self.shard))?.is_some();
+            return Ok((!may_be_gone).then(|| "no such replica".into()));
         };
         let hard = view.get(Table::Hard, &group_key(self.shard))?.unwrap_or_default();
         let hard = HardState::parse_from_bytes(&hard).map_err(|error| EngineError::Damaged(error.to_string()))?;

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{KeyShape, Knobs, Transport, Workload, millis, pick, seeded_rng, sparse_pause, thresholds, usual_requests};
 
 /// The share of the seeds that use all features as they were drawn, so that any number of them meet.
-const UNFOCUSED: f64 = 0.05;
+const UNFOCUSED: f64 = 0.03;
 
 /// The features of another seed, beside the registers, splits and merges.
 const FEATURES: usize = 2;
@@ -82,7 +82,7 @@ impl Knobs {
         self.ages &= features.contains(&Feature::Ttls) && self.shards <= 2;
         self.migrates &= features.contains(&Feature::Backups) || features.contains(&Feature::Bytes);
         if features.contains(&Feature::Bulk) && self.has_redis() {
-            self.make_bulky(rng.between(1000, 3000) as usize);
+            self.make_bulky(rng.between(1000, 2500) as usize);
         }
         self
     }

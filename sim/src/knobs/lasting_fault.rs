@@ -7,6 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::{Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
 use crate::{show, span};
 
+/// Limits that keep a run short, and its times within the simulated clock.
+const SPAN_MAX: Duration = Duration::from_secs(60);
+const SLOWDOWN_MAX: u32 = 1_000_000;
+const TRANSFER_SECONDS_MAX: u64 = 3600;
+
 /// A fault of one node, or of its disk or link.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
@@ -75,7 +80,18 @@ impl LastingFault {
         match *self {
             _ if knobs.replicas != knobs.nodes => Err("each node needs every shard: set replicas to nodes".into()),
             _ if knobs.old_builds => Err("it cannot be combined with old-builds".into()),
-            LastingFault::StarvedNode { waits } if waits < millis(1) => Err("waits: at least 1ms".into()),
+            LastingFault::StarvedNode { waits } if !(millis(1)..=SPAN_MAX).contains(&waits) => {
+                Err("waits: must be 1ms to 1m".into())
+            }
+            LastingFault::DistantNode { round_trip } if round_trip > SPAN_MAX => Err("round-trip: at most 1m".into()),
+            LastingFault::SlowCpu { slowdown } if slowdown > SLOWDOWN_MAX => {
+                Err(format!("slowdown: at most {SLOWDOWN_MAX}"))
+            }
+            LastingFault::NarrowLink { missed_bytes, bytes_per_second }
+                if missed_bytes / bytes_per_second > TRANSFER_SECONDS_MAX =>
+            {
+                Err(format!("bytes-per-second: the link must carry missed-bytes within {TRANSFER_SECONDS_MAX} s"))
+            }
             LastingFault::NarrowLink { missed_bytes, .. } if missed_bytes > 1 << 30 => {
                 Err(format!("missed-bytes: at most {}", 1 << 30))
             }

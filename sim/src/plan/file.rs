@@ -209,12 +209,10 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     within("transaction-round in ms", knobs.transaction_round.as_millis() as usize, 1, 60_000)?;
     within("bulk-keys", knobs.bulk_keys, 0, if knobs.has_redis() { 100_000 } else { 0 })?;
     within("cpu-slowdown", knobs.cpu_slowdown as usize, 0, 10_000)?;
-    within(
-        "zone-distance in ms",
-        knobs.zone_distance.as_millis() as usize,
-        0,
-        if knobs.zones > 1 { 10_000 } else { 0 },
-    )?;
+    within("zone-distance in ms", knobs.zone_distance.as_millis() as usize, 0, 10_000)?;
+    if knobs.zones < 2 && !knobs.zone_distance.is_zero() {
+        return Err(format!("knobs.zone-distance: it needs at least 2 zones, and knobs.zones is {}", knobs.zones));
+    }
     crate::knobs::thresholds::check(&knobs.thresholds).map_err(|why| format!("knobs.thresholds.{why}"))?;
     check_links(&knobs.links).map_err(|why| format!("knobs.links: {why}"))?;
     if let Some(fault) = knobs.lasting_fault {

@@ -54,7 +54,7 @@ async fn judge<G: Cluster>(
 ) -> Result<Option<String>, String> {
     let mut connection = connect(client, node).await.map_err(|error| error.to_string())?;
     let before = scan(client, node).await?;
-    let count = rng.chance(0.5).then(|| rng.between(3, 50));
+    let count = rng.chance(0.5).then(|| rng.between(3, 50) + client.cluster.knobs().bulk_keys as u64 / 8);
     let listed = all_keys(&mut [&mut connection], "*", count).await.map_err(|reply| reply.to_string())?;
     let other_node = pick(rng, &client.cluster.nodes_up());
     let mut other = connect(client, other_node).await.map_err(|error| error.to_string())?;

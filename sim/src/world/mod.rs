@@ -228,6 +228,7 @@ impl World {
 
     /// Breaks all connections between nodes; they are made anew at once.
     pub fn break_connections(&self) {
+        self.truth().broken_at = self.now();
         let nodes = self.0.knobs.nodes;
         let pairs = (0..nodes).flat_map(|a| (a + 1..nodes).map(move |b| (a, b)));
         pairs.for_each(|(a, b)| self.0.net.reset(a, b));

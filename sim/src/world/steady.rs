@@ -23,7 +23,8 @@ impl World {
             self.state(*node) == State::Up && !self.may_have_forgotten(*node) && !disk.crashed() && !disk.failed()
         };
         let is_reliable = knobs.links.loss + knobs.links.late == 0.0 && !knobs.is_overloaded_on_purpose();
-        (is_reliable && found.nodes.iter().all(is_sound)).then_some(found)
+        let since = found.since.max(self.truth().broken_at);
+        (is_reliable && found.nodes.iter().all(is_sound)).then_some(Undisturbed { since, ..found })
     }
 
     /// A write of `key` that was sent to `node` at `asked` is done now.

@@ -40,6 +40,8 @@ pub struct Truth {
     /// The raft messages of all nodes.
     pub(crate) tapped: Tapped,
     pub(super) served: Served,
+    /// When the simulator has last broken all connections between nodes.
+    pub(super) broken_at: Duration,
 }
 
 impl Truth {
@@ -57,6 +59,7 @@ impl Truth {
             clients_wait_until: Duration::ZERO,
             tapped: Tapped::new(knobs.seed),
             served: Served::new(),
+            broken_at: Duration::ZERO,
         }
     }
 

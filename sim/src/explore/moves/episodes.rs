@@ -10,7 +10,7 @@ use crate::{
 /// The turns for which an ambush waits.
 const AMBUSH_TURNS_MAX: usize = 20;
 
-/// What the others do while a store is absent.
+/// The moves of the others while a store is absent.
 const MEANWHILE: [Move; 7] =
     [Move::Writes, Move::Writes, Move::Split, Move::Relocate, Move::Run, Move::Transact, Move::Merge];
 

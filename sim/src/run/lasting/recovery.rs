@@ -1,5 +1,5 @@
-//! Recovery and cost: a node catches up behind a narrow link, deleting frees a small disk, and damage is repaired. Where
-//! that does not happen by itself, the status must name the node and a remedy that works.
+//! Recovery and cost: a node catches up behind a narrow link, deleting frees a small disk, and damage is repaired.
+//! Where that does not happen by itself, the status must name the node and a remedy that works.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -119,7 +119,7 @@ pub(super) async fn repair(load: &Load, first: usize, count: usize) -> Result<()
         advice.push(follow_status(load, node).await.unwrap_or_else(|why| why));
     }
     sleep(HEALS_WITHIN).await;
-    read_everywhere(world, &reads).await.map_err(|_| (invariant, format!("{why}; {}", advice[0])))
+    read_everywhere(world, &reads).await.map_err(|_| (invariant, format!("{why}; {}", advice.join("; "))))
 }
 
 /// The replica that lags after `limit`, unless the remedy of the status for `node` ends that.
