@@ -71,10 +71,10 @@ const LAYERS: [(&str, &[&str]); 6] = [
     (
         "src/service",
         &[
+            "threshold",
             "api",
             "planted",
             "probe",
-            "threshold",
             "types",
             "text",
             "config",
