@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     config::ClusterSettings,
-    types::{ShardId, StoreId, brief},
+    types::{KeyRange, ShardId, StoreId, brief},
     wire::{Health, HotKey, LongHold, Problem, Severity, StoreInfo},
 };
 
@@ -51,17 +51,20 @@ impl Diagnosis {
         if self.shards.values().any(may_pass) { stores.cloned().collect() } else { Vec::new() }
     }
 
-    /// Takes later answers. A shard has trouble only if it had some at each look.
+    /// Takes later answers. Keys have trouble only if they had some at each look. A split or a merge may have moved
+    /// them to another shard since.
     pub fn look_again(&mut self, answers: impl IntoIterator<Item = (StoreInfo, Answer)>) {
         self.call.stores.extend(answers.into_iter().map(|(info, answer)| (info.id, (info, answer))));
-        let shards = self.call.shards();
-        self.shards.retain(|shard, seen| seen.has_leader && seen.missing.is_empty() || shards.contains_key(shard));
-        for (shard, later) in shards {
-            if let Some(seen) = self.shards.get_mut(&shard).filter(|seen| !seen.has_leader || !seen.missing.is_empty())
-            {
-                *seen = later;
-            }
-        }
+        let is_sound = |seen: &Seen| seen.has_leader && seen.missing.is_empty();
+        let troubled = self.shards.values().filter(|seen| !is_sound(seen)).map(|seen| seen.shard.range.clone());
+        let sound = KeyRange::all().without(troubled.collect());
+        // The sound ranges ascend, and there may be as many as shards.
+        let was_sound = |range: &KeyRange| {
+            let before = sound.partition_point(|sound| sound.start <= range.start);
+            sound[..before].last().is_some_and(|sound| sound.covers(range))
+        };
+        self.shards.retain(|_, seen| is_sound(seen));
+        self.shards.extend(self.call.shards().into_iter().filter(|(_, later)| !was_sound(&later.shard.range)));
     }
 
     /// Prophet has judged the cluster by heartbeats, which show more than an answer without a checkup.
