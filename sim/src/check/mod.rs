@@ -8,3 +8,12 @@ pub mod sums;
 pub mod wire;
 
 pub use matrixkv_story::check::*;
+
+/// How often an excuse was looked at, and how often it applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Share {
+    /// The times that it applied.
+    pub excused: u64,
+    /// All times.
+    pub occasions: u64,
+}

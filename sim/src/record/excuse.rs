@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+pub use crate::check::Share;
+
 /// The reason why a check may let something pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum Excuse {
@@ -40,15 +42,6 @@ pub enum Excuse {
     StuckMerge,
     /// A planned fault may find nothing to harm.
     SkippedFault,
-}
-
-/// How often an excuse was looked at, and how often it applied.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Share {
-    /// The times that it applied.
-    pub excused: u64,
-    /// All times.
-    pub occasions: u64,
 }
 
 impl Excuse {

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Content, Key, Step, Transaction, Wrong};
-use crate::{check::model::FastClocks, history::Outcome, record::Share};
+use crate::{check::Share, check::model::FastClocks, history::Outcome};
 
 /// Shards count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);

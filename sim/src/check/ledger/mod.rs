@@ -17,9 +17,9 @@ use std::{
 
 use super::{Finding, model::FastClocks};
 use crate::{
+    check::Share,
     history::Outcome,
     knobs::{KeyShape, Knobs, TRANSACTION_KEYS},
-    record::Share,
     show,
 };
 
