@@ -158,11 +158,14 @@ impl<E: Env> Node<E> {
         log::info!("stopping");
         probe!(self.parts.store_tickets.len() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
-            // The order is repeated: a leader may find no follower that has answered lately, a transfer may fail, and
-            // Prophet may give this node another leadership.
-            while self.leads_prophet_with_others() || self.parts.router.leads_with_others().await {
+            // A node that leads nothing gets the order too, so that it accepts no leadership. The order is repeated: a
+            // leader may find no follower that has answered lately, and a transfer may fail.
+            loop {
                 self.parts.inboxes.to_prophet(prophet::Input::KeepHandingOver);
                 self.parts.inboxes.to_store(store::Input::KeepHandingOver);
+                if !self.leads_prophet_with_others() && !self.parts.router.leads_with_others().await {
+                    break;
+                }
                 self.parts.env.sleep(POLL).await;
             }
         };

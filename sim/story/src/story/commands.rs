@@ -161,6 +161,7 @@ impl Cluster {
             "gone" => self.input(words.number(1), Input::Gone(other())),
             "unreachable" => self.input(words.number(1), Input::Unreachable(other())),
             "hand-over" => self.input(words.number(1), Input::HandOver),
+            "wind-down" => self.input(words.number(1), Input::KeepHandingOver),
             "free" => self.set_free_bytes(words.number(1), words.number(2)),
             "damage" => self.damage(words.number(1), words.word(2)),
             _ => return false,

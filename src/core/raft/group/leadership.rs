@@ -50,6 +50,10 @@ impl<M: Machine> Group<M> {
     /// The leader hands over to this replica, which asks for votes. They may be lost, for instance because this node
     /// has just started and the others have no connection to it yet. Then it asks again.
     pub(super) fn take_over(&mut self, message: Message) {
+        // It could exit as a candidate, after it has deposed the leader. The leader ends the transfer at the exit.
+        if self.is_stopping {
+            return;
+        }
         let _ = self.raft.step(message);
         let is_voter = self.row.voters.contains(&self.row.replica.0);
         self.leader_gone_at = is_voter.then_some(self.ticks);
@@ -177,8 +181,10 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// As [`Self::hand_over`], for the repeated order of a node that stops. Says whether a transfer began.
+    /// As [`Self::hand_over`], for the repeated order of a node that stops. Says whether a transfer began. From now on
+    /// no leadership is transferred to this replica.
     pub fn keep_handing_over(&mut self) -> bool {
+        self.is_stopping = true;
         // A second successor would split the votes with the first.
         if self.has_successor() || self.hand_overs >= HAND_OVERS_MAX {
             return false;

@@ -182,6 +182,7 @@ pub struct Group<M: Machine> {
     leader_gone_at: Option<u64>,
     /// The transfers that this replica has begun because its node stops.
     hand_overs: u8,
+    is_stopping: bool,
     /// On a follower: the last index that every replica has, by its leader.
     heard_replicated: u64,
     /// The commit index of the last [`Fact::Committed`].
@@ -331,6 +332,7 @@ impl<M: Machine> Group<M> {
             read_bytes_max: u64::MAX,
             leader_gone_at: None,
             hand_overs: 0,
+            is_stopping: false,
             heard_replicated: 0,
             reported_commit: 0,
             has_newcomer: false,
