@@ -65,7 +65,22 @@ impl Prophet {
     /// such an operator ends only at the next tick.
     fn order(&self, shard: ShardId) -> Option<ShardOrder> {
         let operator = self.view.operators.get(shard)?;
-        operator.puts().is_none_or(|peer| !self.is_gone(peer.store)).then(|| operator.order(shard))
+        let is_safe = operator.puts().is_none_or(|peer| !self.is_gone(peer.store)) && !self.weakens(shard, operator);
+        is_safe.then(|| operator.order(shard))
+    }
+
+    /// Whether the next step of a move that nothing forces removes a voter, and keeps another one whose store is down.
+    fn weakens(&self, shard: ShardId, operator: &Operator) -> bool {
+        let (Kind::BalanceShards | Kind::Location, ShardStep::Remove(leaving)) =
+            (operator.kind, operator.order(shard).step)
+        else {
+            return false;
+        };
+        let mut voters = self.view.shards.get(&shard).into_iter().flat_map(|heartbeat| heartbeat.route.shard.voters());
+        let is_down = |store| {
+            self.meta().and_then(|meta| meta.stores().get(&store)).is_some_and(|known| known.state == StoreState::Down)
+        };
+        voters.any(|peer| peer.replica != leaving.replica && (is_down(peer.store) || self.is_gone(peer.store)))
     }
 
     /// Lets the checkers look at a shard without an operator.
@@ -177,6 +192,11 @@ impl Prophet {
 
     /// Ends operators that take too long, and starts those that balance the cluster.
     pub(super) fn schedule(&mut self) {
+        let weakening = self.view.operators.running().filter(|(shard, operator)| self.weakens(**shard, operator));
+        for shard in weakening.map(|(shard, _)| *shard).collect::<Vec<_>>() {
+            // The shard has a voter too many then, and a checker removes the one that is down.
+            self.view.operators.end(shard, "cancelled: the store of another voter is down", self.now);
+        }
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.view.operators);
