@@ -211,7 +211,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
 
         // Two leaders of one term commit different entries at one index.
         Bug::ForgetVote => (
-            &[Election, LogMatching, Applied, Linearizable],
+            &[Election, Durable, LogMatching, Applied, Linearizable],
             &[Scenario("crashes::power_lost_right_after_a_vote"), Explorer],
         ),
 
