@@ -2,7 +2,7 @@
 //!
 //! Invariant: the ranges in the cache never overlap.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{collections::{BTreeMap, BTreeSet}, ops::Bound, sync::Arc};
 
 use crate::types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey};
 
@@ -11,6 +11,8 @@ use crate::types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey};
 pub struct RouteCache {
     routes: BTreeMap<SortKey, Arc<ShardRoute>>,
     starts: BTreeMap<ShardId, Vec<u8>>,
+    /// Shards whose leader is known from an answer only, and may have a later term than the route.
+    without_term: BTreeSet<ShardId>,
 }
 
 impl RouteCache {
@@ -48,9 +50,13 @@ impl RouteCache {
         range.cut(&borders.cloned().collect::<Vec<_>>())
     }
 
-    /// All routes, by range.
+    /// All routes, by range. Each names a leader only together with that leader's term.
     pub fn all(&self) -> Vec<ShardRoute> {
-        self.routes.values().map(|route| ShardRoute::clone(route)).collect()
+        let shown = |route: &Arc<ShardRoute>| {
+            let leader = route.leader.filter(|_| !self.without_term.contains(&route.shard.id));
+            ShardRoute { leader, ..ShardRoute::clone(route) }
+        };
+        self.routes.values().map(shown).collect()
     }
 
     /// Whether the cache is empty.
@@ -67,6 +73,9 @@ impl RouteCache {
 
     /// Takes over `route`, unless a newer one is known. True if the cache changed.
     pub fn learn(&mut self, route: &ShardRoute) -> bool {
+        if self.without_term.contains(&route.shard.id) && self.find(&route.shard.range.start) == Some(route) {
+            self.without_term.remove(&route.shard.id);
+        }
         if self.rivals(&route.shard.range).any(|known| knows_better(known, route) || known == route) {
             return false;
         }
@@ -90,6 +99,7 @@ impl RouteCache {
         if let Some(route) = route.filter(|route| route.leader.is_none()) {
             let route = Arc::make_mut(route);
             route.leader = route.shard.peer(replica).copied();
+            self.without_term.insert(shard);
         }
     }
 
@@ -103,6 +113,7 @@ impl RouteCache {
 
     /// The shard has no replica where the route said.
     pub fn forget(&mut self, shard: ShardId) {
+        self.without_term.remove(&shard);
         if let Some(start) = self.starts.remove(&shard) {
             self.routes.remove(&start[..]);
         }
@@ -179,6 +190,9 @@ mod tests {
             cache.find(b"k").unwrap().leader.map(|leader| leader.replica.0)
         });
         assert_eq!(leaders, [None, Some(2), Some(2)]);
+        assert_eq!(cache.all(), [route(1, "", "", 1, 5, None)], "it may lead in a later term");
+        cache.learn(&route(1, "", "", 1, 5, Some(2)));
+        assert_eq!(cache.all(), [route(1, "", "", 1, 5, Some(2))]);
     }
 
     #[test]
