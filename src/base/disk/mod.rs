@@ -7,6 +7,11 @@ use std::{fmt::Debug, future::Future, io, path::Path, sync::Arc};
 
 pub use memory::MemoryDisk;
 
+/// Ends each error that says that stored bytes are wrong or unreadable, as opposed to a disk that takes no writes. It
+/// is a text, since redb passes on nothing else of an error.
+#[doc(hidden)]
+pub const DAMAGED: &str = "the disk is damaged";
+
 /// Holds a lock until it is dropped.
 pub trait Lock: Send + Sync + 'static {}
 
@@ -121,7 +126,7 @@ pub trait File: Debug + Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `out` from `offset`; an error if the file ends before.
+    /// Fills `out` from `offset`; an error if the file ends before, of the kind `InvalidData` for a bad sector.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
     /// As [`Self::read_at`], unless it would wait for the disk. Says whether it has read.

@@ -1,7 +1,7 @@
 //! redb's storage: a file in which each block has a checksum.
 //!
 //! redb checks its own checksums only when it repairs a file. A bit that flips at rest would be served. So each block
-//! has a checksum that redb does not see. A wrong checksum is an error of the disk and ends the node.
+//! has a checksum that redb does not see. A wrong checksum ends the engine, and its node replaces the files.
 //!
 //! ```text
 //! checksum of the header, header, mark     two pages
@@ -31,8 +31,9 @@ use std::{
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::place::DamageList;
 use crate::{
-    env::File,
+    env::{DAMAGED, File},
     threshold::{Threshold, threshold},
 };
 
@@ -66,6 +67,9 @@ pub(super) struct Troubles {
     /// The reads of pages, and of long values, that had to wait for the disk.
     pub cold_pages: AtomicU64,
     pub cold_values: AtomicU64,
+    /// Removed rows that scans have passed over, since they were last flushed for that reason.
+    pub passed_removals: AtomicU64,
+    pub damage: DamageList,
 }
 
 impl Troubles {
@@ -153,7 +157,7 @@ pub(super) fn check(first: usize, blocks: &[u8], sums: &[u8]) -> io::Result<()> 
         let (block, found) = (first + nth, u64::from_le_bytes(*found));
         let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
         if !is_fresh && found != sum(block, bytes) {
-            let why = format!("block {block} of the file is not what was written there: the disk is damaged");
+            let why = format!("block {block} of the file is not what was written there: {DAMAGED}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
     }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{
     EngineError, Glimpse, Table,
-    flushed::{Scanned, Tables},
+    flushed::{Scanned, Scrubbed, Tables},
     heads,
     key::Key,
-    layers::{self, Layer, Merged, end_of},
+    layers::{self, Layer, Merged, end_of, key_of},
     quotes::{Quotes, ROW_BYTES_MIN},
     record::{AllChanges, Source},
     row_hash,
@@ -106,6 +106,16 @@ impl View {
         self.scan_as(table, start, end)
     }
 
+    /// As [`Self::scan`], and reads all bytes that these rows have on the disk.
+    pub(crate) fn scrub(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
+        Ok(self.scan_as(table, start, end)?.map(|row| row.map(|(key, Scrubbed(value))| (key, value))))
+    }
+
     fn scan_as<T: Scanned>(
         &self,
         table: Table,
@@ -129,7 +139,7 @@ impl View {
         // redb accepts a reversed range, but it is a mistake of ours.
         assert!(end.is_empty() || start <= end, "a scan from {start:?} to {end:?}");
         let rows = self.0.tables.clone().scan(table, start, end)?;
-        Ok(Merged::new(&self.0.layers, table, start, end, rows))
+        Ok(Merged::new(self.0.tables.clone(), &self.0.layers, table, start, end, rows))
     }
 }
 
@@ -142,6 +152,14 @@ enum Urgency {
     Soon,
     /// Before the machine takes another input.
     Now,
+}
+
+/// A state of a [`Batch`].
+#[derive(Clone, Copy)]
+pub(crate) struct Savepoint {
+    changes: usize,
+    bytes: u64,
+    urgency: Urgency,
 }
 
 /// Changes that are committed together. Its reads see them.
@@ -349,8 +367,19 @@ impl Batch {
             self.urgency = self.urgency.max(urgency);
             return self.undo.clear();
         }
-        (self.bytes, self.urgency) = (bytes, urgency);
-        while let Some((table, place, before)) = self.undo.pop() {
+        self.roll_back(Savepoint { changes: 0, bytes, urgency });
+    }
+
+    /// The present state of the part under way.
+    #[inline]
+    pub(crate) fn savepoint(&self) -> Savepoint {
+        Savepoint { changes: self.undo.len(), bytes: self.bytes, urgency: self.urgency }
+    }
+
+    /// Takes back the changes since a [`Self::savepoint`] of the part under way.
+    pub(crate) fn roll_back(&mut self, to: Savepoint) {
+        (self.bytes, self.urgency) = (to.bytes, to.urgency);
+        for (table, place, before) in self.undo.drain(to.changes..).rev() {
             self.changes.entry(table).or_default().restore(place, before);
         }
         self.changes.retain(|_, changes| changes.len() > 0);
@@ -387,12 +416,12 @@ impl Batch {
         let mut theirs = self.view.scan_stored::<T>(table, start, end)?.peekable();
         let stored = std::iter::from_fn(move || {
             loop {
-                let is_ours = match (ours.peek(), theirs.peek()) {
-                    (Some((own, _)), Some(Ok((key, _)))) if own[..] == key[..] => {
+                let is_ours = match (ours.peek(), theirs.peek().map(key_of)) {
+                    (Some((own, _)), Some(Some(key))) if own[..] == *key => {
                         theirs.next();
                         true
                     }
-                    (Some((own, _)), Some(Ok((key, _)))) => own[..] < key[..],
+                    (Some((own, _)), Some(Some(key))) => own[..] < *key,
                     (Some(_), None) => true,
                     _ => false,
                 };

@@ -5,7 +5,7 @@
 //! - `live` counts the records that redb has places of, and changes in the same transaction as they do;
 //! - [deferred](super::deferred) rows are not counted. So an extent stays while rows of its flush, or of an earlier
 //!   one, are deferred;
-//! - a free extent is used again when that is durable, and no view from before is left.
+//! - a free extent is used again when that is durable, and no view that can see it is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +28,8 @@ struct Extent {
     live: u64,
     /// The number of the flush that wrote it, or that has written its live values again.
     flush: u64,
+    /// The number of the first [state](super::tree::Tree::next_state) that can have places in it.
+    first_state: u64,
     /// Empty for an extent from before the start.
     map: LiveMap,
 }
@@ -53,7 +55,7 @@ impl Extents {
         let (mut extents, mut end) = (Extents::default(), 0);
         for row in transaction.open_table(EXTENTS)?.iter()? {
             let (offset, (bytes, live, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
-            extents.used.insert(offset, Extent { bytes, live, flush, map: LiveMap::default() });
+            extents.used.insert(offset, Extent { bytes, live, flush, first_state: 0, map: LiveMap::default() });
             extents.free.extend((end < offset).then(|| (end, offset - end)));
             end = offset + blocks(bytes);
         }
@@ -99,10 +101,10 @@ impl Extents {
     }
 
     /// A flush has written an extent. It gets a map while all maps have fewer than `map_bytes_max`.
-    pub fn add(&mut self, offset: u64, bytes: u64, flush: u64, map_bytes_max: usize) {
+    pub fn add(&mut self, offset: u64, bytes: u64, flush: u64, first_state: u64, map_bytes_max: usize) {
         let has_memory = self.used.values().map(|extent| extent.map.bytes()).sum::<usize>() < map_bytes_max;
         let map = if has_memory { LiveMap::new(bytes) } else { LiveMap::default() };
-        self.used.insert(offset, Extent { bytes, live: 0, flush, map });
+        self.used.insert(offset, Extent { bytes, live: 0, flush, first_state, map });
         self.changed.insert(offset);
     }
 
@@ -148,12 +150,12 @@ impl Extents {
         }
     }
 
-    /// Frees the empty extents of flushes before `before`, and gives their offsets.
-    pub fn free_empty(&mut self, before: u64) -> Vec<u64> {
+    /// Frees the empty extents of flushes before `before`, and gives their offsets and first states.
+    pub fn free_empty(&mut self, before: u64) -> Vec<(u64, u64)> {
         let empty: Vec<_> = self.used.extract_if(.., |_, extent| extent.live == 0 && extent.flush < before).collect();
         self.free.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
         self.changed.extend(empty.iter().map(|(offset, _)| offset));
-        empty.into_iter().map(|(offset, _)| offset).collect()
+        empty.into_iter().map(|(offset, extent)| (offset, extent.first_state)).collect()
     }
 
     /// Writes the changes since the last call.
@@ -173,9 +175,6 @@ impl Extents {
         probe!("the space of long values returns to the disk");
         let bytes = self.free.remove(&offset).expect("it is free");
         let last_free = self.free.last_key_value().map_or(0, |(offset, bytes)| offset + bytes);
-        match self.end().max(last_free) {
-            end if end <= offset => values.file.set_len(end),
-            _ => values.file.discard(offset, blocks(bytes)),
-        }
+        values.release(offset..offset + blocks(bytes), self.end().max(last_free))
     }
 }

@@ -238,7 +238,8 @@ impl Flush {
                     return Ok(None);
                 }
                 if end > offset {
-                    tree.extents.add(offset, end - offset, self.number, self.segment_bytes / 2);
+                    let first_state = tree.next_state();
+                    tree.extents.add(offset, end - offset, self.number, first_state, self.segment_bytes / 2);
                 }
                 self.defer()?;
             }
@@ -256,7 +257,12 @@ impl Flush {
             let (table, key) = (record.table, Key::new(record.key));
             let place = self.before.place(table, &key)?;
             let Some(place) = place.filter(|place| place.offset == record.offset) else { return Ok(()) };
-            values.check(&key, record.value, &place)?;
+            if !place.is_of(&key, record.value) {
+                probe!("a collection passes over a damaged value");
+                // It keeps its extent until it is repaired or replaced.
+                values.damaged(table, &key, &place);
+                return Ok(());
+            }
             let is_replaced = self.rows.binary_search_by(|row| (row.0, &row.1).cmp(&(table, &key))).is_ok();
             let is_replaced = if planted(Bug::CollectReplaced) { false } else { is_replaced };
             if !is_replaced {
@@ -369,7 +375,7 @@ impl Flush {
             return Ok(None);
         }
         tree.rewrite.iter().try_for_each(|rewrite| rewrite.follow(&self.rows))?;
-        tree.retire(&self.before, free, None);
+        tree.retire(&self.before, free);
         Tables::open(&tree.database, left.clone(), self.before.values.clone()).map(Some)
     }
 }

@@ -30,17 +30,38 @@ pub(super) struct Tables {
 
 /// The form in which a read gives a value.
 pub(super) trait Scanned: From<Bytes> {
-    fn read(tables: &Tables, key: &[u8], row: Stored) -> Result<Self, EngineError>;
+    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Self, EngineError>;
 }
 
 impl Scanned for Bytes {
-    fn read(tables: &Tables, key: &[u8], row: Stored) -> Result<Bytes, EngineError> {
-        tables.value(key, row)
+    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Bytes, EngineError> {
+        match row {
+            Stored::Value(value) => Ok(Bytes::copy_from_slice(value)),
+            Stored::Place(place) => tables.long_values().read(table, key, &place),
+        }
+    }
+}
+
+/// A value that was read with its whole record, see [`Values::read_record`].
+pub(super) struct Scrubbed(pub Bytes);
+
+impl From<Bytes> for Scrubbed {
+    fn from(value: Bytes) -> Scrubbed {
+        Scrubbed(value)
+    }
+}
+
+impl Scanned for Scrubbed {
+    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Scrubbed, EngineError> {
+        match row {
+            Stored::Value(value) => Ok(Scrubbed(Bytes::copy_from_slice(value))),
+            Stored::Place(place) => tables.long_values().read_record(table, key, &place).map(Scrubbed),
+        }
     }
 }
 
 impl Scanned for Glimpse {
-    fn read(_: &Tables, _: &[u8], row: Stored) -> Result<Glimpse, EngineError> {
+    fn read(_: &Tables, _: Table, _: &[u8], row: Stored) -> Result<Glimpse, EngineError> {
         Ok(match row {
             Stored::Value(value) => Glimpse::Whole(Bytes::copy_from_slice(value)),
             Stored::Place(place) => Glimpse::Long(place.outline()),
@@ -80,7 +101,7 @@ impl Tables {
     }
 
     pub fn get<T: Scanned>(&self, table: Table, key: &Key) -> Result<Option<T>, EngineError> {
-        self.find(table, key, |row| T::read(self, key, row))
+        self.find(table, key, |row| T::read(self, table, key, row))
     }
 
     /// The place of the value, if it is a long one.
@@ -109,11 +130,30 @@ impl Tables {
         if self.values.is_some() && table.has_long_values() { Stored::parse(row) } else { Ok(Stored::Value(row)) }
     }
 
-    fn value(&self, key: &[u8], row: Stored) -> Result<Bytes, EngineError> {
-        match row {
-            Stored::Value(value) => Ok(Bytes::copy_from_slice(value)),
-            Stored::Place(place) => self.values.as_ref().expect("only format 12 has places").read(key, &place),
+    fn long_values(&self) -> &Values {
+        self.values.as_ref().expect("only format 12 has places")
+    }
+
+    /// The user's row with this [hash](super::row_hash). A deferred row does not hide the older one in the tree.
+    pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
+        let in_tree = self.rows[Table::Data as usize].get(&key[..]).map_err(EngineError::disk)?;
+        let deferred = self.deferred.find(key).and_then(|row| row.value);
+        for row in deferred.into_iter().chain(in_tree.as_ref().map(|row| row.value())) {
+            let row = self.parse(Table::Data, row)?;
+            let own_hash = match &row {
+                Stored::Value(value) => super::row_hash(key, value),
+                Stored::Place(place) => place.outline().hash,
+            };
+            if own_hash == hash {
+                return Bytes::read(self, Table::Data, key, row).map(Some);
+            }
         }
+        Ok(None)
+    }
+
+    /// A scan has passed over a removed row.
+    pub fn count_passed_removal(&self) {
+        self.values.iter().for_each(|values| values.count_passed_removal());
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending.
@@ -131,7 +171,8 @@ impl Tables {
             _ => 0..0,
         };
         Ok(std::iter::from_fn(move || {
-            let read = |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, key, self.parse(table, row)?)?));
+            let read =
+                |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, table, key, self.parse(table, row)?)?));
             loop {
                 let newer = (!deferred.is_empty()).then(|| self.deferred.row(deferred.start));
                 let is_first = |key: &[u8]| newer.is_none_or(|newer| key < newer.key);
@@ -144,6 +185,7 @@ impl Tables {
                 if let Some(row) = newer.value {
                     return Some(read(newer.key, row));
                 }
+                self.count_passed_removal();
             }
         }))
     }

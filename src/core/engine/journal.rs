@@ -34,7 +34,7 @@ use super::{
     record::{self, AllChanges, Record, Source, is_first_batch, sum},
 };
 use crate::{
-    env::{Disk, File},
+    env::{DAMAGED, Disk, File},
     planted::{Bug, planted},
     probe::probe,
 };
@@ -154,7 +154,7 @@ impl Journal {
         file.expect_scattered_use();
         let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
         file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
-        let lacks = || error("it lacks batches that were synced: the disk is damaged");
+        let lacks = || error(&format!("it lacks batches that were synced: {DAMAGED}"));
         let (head, segments) =
             bytes.split_at_checked(HEAD_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(lacks)?;
         let segment_bytes = segments.len() / 2;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::{
     EngineError, Table,
     changes::Changes,
+    flushed::Tables,
     key::Key,
     record::{AllChanges, row_bytes},
     rows::Row,
@@ -91,6 +92,12 @@ pub(super) fn rows(layer: &Layer, are_deferred: bool) -> usize {
     layer.iter().map(|(table, rows)| rows.len().div_ceil(per_page(table))).sum()
 }
 
+/// The number of rows of `table` that these layers remove.
+pub(super) fn removals(layers: &[Arc<Layer>], table: Table) -> usize {
+    let changes = layers.iter().filter_map(|layer| layer.get(&table)).flat_map(Changes::iter);
+    changes.filter(|(_, change)| change.is_none()).count()
+}
+
 /// The last change of a row in `layers`, the oldest of which comes first.
 pub(super) fn find<'a>(layers: &'a [Arc<Layer>], table: Table, key: &[u8]) -> Option<&'a Option<Bytes>> {
     layers.iter().rev().find_map(|layer| layer.get(&table)?.get(key))
@@ -122,21 +129,31 @@ pub(super) fn end_of(end: &[u8]) -> Bound<&[u8]> {
     if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
+/// The key of a row of a scan. A damaged value has one too, so that a newer change can hide it.
+pub(super) fn key_of<T>(row: &Result<(Vec<u8>, T), EngineError>) -> Option<&[u8]> {
+    match row {
+        Ok((key, _)) => Some(key),
+        Err(EngineError::DamagedValue(key)) => Some(key),
+        Err(_) => None,
+    }
+}
+
 /// Rows of redb with layers on top, ascending.
 pub(super) struct Merged<I: Iterator> {
     /// The newest first, each with its next change.
     layers: Vec<Peekable<Cursor>>,
     below: Peekable<I>,
+    tables: Arc<Tables>,
 }
 
 impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merged<I> {
-    pub fn new(layers: &[Arc<Layer>], table: Table, start: &[u8], end: &[u8], below: I) -> Self {
+    pub fn new(tables: Arc<Tables>, layers: &[Arc<Layer>], table: Table, start: &[u8], end: &[u8], below: I) -> Self {
         let cursor = |layer: &Arc<Layer>| {
             let (from, end) = (Bound::Included(start.to_vec()), end.to_vec());
             Cursor { layer: layer.clone(), table, from, end }.peekable()
         };
         let with_rows = layers.iter().rev().filter(|layer| layer.contains_key(&table));
-        Merged { layers: with_rows.map(cursor).collect(), below: below.peekable() }
+        Merged { layers: with_rows.map(cursor).collect(), below: below.peekable(), tables }
     }
 
     /// The next change in the layers. Older ones of the same row are passed over.
@@ -150,11 +167,11 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         Some((key, value))
     }
 
-    /// Whether redb's next row comes before all changes in the layers. So does its error.
+    /// Whether redb's next row comes before all changes in the layers. So does an error of the disk.
     fn is_below_next(&mut self) -> bool {
         let Some(below) = self.below.peek() else { return false };
-        let Ok((below, _)) = below else { return true };
-        self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| below < key))
+        let Some(below) = key_of(below) else { return true };
+        self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| below < key.as_slice()))
     }
 }
 
@@ -167,10 +184,11 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Iter
                 return self.below.next();
             }
             let (key, value) = self.next_change()?;
-            self.below.next_if(|row| row.as_ref().is_ok_and(|(below, _)| *below == key));
+            self.below.next_if(|row| key_of(row) == Some(&key));
             if let Some(value) = value {
                 return Some(Ok((key, value.into())));
             }
+            self.tables.count_passed_removal();
         }
     }
 }

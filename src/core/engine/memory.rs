@@ -44,6 +44,11 @@ impl Memory {
         View::new(self.tables.clone(), self.layers.clone())
     }
 
+    /// The tables and layers of one moment.
+    pub fn parts(&self) -> (Arc<Tables>, Vec<Arc<Layer>>) {
+        (self.tables(), self.layers())
+    }
+
     /// All changes that the tables may lack, the oldest first.
     pub fn layers(&self) -> Vec<Arc<Layer>> {
         self.layers.clone()

@@ -8,7 +8,7 @@
 //!   must not;
 //! - an open engine shows durable data only, except for its own batches that may be lost or are staged;
 //! - a view never changes, and shows the state right after a commit;
-//! - a damaged block is noticed when it is read, see [`backend`];
+//! - a damaged block or value is noticed when it is read, see [`backend`] and [`damage`];
 //! - a redb file appears under its name when it is complete, after its journal, see [`files`].
 //!
 //! A failed sync ends the node, and the next start may read pages from the cache that never reached the disk. That is
@@ -19,7 +19,7 @@ mod batch;
 mod changes;
 mod checkpoint;
 mod commit;
-mod compact;
+mod damage;
 mod deferred;
 mod extents;
 mod files;
@@ -33,13 +33,16 @@ mod key;
 mod layers;
 mod live_map;
 mod memory;
+mod place;
 mod progress;
 mod quotes;
 mod record;
+mod renewal;
 mod rewrite;
 mod rows;
 mod runs;
 mod shrink;
+mod slack;
 mod start;
 mod tables;
 mod tree;
@@ -49,15 +52,18 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU8, AtomicU64, Ordering},
     },
 };
 
+use bytes::Bytes;
 use redb::{ReadTransaction, ReadableDatabase, WriteTransaction};
 
 pub use batch::{Batch, View, rows_scanned};
-pub use compact::Compaction;
+pub use damage::DamagedValue;
+pub use place::DAMAGED_VALUES_MAX;
 pub use shrink::Shrinking;
+pub use slack::{Live, Reclaimer};
 pub use tables::{Table, group_key, log_key, shard_of, stage_key};
 pub(crate) use tables::{entry_key, shard_key};
 pub(crate) use values::{Glimpse, Outline, row_hash};
@@ -71,7 +77,10 @@ use self::{
     memory::Memory,
     tree::Tree,
 };
-use crate::env::{Disk, SharedLock};
+use crate::{
+    env::{DAMAGED, Disk, SharedLock},
+    types::brief,
+};
 
 /// The newest version of rows and files. An engine opens it and the two before; a node migrates [`format6`] first.
 pub const FORMAT_VERSION: u64 = 13;
@@ -133,6 +142,9 @@ pub enum EngineError {
     /// A row cannot be decoded.
     #[error("a row is damaged: {0}")]
     Damaged(String),
+    /// The long value of this key is damaged. The engine goes on, and [can repair it](Engine::repair).
+    #[error("store.values: the value of \"{}\" is not what was written there: {DAMAGED}", brief(.0))]
+    DamagedValue(Bytes),
 }
 
 /// The advice for an administrator whose folder has the format `found`.
@@ -187,12 +199,12 @@ struct Inner {
     memory: Mutex<Memory>,
     /// The number of the last batch when the file was opened.
     found: u64,
-    /// Free bytes in the file when it was opened, if they were counted.
-    free_pages: u64,
     /// The number of the last batch that is durable.
     durable: Arc<AtomicU64>,
     /// The number of commits that were checkpoints.
     writes_through: AtomicU64,
+    /// A [`renewal::Renewal`].
+    renewal: AtomicU8,
     /// The lock of the folder. It is the last field, since redb writes when it is dropped.
     lock: Option<SharedLock>,
 }
@@ -218,7 +230,7 @@ impl Engine {
                 // A power cut or a kill left it incomplete.
                 disk.remove(&aside(path)).map_err(EngineError::disk)?;
             }
-            // A compaction may have ended between its rename and the sync of the folder. Without this sync a power cut
+            // A rewrite may have ended between its rename and the sync of the folder. Without this sync a power cut
             // could bring the old file back beside the new journal.
             disk.sync_dir(folder_of(path)).map_err(EngineError::disk)?;
         }
@@ -253,9 +265,9 @@ impl Engine {
             sizes: Sizes { segment_bytes: journal.limit(), ..*sizes },
             memory: Mutex::new(Memory::new(tables)),
             found: journal.mark().number,
-            free_pages: 0,
             durable: Arc::default(),
             writes_through: AtomicU64::new(0),
+            renewal: AtomicU8::default(),
             lock: None,
         }));
         engine.recover(&mut journal, batches)?;
@@ -267,7 +279,7 @@ impl Engine {
     /// Makes an engine that was just opened hold `lock` until its files are closed. A commit or a flush on another
     /// thread may outlast the node that began it.
     pub fn with_lock(mut self, lock: SharedLock) -> Engine {
-        self.opened().lock = Some(lock);
+        Arc::get_mut(&mut self.0).expect("it was opened just now").lock = Some(lock);
         self
     }
 
@@ -277,21 +289,9 @@ impl Engine {
         make(disk, path, |transaction| initialise(transaction, Mark::FIRST))
     }
 
-    /// Closes the file if no other handle uses it. Gives the disk's error, if there was one.
-    fn close(self) -> Result<(), EngineError> {
-        let failure = self.0.failure.clone();
-        drop(self);
-        failure.get().map_or(Ok(()), |why| Err(EngineError::Disk(why.clone())))
-    }
-
     /// The number of the last batch when the file was opened. Numbers ascend by one.
     pub fn found(&self) -> u64 {
         self.0.found
-    }
-
-    /// Free bytes in the file when it was opened. Zero if they were not counted, see [`Self::open_compact`].
-    pub fn free_pages(&self) -> u64 {
-        self.0.free_pages
     }
 
     /// The number of the last durable batch. It rises with each sync.

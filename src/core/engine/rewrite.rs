@@ -1,5 +1,7 @@
 //! Copies the rows of redb's file into a new one, beside the commits. redb reuses free pages, but returns almost none
 //! to the disk. The new file takes the name of the old one when it is complete and durable; a start removes it before.
+//! (redb's own compaction now and then commits in one phase. After a power cut it would read pages that were never
+//! synced, and a checksum cannot tell those from damage.)
 //!
 //! Invariant: between two flushes, the rows of the new file are those of the old one. Each flush writes to both.
 
@@ -92,7 +94,7 @@ impl Rewrite {
 }
 
 /// Copies the tables of the engine itself.
-pub(super) fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
+fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
     copy(Table::Heads.definition(), from, to)?;
     copy(MARK, from, to)?;
     copy(STARTS, from, to)?;
@@ -102,7 +104,7 @@ pub(super) fn copy_own_tables(from: &ReadTransaction, to: &WriteTransaction) -> 
 }
 
 /// Copies a table, if it exists.
-pub(super) fn copy<K: redb::Key + 'static, V: redb::Value + 'static>(
+fn copy<K: redb::Key + 'static, V: redb::Value + 'static>(
     table: TableDefinition<K, V>,
     from: &ReadTransaction,
     to: &WriteTransaction,

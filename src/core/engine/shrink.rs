@@ -1,60 +1,81 @@
-//! Gives the space of deleted rows back to the disk, in format 12, also when no further commit comes. It flushes what
-//! waits in memory, moves the deferred rows into the tree, and collects extents that a flush would leave alone. If most
+//! Gives the [slack](super::slack) of the files back to the disk, also when no further commit comes. It flushes what
+//! waits in memory, moves the deferred rows into the tree, and collects extents that a flush would leave alone. If much
 //! of redb's file is free then, it is [rewritten](super::rewrite).
+//!
+//! A rewrite also helps against an old view. redb reuses no page while an older transaction reads, but that view stays
+//! with the old file.
 
 use std::path::Path;
 
 use super::{
-    Engine, EngineError,
+    Engine, EngineError, Live,
     files::{aside, folder_of, replace},
     flushed::Tables,
+    renewal::Renewal,
     rewrite::Rewrite,
-    rows::ROW_BYTES,
+    slack::{PAGES_PER_ROWS, occupied},
     tree::Tree,
 };
-use crate::{
-    env::{Disk, File},
-    probe::probe,
-};
+use crate::{env::Disk, log, probe::probe};
 
-/// Extents with at most this share of live bytes are collected.
-const LIVE_SHARE: f64 = 0.75;
-/// The bytes of a new file, as a multiple of those of its rows: pages may be half empty.
-const PAGES_PER_ROWS: u64 = 2;
 /// A part of a rewrite copies this part of a segment.
 const REWRITE_PARTS: usize = 16;
+/// A file is rewritten if it is larger than its copy by this part of the copy.
+const WASTED_PART: u64 = 3;
 
-/// The facts that [`Engine::shrink`] needs of its caller.
+/// The progress of [`Engine::shrink`].
 #[derive(Clone, Copy, Debug)]
 pub struct Shrinking {
-    /// Bytes of keys and values in [`Table::Data`](super::Table::Data).
-    held: u64,
+    pub(super) live: Live,
     slack_bytes_max: u64,
     reserve: u64,
+    /// Extents with at most this share of live bytes are collected. `None` if it only flushes.
+    live_share: Option<f64>,
+    renewal: Renewal,
     step: Step,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
     EndSegment,
     Begin,
     /// The last flush before it began, and the last one whose rows have to reach the tree.
     Collect(u64, u64),
     Rewrite,
-    /// With the free bytes in redb's file, at most.
-    Done(u64),
+    Done,
 }
 
 impl Shrinking {
-    /// For rows of `held` bytes. redb's file is rewritten if more than half of it and more than `slack_bytes_max` bytes
-    /// are free, while the disk has `reserve` bytes beside the copy.
-    pub fn new(held: u64, slack_bytes_max: u64, reserve: u64) -> Shrinking {
-        Shrinking { held, slack_bytes_max, reserve, step: Step::EndSegment }
+    /// Collects the extents with at most `live_share` of live bytes. redb's file is rewritten if that frees more than
+    /// `slack_bytes_max`, while the disk keeps half of `reserve` beside the copy.
+    pub fn new(live: Live, slack_bytes_max: u64, reserve: u64, live_share: f64) -> Shrinking {
+        Shrinking {
+            live,
+            slack_bytes_max,
+            reserve,
+            live_share: Some(live_share),
+            renewal: Renewal::None,
+            step: Step::EndSegment,
+        }
     }
 
-    /// When it is done: the most bytes that can be free in redb's file.
-    pub fn free_pages_max(&self) -> Option<u64> {
-        if let Step::Done(bytes) = self.step { Some(bytes) } else { None }
+    /// Only moves all waiting rows into the tree.
+    pub(super) fn flush_only() -> Shrinking {
+        Shrinking { live_share: None, ..Shrinking::new(Live::default(), 0, 0, 0.0) }
+    }
+
+    /// It also does the work that a scrub has asked for.
+    pub(super) fn with_renewal(self, renewal: Renewal) -> Shrinking {
+        Shrinking { renewal, ..self }
+    }
+
+    pub(super) fn collects(&self) -> bool {
+        self.live_share.is_some()
+    }
+
+    /// Whether nothing is left to do.
+    pub fn is_done(&self) -> bool {
+        self.step == Step::Done
     }
 }
 
@@ -65,11 +86,14 @@ impl Engine {
         self.check()?;
         let step = match shrinking.step {
             _ if self.must_flush() => Ok(shrinking.step),
-            _ if !self.is_format_raised() => Ok(Step::Done(u64::MAX)),
             Step::EndSegment => self.end_segment().map(|()| Step::Begin),
             _ => self.shrink_part(&mut self.tree(), disk, path, &shrinking),
         };
-        step.map(|step| Shrinking { step, ..shrinking }).inspect_err(|error| self.fail(error))
+        let shrinking = Shrinking { step: step.inspect_err(|error| self.fail(error))?, ..shrinking };
+        if shrinking.is_done() {
+            self.renewed(shrinking.renewal);
+        }
+        Ok(shrinking)
     }
 
     /// Whether [`Self::release`] has something to do. It never blocks.
@@ -82,20 +106,6 @@ impl Engine {
         let mut tree = self.tree();
         self.check()?;
         if self.under_way().is_some() { Ok(()) } else { tree.release().inspect_err(|error| self.fail(error)) }
-    }
-
-    /// Bytes of the file of long values that are in use, garbage included. It blocks while a flush writes a part.
-    pub fn bytes_of_long_values(&self) -> u64 {
-        self.tree().extents.bytes().0
-    }
-
-    /// The bytes of the rows in redb's file, about, if the users' keys and values have `held` bytes.
-    pub(super) fn rows_in_tree(&self, tree: &Tree, held: u64) -> Result<u64, EngineError> {
-        let tables = self.memory().tables();
-        let (all, live) = tree.extents.bytes();
-        let apart = if tables.deferred.oldest.is_some() { all } else { live };
-        let rows = if tables.values.is_some() { tables.keys_in_tree()? } else { 0 };
-        Ok(held.saturating_sub(apart) + rows * ROW_BYTES as u64)
     }
 
     fn shrink_part<D: Disk>(
@@ -112,13 +122,18 @@ impl Engine {
             Step::Begin => (tree.last_flush, tree.last_flush),
             Step::Collect(began, awaited) => (began, awaited),
             Step::Rewrite => return self.rewrite_part(tree, disk, path, with),
-            Step::EndSegment | Step::Done(_) => return Ok(with.step),
+            Step::EndSegment | Step::Done => return Ok(with.step),
         };
         let is_waiting = self.memory().tables().deferred.oldest.is_some_and(|oldest| oldest <= awaited);
         let mut flush = self.begin_flush(tree, [], None);
         flush.slice_min = self.0.sizes.segment_rows;
-        if !is_waiting && !flush.collect_sparse(tree, LIVE_SHARE, began + 1) {
-            return Ok(Step::Rewrite);
+        // Copies may free nothing: an old view keeps the collected extents, and so does a file without holes. So they
+        // must leave the space that the flush of later deletions needs.
+        let needed = with.reserve / 4 + (self.0.sizes.segment_bytes as u64).min(with.reserve / 4);
+        let has_space = disk.space(folder_of(path)).map_err(EngineError::disk)?.available >= needed;
+        let live_share = with.live_share.filter(|_| has_space);
+        if !is_waiting && !live_share.is_some_and(|share| flush.collect_sparse(tree, share, began + 1)) {
+            return Ok(if with.collects() { Step::Rewrite } else { Step::Done });
         }
         probe!("a flush runs without a full segment, to give space back");
         *self.under_way() = Some(flush);
@@ -132,24 +147,26 @@ impl Engine {
         path: &Path,
         with: &Shrinking,
     ) -> Result<Step, EngineError> {
-        let occupied = disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)?;
-        let rows = self.rows_in_tree(tree, with.held)?;
+        let before = occupied(disk, path)?;
         let available = disk.space(folder_of(path)).map_err(EngineError::disk)?.available;
-        let done = Step::Done(occupied.saturating_sub(rows));
+        // A store with less than half of its reserve takes no entries, and needs that space only for a flush.
+        let kept = if available < with.reserve / 2 { with.reserve / 4 } else { with.reserve / 2 };
         let Some(mut rewrite) = tree.rewrite.take() else {
-            let needed = PAGES_PER_ROWS * rows;
-            let is_wasteful = occupied.saturating_sub(needed) > with.slack_bytes_max.max(occupied / 2);
-            if !is_wasteful || available < 2 * with.reserve + needed {
+            let needed = PAGES_PER_ROWS * self.rows_in_tree(tree, with.live)?;
+            let slack_max = if available < with.reserve { with.reserve / 16 } else { u64::MAX };
+            let is_wasteful =
+                before.saturating_sub(needed) > with.slack_bytes_max.min(slack_max).max(needed / WASTED_PART);
+            if !is_wasteful && with.renewal != Renewal::Rewrite || available < kept + needed {
                 // A checkpoint may have ended a copy.
                 let removed = disk.open(&aside(path)).map_or(Ok(()), |_| disk.remove(&aside(path)));
-                return removed.map(|()| done).map_err(EngineError::disk);
+                return removed.map(|()| Step::Done).map_err(EngineError::disk);
             }
             tree.rewrite = Some(Rewrite::begin(disk, path, self.0.sizes.cache_bytes, &self.0.failure)?);
             return Ok(Step::Rewrite);
         };
-        if available < with.reserve {
+        if available < with.reserve / 4 {
             drop(rewrite);
-            return disk.remove(&aside(path)).map(|()| done).map_err(EngineError::disk);
+            return disk.remove(&aside(path)).map(|()| Step::Done).map_err(EngineError::disk);
         }
         if rewrite.copy_part(&tree.database, (self.0.sizes.segment_bytes / REWRITE_PARTS).max(1))? {
             tree.rewrite = Some(rewrite);
@@ -159,11 +176,12 @@ impl Engine {
         let database = rewrite.finish(&tree.database)?;
         self.check()?;
         replace(disk, path)?;
-        let before = self.memory().tables();
-        let tables = Tables::open(&database, before.deferred.clone(), before.values.clone())?;
-        let old = std::mem::replace(&mut tree.database, database);
-        tree.retire(&before, Vec::new(), Some(old));
+        let after = occupied(disk, path)?;
+        log::info!(path = %path.display(), before, after, "compacted a file that was mostly free");
+        let old = self.memory().tables();
+        let tables = Tables::open(&database, old.deferred.clone(), old.values.clone())?;
+        tree.replace_file(&old, database, before);
         self.memory().flushed(tables, false);
-        Ok(Step::Done(0))
+        Ok(Step::Done)
     }
 }

@@ -1,7 +1,8 @@
 //! The files as flushes change them: redb's B-tree and the extents of long values. One flush runs at a time.
 
 use std::{
-    collections::VecDeque,
+    collections::BTreeMap,
+    ops::Range,
     path::Path,
     sync::{Arc, Weak},
 };
@@ -17,10 +18,11 @@ use super::{
     put_format,
     rewrite::Rewrite,
     runs::{self, RUNS},
+    slack::PAGES_PER_ROWS,
     values::{self, Values},
 };
 use crate::{
-    env::{Disk, File},
+    env::{DAMAGED, Disk, File},
     planted::{Bug, planted},
 };
 
@@ -32,23 +34,44 @@ pub(super) struct Tree {
     pub last_flush: u64,
     pub rewrite: Option<Rewrite>,
     values: Option<Arc<Values>>,
-    /// The oldest first.
-    retired: VecDeque<Retired>,
+    /// The bytes of redb's file for a byte of rows, when it was fullest. See [`super::slack`].
+    pub density: f64,
+    /// The number of the present state. Each flush makes a new one.
+    state: u64,
+    /// Earlier states that views may still have, by number.
+    old_states: BTreeMap<u64, Weak<Tables>>,
+    /// The offsets of free extents, each with the states that can see it.
+    old_extents: BTreeMap<u64, Range<u64>>,
+    old_files: Vec<OldFile>,
+    /// The first state of `database`.
+    file_since: u64,
 }
 
-/// A state that a flush has replaced, with the extents and the file that no later state needs.
-struct Retired {
-    tables: Weak<Tables>,
-    extents: Vec<u64>,
-    database: Option<Database>,
+/// A file that a rewrite has replaced. It keeps its space until it is closed.
+struct OldFile {
+    _database: Database,
+    bytes: u64,
+    states: Range<u64>,
 }
 
 impl Tree {
     /// A tree in format 11, and its state.
     pub fn plain(database: Database) -> Result<(Tree, Arc<Tables>), EngineError> {
         let tables = Tables::open(&database, Arc::default(), None)?;
-        let (extents, retired) = (Extents::default(), VecDeque::new());
-        Ok((Tree { database, extents, last_flush: 0, rewrite: None, values: None, retired }, tables))
+        let tree = Tree {
+            database,
+            extents: Extents::default(),
+            last_flush: 0,
+            rewrite: None,
+            values: None,
+            density: PAGES_PER_ROWS as f64,
+            state: 0,
+            old_states: BTreeMap::new(),
+            old_extents: BTreeMap::new(),
+            old_files: Vec::new(),
+            file_since: 0,
+        };
+        Ok((tree, tables))
     }
 
     /// Opens the long values and the deferred rows of format 12, for the redb file at `path`. Gives the state.
@@ -68,39 +91,67 @@ impl Tree {
         let read = self.database.begin_read().map_err(EngineError::disk)?;
         let (extents, gaps) = Extents::open(&read, length).map_err(EngineError::disk)?;
         if length < extents.end() {
-            return Err(error("it ends before its last value: the disk is damaged"));
+            return Err(error(&format!("it ends before its last value: {DAMAGED}")));
         }
         let (deferred, last_run) = runs::open(&read).map_err(EngineError::disk)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.extents = extents;
-        self.retired.push_back(Retired { tables: Weak::new(), extents: gaps, database: None });
+        self.old_extents.extend(gaps.into_iter().map(|offset| (offset, 0..0)));
         self.values = Some(Arc::new(Values::new(file, path, failure.clone())));
         Tables::open(&self.database, Arc::new(deferred), self.values.clone())
     }
 
-    /// `tables` are replaced. The extents and the file stay until no view has these tables or older ones.
-    pub fn retire(&mut self, tables: &Arc<Tables>, extents: Vec<u64>, database: Option<Database>) {
+    /// The number of the state that the flush under way will leave.
+    pub fn next_state(&self) -> u64 {
+        self.state + 1
+    }
+
+    /// `tables`, the present state, are replaced. The next state does not need these `extents`, which come with their
+    /// first states.
+    pub fn retire(&mut self, tables: &Arc<Tables>, extents: Vec<(u64, u64)>) {
         let tables = Arc::downgrade(tables);
         let tables = if planted(Bug::ReleaseUnderView) { Weak::new() } else { tables };
-        self.retired.push_back(Retired { tables, extents, database });
+        self.old_states.insert(self.state, tables);
+        self.state += 1;
+        self.old_extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.state)));
+    }
+
+    /// As [`Self::retire`], where `database` takes the place of a file of so many `bytes`.
+    pub fn replace_file(&mut self, tables: &Arc<Tables>, database: Database, bytes: u64) {
+        self.retire(tables, Vec::new());
+        let states = std::mem::replace(&mut self.file_since, self.state)..self.state;
+        self.old_files.push(OldFile { _database: std::mem::replace(&mut self.database, database), bytes, states });
+        self.density = PAGES_PER_ROWS as f64;
+    }
+
+    /// Bytes of the replaced files that views keep open.
+    pub fn bytes_of_old_files(&self) -> u64 {
+        self.old_files.iter().map(|file| file.bytes).sum()
     }
 
     /// Whether [`Self::release`] would give space back.
     pub fn can_release(&self) -> bool {
-        let mut unused = self.retired.iter().take_while(|retired| retired.tables.strong_count() == 0);
-        unused.any(|retired| !retired.extents.is_empty() || retired.database.is_some())
+        let mut states = self.old_extents.values().chain(self.old_files.iter().map(|file| &file.states));
+        states.any(|states| !is_viewed(&self.old_states, states))
     }
 
-    /// Gives the space back that no view needs. No flush may be under way: its extent is not listed yet.
+    /// Gives the space back that no view can see. No flush may be under way: its extent is not listed yet.
     pub fn release(&mut self) -> Result<(), EngineError> {
-        while let Some(retired) = self.retired.pop_front_if(|retired| retired.tables.strong_count() == 0) {
-            for offset in retired.extents.into_iter().rev() {
-                let values = self.values.as_ref().expect("only format 12 has extents");
-                self.extents.release(offset, values).map_err(EngineError::disk)?;
-            }
+        self.old_states.retain(|_, tables| tables.strong_count() > 0);
+        self.old_files.retain(|file| is_viewed(&self.old_states, &file.states));
+        let unseen = self.old_extents.extract_if(.., |_, states| !is_viewed(&self.old_states, states));
+        // The last one goes first, so that each can shorten the file.
+        for (offset, _) in unseen.collect::<Vec<_>>().into_iter().rev() {
+            let values = self.values.as_ref().expect("only format 12 has extents");
+            self.extents.release(offset, values).map_err(EngineError::disk)?;
         }
         Ok(())
     }
+}
+
+/// Whether a view has one of these states.
+fn is_viewed(old_states: &BTreeMap<u64, Weak<Tables>>, states: &Range<u64>) -> bool {
+    old_states.range(states.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }
 
 impl Engine {
@@ -122,12 +173,13 @@ impl Engine {
             put_format(&transaction, VALUES_FORMAT)?;
             Ok(transaction.commit()?)
         };
-        // It begins anew, in the new format.
+        // They begin anew, in the new format.
+        tree.rewrite = None;
         *self.under_way() = None;
         let raised = raise(&tree.database).map_err(EngineError::disk);
         let tables = raised.and_then(|()| tree.open_values(disk, path, &self.0.failure));
         let tables = tables.inspect_err(|error| self.fail(error))?;
-        tree.retire(&self.memory().tables(), Vec::new(), None);
+        tree.retire(&self.memory().tables(), Vec::new());
         self.memory().flushed(tables, false);
         Ok(())
     }
@@ -155,7 +207,7 @@ impl Engine {
         transaction.commit().map_err(EngineError::disk)?;
         let before = self.memory().tables();
         let tables = Tables::open(&tree.database, before.deferred.clone(), before.values.clone())?;
-        tree.retire(&before, Vec::new(), None);
+        tree.retire(&before, Vec::new());
         self.memory().flushed(tables, false);
         Ok(())
     }

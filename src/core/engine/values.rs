@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - a value is synced before redb has its place;
-//! - a place has the hash of key and value, so damage is noticed when the value is read;
+//! - a place has the hash of key and value, so [damage](super::damage) is noticed when the value is read;
 //! - a short value stands in redb as it is, as in format 11. It is escaped if it begins with [`TAG`], which no row of
 //!   a store in format 11 does.
 
@@ -20,11 +20,14 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes};
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{EngineError, Table, backend::Failure};
-use crate::env::File;
+pub(super) use super::place::Place;
+use super::{EngineError, Table, backend::Failure, place::START_BYTES};
+use crate::{
+    env::{DAMAGED, File},
+    types::brief,
+};
 
 /// The beginning of a place, and of an escaped value.
 const TAG: [u8; 2] = [0xff, 0];
@@ -32,8 +35,6 @@ const TAG: [u8; 2] = [0xff, 0];
 const ESCAPED: u8 = 0;
 /// Bytes of a record before its key.
 const HEAD_BYTES: usize = 1 + 4 + 4;
-/// The first bytes of a value, which its place repeats.
-const START_BYTES: usize = 10;
 
 /// The hash of a row.
 pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
@@ -72,19 +73,20 @@ pub(crate) struct Outline {
     pub hash: u64,
 }
 
-/// The place of a value in the file.
-#[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Place {
-    pub offset: u64,
-    pub bytes: u32,
-    hash: [u8; 8],
-    start: [u8; START_BYTES],
-}
-
 impl Place {
     /// Bytes of its record.
     pub fn record_bytes(&self, key: &[u8]) -> u64 {
         record_bytes(key, self.bytes as usize)
+    }
+
+    /// Whether `value` is the one that was written here.
+    pub fn is_of(&self, key: &[u8], value: &[u8]) -> bool {
+        row_hash(key, value).to_le_bytes() == self.hash
+    }
+
+    /// The offset of its record.
+    fn record_offset(&self, key: &[u8]) -> u64 {
+        self.offset - record_bytes(key, 0)
     }
 
     pub fn outline(&self) -> Outline {
@@ -172,17 +174,87 @@ impl Values {
     }
 
     /// The value of `key` at `place`.
-    pub fn read(&self, key: &[u8], place: &Place) -> Result<Bytes, EngineError> {
+    pub fn read(&self, table: Table, key: &[u8], place: &Place) -> Result<Bytes, EngineError> {
         let mut value = vec![0; place.bytes as usize];
-        if !self.file.read_cached_at(place.offset, &mut value).map_err(|error| self.fail(error))? {
-            self.failure.cold_values.fetch_add(1, Ordering::Relaxed);
-            self.file.read_at(place.offset, &mut value).map_err(|error| self.fail(error))?;
+        let is_readable = self.read_at(place.offset, &mut value)?;
+        if !is_readable || !place.is_of(key, &value) {
+            return Err(self.damaged(table, key, place));
         }
-        self.check(key, &value, place).map(|()| value.into())
+        Ok(value.into())
     }
 
-    /// Gives `take` the records of an extent, up to one with a damaged head. It reads them in pieces of `piece_bytes`,
-    /// or of one record.
+    /// As [`Self::read`], and lists the value as damaged if the bytes before it are. No client needs these, but a
+    /// collection cannot get past them.
+    pub fn read_record(&self, table: Table, key: &[u8], place: &Place) -> Result<Bytes, EngineError> {
+        let (offset, mut bytes) = (place.record_offset(key), vec![0; place.record_bytes(key) as usize]);
+        // A scrub must not make the node believe that its clients read cold rows.
+        let is_readable = self.is_readable(self.file.read_at(offset, &mut bytes))?;
+        let is_own =
+            |record: Record| (record.table, record.key, record.value.len()) == (table, key, place.bytes as usize);
+        let has_head = Record::first(&bytes, offset).is_ok_and(is_own);
+        let value = Bytes::from(bytes).slice((place.offset - offset) as usize..);
+        if !is_readable || !place.is_of(key, &value) {
+            return Err(self.damaged(table, key, place));
+        }
+        if !has_head {
+            self.damaged(table, key, place);
+        }
+        Ok(value)
+    }
+
+    /// False if the disk reports these bytes as damaged.
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> Result<bool, EngineError> {
+        let read = self.file.read_cached_at(offset, out).and_then(|is_cached| {
+            if is_cached {
+                return Ok(());
+            }
+            self.failure.cold_values.fetch_add(1, Ordering::Relaxed);
+            self.file.read_at(offset, out)
+        });
+        self.is_readable(read)
+    }
+
+    fn is_readable<T>(&self, read: io::Result<T>) -> Result<bool, EngineError> {
+        match read {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(false),
+            Err(error) => Err(self.fail(error)),
+        }
+    }
+
+    /// Lists the value at `place` as damaged, and gives the error for its reader.
+    pub fn damaged(&self, table: Table, key: &[u8], place: &Place) -> EngineError {
+        if table != Table::Data {
+            // No other replica has a staged row under this key.
+            return EngineError::Damaged(format!("{}: the staged value of {}", self.path.display(), brief(key)));
+        }
+        self.failure.damage.add(key, place);
+        EngineError::DamagedValue(Bytes::copy_from_slice(key))
+    }
+
+    /// Writes the record at `place` again, durably. Its neighbours in a sector are the same before and after, so a
+    /// power cut cannot harm them.
+    pub fn write_again(&self, key: &[u8], value: &[u8], place: &Place) -> Result<(), EngineError> {
+        let (offset, mut record) = (place.record_offset(key), Vec::new());
+        put_record(&mut record, offset, Table::Data, key, value);
+        self.file
+            .write_at(offset, &record)
+            .and_then(|()| self.file.sync())
+            .map_err(|error| self.fail(io::Error::other(format!("a value cannot be repaired: {error}: {DAMAGED}"))))
+    }
+
+    /// Gives the space of these bytes back to the disk. `end` is that of the last extent that is still needed.
+    pub fn release(&self, bytes: Range<u64>, end: u64) -> io::Result<()> {
+        self.failure.damage.forget(bytes.clone());
+        if end <= bytes.start {
+            self.file.set_len(end)
+        } else {
+            self.file.discard(bytes.start, bytes.end - bytes.start)
+        }
+    }
+
+    /// Gives `take` the records of an extent, up to one with a damaged head or sector. It reads them in pieces of
+    /// `piece_bytes`, or of one record.
     pub fn read_records(
         &self,
         mut extent: Range<u64>,
@@ -193,7 +265,9 @@ impl Values {
         while needed as u64 <= extent.end - extent.start {
             let offset = extent.start;
             piece.resize(needed.max(piece_bytes).min((extent.end - offset) as usize), 0);
-            self.file.read_at(offset, &mut piece).map_err(EngineError::disk)?;
+            if !self.is_readable(self.file.read_at(offset, &mut piece))? {
+                break;
+            }
             needed = loop {
                 match Record::first(&piece[(extent.start - offset) as usize..], extent.start) {
                     Ok(record) => {
@@ -210,21 +284,18 @@ impl Values {
     /// False if a read would wait for the disk.
     pub fn is_cached(&self, place: &Place) -> bool {
         let ends = [place.offset, place.offset + u64::from(place.bytes).saturating_sub(1)];
-        let is_cached = ends
-            .into_iter()
-            .all(|end| self.file.read_cached_at(end, &mut [0]).map_err(|error| self.fail(error)).unwrap_or(true));
+        let is_cached = ends.into_iter().all(|end| {
+            let read = self.file.read_cached_at(end, &mut [0]);
+            // The read of the value meets an error again, or the engine has kept it.
+            read.unwrap_or_else(|error| self.is_readable::<()>(Err(error)).is_err())
+        });
         self.failure.cold_values.fetch_add(u64::from(!is_cached), Ordering::Relaxed);
         is_cached
     }
 
-    /// Fails unless `value` is the one that was written at `place`.
-    pub fn check(&self, key: &[u8], value: &[u8], place: &Place) -> Result<(), EngineError> {
-        if row_hash(key, value).to_le_bytes() == place.hash {
-            return Ok(());
-        }
-        let (path, offset) = (self.path.display(), place.offset);
-        let why = format!("{path}: the value at byte {offset} is not what was written there: the disk is damaged");
-        Err(self.fail(io::Error::other(why)))
+    /// A scan has passed over a removed row.
+    pub fn count_passed_removal(&self) {
+        self.failure.passed_removals.fetch_add(1, Ordering::Relaxed);
     }
 
     fn fail(&self, error: io::Error) -> EngineError {

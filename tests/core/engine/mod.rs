@@ -1,7 +1,9 @@
 //! The engine: what is committed is there after opening again, and a batch reads as the map that it stands for.
 
+mod damage;
 mod heads;
 mod old_commands;
+mod space;
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -170,48 +172,7 @@ fn a_damaged_mark_of_the_layout_is_no_older_format() {
     drop(Engine::open(&disk, path).unwrap());
     disk.open(path).unwrap().write_at(8 + 4096, b"N").unwrap();
     let error = Engine::open(&disk, path).err().unwrap().to_string();
-    assert!(error.contains("store.redb") && error.contains("it is damaged"), "{error}");
-}
-
-#[test]
-fn a_file_that_is_mostly_free_shrinks_when_it_is_opened() {
-    let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
-    let engine = Engine::open(&disk, path).unwrap();
-    let keys = || (0..200u8).map(|key| vec![key]);
-    let mut batch = Batch::new(engine.view());
-    keys().for_each(|key| batch.put(Table::Data, key, Bytes::from(vec![1; 20_000])));
-    engine.commit(batch).unwrap();
-    drop(engine);
-
-    let length = || disk.open(path).unwrap().len().unwrap();
-    let full = length();
-    let (engine, compaction) = Engine::open_compact(&disk, path, 1, &Sizes::default(), |_| Ok(0)).unwrap();
-    assert_eq!((compaction, length()), (None, full), "most of it is in use");
-    let mut batch = Batch::new(engine.view());
-    keys().take(190).for_each(|key| batch.delete(Table::Data, key));
-    engine.commit(batch).unwrap();
-    drop(engine);
-
-    // redb gives back what is free at the end of a file when it closes it, and nothing else.
-    let holed = length();
-    println!("{full} bytes in use, {holed} after the rows were deleted");
-    let (engine, compaction) = Engine::open_compact(&disk, path, holed, &Sizes::default(), |_| Ok(0)).unwrap();
-    assert_eq!(compaction, None, "no more is free than the limit");
-    drop(engine);
-    let (engine, compaction) = Engine::open_compact(&disk, path, 1, &Sizes::default(), |_| Ok(holed / 2 + 1)).unwrap();
-    assert_eq!((compaction, engine.free_pages()), (None, 0), "it was not counted, since too much is in use anyway");
-    drop(engine);
-    let (engine, compaction) = Engine::open_compact(&disk, path, holed / 2, &Sizes::default(), |_| Ok(0)).unwrap();
-    let compaction = compaction.unwrap();
-    assert!(compaction.after < holed / 4 && compaction.after == length(), "{holed} bytes: {compaction:?}");
-    let rows = engine.view().scan(Table::Data, &[], &[]).unwrap().count();
-    assert_eq!(rows, 10);
-    drop(engine);
-    assert_eq!(
-        Engine::open_compact(&disk, path, 1, &Sizes::default(), |_| Ok(0)).unwrap().1,
-        None,
-        "there is nothing left to give back"
-    );
+    assert!(error.contains("store.redb") && error.contains("is damaged"), "{error}");
 }
 
 proptest! {

@@ -28,7 +28,7 @@ use crate::{
         layers::{self, Layer},
         record,
     },
-    env::{Disk, File},
+    env::{DAMAGED, Disk, File},
 };
 
 /// The first bytes of a file without checksums.
@@ -127,7 +127,7 @@ fn attach<F: File>(file: F, path: &Path) -> Result<(Database, u64), EngineError>
         Ok((database, format))
     };
     open().map_err(|why: EngineError| {
-        let causes = "it is damaged, or no data file of this or an older build";
+        let causes = format!("it is no data file of this or an older build, or {DAMAGED}");
         EngineError::Disk(format!("{} cannot be opened: {causes}: {why}", path.display()))
     })
 }

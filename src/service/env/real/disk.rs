@@ -9,13 +9,15 @@ use std::{
     sync::LazyLock,
 };
 
+use rustix::io::Errno;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::JoinHandle,
 };
 
+use super::cache_guess::CacheGuess;
 use crate::{
-    env::{Disk, File, Lock, Space},
+    env::{DAMAGED, Disk, File, Lock, Space},
     log,
 };
 
@@ -57,6 +59,7 @@ impl RealDisk {
 pub struct RealFile {
     file: fs::File,
     path: PathBuf,
+    cache: CacheGuess,
 }
 
 /// The operating system frees the lock when the file is closed, or when the process dies.
@@ -191,18 +194,28 @@ impl File for RealFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(out, offset).map_err(|error| named("read", &self.path, error))
+        self.cache.timed(out.len(), || self.file.read_exact_at(out, offset)).map_err(|error| {
+            // A disk reports a bad sector so, and a file system with checksums a wrong one.
+            if matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG)) {
+                let why = format!("cannot read {}: {error}: {DAMAGED}", self.path.display());
+                return io::Error::new(io::ErrorKind::InvalidData, why);
+            }
+            named("read", &self.path, error)
+        })
     }
 
     #[cfg(target_os = "linux")]
     fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
-        use rustix::io::{Errno, ReadWriteFlags, preadv2};
-        match preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
-            Ok(read) => Ok(read == out.len()),
-            Err(Errno::AGAIN) => Ok(false),
-            // Some file systems cannot tell.
-            Err(_) => self.read_at(offset, out).map(|()| true),
+        use rustix::io::{ReadWriteFlags, preadv2};
+        if !self.cache.is_needed() {
+            match preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
+                Ok(read) => return Ok(read == out.len()),
+                Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.cache.set_needed(),
+                // The read that waits meets any other error again.
+                Err(_) => return Ok(false),
+            }
         }
+        if self.cache.is_cold() { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
     }
 
     /// Linux caches what it reads ahead in large units, with the cost that [`WRITE_BYTES_MAX`] avoids.
@@ -214,10 +227,7 @@ impl File for RealFile {
 
     #[cfg(target_os = "linux")]
     fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        use rustix::{
-            fs::{FallocateFlags, fallocate},
-            io::Errno,
-        };
+        use rustix::fs::{FallocateFlags, fallocate};
         match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes) {
             // A hole needs space for its record, and not all file systems have holes.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => Ok(()),
@@ -244,7 +254,7 @@ impl File for RealFile {
 
 pub(super) fn open(options: &OpenOptions, path: &Path) -> io::Result<RealFile> {
     let file = options.open(path).map_err(|error| named("open", path, error))?;
-    Ok(RealFile { file, path: path.to_owned() })
+    Ok(RealFile { file, path: path.to_owned(), cache: CacheGuess::default() })
 }
 
 fn name(entry: &fs::DirEntry) -> io::Result<String> {

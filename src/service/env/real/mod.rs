@@ -3,6 +3,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the real world")]
 
+mod cache_guess;
 mod disk;
 pub mod links;
 mod protected;

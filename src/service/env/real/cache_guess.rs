@@ -1,0 +1,72 @@
+//! Guesses whether a read would wait for the disk, on a file system that cannot tell. overlayfs, which a container's
+//! own folders have, lacks `RWF_NOWAIT`. The guess follows the times of the last reads of the file.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+/// A read from memory takes less than this, and a nanosecond for each byte.
+const CACHED_MAX: Duration = Duration::from_micros(60);
+/// After a slow read the file counts as cold until so many reads in a row were quick.
+const QUICK_READS: u32 = 64;
+
+/// The guess for one file.
+#[derive(Debug, Default)]
+pub(super) struct CacheGuess {
+    is_needed: AtomicBool,
+    /// Quick reads that are missing for a warm file.
+    cold_for: AtomicU32,
+}
+
+impl CacheGuess {
+    pub fn is_needed(&self) -> bool {
+        self.is_needed.load(Relaxed)
+    }
+
+    /// The file system cannot tell.
+    pub fn set_needed(&self) {
+        self.is_needed.store(true, Relaxed);
+    }
+
+    pub fn is_cold(&self) -> bool {
+        self.cold_for.load(Relaxed) > 0
+    }
+
+    /// Runs a `read` of so many bytes.
+    #[allow(clippy::disallowed_methods, reason = "it measures a system call of the real disk")]
+    pub fn timed<T>(&self, bytes: usize, read: impl FnOnce() -> T) -> T {
+        if !self.is_needed() {
+            return read();
+        }
+        let began = Instant::now();
+        let result = read();
+        self.note(bytes, began.elapsed());
+        result
+    }
+
+    fn note(&self, bytes: usize, took: Duration) {
+        if took > CACHED_MAX + Duration::from_nanos(bytes as u64) {
+            self.cold_for.store(QUICK_READS, Relaxed);
+        } else {
+            let _ = self.cold_for.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_read_makes_the_file_cold_until_many_were_quick() {
+        let (guess, micros) = (CacheGuess::default(), Duration::from_micros);
+        guess.note(1 << 20, micros(500));
+        assert!(!guess.is_cold(), "a long value takes its time from memory too");
+        guess.note(4096, micros(500));
+        (1..QUICK_READS).for_each(|_| guess.note(4096, micros(2)));
+        assert!(guess.is_cold());
+        guess.note(4096, micros(2));
+        assert!(!guess.is_cold());
+    }
+}

@@ -1,0 +1,121 @@
+//! The slack of an engine, and the space that it gives back.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use matrixkv::{
+    engine::{Batch, Engine, Live, Reclaimer, Sizes, Table},
+    env::{Disk, File, MemoryDisk},
+};
+
+use super::FILE;
+
+const VALUES: &str = "/data/store.values";
+const SLACK_MAX: u64 = 256 << 10;
+
+pub(super) fn raised(disk: &MemoryDisk) -> Engine {
+    let sizes = Sizes { segment_bytes: 256 << 10, segment_rows: 8192, ..Sizes::default() };
+    let engine = Engine::open_with(disk, Path::new(FILE), &sizes).unwrap();
+    engine.allow_heads(disk, Path::new(FILE)).unwrap();
+    engine
+}
+
+pub(super) fn key(number: u32) -> Vec<u8> {
+    format!("key/{number:06}").into()
+}
+
+/// Writes `value` to these keys of `table`, or deletes them.
+pub(super) fn change(engine: &Engine, table: Table, keys: std::ops::Range<u32>, value: Option<&[u8]>) {
+    for keys in keys.collect::<Vec<_>>().chunks(50) {
+        let mut batch = Batch::new(engine.view());
+        for key in keys.iter().copied().map(key) {
+            match value {
+                Some(value) => batch.put(table, key, Bytes::copy_from_slice(value)),
+                None => batch.delete(table, key),
+            }
+        }
+        engine.commit(batch).unwrap();
+        while engine.flush().unwrap() {}
+    }
+}
+
+/// Looks as a node does in so many seconds. Gives the last slack, and the number of shrinkings.
+pub(super) fn reclaim(
+    reclaimer: &mut Reclaimer,
+    engine: &Engine,
+    disk: &MemoryDisk,
+    live: Live,
+    seconds: u32,
+) -> (u64, u32) {
+    let (mut slack, mut shrinkings) = (0, 0);
+    for _ in 0..seconds {
+        let due;
+        (slack, due) = reclaimer.look(engine, disk, Path::new(FILE), Some(live)).unwrap();
+        let Some(mut shrinking) = due else { continue };
+        while !shrinking.is_done() {
+            while engine.flush().unwrap() {}
+            shrinking = engine.shrink(disk, Path::new(FILE), shrinking).unwrap();
+        }
+        engine.release().unwrap();
+        reclaimer.has_shrunk(&shrinking);
+        shrinkings += 1;
+    }
+    (slack, shrinkings)
+}
+
+fn length(disk: &MemoryDisk, file: &str) -> u64 {
+    disk.open(Path::new(file)).unwrap().len().unwrap()
+}
+
+#[test]
+fn the_space_of_a_log_returns_though_no_row_was_deleted() {
+    let (disk, mut reclaimer) = (MemoryDisk::default(), Reclaimer::new(SLACK_MAX, 0));
+    let engine = raised(&disk);
+    change(&engine, Table::Log, 0..2000, Some(&[1; 10_000]));
+    let (full, kept) = (length(&disk, FILE), Live { rows: 0, logs: 2000 * 10_000 });
+    assert_eq!(reclaim(&mut reclaimer, &engine, &disk, kept, 6).1, 0, "all of the file is in use");
+    change(&engine, Table::Log, 0..1990, None);
+    let (_, shrinkings) = reclaim(&mut reclaimer, &engine, &disk, Live { rows: 0, logs: 10 * 10_000 }, 20);
+    assert!(length(&disk, FILE) < full / 8, "{} of {full} bytes are left", length(&disk, FILE));
+    assert_eq!(shrinkings, 1, "a second one would gain nothing");
+    assert_eq!(engine.view().scan(Table::Log, &[], &[]).unwrap().count(), 10);
+}
+
+/// This disk has no holes.
+#[test]
+fn free_extents_count_as_slack() {
+    let (disk, mut reclaimer) = (MemoryDisk::default(), Reclaimer::new(SLACK_MAX, 0));
+    let engine = raised(&disk);
+    change(&engine, Table::Data, 0..4000, Some(&[1; 4000]));
+    change(&engine, Table::Data, 0..3600, None);
+    let (slack, _) = reclaim(&mut reclaimer, &engine, &disk, Live { rows: 400 * 4010, logs: 0 }, 10);
+    assert!(slack > 3000 * 4000 && length(&disk, VALUES) > slack - length(&disk, FILE), "{slack} bytes");
+}
+
+#[test]
+fn an_open_view_keeps_only_the_values_that_it_can_see() {
+    let disk = MemoryDisk::default();
+    let engine = raised(&disk);
+    change(&engine, Table::Data, 0..250, Some(&[0; 4000]));
+    let view = engine.view();
+    (1..30).for_each(|round| change(&engine, Table::Data, 0..250, Some(&[round; 4000])));
+    assert!(length(&disk, VALUES) < 6_000_000, "{} bytes for 1 MB of values", length(&disk, VALUES));
+    assert!(view.scan(Table::Data, &[], &[]).unwrap().all(|row| row.unwrap().1 == [0; 4000][..]));
+}
+
+#[test]
+fn removed_rows_are_flushed_when_the_engine_is_idle_or_scans_pass_them() {
+    for has_scans in [false, true] {
+        let (disk, mut reclaimer) = (MemoryDisk::default(), Reclaimer::new(u64::MAX, 0));
+        let engine = raised(&disk);
+        change(&engine, Table::Data, 0..4000, Some(b"job"));
+        change(&engine, Table::Data, 0..2000, None);
+        let scan = || drop(engine.view().scan(Table::Data, &[], &[]).unwrap().next());
+        (0..if has_scans { 100 } else { 0 }).for_each(|_| scan());
+        let live = Live { rows: 2000 * 13, logs: 0 };
+        assert_eq!(reclaim(&mut reclaimer, &engine, &disk, live, 1).1, u32::from(has_scans));
+        assert_eq!(reclaim(&mut reclaimer, &engine, &disk, live, 10).1, u32::from(!has_scans));
+        (0..100).for_each(|_| scan());
+        assert_eq!(reclaim(&mut reclaimer, &engine, &disk, live, 10).1, 0, "scans still pass removed rows");
+    }
+}
