@@ -389,6 +389,12 @@ bugs! {
     OutrunFlush = "outrun-flush",
     /// A commit that overtakes a flush collects no garbage in its place.
     CheckpointKeepsGarbage = "checkpoint-keeps-garbage",
+    /// A node finds damaged values, and leaves them so.
+    NeverRepair = "never-repair",
+    /// A node gives its damaged files up, whether or not the cluster can do without them.
+    LeaveWithoutAsking = "leave-without-asking",
+    /// A replica keeps the changes of an entry that has met a damaged value, and applies the entry again.
+    KeepHalfAnEntry = "keep-half-an-entry",
 }
 
 /// Whether this build can plant bugs.

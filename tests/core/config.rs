@@ -93,6 +93,7 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("limits.reads-pending-max", "1"),
     ("limits.journal-bytes-max", r#""64KB""#),
     ("limits.file-slack-max", r#""1MB""#),
+    ("limits.scrub-interval", r#""1d""#),
     ("limits.memory-max", r#""64MB""#),
     ("limits.disk-stall-max", r#""1s""#),
     ("limits.disk-reserve", r#""0B""#),

@@ -8,15 +8,15 @@ use super::{code, files};
 const RAW_ACCESS: [&str; 4] = ["Table::Data", "Head::scan(", "Head::read(", "Row::decode("];
 
 /// The files that may have such code. None of them but the guard answers a read.
-const UNGUARDED: [&str; 18] = [
+const UNGUARDED: [&str; 23] = [
     "shard/guard.rs",
     // They apply commands.
+    "shard/damage.rs",
     "shard/deletion.rs",
     "shard/head.rs",
     "shard/kv.rs",
     "shard/machine.rs",
     "shard/merge.rs",
-    "shard/write.rs",
     // They copy, count or erase rows as they are.
     "store/change/drive.rs",
     "store/change/merge.rs",
@@ -28,7 +28,13 @@ const UNGUARDED: [&str; 18] = [
     // They look for TTLs, and prefetch.
     "store/lifetimes/mod.rs",
     "store/rows_needed.rs",
+    // They find and repair damage. A copy goes to another store, and is taken by its hash.
+    "store/change/last_copies.rs",
+    "store/scrub.rs",
+    "node/disk_state.rs",
+    "node/repair.rs",
     // They read a stopped store.
+    "store/inspect/gaps.rs",
     "store/inspect/mod.rs",
     "store/inspect/rescue.rs",
 ];

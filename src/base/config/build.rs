@@ -155,6 +155,7 @@ fn limits(settings: &Settings) -> Limits {
         reads_pending_max: settings.count("limits.reads-pending-max"),
         journal_bytes_max: settings.count("limits.journal-bytes-max"),
         file_slack_max: settings.number("limits.file-slack-max"),
+        scrub_interval: settings.duration("limits.scrub-interval"),
         disk_stall_max: settings.duration("limits.disk-stall-max"),
         disk_reserve: settings.number("limits.disk-reserve"),
         memory_max: settings.is_given("limits.memory-max").then(|| settings.number("limits.memory-max")),

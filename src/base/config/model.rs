@@ -145,6 +145,8 @@ pub struct Limits {
     pub reads_pending_max: usize,
     pub journal_bytes_max: usize,
     pub file_slack_max: u64,
+    /// Zero turns the slow scrub off.
+    pub scrub_interval: Duration,
     pub disk_stall_max: Duration,
     pub disk_reserve: u64,
     pub memory_max: Option<u64>,

@@ -49,8 +49,12 @@ impl ClusterVersion {
     /// `wire::Body::AskAddresses`, and data format 13.
     pub const SESSIONS: ClusterVersion = ClusterVersion(12);
 
+    /// Repairs of damage: `wire::DiskRequest`, followers that ask for a snapshot, and the rows and files that remember
+    /// damage and scrubs.
+    pub const REPAIRS: ClusterVersion = ClusterVersion(13);
+
     /// The newest version that this build knows.
-    pub const BUILD: ClusterVersion = ClusterVersion::SESSIONS;
+    pub const BUILD: ClusterVersion = ClusterVersion::REPAIRS;
 }
 
 impl Default for ClusterVersion {

@@ -234,9 +234,25 @@ pub enum Refusal {
     KeyIsBusy(String),
     /// A transaction has held the key for as long as the request could wait.
     Held,
+    /// No replica has a sound copy of a value that the request needs. Since
+    /// [`crate::types::ClusterVersion::REPAIRS`].
+    Lost(String),
 }
 
+/// Begins the text of a refusal for a full disk, in all releases.
+const DISK_FULL: &str = "the disk of ";
+
 impl Refusal {
+    /// The disk of `store` has only so many bytes `available`.
+    pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
+        Refusal::Overloaded(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))
+    }
+
+    /// Whether it is one of [`Self::disk_full`].
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Refusal::Overloaded(why) if why.starts_with(DISK_FULL))
+    }
+
     /// The routes in this refusal.
     pub fn routes(&self) -> &[ShardRoute] {
         match self {
@@ -256,7 +272,7 @@ impl std::fmt::Display for Refusal {
             Refusal::Overloaded(why) => write!(f, "overloaded: {why}"),
             Refusal::Unavailable(why) => write!(f, "not available: {why}"),
             Refusal::Invalid(why) => write!(f, "{why}"),
-            Refusal::KeyIsBusy(why) => f.write_str(why),
+            Refusal::KeyIsBusy(why) | Refusal::Lost(why) => f.write_str(why),
             Refusal::Held => f.write_str("a transaction holds the key"),
             Refusal::Panicked(why) => write!(f, "the read panicked; this is a bug, please report it: {why}"),
         }

@@ -12,6 +12,7 @@ mod codec;
 mod confirm;
 mod cut;
 mod data;
+mod disk;
 mod edit;
 mod forward;
 mod health;
@@ -39,6 +40,7 @@ pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes}
 pub use confirm::{ConfirmStep, Confirmation};
 pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
 pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal};
+pub use disk::{DiskReply, DiskReport, DiskRequest, Fate, ReplicaHashes, Verification};
 pub use edit::{Edit, number};
 pub use forward::{Forward, Forwarded};
 pub use health::{Health, Oversight, Problem, Severity};
@@ -234,6 +236,8 @@ pub enum Request {
     /// To a store: whether it knows of the run of a node that a watch token names. Since
     /// [`crate::types::ClusterVersion::SESSIONS`].
     KnowsIssuer(u64),
+    /// To a store: a question about its disk. Since [`crate::types::ClusterVersion::REPAIRS`].
+    Disk(DiskRequest),
 }
 
 impl From<Forwarded> for Request {
@@ -292,4 +296,6 @@ pub enum Response {
     ScanCursor(Option<Bytes>),
     /// To [`Request::KnowsIssuer`].
     KnowsIssuer(bool),
+    /// To [`Request::Disk`].
+    Disk(DiskReply),
 }

@@ -45,6 +45,7 @@ impl Body {
                 | Request::KnowsIssuer(_)
                 | Request::ScanCursor(_)
                 | Request::Works(_)
+                | Request::Disk(_)
                 | Request::LongHolds => true,
                 Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
                 Request::Cut(..) => true,
@@ -52,7 +53,7 @@ impl Body {
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
-                Response::Data(_) => true,
+                Response::Data(_) | Response::Disk(_) => true,
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     config::ClusterSettings,
     types::{KeyRange, ShardId, StoreId, brief},
-    wire::{Health, HotKey, LongHold, Problem, Severity, StoreInfo},
+    wire::{DiskReport, Health, HotKey, LongHold, Problem, Severity, StoreInfo},
 };
 
 /// Of a longer key only the ends are shown.
@@ -104,6 +104,17 @@ impl Diagnosis {
     /// The stores that have not answered.
     pub fn silent_stores(&self) -> impl Iterator<Item = StoreId> {
         self.call.stores.keys().copied().filter(|store| !self.call.answers(*store))
+    }
+
+    /// The reports on the disks.
+    pub fn disks(&self) -> impl Iterator<Item = &DiskReport> {
+        self.call.disks.values()
+    }
+
+    /// The stores that count as in service, and have sent no such report.
+    pub fn stores_without_disk_report(&self) -> impl Iterator<Item = StoreId> {
+        let is_unknown = |store: &StoreId| self.call.answers(*store) && !self.call.disks.contains_key(store);
+        self.call.stores.keys().copied().filter(is_unknown)
     }
 
     /// The bytes of keys and values in each shard whose leader has answered.

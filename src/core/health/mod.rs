@@ -5,6 +5,7 @@
 //! `ctl status`, `ctl settled`, the console and the metrics all show that diagnosis.
 
 mod diagnosis;
+mod disks;
 mod nodes;
 mod roll_call;
 mod shards;

@@ -27,6 +27,7 @@ impl RollCall {
         problems.extend(self.unheard(shards));
         problems.extend(self.members_apart(&nodes));
         problems.extend(nodes.iter().filter_map(|node| certificate(node)));
+        problems.extend(self.damage());
         problems.extend(self.single_points());
         problems.extend(protected(&nodes));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {

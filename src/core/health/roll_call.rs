@@ -6,7 +6,7 @@ use super::Leader;
 use crate::{
     config::ClusterSettings,
     types::{ShardRoute, StoreId},
-    wire::{Checkup, MemberInfo, StoreCheckup, StoreInfo},
+    wire::{Checkup, DiskReport, MemberInfo, StoreCheckup, StoreInfo},
 };
 
 /// The answer from the address of a store.
@@ -47,6 +47,8 @@ pub struct RollCall {
     pub routes: Vec<ShardRoute>,
     /// The addresses that the asking node cannot reach, each with the cause.
     pub unreachable: Vec<(String, String)>,
+    /// The reports of the stores on their disks. A cluster with older builds has none.
+    pub disks: BTreeMap<StoreId, DiskReport>,
 }
 
 impl RollCall {

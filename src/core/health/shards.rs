@@ -100,7 +100,9 @@ impl RollCall {
         let is_unasked = |peer: &Peer| self.checkup(peer.store).is_none() && !is_lost(peer);
         let has_leader = leader.is_some() || shard.voters().any(is_unasked) && !shard.voters().any(is_leaderless);
         let follows = |peer: &Peer| {
-            !is_leaderless(peer) && leader.is_none_or(|heartbeat| heartbeat.caught_up.contains(&peer.replica))
+            !is_leaderless(peer)
+                && self.can_follow(peer.store, shard.id)
+                && leader.is_none_or(|heartbeat| heartbeat.caught_up.contains(&peer.replica))
         };
         let missing = shard.voters().filter(|peer| !self.answers(peer.store) || is_lost(peer) || !follows(peer));
         Seen {
@@ -153,6 +155,7 @@ mod tests {
             members: Vec::new(),
             routes: Vec::new(),
             unreachable: Vec::new(),
+            disks: BTreeMap::new(),
         }
     }
 

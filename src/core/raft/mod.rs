@@ -52,6 +52,16 @@ pub trait Machine: Sized + Send + 'static {
     /// Applies a committed command. The result depends on nothing but the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
 
+    /// Takes back the commands since it had this `row`. Only a machine with long values needs it.
+    fn roll_back(&mut self, _row: &[u8]) -> Result<(), EngineError> {
+        unreachable!("it has no long values")
+    }
+
+    /// Removes the row of `key`, which no replica can read. This is no command, see [`Group::discard`].
+    fn discard(&mut self, _key: &[u8], _batch: &mut Batch) -> Result<(), EngineError> {
+        unreachable!("it has no long values")
+    }
+
     /// The shard whose keys this encoded command would add to the machine. The group applies it only after
     /// [`Group::grant_claim`].
     fn claim(&self, _command: &[u8]) -> Option<Shard> {

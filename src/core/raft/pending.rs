@@ -41,16 +41,19 @@ impl Proposals {
         assert!(before.is_none(), "two proposals at index {index}");
     }
 
-    /// Takes out the proposals of the entry at `index`. If it has another term, it has overwritten the
-    /// entry that was proposed here. That one can never be committed, so its proposals are refused.
-    pub fn take<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) -> Vec<Token> {
-        let Some((proposed, tokens)) = self.in_log.remove(&index) else { return Vec::new() };
+    /// The proposals in the entry with this index and term.
+    pub fn of(&self, index: u64, term: u64) -> &[Token] {
+        self.in_log.get(&index).filter(|(proposed, _)| *proposed == term).map_or(&[], |(_, tokens)| tokens)
+    }
+
+    /// The entry at `index` is applied. If it has another term, it has overwritten the entry that was proposed here.
+    /// That one can never be committed, so its proposals are refused.
+    pub fn end<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, Outcome<R>)>) {
+        let Some((proposed, tokens)) = self.in_log.remove(&index) else { return };
         self.waiting -= tokens.len();
-        if proposed == term {
-            return tokens;
+        if proposed != term {
+            outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::NotLeader))));
         }
-        outcomes.extend(tokens.into_iter().map(|token| (token, Outcome::Refused(Refused::NotLeader))));
-        Vec::new()
     }
 
     /// Leadership is over. The next leader may still commit proposals that are in the log; the others never happen.

@@ -133,7 +133,11 @@ impl<'a> ShardView<'a> {
         let shard_end = Bytes::from(own.end.clone());
         let (mut last, mut bytes) = (None, 0);
         for row in self.view.scan(Table::Data, &range.start, end)? {
-            let (key, stored) = row?;
+            let (key, stored) = match row {
+                // The page may be full without that row.
+                Err(EngineError::DamagedValue(key)) if last.is_some() => return Ok(Ok((Some(key), shard_end))),
+                row => row?,
+            };
             let key = Bytes::from(key);
             let is_in_order = last.as_ref().map_or(range.start <= key, |last| *last < key);
             assert!(is_in_order && own.contains(&key), "{}: a scan finds a key out of its order or range", self.shard);

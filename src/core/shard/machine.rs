@@ -47,6 +47,15 @@ impl Machine for KvMachine {
         }
     }
 
+    fn roll_back(&mut self, row: &[u8]) -> Result<(), EngineError> {
+        self.return_to(decode(row)?);
+        Ok(())
+    }
+
+    fn discard(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
+        self.discard_row(key, batch)
+    }
+
     #[inline]
     fn claim(&self, command: &[u8]) -> Option<Shard> {
         if !legacy::is_absorb(command) {

@@ -10,6 +10,7 @@
 
 mod command;
 mod commits;
+mod damage;
 mod deletion;
 mod guard;
 mod head;
@@ -32,6 +33,7 @@ mod write;
 mod writes;
 
 pub use command::{Command, Proposal, Reply, Transacted};
+pub use damage::readable_version;
 pub(crate) use guard::{Current, OVERDUE_MILLIS, Pinned, Since};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use head::Head;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Content, KvMachine, Proposal, Reply, Row, kv::Stored};
+use super::{Content, KvMachine, Proposal, Reply, Row, Sums, kv::Stored};
 use crate::{
     engine::{Batch, EngineError},
     planted::{Bug, planted},
@@ -94,10 +94,14 @@ impl KvMachine {
         self.learn_time(time);
         let mut left = Vec::new();
         for key in keys {
-            let Some(bytes) = self.read_row(&key, batch)?.filter(|_| self.shard.range.contains(&key)) else {
+            let (mut before, sums) = self.old_row(&key, false, batch)?;
+            if sums == Sums::default() || !self.shard.range.contains(&key) {
                 continue;
-            };
-            let before = Row::decode(&bytes)?;
+            }
+            // Only a row that forgets write ids is written again with its value.
+            if !before.writes.is_empty() {
+                before = self.old_row(&key, true, batch)?.0;
+            }
             let is_held = before.hold.is_some();
             let is_held = if planted(Bug::ExpireHeld) { false } else { is_held };
             // The release of the key tells the leader again when it is due.
@@ -122,7 +126,7 @@ impl KvMachine {
             left.extend(row.due().map(|due| (key.clone(), due)));
             // A row that kept its old writes would stay due, and each new leader would propose it again.
             if row != before {
-                let stored = Stored::new(&key, Some(&bytes), before.content.as_ref());
+                let stored = Stored::with_sums(sums, before.content.as_ref());
                 self.replace(key, stored, &row, Cause::Expiry, batch);
             }
         }

@@ -2,78 +2,87 @@
 //! that, while there is space for votes, membership changes and deletions. Reads go on.
 //!
 //! A leader's store refuses the writes, and Prophet moves its leaderships to stores with more space. Below half of the
-//! reserve a store also refuses deletions, and drops entries and snapshots of leaders as if the network had lost them.
-//! So a full follower stops nothing while a majority has space.
+//! reserve a store also refuses deletions, and drops entries of leaders as if the network had lost them. So a full
+//! follower stops nothing while a majority has space. It misses the deletions too, so it asks for snapshots, and takes
+//! those that are smaller than its replicas.
 //!
-//! redb reuses the pages of deleted rows, but never returns them to the disk. So the data file can take as many bytes
-//! of rows as it ever held without growing, and that counts as free space. (redb could count its free pages, but it
-//! would read the whole file, and its view would keep freed pages from being reused meanwhile.)
-//! The driver flushes rows early while the disk is short, because pages are free only when redb knows the deletions.
+//! The [slack](crate::engine::Reclaimer) of the data files counts as free space. A pinned view keeps its part of the
+//! slack from being used, so it is ended before clients' writes are refused for it.
 //!
 //! Limits:
-//! - that count is an estimate: scattered deletions leave half-full pages, and a large value needs adjacent ones. So
+//! - the slack is an estimate: scattered deletions leave half-full pages, and a long value cannot use redb's pages. So
 //!   clients may use it only while the disk itself has five eighths of the reserve free. With a higher limit deletions
 //!   could free nothing, since rows that waited in memory when the disk became short may take a quarter of the reserve;
-//! - pages that were free before the node started count only if the disk was nearly full at that start. Otherwise they
-//!   are not counted, since each start would take as long as reading the file;
 //! - free space does not show the rows that wait in memory for the next flush: up to two segments of the journal, and a
 //!   page or two for each row. The reserve must be larger than that.
+
+use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::Store;
 use crate::{
-    engine::{EngineError, Table, View},
+    engine::Live,
     log,
     probe::probe,
-    raft::GroupRow,
+    raft::Group,
     shard::KvMachine,
-    wire::{Op, RangeOp, Refusal, decode},
+    types::{ClusterVersion, ShardId},
+    wire::{Op, RaftMessage, RangeOp, Refusal, decode},
 };
 
+/// A follower that drops entries asks for a snapshot of a shard once in so many election time-outs. Each question costs
+/// its leader a chunk.
+const ASK_AFTER_ELECTIONS: u64 = 3;
+/// Views are ended if they keep this part of the reserve, while the disk has less than twice that part beyond it.
+const PINNED_PART: u64 = 8;
+
 /// Free space in bytes. All is zero until the disk was measured.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct DiskSpace {
     pub capacity: u64,
     /// Free bytes of the disk.
     available: u64,
-    /// Bytes of all rows.
-    held: u64,
-    /// The most bytes of rows that the data file ever held.
-    paged: u64,
+    /// The slack of the data files.
+    slack: u64,
+    /// The least slack since no view was pinned. The rest is the cost of the views.
+    slack_without_views: u64,
+    live: Live,
     /// Whether clients' writes are refused.
     is_full: bool,
+    /// The shards whose entries were dropped, each with the tick at which its replica asks for a snapshot.
+    starved: BTreeMap<ShardId, u64>,
 }
 
 impl DiskSpace {
-    /// Free bytes of the disk, and of the data file if clients may use them.
-    fn free(self, reserve: u64) -> u64 {
+    /// Free bytes of the disk, if it was measured.
+    pub fn available(&self) -> Option<u64> {
+        (self.capacity > 0).then_some(self.available)
+    }
+
+    /// Free bytes of the disk, and of the data files if clients may use them.
+    fn free(&self, reserve: u64) -> u64 {
         let is_low = self.available < reserve / 8 * 5;
-        self.available + if is_low { 0 } else { self.paged - self.held }
+        self.available + if is_low { 0 } else { self.slack }
     }
 
     /// Bytes that clients may still write; zero while their writes are refused.
-    pub fn beyond(self, reserve: u64) -> u64 {
+    pub fn beyond(&self, reserve: u64) -> u64 {
         if self.is_full { 0 } else { self.free(reserve).saturating_sub(reserve) }
     }
 
     /// Whether clients' writes must be refused. Once they are, a little more must be free to take them again: otherwise
     /// the store would lose its leaderships with every few rows.
-    fn is_short(self, reserve: u64) -> bool {
+    fn is_short(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
         self.capacity > 0 && self.free(reserve) < enough
     }
-}
 
-/// Bytes of the rows of all replicas in `view` whose own row can be read.
-pub fn bytes_held(view: &View) -> Result<u64, EngineError> {
-    let mut bytes = 0;
-    for row in view.scan(Table::Group, &[], &[])? {
-        let group = decode::<GroupRow>(&row?.1).ok().filter(GroupRow::is_initialised);
-        let machine = group.and_then(|group| decode::<KvMachine>(&group.machine).ok());
-        bytes += machine.map_or(0, |machine| machine.bytes());
+    /// Whether pinned views keep space that clients are about to need.
+    fn are_views_too_dear(&self, reserve: u64) -> bool {
+        let part = reserve / PINNED_PART;
+        self.capacity > 0 && self.available < reserve + 2 * part && self.slack > self.slack_without_views + part
     }
-    Ok(bytes)
 }
 
 /// Whether a message adds commands to the log. The empty entry of a new term is not counted: without it no replica
@@ -97,50 +106,97 @@ impl Store {
         } else {
             !op.is_read() && self.disk_space.is_full
         };
-        if !is_refused {
-            return Ok(());
+        if is_refused {
+            return Err(Refusal::disk_full(self.id, self.disk_space.available, self.config.disk_reserve));
         }
-        let (DiskSpace { available, .. }, reserve) = (self.disk_space, self.config.disk_reserve);
-        let why = format!("the disk of {} has {available} bytes free; limits.disk-reserve is {reserve}", self.id);
-        Err(Refusal::Overloaded(why))
+        Ok(())
     }
 
-    /// The data file had this many free bytes when it was opened.
-    pub fn has_free_pages(&mut self, bytes: u64) {
-        self.count_rows();
-        self.disk_space.paged += bytes;
+    /// The data files have this slack.
+    pub fn set_slack(&mut self, bytes: u64) {
+        let space = &mut self.disk_space;
+        let has_views = self.features.cuts.len() + self.features.exports.len() + self.features.sending.len() > 0;
+        space.slack = bytes;
+        space.slack_without_views = if has_views { space.slack_without_views.min(bytes) } else { bytes };
+        self.judge_disk_space();
     }
 
-    /// The data file has no more free bytes than these, since the others went back to the disk.
-    pub fn limit_free_pages(&mut self, bytes: u64) {
-        let DiskSpace { held, paged, .. } = self.disk_space;
-        self.set(DiskSpace { paged: paged.min(held.saturating_add(bytes)), ..self.disk_space });
-    }
-
-    /// Bytes of all keys and values, as of the last tick.
-    pub fn bytes_of_rows(&self) -> u64 {
-        self.disk_space.held
+    /// The bytes of all rows and logs, as of the last tick.
+    pub fn live_bytes(&self) -> Live {
+        self.disk_space.live
     }
 
     /// The disk was measured.
     pub(super) fn set_disk_space(&mut self, capacity: u64, available: u64) {
-        self.set(DiskSpace { capacity, available, ..self.disk_space });
+        (self.disk_space.capacity, self.disk_space.available) = (capacity, available);
+        self.judge_disk_space();
     }
 
-    /// Counts the bytes of all rows. Rows without an open replica are not counted, so the sum must not fall while there
-    /// are some.
-    pub(super) fn count_rows(&mut self) {
+    pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        let is_all = self.replicas.are_all_active();
-        let held = if is_all && self.keys.garbage.is_empty() { counted } else { self.disk_space.held.max(counted) };
-        self.set(DiskSpace { held, paged: self.disk_space.paged.max(held), ..self.disk_space });
+        // Rows without an open replica are not counted, so the sum must not fall while there are some.
+        let is_all = self.replicas.are_all_active() && self.keys.garbage.is_empty();
+        let rows = if is_all { counted } else { self.disk_space.live.rows.max(counted) };
+        self.disk_space.live = Live { rows, logs: self.limit_logs() };
+        if self.disk_space.are_views_too_dear(self.config.disk_reserve) {
+            self.end_views();
+        }
+        self.ask_for_smaller_snapshot();
     }
 
-    fn set(&mut self, space: DiskSpace) {
-        let reserve = self.config.disk_reserve;
-        let (was_full, is_full) = (self.disk_space.is_full, space.is_short(reserve));
-        self.disk_space = DiskSpace { is_full, ..space };
-        if was_full == is_full {
+    /// Ends all cuts, exports and outgoing snapshots. Their owners begin again.
+    fn end_views(&mut self) {
+        probe!("a store ends its pinned views, since they keep space that writes need");
+        let pinned = self.disk_space.slack - self.disk_space.slack_without_views;
+        log::warn!(pinned, "backups and snapshots under way are ended: the old rows that they keep fill the disk");
+        self.disk_space.slack_without_views = self.disk_space.slack;
+        self.features.cuts.end_all(&mut self.out);
+        self.features.exports.end_all(&mut self.out);
+        for to in self.features.sending.receivers() {
+            self.end_snapshot(to, false);
+        }
+    }
+
+    /// An entry of `shard` was dropped for lack of space.
+    pub(super) fn note_dropped_entry(&mut self, shard: ShardId) {
+        let due = self.peers.ticks + ASK_AFTER_ELECTIONS * self.config.group.election_ticks as u64;
+        self.disk_space.starved.entry(shard).or_insert(due);
+    }
+
+    /// One replica in a tick asks, the one that has waited longest.
+    fn ask_for_smaller_snapshot(&mut self) {
+        if !self.has_no_space_for_entries() || self.cluster_version < ClusterVersion::REPAIRS {
+            return self.disk_space.starved.clear();
+        }
+        let first = self.disk_space.starved.iter().map(|(shard, due)| (*due, *shard)).min();
+        let Some((_, shard)) = first.filter(|(due, _)| *due <= self.peers.ticks) else { return };
+        self.disk_space.starved.remove(&shard);
+        if self.replicas.active(shard).is_some() {
+            self.with_group(shard, Group::ask_for_snapshot);
+            self.touch(shard);
+        }
+    }
+
+    /// Whether there is space for the snapshot with this `head`. A full disk takes one that leaves it more space.
+    pub(super) fn has_space_for_snapshot(&self, head: &RaftMessage) -> bool {
+        if !self.has_no_space_for_entries() {
+            return true;
+        }
+        let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
+        let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| decode::<KvMachine>(&row).ok());
+        let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
+        // Its rows are staged and then moved, and a flush needs up to a quarter of the reserve. The rows of a snapshot
+        // that has begun are on the disk in part.
+        let needed = if self.features.receiving.has(head.shard) { 0 } else { 2 * new };
+        let frees = new < own && self.disk_space.available >= self.config.disk_reserve / 4 + needed;
+        probe!(frees, "a follower on a full disk takes a snapshot that frees space");
+        frees
+    }
+
+    fn judge_disk_space(&mut self) {
+        let (reserve, space) = (self.config.disk_reserve, &mut self.disk_space);
+        let is_full = space.is_short(reserve);
+        if std::mem::replace(&mut space.is_full, is_full) == is_full {
             return;
         }
         // Prophet learns at once that this store should give up its leaderships, or may have some again.
@@ -159,7 +215,7 @@ impl Store {
         self.disk_space.is_full
     }
 
-    /// Whether entries and snapshots of leaders are dropped.
+    /// Whether entries of leaders are dropped.
     pub(super) fn has_no_space_for_entries(&self) -> bool {
         self.disk_space.capacity > 0 && self.disk_space.available < self.config.disk_reserve / 2
     }

@@ -3,7 +3,7 @@
 
 use super::{
     activity::Meter,
-    change::{absorb::Absorptions, merge::Merges, split::Splits},
+    change::{absorb::Absorptions, last_copies::LastCopies, merge::Merges, split::Splits},
     feature::{Conditions, Context, Feature},
     history::Histories,
     lifetimes::Lifetimes,
@@ -51,4 +51,5 @@ features! {
     holds: Holds,
     cuts: Cuts,
     exports: Exports,
+    last_copies: LastCopies,
 }

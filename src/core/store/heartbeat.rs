@@ -66,7 +66,8 @@ impl Store {
         }
         self.features.cuts.tick(now, self.is_disk_full(), &mut self.out);
         self.ask_membership(now);
-        self.count_rows();
+        self.tick_disk_space();
+        self.resume_stalled(ticks.is_multiple_of(self.config.group.election_ticks as u64));
         self.send_store_heartbeats(now);
         self.send_shard_heartbeats(now);
     }

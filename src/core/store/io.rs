@@ -4,13 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
+use super::Damaged;
 use crate::{
     config::{ClusterSettings, Config},
     raft::GroupConfig,
     types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, Frozen, Holder,
-        Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal, ShardHeartbeat,
+        Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Frozen,
+        Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal, ShardHeartbeat,
         ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
     },
 };
@@ -110,6 +111,12 @@ pub enum Input {
         /// The answer of its left neighbour, if there is one.
         answer: Option<Box<RangeAnswer>>,
     },
+    /// All damaged values that are known and not repaired, by key.
+    Damage(BTreeMap<Bytes, Damaged>),
+    /// A scrub has found that the rows of this shard do not add up to its sums.
+    Miscounted(ShardId),
+    /// A node asks for the store's part of a report on the disk, or with `true` for the hashes of its replicas.
+    Examine(Ticket, bool),
 }
 
 impl Input {
@@ -249,6 +256,13 @@ pub enum Send {
         right: Box<Frozen>,
         /// Whether the neighbour has it already, and is only asked for its confirmation.
         only_asks: bool,
+    },
+    /// The answer to [`Input::Examine`].
+    Examined {
+        /// The sender of the question.
+        ticket: Ticket,
+        /// The answer.
+        reply: DiskReply,
     },
 }
 

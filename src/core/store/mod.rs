@@ -17,6 +17,7 @@ mod change;
 mod confirm;
 mod contained;
 mod copying;
+mod damage;
 mod disk_space;
 mod feature;
 mod features;
@@ -28,10 +29,12 @@ mod io;
 mod keyspace;
 mod lifecycle;
 mod lifetimes;
+mod log_budget;
 mod peer_stores;
 mod pinned_view;
 mod requests;
 mod rows_needed;
+mod scrub;
 mod snapshot;
 mod status;
 mod tokens;
@@ -39,13 +42,14 @@ mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use disk_space::bytes_held;
+pub use damage::Damaged;
 pub use inspect::{
     Inspection, inspect,
-    rescue::{Rescued, rescue},
+    rescue::{Rescued, rescue, rescue_with},
 };
 pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
 pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
+pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
 
 use self::{
     change::{early, recover::Recoveries},
@@ -106,6 +110,7 @@ pub struct Store {
     now: Instant,
     due: heartbeat::Due,
     disk_space: disk_space::DiskSpace,
+    damage: damage::Damage,
     status: status::Reported,
     peers: peer_stores::PeerStores,
 }
@@ -149,6 +154,7 @@ impl Store {
             now: Instant::default(),
             due: heartbeat::Due::default(),
             disk_space: disk_space::DiskSpace::default(),
+            damage: damage::Damage::default(),
             status: status::Reported::default(),
             peers: peer_stores::PeerStores::default(),
         };

@@ -9,7 +9,7 @@ use super::{
     Input, Send, Store, StoreReady,
     contained::contained_rows,
     copying::Commit,
-    disk_space,
+    damage, disk_space,
     feature::{Conditions, context},
     lifecycle::replica::State,
     requests::polls::Sources,
@@ -90,6 +90,9 @@ impl Store {
             Input::Borders(orders) => orders.into_iter().for_each(|order| self.move_border(order)),
             Input::Absorbed { shard, answer } => self.hear_absorbed(shard, answer.map(|answer| *answer)),
             Input::Checkup(ticket) => self.check_up(ticket),
+            Input::Damage(values) => self.learn_damage(values),
+            Input::Miscounted(shard) => self.quarantine(shard, "its rows are not those that it has counted".into()),
+            Input::Examine(ticket, wants_hashes) => self.examine(ticket, wants_hashes),
             Input::ReportAll => self.report_all(),
             Input::Unreachable(store) => self.unreachable(store),
             Input::Gone(store) => self.gone(store),
@@ -123,6 +126,7 @@ impl Store {
         // The leader sends it again.
         if self.has_no_space_for_entries() && disk_space::brings_commands(&inner) {
             probe!("a follower on a full disk drops entries");
+            self.note_dropped_entry(shard);
             return;
         }
         self.features.absorptions.hear(&message);
@@ -186,6 +190,9 @@ impl Store {
         }
         self.work_on_splits(&view)?;
         self.work_on_merges(&view)?;
+        for order in self.features.last_copies.work(&view, &context!(self))? {
+            self.follow_order(order);
+        }
         self.work_on_lifetimes(&view)?;
         // Expired keys have fenced the reads by now, so no read index is handed out ahead of an overdue removal.
         self.confirm();
@@ -221,7 +228,7 @@ impl Store {
             && let Some((export, pinned)) = self.features.exports.next_asked()
         {
             let pinned = if planted(Bug::ExportFromNewest) { view.clone() } else { pinned };
-            let page = self.features.exports.serve(export, &pinned, &context!(self))?;
+            let page = self.features.exports.serve(export, &pinned, &self.damage, &context!(self))?;
             self.send_page(page);
         }
         // A reservation ends only now that raft has taken the snapshot, and the replica holds the keys.
@@ -256,7 +263,8 @@ impl Store {
         group.set_has_observer(self.has_observer);
         // The changes of a group that fails are left out.
         batch.begin_part();
-        let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose())?;
+        let ready = contained_rows(|| group.has_work().then(|| group.ready(batch)).transpose());
+        let ready = ready.map_err(|error| damage::blame(error, shard))?;
         batch.end_part(ready.is_ok());
         match ready {
             Ok(None) => {}
@@ -270,6 +278,9 @@ impl Store {
                 }
                 self.turns.turned.push(shard);
                 let has_claim = group.claim().is_some();
+                if group.stalled_at().is_some() {
+                    self.damage.stalled.insert(shard);
+                }
                 if let Some(machine) = group.machine_mut() {
                     self.unsettled.extend(machine.is_unsettled().then_some(shard));
                     let news = machine.take_news();

@@ -13,6 +13,7 @@ impl<M: Machine> Group<M> {
     /// Removes entries that were applied by an earlier commit. A leader keeps those that a follower still needs, within
     /// reason. Says whether the group's row has to be written.
     pub(super) fn compact(&mut self, applied_in_view: u64, batch: &mut Batch) -> bool {
+        let budget = std::mem::replace(&mut self.log_bytes_max, u64::MAX);
         let held = self.held_for_snapshots();
         let log = self.raft.store();
         if !self.row.is_initialised() || held.is_some_and(|held| held <= log.truncated()) {
@@ -28,8 +29,12 @@ impl<M: Machine> Group<M> {
             let waited_for = lags.filter(|matched| *matched.max(&log.truncated()) >= window);
             to = waited_for.chain(held).fold(to, u64::min);
         }
+        if log.bytes() > budget {
+            // A follower that needs these entries gets a snapshot.
+            to = to.max(log.beyond(budget).min(applied).min(held.unwrap_or(u64::MAX)));
+        }
         let keep = self.config.compact_threshold.max(1);
-        let is_long = log.bytes() > self.config.compact_bytes;
+        let is_long = log.bytes() > self.config.compact_bytes.min(budget);
         let is_due = to >= log.truncated() + if is_long { 1 } else { keep };
         // A turn that applies entries writes the group's row anyway, so it removes even a single entry that no replica
         // needs.
@@ -40,6 +45,20 @@ impl<M: Machine> Group<M> {
         self.row.truncated = to;
         self.row.truncated_term = raft::Storage::term(self.raft.store(), to).expect("the truncation point has a term");
         true
+    }
+
+    /// Bytes of the entries in its log.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.raft.store().bytes()
+    }
+
+    /// The next turn removes applied entries until the log has no more than `bytes`.
+    pub(crate) fn cut_log_to(&mut self, bytes: u64) {
+        self.log_bytes_max = bytes;
+    }
+
+    pub(super) fn must_cut_log(&self) -> bool {
+        self.log_bytes_max != u64::MAX
     }
 
     /// The last index that every replica has on disk. A follower knows it from its leader's last append.

@@ -42,6 +42,9 @@ impl<M: Machine> Group<M> {
         let term = self.raft.raft.term;
         self.raft.raft.become_follower(term, raft::INVALID_ID);
         probe!("fast failover: a voter campaigns since its leader's process is gone");
+        if self.is_witness {
+            return false;
+        }
         self.leader_gone_at = Some(self.ticks);
         self.campaign();
         true
@@ -51,7 +54,7 @@ impl<M: Machine> Group<M> {
     /// has just started and the others have no connection to it yet. Then it asks again.
     pub(super) fn take_over(&mut self, message: Message) {
         // It could exit as a candidate, after it has deposed the leader. The leader ends the transfer at the exit.
-        if self.is_stopping {
+        if self.is_stopping || self.is_witness {
             return;
         }
         let _ = self.raft.step(message);

@@ -18,6 +18,9 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.remember_sender(message.from);
+        if self.is_witness {
+            self.hide_commit(&mut inner);
+        }
         let kind = inner.get_msg_type();
         let is_quiesce = message.quiet.is_some() && (kind == MessageType::MsgHeartbeat || self.quiescence.is_quiet);
         match kind {
@@ -37,7 +40,7 @@ impl<M: Machine> Group<M> {
         self.measure_round(&inner);
         if kind == MessageType::MsgAppend {
             self.heard_replicated = inner.reject_hint;
-            if self.has_backlog {
+            if self.has_backlog || self.stall.as_ref().is_some_and(|stall| stall.needs_snapshot) {
                 // Entries stay in memory until they are applied. The leader sends these again.
                 inner.entries.clear();
             }
@@ -63,6 +66,7 @@ impl<M: Machine> Group<M> {
                 return;
             }
             MessageType::MsgTimeoutNow => self.take_over(inner),
+            MessageType::MsgSnapshot => self.step_snapshot(inner),
             // raft-rs returns an error for messages that it ignores, such as those of replicas that were removed.
             _ => drop(self.raft.step(inner)),
         }

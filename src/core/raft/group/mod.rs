@@ -6,6 +6,7 @@ mod busy;
 mod compact;
 mod direct;
 mod fence;
+mod hashes;
 mod invariants;
 mod leadership;
 mod loss;
@@ -13,11 +14,16 @@ mod messages;
 mod quiet;
 mod rounds;
 mod snapshot;
+mod stall;
 mod turn;
+mod witness;
 
 pub use snapshot::SnapshotUse;
 
-use self::{arrivals::Arrival, fence::Fence, quiet::Quiescence, rounds::QuorumCheck, snapshot::Snapshots};
+use self::{
+    arrivals::Arrival, fence::Fence, hashes::RecentHashes, quiet::Quiescence, rounds::QuorumCheck, snapshot::Snapshots,
+    stall::Stall,
+};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -156,6 +162,10 @@ pub struct Group<M: Machine> {
     claim: Option<Box<Shard>>,
     /// Whether the next turn may apply that entry.
     is_granted: bool,
+    stall: Option<Box<Stall>>,
+    hashes: RecentHashes,
+    /// The bytes of entries that the store's budget leaves to this log.
+    log_bytes_max: u64,
     /// Boxed, since it is a third of a group, and needed only within a turn.
     outstanding: Option<Box<raft::Ready>>,
     /// Output that arose between turns.
@@ -183,6 +193,8 @@ pub struct Group<M: Machine> {
     /// The transfers that this replica has begun because its node stops.
     hand_overs: u8,
     is_stopping: bool,
+    /// See [`witness`].
+    is_witness: bool,
     /// On a follower: the last index that every replica has, by its leader.
     heard_replicated: u64,
     /// The commit index of the last [`Fact::Committed`].
@@ -321,6 +333,9 @@ impl<M: Machine> Group<M> {
             has_backlog: false,
             claim: None,
             is_granted: false,
+            stall: None,
+            hashes: RecentHashes::default(),
+            log_bytes_max: u64::MAX,
             outstanding: None,
             next_ready,
             heard: BTreeMap::new(),
@@ -333,6 +348,7 @@ impl<M: Machine> Group<M> {
             leader_gone_at: None,
             hand_overs: 0,
             is_stopping: false,
+            is_witness: false,
             heard_replicated: 0,
             reported_commit: 0,
             has_newcomer: false,
@@ -453,11 +469,12 @@ impl<M: Machine> Group<M> {
             self.reads.count_anew(now);
         }
         self.end_late_rounds();
-        if self.quiescence.is_quiet || self.has_left {
+        if self.quiescence.is_quiet || self.has_left || self.lets_others_campaign() {
             return;
         }
         // raft-rs draws its own time-out whenever it resets; ours is set over it before it can be looked at.
-        self.raft.raft.set_randomized_election_timeout(self.election_ticks);
+        let timeout = if self.is_witness { 2 * self.config.election_ticks - 1 } else { self.election_ticks };
+        self.raft.raft.set_randomized_election_timeout(timeout);
         self.raft.tick();
         self.spare_heartbeats();
         self.ask_for_votes_in_turn();

@@ -124,7 +124,8 @@ impl<M: Machine> Group<M> {
             let is_absent = absent.contains(id) && !self.is_new_learner(ReplicaId(*id));
             // A broken connection would lose the last heartbeat, and the followers would elect another leader.
             let is_reached = !self.is_silent(*id) && !self.quorum.unreachable.contains(id);
-            let is_complete = progress.matched == last && !is_absent && is_reached && !self.is_slow(*id);
+            let has_all = progress.matched == last && progress.state != raft::ProgressState::Snapshot;
+            let is_complete = has_all && !is_absent && is_reached && !self.is_slow(*id);
             if !is_complete && !is_absent {
                 return false;
             }

@@ -36,9 +36,13 @@ fn metadata(message: &Message) -> &SnapshotMetadata {
 impl<M: Machine> Group<M> {
     /// The machine after the snapshot of this message is installed.
     pub fn machine_of(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
+        M::open(&Self::machine_row_of(message)?, view)
+    }
+
+    /// The machine's row in the snapshot of this message.
+    pub(crate) fn machine_row_of(message: &RaftMessage) -> Result<Vec<u8>, EngineError> {
         let message = Message::parse_from_bytes(&message.message).map_err(|e| EngineError::Damaged(e.to_string()))?;
-        let (_, data): (u64, Vec<u8>) = decode(&message.get_snapshot().data)?;
-        M::open(&data, view)
+        Ok(decode::<(u64, Vec<u8>)>(&message.get_snapshot().data)?.1)
     }
 
     /// The index that the snapshot of this message is of; 0 where it cannot be read.
@@ -54,6 +58,9 @@ impl<M: Machine> Group<M> {
         let is_member = conf.voters.contains(&raft.id) || conf.learners.contains(&raft.id);
         if message.term < raft.term || self.leads() || !is_member {
             return SnapshotUse::Outdated;
+        }
+        if self.stall.as_ref().is_some_and(|stall| stall.needs_snapshot) && self.is_covered_by(metadata.index) {
+            return SnapshotUse::Needed;
         }
         let log = &raft.raft_log;
         if metadata.index <= log.committed || log.match_term(metadata.index, metadata.term) {

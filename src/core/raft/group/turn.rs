@@ -85,7 +85,8 @@ impl<M: Machine> Group<M> {
 
     fn has_more_than_reads(&self) -> bool {
         self.raft.has_ready()
-            || !self.committed.is_empty() && self.claim.is_none()
+            || !self.committed.is_empty() && self.claim.is_none() && !self.is_stalled()
+            || self.must_cut_log()
             || !self.proposals.queued.is_empty()
             || self.may_ask()
             || self.raft.store().is_waited_for()
@@ -144,7 +145,7 @@ impl<M: Machine> Group<M> {
         if !ready.snapshot().is_empty() {
             // A snapshot reaches beyond the commit index, so it covers the entries that were about to be applied.
             self.committed.clear();
-            self.claim = None;
+            (self.claim, self.stall) = (None, None);
             self.install(ready.snapshot().clone(), batch, &mut out)?;
             out.timed = Some((self.row.applied, self.row.applied_term));
         }
@@ -278,14 +279,28 @@ impl<M: Machine> Group<M> {
             return Ok(false);
         }
         let mut entries = entries.into_iter();
-        if self.row_bytes_left == 0 || self.claim.is_some() {
+        if self.row_bytes_left == 0 || self.claim.is_some() || self.is_stalled() {
             self.put_off(entries.collect());
             return Ok(false);
         }
+        let mut stall = self.stall.take();
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.row.applied + 1, "{}: applied out of order", self.shard);
-            self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)?;
-            if self.claim.is_some() {
+            let (savepoint, outcomes, facts) = (batch.savepoint(), out.outcomes.len(), out.facts.len());
+            let discarded = self.discard_row(stall.as_deref(), batch);
+            match discarded.and_then(|()| self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)) {
+                Ok(()) => stall = None,
+                // An entry is applied as a whole, so its earlier commands are taken back.
+                Err(EngineError::DamagedValue(key)) => {
+                    batch.roll_back(savepoint);
+                    out.outcomes.truncate(outcomes);
+                    out.facts.truncate(facts);
+                    self.machine.as_mut().expect("only a machine applies").roll_back(&self.row.machine)?;
+                    self.stall_at(key, stall.take());
+                }
+                Err(error) => return Err(error),
+            }
+            if self.claim.is_some() || self.stall.is_some() {
                 self.put_off(std::iter::once(entry).chain(entries).collect());
                 break;
             }
@@ -294,7 +309,6 @@ impl<M: Machine> Group<M> {
                 break;
             }
         }
-        self.row.machine = self.machine.as_ref().expect("only a machine applies").row().into();
         Ok(true)
     }
 
@@ -302,7 +316,7 @@ impl<M: Machine> Group<M> {
     #[cold]
     fn put_off(&mut self, entries: Vec<Entry>) {
         probe!(
-            !entries.is_empty() && self.claim.is_none(),
+            !entries.is_empty() && self.claim.is_none() && self.stall.is_none(),
             "a turn has read its share of rows, and leaves committed entries to the next one"
         );
         let bytes: usize = entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum();
@@ -330,7 +344,8 @@ impl<M: Machine> Group<M> {
             self.claim = Some(Box::new(claim));
             return Ok(());
         }
-        let mut tokens = self.proposals.take(entry.index, entry.term, &mut out.outcomes).into_iter();
+        // They stay with the group until the whole entry is applied, since it may stall.
+        let mut tokens = self.proposals.of(entry.index, entry.term).iter().copied();
         let (shard, replica, index) = (self.shard, self.row.replica, entry.index);
         let _sharing = Sharing::of(&entry.data);
         for (command, bytes) in (0..).zip(commands) {
@@ -364,6 +379,7 @@ impl<M: Machine> Group<M> {
             }
             out.outcomes.extend(tokens.next().map(|token| (token, Outcome::Applied(reply))));
         }
+        self.proposals.end(entry.index, entry.term, &mut out.outcomes);
         // The entry's own bytes are free: a follower must apply plain writes as fast as it takes them.
         let beyond = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.row_bytes_left = self.row_bytes_left.saturating_sub(beyond);
@@ -379,6 +395,8 @@ impl<M: Machine> Group<M> {
         self.row.applied = entry.index;
         self.row.applied_term = entry.term;
         self.row.rolling = roll(self.row.rolling, entry);
+        self.row.machine = machine.row().into();
+        self.hashes.note(entry.index, || machine.data_hash());
         out.facts.push(Fact::Applied {
             shard: self.shard,
             replica: self.row.replica,

@@ -35,6 +35,9 @@ impl Store {
                 Ok(Some(command)) => self.propose_split(shard, &command),
                 Ok(None) => {}
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
+                Err(EngineError::DamagedValue(key)) => {
+                    self.features.splits.end(shard, self.damage.refusal(&key), &mut context!(self));
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -109,6 +112,9 @@ impl Store {
                 Ok(Advanced::Freeze { epoch_version, sums }) => {
                     let token = self.propose(shard, &Command::Freeze { epoch_version, sums }, Proposer::Freeze);
                     self.features.merges.proposed(shard, token, &mut context!(self));
+                }
+                Err(EngineError::DamagedValue(_)) => {
+                    self.features.merges.end(shard, "has a damaged value here", &mut self.out);
                 }
                 Err(EngineError::Damaged(why)) => {
                     self.features.merges.end(shard, "is damaged here", &mut self.out);

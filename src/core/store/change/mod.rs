@@ -3,6 +3,7 @@
 pub mod absorb;
 mod drive;
 pub mod early;
+pub mod last_copies;
 pub mod membership;
 pub mod merge;
 pub mod orders;

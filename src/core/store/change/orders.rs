@@ -1,12 +1,13 @@
 //! Prophet's orders to the leader of a shard. An order is for one `conf_ver`, and void on any other.
 
 use crate::{
+    health::REDUNDANT,
     planted::{Bug, planted},
     probe::probe,
     raft::Group,
     shard::{Command, KvMachine},
     store::Store,
-    types::{PeerRole, Stale},
+    types::{Peer, PeerRole, Stale},
     wire::{ShardOrder, ShardStep},
 };
 
@@ -20,7 +21,7 @@ impl Store {
     }
 
     /// An order has no answer: the next heartbeat shows its effect.
-    fn follow_order(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
+    pub(in crate::store) fn follow_order(&mut self, ShardOrder { shard, conf_ver, step }: ShardOrder) {
         let Some(group) = self.replicas.group(shard) else { return };
         let current = group.machine().map(|machine| machine.shard().epoch.conf_ver);
         let conf_ver = if planted(Bug::ObeyStale) { current.unwrap_or(conf_ver) } else { conf_ver };
@@ -29,6 +30,16 @@ impl Store {
             return self.note_stale(shard, Stale::Order);
         };
         if !group.leads() {
+            return;
+        }
+        // It may have the last copy of a value, unless a new voter has taken its place.
+        let is_last = |peer: Peer| {
+            let voters = group.voters();
+            voters.contains(&peer.replica) && voters.len() <= self.config.settings.max_replicas.max(REDUNDANT)
+        };
+        if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
+            && !self.features.last_copies.may_remove(ShardOrder { shard, conf_ver: current, step })
+        {
             return;
         }
         let token = self.tokens.issue();

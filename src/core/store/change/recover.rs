@@ -10,12 +10,12 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    engine::{Batch, EngineError, Table},
+    engine::{Batch, EngineError},
     log,
     planted::{Bug, planted},
     probe::probe,
     raft::Group,
-    shard::{KvMachine, Sums, erase_sessions},
+    shard::{KvMachine, erase_sessions},
     store::{Store, StoreConfig, lifecycle::replica::State},
     types::{Epoch, Fact, Instant, KeyRange, Shard, ShardId},
     wire::{Leaderless, RaftMessage, Recovery},
@@ -212,7 +212,7 @@ impl Store {
             let epoch = Epoch { version: epoch.version + u64::from(shared != range), ..epoch };
             let sums = match shared == held {
                 true => machine.sums(),
-                false => Sums::count(batch.scan(Table::Data, &shared.start, &shared.end)?)?,
+                false => KvMachine::count_readable(&shared, batch)?,
             };
             let (peer, shard) = (peers[0], Shard { id, range: shared.clone(), epoch, peers });
             let voters = Some(vec![peer.replica]);

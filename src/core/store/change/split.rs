@@ -258,7 +258,7 @@ impl Splits {
         }
     }
 
-    fn end(&mut self, shard: ShardId, refusal: Refusal, cx: &mut Context) {
+    pub fn end(&mut self, shard: ShardId, refusal: Refusal, cx: &mut Context) {
         let Some(job) = self.jobs.remove(&shard) else { return };
         self.not_before.insert(shard, cx.now + PAUSE);
         // The proposed split may still be applied.

@@ -5,6 +5,7 @@
 //! - the sums of each replica match its rows;
 //! - each log and hard state has a replica.
 
+mod gaps;
 pub mod rescue;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,15 +181,24 @@ fn replica(shard: ShardId, row: &[u8]) -> Result<Option<KvMachine>, EngineError>
 }
 
 fn inspect_rows(view: &View, owners: &[(KeyRange, Owner)], found: &mut Inspection) -> Result<(), EngineError> {
-    let mut rows = view.scan(Table::Data, &[], &[])?.peekable();
+    let rows = view.scan(Table::Data, &[], &[])?.map(|row| match row {
+        Err(EngineError::DamagedValue(key)) => Ok((key.into(), None)),
+        row => row.map(|(key, value)| (key, Some(value))),
+    });
+    let mut rows = rows.peekable();
     for (range, owner) in owners {
         // Rows before the range have no owner.
         skip_orphans(&mut rows, found, |key| key < &range.start[..])?;
-        let (mut count, mut sums) = (0, Sums::default());
+        let (mut count, mut sums, mut is_whole) = (0, Sums::default(), true);
         while let Some(row) = rows.next_if(|row| row.as_ref().is_ok_and(|(key, _)| range.contains(key))) {
-            let (key, value) = row?;
             count += 1;
-            sums = sums.plus(Sums::of(&key, &value));
+            match row? {
+                (key, Some(value)) => sums = sums.plus(Sums::of(&key, &value)),
+                (key, None) => {
+                    found.fault(EngineError::DamagedValue(key.into()).to_string());
+                    is_whole = false;
+                }
+            }
         }
         match owner {
             Owner::Garbage => found.garbage_rows += count,
@@ -196,7 +206,7 @@ fn inspect_rows(view: &View, owners: &[(KeyRange, Owner)], found: &mut Inspectio
             Owner::Replica(shard, counted) => {
                 found.rows += count;
                 found.bytes += sums.bytes;
-                if sums != *counted {
+                if is_whole && sums != *counted {
                     found.fault(format!("{shard} {range:?} has counted {counted:?}, and its rows are {sums:?}"));
                 }
             }

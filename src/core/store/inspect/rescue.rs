@@ -4,7 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Inspection, Owner, owners};
+use super::{
+    Inspection, Owner,
+    gaps::{Found, read_around_damage},
+    owners,
+};
 use crate::{
     engine::{EngineError, Table, View, format6, shard_of},
     raft::{self, GroupRow},
@@ -23,11 +27,24 @@ pub enum Rescued {
     /// A write that stands only in the raft log or in an anchor; `None` deletes the key. It may have been
     /// acknowledged or not, and may have had a condition.
     Logged(Bytes, Option<Bytes>),
+    /// A key whose value is damaged.
+    Damaged(Bytes),
+    /// The rows between these two keys cannot be read, since a page is damaged. An empty key is no limit.
+    Gap(Vec<u8>, Vec<u8>),
 }
 
 /// Gives `take` all rows of `view` in the order of their keys, then the writes in anchors and raft logs that
 /// may not be applied.
-pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineError> {
+pub fn rescue(view: &View, take: impl FnMut(Rescued)) -> Result<(), EngineError> {
+    rescue_with(|| Ok(view.clone()), take)
+}
+
+/// As [`rescue`], and goes on behind a damaged page. redb reads nothing after one, so `open` opens the file anew.
+pub fn rescue_with(
+    mut open: impl FnMut() -> Result<View, EngineError>,
+    mut take: impl FnMut(Rescued),
+) -> Result<(), EngineError> {
+    let view = &open()?;
     let owners = owners(view, &mut Inspection::default())?;
     let (mut committed, mut deleting) = (Vec::new(), Vec::new());
     for row in view.scan(Table::Group, &[], &[])? {
@@ -35,21 +52,27 @@ pub fn rescue(view: &View, mut take: impl FnMut(Rescued)) -> Result<(), EngineEr
         deleting.extend(machine.ok().filter(KvMachine::has_deleted_ranges));
     }
     let mut left = owners.iter().peekable();
-    for row in view.scan(Table::Data, &[], &[])? {
-        let (key, row) = row?;
-        let row = Row::decode(&row)?;
+    let view = &read_around_damage(view.clone(), &mut open, |found| {
+        let (key, row) = match found {
+            Found::Row(key, row) => match Row::decode(&row) {
+                Ok(row) => (key, row),
+                Err(_) => return take(Rescued::Damaged(key.into())),
+            },
+            Found::Damaged(key) => return take(Rescued::Damaged(key)),
+            Found::Gap(start, end) => return take(Rescued::Gap(start, end)),
+        };
         if deleting.iter().any(|machine| machine.is_deleted(&key, &row)) {
-            continue;
+            return;
         }
         let Row { content, hold, .. } = row;
         committed.extend(hold.and_then(|hold| hold.effects).into_iter().flat_map(writes_of));
-        let Some(Content { value, .. }) = content else { continue };
+        let Some(Content { value, .. }) = content else { return };
         while left.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match left.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, Owner::Replica(..))) => take(Rescued::Row(key, value)),
             Some((_, Owner::Garbage | Owner::Installing)) | None => take(Rescued::Doubtful(key, value)),
         }
-    }
+    })?;
     committed.into_iter().for_each(&mut take);
     for row in view.scan(Table::Group, &[], &[])? {
         let shard = shard_of(&row?.0)?;

@@ -22,6 +22,9 @@ impl Store {
             }
             match walked {
                 Err(EngineError::Damaged(why)) => self.quarantine(shard, why),
+                Err(EngineError::DamagedValue(key)) => {
+                    self.features.lifetimes.pause_walk(shard, &key, self.damage.is_lost(&key));
+                }
                 other => other?,
             }
         }

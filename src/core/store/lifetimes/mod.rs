@@ -178,6 +178,8 @@ pub(super) struct Lifetimes {
     expiries: BTreeMap<ShardId, Expiries>,
     /// The next key of each walk under way.
     walks: BTreeMap<ShardId, Vec<u8>>,
+    /// The walks that wait for the next tick, since they have met a damaged value.
+    paused: BTreeSet<ShardId>,
     /// Shards whose last proposal is done, and that may have more expired keys.
     next: BTreeSet<ShardId>,
 }
@@ -252,7 +254,7 @@ impl Lifetimes {
 
     /// The shards whose rows are being scanned.
     fn walking(&self) -> Vec<ShardId> {
-        self.walks.keys().copied().collect()
+        self.walks.keys().copied().filter(|shard| !self.paused.contains(shard)).collect()
     }
 
     /// Scans the next rows of `shard` for TTLs, and adds the locks in them to `holds`.
@@ -279,6 +281,13 @@ impl Lifetimes {
         Ok(())
     }
 
+    /// The walk of `shard` has met the damaged value of `key`, which may have a lock. It waits for the repair, unless
+    /// the value `is_lost`.
+    fn pause_walk(&mut self, shard: ShardId, key: &[u8], is_lost: bool) {
+        self.walks.insert(shard, if is_lost { [key, &[0]].concat() } else { key.to_vec() });
+        self.paused.insert(shard);
+    }
+
     /// Makes the led shards among `dirty` look for expired keys, since their turn may confirm reads.
     fn mark_due(&mut self, dirty: &BTreeSet<ShardId>) {
         if !self.expiries.is_empty() {
@@ -295,6 +304,7 @@ impl Lifetimes {
     fn tick(&mut self, now: Instant) -> Vec<ShardId> {
         debug_assert!(self.expiries.keys().all(|shard| self.has_clock(*shard)), "a shard has TTLs and no clock");
         self.clocks.values_mut().for_each(|clock| clock.start(now));
+        self.paused.clear();
         self.expiries.keys().copied().collect()
     }
 
@@ -356,7 +366,7 @@ impl Feature for Lifetimes {
     #[inline]
     fn has_work(&self, _: &Conditions) -> bool {
         let may_walk = |shard: &ShardId| self.expiries.get(shard).is_some_and(|expiries| !expiries.is_jammed());
-        !self.next.is_empty() || self.walks.keys().any(may_walk)
+        !self.next.is_empty() || self.walks.keys().any(|shard| may_walk(shard) && !self.paused.contains(shard))
     }
 
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {

@@ -24,6 +24,7 @@ use crate::{
     store::{
         Send, StoreReady, Ticket,
         contained::contained,
+        damage::Damage,
         feature::{Conditions, Context, Feature},
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
@@ -292,7 +293,13 @@ impl Cuts {
     }
 
     /// Reads the rows for [`Self::next_asked`]. A damaged row ends the cut.
-    pub fn serve(&mut self, asked: Asked, view: Option<View>, out: &mut StoreReady) -> Result<Served, EngineError> {
+    pub fn serve(
+        &mut self,
+        asked: Asked,
+        view: Option<View>,
+        known: &Damage,
+        out: &mut StoreReady,
+    ) -> Result<Served, EngineError> {
         let Asked { ticket, id, step } = asked;
         let key = match &step {
             CutStep::Effects(holder) => &holder.anchor[..],
@@ -311,9 +318,15 @@ impl Cuts {
                 damage = Some((shard, why));
                 CutReply::Over
             }
+            Ok(Err(EngineError::DamagedValue(key))) => CutReply::Later(known.refusal(&key).to_string()),
             Ok(reply) => reply?,
         };
         Ok(Served { reply: Send::Cut { ticket, reply }, bytes: bytes as u64, damage })
+    }
+
+    /// Gives up all views.
+    pub fn end_all(&mut self, out: &mut StoreReady) {
+        self.held.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.end(id, out));
     }
 
     /// Gives up views that were held for too long.

@@ -137,7 +137,7 @@ impl Store {
             && let Some((asked, pinned)) = self.features.cuts.next_asked()
         {
             let pinned = if planted(Bug::CutFromNewest) { Some(view.clone()) } else { pinned };
-            let page = self.features.cuts.serve(asked, pinned, &mut self.out)?;
+            let page = self.features.cuts.serve(asked, pinned, &self.damage, &mut self.out)?;
             self.send_page(page);
         }
         Ok(())

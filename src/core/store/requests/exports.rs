@@ -15,8 +15,9 @@ use crate::{
     probe::probe,
     shard::{NotOwned, ShardView},
     store::{
-        Send, StoreConfig, Ticket,
+        Send, StoreConfig, StoreReady, Ticket,
         contained::contained,
+        damage::Damage,
         feature::{Conditions, Context, Feature},
         pinned_view::PinnedView,
     },
@@ -122,7 +123,7 @@ impl Exports {
     }
 
     /// Reads the page of [`Self::next_asked`]. The last page ends the export.
-    pub fn serve(&mut self, number: u64, view: &View, cx: &Context) -> Result<Served, EngineError> {
+    pub fn serve(&mut self, number: u64, view: &View, known: &Damage, cx: &Context) -> Result<Served, EngineError> {
         let mut export = self.under_way.remove(&number).expect("listed just now");
         let Asked { ticket, from, bytes_max } = export.asked.take().expect("listed just now");
         probe!("a later page of an export is read from its held view");
@@ -143,6 +144,12 @@ impl Exports {
                     damage = Some((export.shard, why));
                     DataReply::Refused(Refusal::Unavailable("a row is damaged".into()))
                 }
+                Ok(Err(EngineError::DamagedValue(key))) => {
+                    // The router asks for the page again.
+                    self.under_way.insert(number, export);
+                    let reply = Send::Reply { ticket, reply: DataReply::Refused(known.refusal(&key)) };
+                    return Ok(Served { bytes: 0, reply, damage });
+                }
                 Ok(read) => read?.unwrap_or_else(|NotOwned| {
                     DataReply::Refused(Refusal::Invalid("the shard of this export does not have that key".into()))
                 }),
@@ -151,6 +158,17 @@ impl Exports {
             self.under_way.insert(number, export);
         }
         Ok(Served { bytes: bytes_of(&reply), reply: Send::Reply { ticket, reply }, damage })
+    }
+
+    /// Gives up all views.
+    pub fn end_all(&mut self, out: &mut StoreReady) {
+        for Asked { ticket, .. } in std::mem::take(&mut self.under_way).into_values().filter_map(|export| export.asked)
+        {
+            out.reply(
+                ticket,
+                DataReply::Refused(Refusal::Unavailable("the disk needs the space of this export".into())),
+            );
+        }
     }
 
     /// Gives up views that were held for too long.

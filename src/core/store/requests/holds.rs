@@ -366,6 +366,8 @@ impl Holds {
             let (holder, age) = (held.holder.clone(), now.since(held.since));
             match ShardView::new(view, shard).row(&key) {
                 Err(EngineError::Damaged(why)) => broken.push((shard, why)),
+                // The lock is due again soon.
+                Err(EngineError::DamagedValue(_)) => {}
                 Err(error) => return Err(error),
                 Ok(Ok(row)) if row.hold().is_some_and(|hold| hold.holder == holder) => {
                     let hold = LongHold { id: holder.id, shard, age };

@@ -80,7 +80,6 @@ impl Store {
         if let Op::Export { from, view: Some(view), bytes_max, .. } = op {
             return self.features.exports.ask(ticket, view, from, bytes_max, &mut context!(self));
         }
-        self.check_disk_space(&op)?;
         if let Some(bad) = self.replicas.quarantined(shard) {
             return Err(Refusal::Unavailable(format!("the replica of {shard} is quarantined: {}", bad.why)));
         }
@@ -114,6 +113,14 @@ impl Store {
         if is_merging {
             probe!("a request reaches a shard that is being merged");
             return Err(Refusal::Unavailable(format!("{shard} is being merged into the shard before it")));
+        }
+        if let Some(key) = group.stalled_at() {
+            return Err(self.damage.refusal(key));
+        }
+        // A follower names its leader instead, which may have space and a sound value.
+        if group.leads() {
+            self.check_disk_space(&op)?;
+            self.damage.check(&op)?;
         }
         check_load(&op, &self.waiting, &self.config)?;
         probe!(self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
@@ -306,6 +313,9 @@ impl Store {
                 if let Some(due) = due {
                     self.features.lifetimes.learn_due(shard, Bytes::copy_from_slice(op.key()), due, &context!(self));
                 }
+                if written.judged.is_done {
+                    self.damage.note_replaced(op.key());
+                }
                 DataReply::Done(Answer::Written(written))
             }
             Outcome::Applied(Reply::Range(answer)) => answer.into(),
@@ -357,7 +367,14 @@ impl Store {
         let own = self.replicas.group(shard).filter(|_| is_as_in_view).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| ShardView::known(rows.view, applied, machine));
         let read = contained(|| read(known.as_ref().unwrap_or(rows), op, &reader))
-            .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))))?;
+            .unwrap_or_else(|why| Ok(Ok(DataReply::Refused(Refusal::Panicked(why)))));
+        let read = match read {
+            Err(EngineError::DamagedValue(key)) => {
+                probe!("a read meets a damaged value");
+                Ok(DataReply::Refused(self.damage.refusal(&key)))
+            }
+            read => read?,
+        };
         if let Err(Unread::Held(blocked)) = read {
             let (request, Blocked(key, holder)) = (self.waiting.remove(token).expect("looked at just now"), *blocked);
             return Ok(self.features.holds.meet(request, key, &holder, &mut context!(self)));

@@ -51,9 +51,12 @@ impl Store {
 
     /// A chunk has arrived.
     pub(in crate::store) fn step_chunk(&mut self, chunk: SnapshotChunk) {
-        if !self.has_no_space_for_entries() && self.admit_message(&chunk.head) {
+        // The chunks of a snapshot that is being installed only ask for its progress.
+        let has_space =
+            self.replicas.is(chunk.head.shard, State::Installing) || self.has_space_for_snapshot(&chunk.head);
+        if has_space && self.admit_message(&chunk.head) {
             self.take_chunk(chunk);
-        } else if self.has_no_space_for_entries() || self.replicas.quarantined(chunk.head.shard).is_some() {
+        } else if !has_space || self.replicas.quarantined(chunk.head.shard).is_some() {
             // Without a refusal the sender would wait for its time-out.
             answer(&chunk, SnapshotState::Refused, &mut self.out);
         }

@@ -126,7 +126,8 @@ impl Receivings {
     /// Finds the stages on disk. All but those in `installing` are to be removed.
     pub fn open(view: &View, installing: &BTreeSet<u64>) -> Result<Receivings, EngineError> {
         let mut receivings = Receivings::default();
-        while let Some(row) = view.scan(Table::Stage, &stage_key(receivings.last_stage + 1, &[]), &[])?.next() {
+        while let Some(row) = view.scan_glimpses(Table::Stage, &stage_key(receivings.last_stage + 1, &[]), &[])?.next()
+        {
             let (key, _) = row?;
             let number = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
             receivings.last_stage =

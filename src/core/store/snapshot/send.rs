@@ -41,7 +41,7 @@ struct Job {
     /// The number of chunks, once the last one was read.
     total: Option<u32>,
     is_stalled: bool,
-    /// While the driver reads the rows of the next chunk: the ticks until the store reads them itself.
+    /// While the driver reads or repairs the rows of the next chunk: the ticks until the store reads them itself.
     read_ahead_ticks: u64,
 }
 
@@ -149,6 +149,11 @@ impl Sending {
         self.jobs.len()
     }
 
+    /// The replicas that get one.
+    pub fn receivers(&self) -> Vec<(ShardId, ReplicaId)> {
+        self.jobs.keys().copied().collect()
+    }
+
     fn window_left(&self, most: u32) -> u32 {
         most.saturating_sub(self.jobs.values().map(Job::under_way).sum())
     }
@@ -202,7 +207,15 @@ impl Sending {
             if !job.may_send(most) {
                 continue;
             }
-            match contained_rows(|| job.read(chunk_bytes))? {
+            let read = match contained_rows(|| job.read(chunk_bytes)) {
+                Err(EngineError::DamagedValue(_)) => {
+                    probe!("a snapshot waits for the repair of a value");
+                    job.read_ahead_ticks = READ_AHEAD_TICKS;
+                    continue;
+                }
+                read => read?,
+            };
+            match read {
                 Ok(chunk) => {
                     bytes += chunk.bytes();
                     left -= 1;

@@ -1,0 +1,86 @@
+//! The troubles of disks: damaged values and files, and stores that are too full to follow their leaders.
+
+use std::collections::BTreeSet;
+
+use super::{RollCall, list};
+use crate::{
+    types::{ShardId, StoreId, brief},
+    wire::{DiskReport, Fate, Problem, Severity},
+};
+
+const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
+
+fn problem(severity: Severity, what: String, under_way: &str, remedy: String) -> Problem {
+    Problem { severity, what, since_ms: None, under_way: under_way.into(), remedy }
+}
+
+fn quoted<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
+    list(&keys.into_iter().map(|key| format!("\"{}\"", brief(key))).collect::<Vec<_>>())
+}
+
+impl RollCall {
+    /// Whether the disk of `store` lets its replica of `shard` take and apply entries. Its leader cannot tell while no
+    /// client writes.
+    pub(super) fn can_follow(&self, store: StoreId, shard: ShardId) -> bool {
+        let is_stalled = |disk: &DiskReport| disk.stalls.iter().any(|(stalled, _)| *stalled == shard);
+        self.disks.get(&store).is_none_or(|disk| !disk.drops_entries && !is_stalled(disk))
+    }
+
+    pub(super) fn damage(&self) -> Vec<Problem> {
+        let named = self.disks.values().filter_map(|disk| Some((self.stores.get(&disk.store)?.0.full_name(), disk)));
+        let of_stores = named.flat_map(|(name, disk)| [values(&name, disk), file(&name, disk), past(&name, disk)]);
+        self.lost().into_iter().chain(of_stores.flatten()).collect()
+    }
+
+    /// The values that no replica can read, and the shards that have stopped at one.
+    fn lost(&self) -> Vec<Problem> {
+        let keys = self.disks.values().flat_map(|disk| &disk.keys);
+        let lost: BTreeSet<&[u8]> = keys.filter(|(_, fate)| *fate >= Fate::Lost).map(|(key, _)| &key[..]).collect();
+        let stalls = self.disks.values().flat_map(|disk| &disk.stalls);
+        let stopped: BTreeSet<_> = stalls.filter(|(_, key)| lost.contains(&key[..])).collect();
+        let mut problems = Vec::new();
+        for (shard, key) in stopped {
+            let what = format!("{shard} has stopped: a write needs the value of {}, which is lost", quoted([&key[..]]));
+            let remedy = format!("{DELETE_LOST} lets it go on as if that key were missing");
+            problems.push(problem(Severity::Outage, what, "nothing, since no replica has a copy", remedy));
+        }
+        if !lost.is_empty() {
+            let what = format!("the values of {} are damaged on all their replicas", quoted(lost));
+            let remedy = format!("overwrite these keys, from a backup if you have one, or {DELETE_LOST}");
+            problems.push(problem(Severity::Outage, what, "requests that need these values fail", remedy));
+        }
+        problems
+    }
+}
+
+/// Values that another replica may have.
+fn values(name: &str, disk: &DiskReport) -> Option<Problem> {
+    let sought: Vec<_> = disk.keys.iter().filter(|(_, fate)| *fate < Fate::Lost).map(|(key, _)| &key[..]).collect();
+    (!sought.is_empty()).then(|| {
+        let what = format!("{name} has {} damaged values, such as those of {}", disk.damaged, quoted(sought));
+        let remedy = "if it lasts, start the nodes with the other replicas, or repair their connections";
+        problem(Severity::Risk, what, "it fetches them from other replicas", remedy.into())
+    })
+}
+
+fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
+    let waits = disk.obstacle.as_ref().map(|obstacle| format!("; it keeps it for now: {obstacle}")).unwrap_or_default();
+    let what = format!("{name} has a damaged file: {}{waits}", disk.damaged_file.as_ref()?);
+    let under_way = "it sets its files aside and is refilled, once the other nodes have verified a majority without it";
+    let remedy = "bring all other nodes into service, and delete lost keys; docs/disasters.md has what to do if several \
+                  nodes have damaged files";
+    Some(problem(Severity::Risk, what, under_way, remedy.into()))
+}
+
+/// Damage that is repaired. More of it shows a failing disk.
+fn past(name: &str, disk: &DiskReport) -> Option<Problem> {
+    let (what, under_way) = if disk.has_files_aside {
+        (format!("{name} has set damaged files aside"), "they are removed when the cluster is healthy and verified")
+    } else if disk.repaired > 0 {
+        (format!("{name} has repaired {} damaged values since its start", disk.repaired), "")
+    } else {
+        return None;
+    };
+    let remedy = format!("if damage keeps coming, its disk is failing: `matrixkv ctl drain {}`", disk.store.0);
+    Some(problem(Severity::Notice, what, under_way, remedy))
+}

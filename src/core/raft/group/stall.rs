@@ -1,0 +1,116 @@
+//! A replica that cannot go on by its log. It *stalls* at an entry that needs a damaged value, since another result
+//! than that of its peers must never come of it. It still votes and appends, and tries again when its store says so.
+//!
+//! If no peer has that value any more, the replica asks its leader for a snapshot. So does a follower whose disk is too
+//! full for entries. The old rows stay until all new ones are staged, so no last copy is lost that way.
+//!
+//! Invariant: a snapshot that the log does not need is installed only if it covers the whole log. So the replica
+//! forgets no entry that it has acknowledged.
+
+use super::*;
+use crate::probe::probe;
+
+/// The next committed entry needs a damaged value.
+pub(super) struct Stall {
+    key: Bytes,
+    /// Whether the next turn tries again.
+    pub may_retry: bool,
+    /// Whether it waits for a snapshot instead of the value. Its log must not grow, or no snapshot would cover it.
+    pub needs_snapshot: bool,
+    /// Whether the next try removes the row first.
+    pub must_discard: bool,
+}
+
+impl<M: Machine> Group<M> {
+    /// The key whose damaged value keeps this replica from applying its log.
+    pub(crate) fn stalled_at(&self) -> Option<&Bytes> {
+        // A snapshot that raft has just taken covers that entry.
+        self.stall.as_ref().filter(|_| self.raft.snap().is_none()).map(|stall| &stall.key)
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stall.as_ref().is_some_and(|stall| !stall.may_retry)
+    }
+
+    /// The entry under way has met the damaged value of `key`.
+    #[cold]
+    pub(super) fn stall_at(&mut self, key: Bytes, earlier: Option<Box<Stall>>) {
+        probe!("a replica stalls at an entry that needs a damaged value");
+        let needs_snapshot = earlier.is_some_and(|earlier| earlier.key == key && earlier.needs_snapshot);
+        self.stall = Some(Box::new(Stall { key, may_retry: false, needs_snapshot, must_discard: false }));
+    }
+
+    /// The value may be repaired by now.
+    pub(crate) fn retry_stalled(&mut self) {
+        self.stall.iter_mut().for_each(|stall| stall.may_retry = true);
+    }
+
+    /// Other replicas have applied the entry, and have replaced the value. A follower asks for their state. A leader
+    /// hands over first.
+    pub(crate) fn catch_up_by_snapshot(&mut self) {
+        let Some(stall) = &mut self.stall else { return };
+        stall.needs_snapshot = true;
+        if self.leads() {
+            // A transfer would wait for these, and they for the value.
+            self.proposals.give_up(&mut self.next_ready.outcomes);
+            self.hand_over();
+        } else {
+            self.ask_for_snapshot();
+        }
+    }
+
+    /// No replica has the value, and an administrator has given it up. The leader goes on as if the key were missing.
+    /// All others stall at the same entry, and so get its state in a snapshot.
+    pub(crate) fn discard(&mut self) {
+        let leads = self.leads() && self.raft.raft.commit_to_current_term();
+        if let Some(stall) = self.stall.as_mut().filter(|_| leads) {
+            (stall.may_retry, stall.must_discard) = (true, true);
+        }
+    }
+
+    /// Carries out [`Self::discard`], before the entry at which the replica has stalled.
+    #[inline]
+    pub(super) fn discard_row(&mut self, stall: Option<&Stall>, batch: &mut Batch) -> Result<(), EngineError> {
+        let Some(Stall { key, must_discard: true, .. }) = stall else { return Ok(()) };
+        self.machine.as_mut().expect("only a machine applies").discard(key, batch)
+    }
+
+    /// Asks the leader for a snapshot, once. raft-rs's own `request_snapshot` would answer no heartbeat until one
+    /// arrives, and the follower would be missing from the quorum of each read.
+    pub(crate) fn ask_for_snapshot(&mut self) {
+        let raft = &mut self.raft.raft;
+        if raft.state != StateRole::Follower || raft.leader_id == raft::INVALID_ID || self.has_left {
+            return;
+        }
+        let last = raft.raft_log.last_index();
+        raft.msgs.push(Message {
+            msg_type: MessageType::MsgAppendResponse,
+            from: raft.id,
+            to: raft.leader_id,
+            term: raft.term,
+            index: last,
+            reject: true,
+            reject_hint: last,
+            request_snapshot: last,
+            ..Default::default()
+        });
+        self.wake();
+    }
+
+    /// Whether a snapshot of this index can take the place of entries that are here and not applied.
+    pub(super) fn is_covered_by(&self, index: u64) -> bool {
+        index > self.row.applied && index == self.raft.raft.raft_log.last_index()
+    }
+
+    /// Gives raft-rs a snapshot whose rows are in place. It would only raise its commit index for one of an entry that
+    /// it has.
+    pub(super) fn step_snapshot(&mut self, message: Message) {
+        let index = message.get_snapshot().get_metadata().index;
+        if self.is_covered_by(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
+            probe!("a snapshot takes the place of entries that a replica cannot apply");
+            self.raft.raft.pending_request_snapshot = index;
+        }
+        let _ = self.raft.step(message);
+        self.raft.raft.pending_request_snapshot = raft::INVALID_INDEX;
+    }
+}

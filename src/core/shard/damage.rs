@@ -1,0 +1,60 @@
+//! A shard beside a damaged value: it takes back the commands of an entry that has met one, and removes a row that no
+//! replica can read.
+
+use bytes::Bytes;
+
+use super::{Content, Head, KvMachine, Row, Sums, kv::Stored};
+use crate::{
+    engine::{Batch, DamagedValue, EngineError, Table},
+    log,
+    planted::{Bug, planted},
+    types::{Cause, KeyRange, brief},
+};
+
+impl KvMachine {
+    /// Becomes the `earlier` machine again. The changes up to that one may not be taken out yet.
+    pub(super) fn return_to(&mut self, earlier: KvMachine) {
+        if planted(Bug::KeepHalfAnEntry) {
+            return;
+        }
+        let mut news = std::mem::take(&mut self.news);
+        news.retain(|changed| changed.revision <= earlier.revision);
+        *self = KvMachine { news, ..earlier.opened() };
+    }
+
+    /// Removes the row of `key` without reading it, with its lock and the write ids that it remembers.
+    pub(super) fn discard_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
+        log::warn!(shard = %self.shard.id, key = brief(key), "a key is deleted, since no replica can read its value");
+        self.revision += 1;
+        // Watchers hear of a deletion only if there was a value.
+        let old = Content { version: self.revision - 1, expiry: None, value: Bytes::new() };
+        let (old, cause) = (Stored::with_sums(Sums::default(), Some(&old)), Cause::Write { id: None, is_done: true });
+        self.replace(Bytes::copy_from_slice(key), old, &Row::default(), cause, batch);
+        // The part of the row in the sums is not known, so they are counted anew, and a split has to begin anew.
+        self.preparation = None;
+        self.sums = KvMachine::count_readable(&self.shard.range, batch)?;
+        Ok(())
+    }
+
+    /// The sums of the rows in `range`, without those whose head is damaged. Only [`Self::discard_row`] can remove such
+    /// a row, and that counts again.
+    pub(crate) fn count_readable(range: &KeyRange, batch: &Batch) -> Result<Sums, EngineError> {
+        let mut sums = Sums::default();
+        for row in batch.scan_glimpses(Table::Data, &range.start, &range.end)? {
+            match row.and_then(|(key, glimpse)| Head::new(&key, glimpse, || batch.get(Table::Data, &key))) {
+                Ok(head) => sums = sums.plus(head.sums),
+                Err(EngineError::DamagedValue(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(sums)
+    }
+}
+
+/// The version of this value, if a plain write can replace it. Otherwise its row has a long head, which is damaged
+/// with it, and which the write would have to read.
+pub fn readable_version(damaged: &DamagedValue) -> Option<u64> {
+    let outline = damaged.outline();
+    let (row, _) = Row::decode_head(&outline.start[..outline.start.len().min(outline.bytes)]).ok()?;
+    Some(row.content?.version)
+}

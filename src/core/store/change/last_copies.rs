@@ -1,0 +1,92 @@
+//! A replica that is removed before another one takes its place may have the last sound copy of a value. So the leader
+//! reads all its own rows first. That makes its node fetch the damaged ones while that replica still has them.
+//!
+//! A move needs none of this: the leader has read all rows for the snapshot of the new replica.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    engine::{EngineError, Table, View},
+    probe::probe,
+    store::{
+        budget::Budget,
+        contained::contained_rows,
+        feature::{Conditions, Context, Feature},
+    },
+    types::ShardId,
+    wire::ShardOrder,
+};
+
+/// The reading of a shard's rows, for the removal of a voter from the membership `conf_ver`.
+struct Check {
+    conf_ver: u64,
+    /// The order that has come since the last slice. An older one may be cancelled by now.
+    order: Option<ShardOrder>,
+    progress: Progress,
+}
+
+enum Progress {
+    From(Vec<u8>),
+    /// It has met a damaged value at this key, and goes on when the order comes again.
+    Paused(Vec<u8>),
+    Done,
+}
+
+/// The checks before removals.
+#[derive(Default)]
+pub struct LastCopies(BTreeMap<ShardId, Check>);
+
+impl LastCopies {
+    /// Whether all rows for `order` were read. If not, that begins or goes on; Prophet repeats its order.
+    pub fn may_remove(&mut self, order: ShardOrder) -> bool {
+        let ShardOrder { shard, conf_ver, .. } = order;
+        let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
+            Some(Check { progress: Progress::Done, .. }) => return true,
+            Some(Check { progress: Progress::From(key) | Progress::Paused(key), .. }) => Progress::From(key),
+            None => Progress::From(Vec::new()),
+        };
+        self.0.insert(shard, Check { conf_ver, order: Some(order), progress });
+        false
+    }
+
+    /// Reads a slice of the rows. Gives the orders for which one slice was enough.
+    pub fn work(&mut self, view: &View, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
+        let mut due = Vec::new();
+        self.0.retain(|shard, _| cx.replicas.led_machine(*shard).is_some());
+        let mut budget = Budget::of_bytes(cx.config.snapshot_chunk_bytes);
+        for (shard, check) in &mut self.0 {
+            let Progress::From(from) = &check.progress else { continue };
+            let range = &cx.replicas.descriptor(*shard).expect("it is led here").range;
+            let from = from.max(&range.start);
+            let read = || {
+                if !range.contains(from) {
+                    return Ok(Progress::Done);
+                }
+                for row in view.scan(Table::Data, from, &range.end)? {
+                    let (key, row) = row?;
+                    if budget.is_over() {
+                        return Ok(Progress::From(key));
+                    }
+                    budget.take(key.len() + row.len());
+                }
+                probe!("a leader has read all its rows before a replica goes without a successor");
+                Ok(Progress::Done)
+            };
+            check.progress = match contained_rows(read) {
+                Ok(Ok(progress)) => progress,
+                Ok(Err(_)) => Progress::Paused(from.clone()),
+                Err(EngineError::DamagedValue(key)) => Progress::Paused(key.into()),
+                Err(error) => return Err(error),
+            };
+            due.extend(check.order.take().filter(|_| matches!(check.progress, Progress::Done)));
+        }
+        Ok(due)
+    }
+}
+
+impl Feature for LastCopies {
+    #[inline]
+    fn has_work(&self, _: &Conditions) -> bool {
+        !self.0.is_empty() && self.0.values().any(|check| matches!(check.progress, Progress::From(_)))
+    }
+}

@@ -1,0 +1,156 @@
+//! The damaged values of a store. Its node fetches them from other replicas, and tells the store their fates. Until a
+//! value is repaired, the requests that need it are refused, and a replica that needs it for an entry stalls.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{Send, Store, Ticket};
+use crate::{
+    engine::EngineError,
+    env::DAMAGED,
+    probe::probe,
+    raft::Group,
+    shard::needs_old_value,
+    types::{ClusterVersion, KeyRange, ShardId, brief},
+    wire::{DiskReply, DiskReport, Fate, Op, Refusal, ReplicaHashes, TxnOp},
+};
+
+/// Stalled replicas in a report.
+const STALLS_MAX: usize = 64;
+
+/// Stands between an error and the shard whose turn has met it.
+const BLAME: &str = ", in a turn of shard-";
+
+/// Names the shard in the error of a damaged page, for [`Store::avoid_damaged_pages`] after the next start.
+#[cold]
+pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
+    match error {
+        EngineError::Disk(why) if why.contains(DAMAGED) => EngineError::Disk(format!("{why}{BLAME}{}", shard.0)),
+        other => other,
+    }
+}
+
+/// A damaged value, as the node knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Damaged {
+    /// Its prospect.
+    pub fate: Fate,
+    /// See [`crate::shard::readable_version`].
+    pub can_overwrite: bool,
+}
+
+/// The known damage.
+#[derive(Default)]
+pub(super) struct Damage {
+    values: BTreeMap<Bytes, Damaged>,
+    /// The shards whose replica may be stalled.
+    pub stalled: BTreeSet<ShardId>,
+}
+
+impl Damage {
+    /// Whether no replica can read the value of `key`.
+    pub fn is_lost(&self, key: &[u8]) -> bool {
+        self.values.get(key).is_some_and(|damaged| damaged.fate >= Fate::Lost)
+    }
+
+    /// A write of `key` is done. The node finds out later that the damaged value is gone.
+    #[inline]
+    pub fn note_replaced(&mut self, key: &[u8]) {
+        if !self.values.is_empty() {
+            self.values.remove(key);
+        }
+    }
+
+    /// The answer to a request that needs the value of `key`.
+    pub fn refusal(&self, key: &[u8]) -> Refusal {
+        let name = brief(key);
+        match self.values.get(key).filter(|damaged| damaged.fate >= Fate::Lost) {
+            None => Refusal::Unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
+            Some(Damaged { can_overwrite, .. }) => {
+                probe!("a request needs a value that no replica can read");
+                let remedy =
+                    if *can_overwrite { "overwrite or delete the key" } else { "`matrixkv ctl verify --delete-lost`" };
+                Refusal::Lost(format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}"))
+            }
+        }
+    }
+
+    /// Refuses a write whose entry would stall this replica.
+    #[inline]
+    pub fn check(&self, op: &Op) -> Result<(), Refusal> {
+        if self.values.is_empty() || op.is_read() {
+            return Ok(());
+        }
+        // The entry of a discarded value stalls on purpose, since that removes its row.
+        let needs = |key: &[u8], is_plain: bool| {
+            let damaged = self.values.get(key);
+            damaged.is_some_and(|damaged| !(is_plain && (damaged.can_overwrite || damaged.fate == Fate::Discarded)))
+        };
+        let needed = match op {
+            Op::Write(write) => needs(&write.key, !needs_old_value(write)).then_some(&write.key[..]),
+            // The other steps end a transaction, and must not be refused.
+            Op::Txn(txn) if matches!(**txn, TxnOp::Run(..) | TxnOp::Commit(..) | TxnOp::Hold(_)) => {
+                txn.keys().map(|key| &key[..]).find(|key| needs(key, false))
+            }
+            _ => None,
+        };
+        needed.map_or(Ok(()), |key| Err(self.refusal(key)))
+    }
+}
+
+impl Store {
+    /// Makes a witness of each replica that has met a damaged page. `errors` has those of earlier runs, a line each.
+    pub fn avoid_damaged_pages(&mut self, errors: &str) {
+        for shard in errors.lines().filter_map(|line| line.rsplit_once(BLAME)?.1.parse().ok()) {
+            self.with_group(ShardId(shard), Group::become_witness);
+        }
+    }
+
+    /// The node has found, repaired or sought damaged values. These are all that are left.
+    pub(super) fn learn_damage(&mut self, values: BTreeMap<Bytes, Damaged>) {
+        self.damage.values = values;
+        if self.cluster_version < ClusterVersion::REPAIRS {
+            // No peer sends a copy, so Prophet has to replace these replicas.
+            for key in self.damage.values.keys().cloned().collect::<Vec<_>>() {
+                for shard in self.keys.shards_in(&KeyRange::of_key(&key)) {
+                    self.quarantine(shard, self.damage.refusal(&key).to_string());
+                }
+            }
+        }
+        self.resume_stalled(false);
+    }
+
+    /// Lets the stalled replicas try again. With `may_ask` those that need a snapshot ask for one.
+    pub(super) fn resume_stalled(&mut self, may_ask: bool) {
+        for shard in std::mem::take(&mut self.damage.stalled) {
+            let Some(key) = self.replicas.active(shard).and_then(Group::stalled_at) else { continue };
+            let fate = self.damage.values.get(key).map(|damaged| damaged.fate);
+            self.damage.stalled.insert(shard);
+            self.with_group(shard, |group| match fate {
+                None => group.retry_stalled(),
+                Some(Fate::Superseded) if may_ask => group.catch_up_by_snapshot(),
+                Some(Fate::Discarded) => group.discard(),
+                Some(Fate::Sought | Fate::Superseded | Fate::Lost) => {}
+            });
+            self.touch(shard);
+        }
+    }
+
+    /// Answers with the hashes of all replicas, or with the store's part of the report on its disk.
+    pub(super) fn examine(&mut self, ticket: Ticket, wants_hashes: bool) {
+        let reply = if wants_hashes {
+            let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.hashes() };
+            DiskReply::Hashes(self.replicas.groups().map(hashes).collect())
+        } else {
+            let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.stalled_at()?.clone()));
+            DiskReply::Report(Box::new(DiskReport {
+                store: self.id,
+                drops_entries: self.has_no_space_for_entries(),
+                stalls: self.damage.stalled.iter().filter_map(stall).take(STALLS_MAX).collect(),
+                ..DiskReport::default()
+            }))
+        };
+        self.out.send_before_commit.push(Send::Examined { ticket, reply });
+    }
+}

@@ -1,0 +1,125 @@
+//! Reads all users' rows of a damaged file that can be read. The keys of a damaged page are not known, so the first key
+//! behind it is found by trying.
+
+use bytes::Bytes;
+
+use crate::engine::{EngineError, Table, View};
+
+/// Halvings of the distance between a key that fails and one that works. They tell keys apart that agree in up to 32
+/// bytes from their first difference on.
+const HALVINGS_MAX: usize = 256;
+
+/// A result of the scan.
+pub enum Found {
+    Row(Vec<u8>, Bytes),
+    /// The value of this key is damaged.
+    Damaged(Bytes),
+    /// The keys from the first one up to the second cannot be read. An empty key is no limit.
+    Gap(Vec<u8>, Vec<u8>),
+}
+
+/// Gives `take` all that is found, ascending, and returns a view that can still be read. `open` gives a new one.
+pub fn read_around_damage(
+    view: View,
+    open: &mut dyn FnMut() -> Result<View, EngineError>,
+    mut take: impl FnMut(Found),
+) -> Result<View, EngineError> {
+    let (mut reader, mut from) = (Reader { view, open }, Vec::new());
+    while reader.scan(&mut from, &mut take).is_err() {
+        reader.view = (reader.open)()?;
+        let behind = reader.behind_gap(&from)?;
+        take(Found::Gap(from, behind.clone().unwrap_or_default()));
+        let Some(behind) = behind else { break };
+        from = behind;
+    }
+    Ok(reader.view)
+}
+
+struct Reader<'a> {
+    view: View,
+    open: &'a mut dyn FnMut() -> Result<View, EngineError>,
+}
+
+impl Reader<'_> {
+    /// Reads up to the end or to an error. `from` follows the last key.
+    fn scan(&self, from: &mut Vec<u8>, take: &mut impl FnMut(Found)) -> Result<(), EngineError> {
+        for row in self.view.scan(Table::Data, from, &[])? {
+            let (next, found) = match row {
+                Ok((key, row)) => ([&key[..], &[0]].concat(), Found::Row(key, row)),
+                Err(EngineError::DamagedValue(key)) => ([&key[..], &[0]].concat(), Found::Damaged(key)),
+                Err(error) => return Err(error),
+            };
+            *from = next;
+            take(found);
+        }
+        Ok(())
+    }
+
+    /// Whether a scan from `key` gets its first row.
+    fn can_begin_at(&mut self, key: &[u8]) -> Result<bool, EngineError> {
+        let first = self.view.scan(Table::Data, key, &[]).and_then(|mut rows| rows.next().transpose());
+        let can_begin = matches!(first, Ok(_) | Err(EngineError::DamagedValue(_)));
+        if !can_begin {
+            self.view = (self.open)()?;
+        }
+        Ok(can_begin)
+    }
+
+    /// The first key after `start` at which a scan can begin. The steps grow, so that no second gap is taken for this
+    /// one.
+    fn behind_gap(&mut self, start: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+        let mut failing = if start.is_empty() { vec![0] } else { start.to_vec() };
+        for length in (1..=failing.len()).rev() {
+            let mut step = 1u8;
+            while failing[length - 1] < u8::MAX {
+                let next = [&failing[..length - 1], &[failing[length - 1].saturating_add(step)]].concat();
+                if self.can_begin_at(&next)? {
+                    return self.bisect(failing, next).map(Some);
+                }
+                (failing, step) = (next, step.saturating_mul(2));
+            }
+        }
+        Ok(None)
+    }
+
+    fn bisect(&mut self, mut failing: Vec<u8>, mut working: Vec<u8>) -> Result<Vec<u8>, EngineError> {
+        for _ in 0..HALVINGS_MAX {
+            let middle = middle(&failing, &working);
+            if self.can_begin_at(&middle)? { working = middle } else { failing = middle }
+        }
+        let first = self.view.scan_glimpses(Table::Data, &working, &[])?.next();
+        Ok(first.and_then(Result::ok).map_or(working, |(key, _)| key))
+    }
+}
+
+/// The key halfway between two others, which are taken for fractions of base 256.
+fn middle(low: &[u8], high: &[u8]) -> Vec<u8> {
+    let digit = |key: &[u8], place: usize| u16::from(key.get(place).copied().unwrap_or(0));
+    let mut sums: Vec<u16> = (0..=low.len().max(high.len())).map(|at| digit(low, at) + digit(high, at)).collect();
+    for place in (1..sums.len()).rev() {
+        sums[place - 1] += sums[place] / 256;
+        sums[place] %= 256;
+    }
+    let mut rest = 0;
+    let halve = |sum: u16| {
+        let value = rest * 256 + sum;
+        rest = value % 2;
+        (value / 2) as u8
+    };
+    let mut middle: Vec<u8> = sums.into_iter().map(halve).collect();
+    middle.pop_if(|last| *last == 0);
+    middle
+}
+
+#[cfg(test)]
+mod tests {
+    use super::middle;
+
+    #[test]
+    fn the_middle_lies_between_its_keys() {
+        assert_eq!(middle(b"a", b"c"), b"b");
+        assert_eq!(middle(b"a", b"b"), b"a\x80");
+        assert_eq!(middle(b"a\xff", b"b\x03"), b"b\x01");
+        assert_eq!(middle(b"\xfe", b"\xff"), b"\xfe\x80");
+    }
+}
