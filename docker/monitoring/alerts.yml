@@ -43,6 +43,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
           remedy: "Give the disk more space, delete keys, or add a node."
+      - alert: MatrixKVDataDamaged
+        expr: matrixkv_damaged_values > 0 or matrixkv_damaged_files > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged data that it cannot repair"
+          remedy: "`matrixkv ctl status` names the keys or the file, and what to do."
+      - alert: MatrixKVDiskFailing
+        expr: increase(matrixkv_values_repaired_total[1d]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged values within a day"
+          remedy: "Run `matrixkv ctl verify`. If damage keeps coming, drain the node and replace its disk."
       - alert: MatrixKVCertificateExpires
         expr: (matrixkv_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
         labels: { severity: warning }

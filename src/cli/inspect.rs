@@ -12,7 +12,7 @@ use indicatif::BinaryBytes;
 
 use super::out::escape;
 use crate::{
-    engine::{Engine, View},
+    engine::{Engine, EngineError, View},
     env::{
         Disk, Env,
         real::{ReadOnlyDisk, RealEnv},
@@ -26,12 +26,13 @@ use crate::{
 #[command(after_help = "Exit codes: 0 the data are consistent, 1 they are not or cannot be read, 2 usage.\n\n\
     The node must be stopped. Nothing in the folder is changed.")]
 pub struct InspectArgs {
-    /// The folder: a configuration's dir-data
+    /// The folder: a configuration's dir-data. Or a file in it that was set aside, such as damaged-1.store.redb
     pub dir: PathBuf,
     /// Fail also where rows of destroyed replicas are still to be swept
     #[arg(long)]
     pub swept: bool,
-    /// Print all rows instead, for `matrixkv ctl load`. Writes that stand only in a raft log are comments
+    /// Print all rows instead, for `matrixkv ctl load`. Writes that stand only in a raft log are comments, and
+    /// so are the keys that cannot be read
     #[arg(long, conflicts_with = "swept")]
     pub rows: bool,
 }
@@ -68,27 +69,39 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
 }
 
 /// Checks the folder, or prints its rows.
-fn look(dir: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
-    let (disk, path) = (ReadOnlyDisk::new(RealEnv::new().disk().clone()), dir.join("store.redb"));
+fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
+    let new_disk = || ReadOnlyDisk::new(RealEnv::new().disk().clone());
+    let is_file = given.is_file() && given.to_string_lossy().ends_with("store.redb");
+    let path = if is_file { given.to_owned() } else { given.join("store.redb") };
+    let (disk, dir) = (new_disk(), path.parent().expect("it is a file"));
     // Nothing is created in a folder that is no node's.
     if !path.is_file() {
         return Err(format!("{} holds no node's data: there is no store.redb in it", dir.display()));
     }
-    let _lock = disk.lock(&dir.join("LOCK")).map_err(|error| match error.kind() {
+    // No node uses the files that it has set aside.
+    let is_in_use = path.ends_with("store.redb");
+    let _lock = is_in_use.then(|| disk.lock(&dir.join("LOCK"))).transpose().map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => format!("{} is in use by a node; stop it first", dir.display()),
         _ => error.to_string(),
     })?;
-    let engine = Engine::open(&disk, &path).map_err(|error| error.to_string())?;
+    let path = std::path::absolute(&path).ok().filter(|_| dir.as_os_str().is_empty()).unwrap_or(path.clone());
+    let mut engine = Engine::open(&disk, &path).map_err(|error| error.to_string())?;
     if prints_rows {
-        return print_rows(dir, &engine.view()).map(|()| None);
+        let open = || {
+            if engine.check().is_err() {
+                engine = Engine::open(&new_disk(), &path)?;
+            }
+            Ok(engine.view())
+        };
+        return print_rows(given, open).map(|()| None);
     }
     print_size(&path, &engine)?;
     if engine.is_format_raised() {
-        let (values, bytes) = (dir.join("store.values"), BinaryBytes(engine.bytes_of_long_values()));
+        let (values, bytes) = (path.with_extension("values"), BinaryBytes(engine.bytes_of_long_values()));
         println!("file      {}: {bytes} of long values, with those that were replaced lately", values.display());
     }
     let prophet = dir.join("prophet.redb");
-    if prophet.is_file() {
+    if is_in_use && prophet.is_file() {
         print_size(&prophet, &Engine::open(&disk, &prophet).map_err(|error| error.to_string())?)?;
     }
     let view = engine.view();
@@ -96,10 +109,12 @@ fn look(dir: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
 }
 
 /// Prints what can be read. After an error the rows before it have been printed.
-fn print_rows(dir: &Path, view: &View) -> Result<(), String> {
+fn print_rows(dir: &Path, open: impl FnMut() -> Result<View, EngineError>) -> Result<(), String> {
     let mut out = BufWriter::new(stdout().lock());
     let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
-    let read = store::rescue(view, |row| {
+    let mut lacks = 0;
+    let read = store::rescue_with(open, |row| {
+        lacks += usize::from(matches!(row, Rescued::Damaged(_) | Rescued::Gap(..)));
         let line = match &row {
             Rescued::Row(key, value) => format!("{}\t{}", escape(key), escape(value)),
             Rescued::Doubtful(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
@@ -107,13 +122,19 @@ fn print_rows(dir: &Path, view: &View) -> Result<(), String> {
                 format!("# perhaps written later: {}\t{}", escape(key), escape(value))
             }
             Rescued::Logged(key, None) => format!("# perhaps deleted later: {}", escape(key)),
+            Rescued::Damaged(key) => format!("# damaged: {}", escape(key)),
+            Rescued::Gap(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
         };
         if written.is_ok() {
             written = writeln!(out, "{line}");
         }
     });
     written.and_then(|()| out.flush()).map_err(|error| error.to_string())?;
-    read.map_err(|error| format!("not all rows could be read: {error}"))
+    read.map_err(|error| format!("not all rows could be read: {error}"))?;
+    if lacks > 0 {
+        return Err(format!("not all rows could be read: {lacks} lines that begin with \"# damaged\" name their keys"));
+    }
+    Ok(())
 }
 
 fn print_size(path: &Path, engine: &Engine) -> Result<(), String> {

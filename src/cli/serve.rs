@@ -1,6 +1,12 @@
 //! Runs one node until it is stopped.
 
-use std::{net::SocketAddr, panic::AssertUnwindSafe, process::ExitCode, time::Duration};
+use std::{
+    net::SocketAddr,
+    os::unix::process::CommandExt as _,
+    panic::AssertUnwindSafe,
+    process::{Command, ExitCode},
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit};
@@ -13,7 +19,7 @@ use crate::{
         Raise,
         real::{RealEnv, Tls, TlsFiles, links::Links},
     },
-    node::NodeOptions,
+    node::{NodeError, NodeOptions},
     types::ClusterVersion,
 };
 
@@ -83,11 +89,40 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     end(runtime);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
+        Err(Ended::Damaged(why)) => {
+            tracing::error!("this node starts again: {why}");
+            tracing::error!("this node ends, since it cannot start again: {}", start_again(log));
+            ExitCode::FAILURE
+        }
+        Err(Ended::Failed(error)) => {
             // `eprintln` would wait, and panic if standard error cannot be written.
             tracing::error!("this node ends: {error}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// The reason why a node has ended by itself.
+enum Ended {
+    Failed(String),
+    /// See [`NodeError::Damaged`].
+    Damaged(String),
+}
+
+impl From<String> for Ended {
+    fn from(why: String) -> Ended {
+        Ended::Failed(why)
+    }
+}
+
+/// Runs this program again in the same process, so that a repair needs no supervisor. That also ends all threads, and
+/// closes the files that they hold. It returns only with an error.
+fn start_again(log: &Log) -> std::io::Error {
+    log.flush();
+    let mut args = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec(),
+        Err(error) => error,
     }
 }
 
@@ -153,7 +188,7 @@ fn end(runtime: tokio::runtime::Runtime) {
     runtime.shutdown_timeout(ENDING_MAX);
 }
 
-async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(), String> {
+async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(), Ended> {
     survive_hangups();
     let stop = Raise::new();
     let stopped = stop.signal();
@@ -178,17 +213,20 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
         opened.map_err(|error| format!("--fault-hook: {error}"))?;
     }
     // On the main thread, which no system call of the node can hold up.
-    let running = AssertUnwindSafe(matrixkv_real::run_node(env.clone(), options, stopped)).catch_unwind();
+    let running = AssertUnwindSafe(matrixkv_real::run_node(env.clone(), options, stopped.clone())).catch_unwind();
     let panicked = tokio::select! {
         biased;
         outcome = running => match outcome {
-            Ok(outcome) => return outcome.map_err(|error| error.to_string()),
+            Ok(Err(error @ NodeError::Damaged { .. })) if !stopped.is_raised() => {
+                return Err(Ended::Damaged(error.to_string()));
+            }
+            Ok(outcome) => return outcome.map_err(|error| error.to_string().into()),
             Err(_) => "node",
         },
         task = env.panicked() => task,
     };
     // Without this task some requests would wait for ever, so the node ends.
-    Err(format!("the task {panicked:?} has panicked; this is a bug, please report it"))
+    Err(format!("the task {panicked:?} has panicked; this is a bug, please report it").into())
 }
 
 /// SIGHUP would end the process without a line in the log, and systemd counts that as a clean exit. Administrators

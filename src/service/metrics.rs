@@ -81,6 +81,10 @@ pub struct Metrics {
     resignations: Counter,
     snapshots: Counter,
     quarantines: Counter,
+    damaged_values: Gauge,
+    damaged_files: Gauge,
+    repaired_values: Counter,
+    scrubbed: Counter,
     splits: Counter,
     merges: Counter,
     replicas: States,
@@ -125,6 +129,10 @@ impl Default for Metrics {
             resignations: Counter::default(),
             snapshots: Counter::default(),
             quarantines: Counter::default(),
+            damaged_values: Gauge::default(),
+            damaged_files: Gauge::default(),
+            repaired_values: Counter::default(),
+            scrubbed: Counter::default(),
             splits: Counter::default(),
             merges: Counter::default(),
             replicas: States::default(),
@@ -172,6 +180,10 @@ impl Metrics {
         all.register("leaders_resigned", "Leaders that lost touch with a majority", self.resignations.clone());
         all.register("snapshots_installed", "Snapshots that replaced a replica's data", self.snapshots.clone());
         all.register("replicas_quarantined", "Replicas that were put out of service", self.quarantines.clone());
+        all.register("damaged_values", "Damaged values that are not repaired yet", self.damaged_values.clone());
+        all.register("damaged_files", "1 while the node runs with a damaged file", self.damaged_files.clone());
+        all.register("values_repaired", "Damaged values that were repaired", self.repaired_values.clone());
+        all.register_with_unit("scrubbed", "Keys and values that scrubs have read", bytes(), self.scrubbed.clone());
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
         all.register("replicas", "Replicas on this node", self.replicas.clone());
@@ -220,6 +232,26 @@ impl Metrics {
         for code in ["slow", "forbidden", "unavailable"] {
             self.watches_ended.get_or_create(&CodeLabel { code }).inc_by(0);
         }
+    }
+
+    /// So many damaged values are not repaired.
+    pub(crate) fn damaged_values(&self, count: u64) {
+        self.damaged_values.set(count as i64);
+    }
+
+    /// Whether the node runs with a damaged file.
+    pub(crate) fn damaged_files(&self, has_one: bool) {
+        self.damaged_files.set(has_one.into());
+    }
+
+    /// Counts the repair of a value.
+    pub(crate) fn value_repaired(&self) {
+        self.repaired_values.inc();
+    }
+
+    /// Counts the bytes that a scrub has read.
+    pub(crate) fn scrubbed(&self, bytes: u64) {
+        self.scrubbed.inc_by(bytes);
     }
 
     /// The number of watchers has changed.

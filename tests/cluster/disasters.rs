@@ -9,6 +9,7 @@ use std::{
 };
 
 use crate::{
+    damage,
     members::{moved, three, voters},
     stores::{cluster, keep_replicas_in_place, leader, shard_at, state, store_of, voters as voting_stores},
     support::{Folder, Node, Plan, asked, ctl, done, next_host, single, within},
@@ -73,6 +74,7 @@ fn the_page_has_no_disaster_without_a_test() {
     let headings: Vec<_> = PAGE.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     let played = [
         "A disk is full",
+        "Data are damaged",
         "A node is lost",
         "A member of Prophet is lost",
         "Shards have lost their majority",
@@ -94,6 +96,17 @@ fn a_disk_is_full() {
     run(&nodes[0], drain, &full.to_string());
     assert!(!voting_stores(&shard_at(&nodes[0], "")).contains(&full));
     nodes.into_iter().for_each(|node| drop(node.stop()));
+}
+
+#[test]
+fn data_are_damaged() {
+    let [verify, delete_lost] = commands("Data are damaged");
+    let folder = Folder::new();
+    let node = crate::support::single(&folder, damage::SMALL_JOURNAL);
+    damage::fill(&node, 200);
+    run(&node, verify, "");
+    damage::damage_value(&node, 0);
+    assert!(run(&node, delete_lost, "").contains(&damage::key(0)) && node.has_nothing_at(&damage::key(0)));
 }
 
 #[test]

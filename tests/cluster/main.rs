@@ -10,6 +10,7 @@ mod conditions;
 mod configured;
 mod ctl;
 mod cuts;
+mod damage;
 mod demo;
 mod disasters;
 mod failover;

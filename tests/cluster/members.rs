@@ -13,6 +13,11 @@ pub fn three(folder: &Folder) -> Vec<Node> {
     three_with_heartbeats(folder, HEARTBEATS)
 }
 
+/// The same with these further sections.
+pub fn three_with(folder: &Folder, sections: &str) -> Vec<Node> {
+    three_with_heartbeats(folder, &format!("{HEARTBEATS}\n{sections}"))
+}
+
 /// The same with these keys for the intervals of heartbeats.
 pub fn three_with_heartbeats(folder: &Folder, heartbeats: &str) -> Vec<Node> {
     let hosts: Vec<String> = (0..3).map(|_| next_host()).collect();

@@ -18,7 +18,7 @@ use super::{
     ranges::{self, Range},
     rows::RowsFile,
     scan::{self, Scan},
-    show, tries,
+    scrub, show, tries,
     txn::{self, TxnFile},
     usage, verify,
     watch::{self, Watched},
@@ -87,11 +87,29 @@ pub enum KeyCommand {
     Watch(Watched),
     /// Write the rows of FILE, each key TAB value or CSV, through all given nodes; 0 only when every key is in
     Load(Bulk),
-    /// Read every key of FILE through each given node and say what differs
-    Verify(Bulk),
+    /// Let all nodes read their data, repair what is damaged, and compare the replicas; 0 only when all is sound. With
+    /// FILE: read every key of FILE through each given node and say what differs
+    Verify(Verify),
 }
 
-/// The options of `load` and `verify`.
+/// The options of `verify`.
+#[derive(Debug, Args)]
+#[command(mut_arg("file", |file| file.required(false)))]
+pub struct Verify {
+    #[command(flatten)]
+    pub(super) file: Option<RowsFile>,
+    /// With FILE: requests at once
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096), requires = "file")]
+    pub(super) in_flight: u64,
+    /// With FILE: seconds after which a key is given up
+    #[arg(long, default_value_t = 60, value_parser = values::seconds, requires = "file")]
+    pub(super) give_up: u64,
+    /// Delete the keys whose values are damaged on all their replicas. A shard that has stopped at one goes on
+    #[arg(long, conflicts_with = "file")]
+    pub(super) delete_lost: bool,
+}
+
+/// The options of `load`.
 #[derive(Debug, Args)]
 pub struct Bulk {
     #[command(flatten)]
@@ -160,7 +178,8 @@ pub(super) async fn run<E: Env>(env: &E, nodes: &[String], command: KeyCommand) 
             Ok(pairs) => load::load(env, nodes, pairs, tries(in_flight, give_up)).await,
             Err(why) => refused(&why),
         },
-        KeyCommand::Verify(Bulk { file, in_flight, give_up }) => match file.read() {
+        KeyCommand::Verify(Verify { file: None, delete_lost, .. }) => scrub::verify(env, &client, delete_lost).await,
+        KeyCommand::Verify(Verify { file: Some(file), in_flight, give_up, .. }) => match file.read() {
             Ok(pairs) => verify::verify(env, nodes, &pairs, tries(in_flight, give_up)).await,
             Err(why) => refused(&why),
         },

@@ -20,6 +20,7 @@ mod reference;
 mod restore;
 mod rows;
 mod scan;
+mod scrub;
 mod settled;
 mod show;
 mod txn;
@@ -243,7 +244,13 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             restore::restore(env, nodes, &expand_home(&dir), overwrite, tries(in_flight, give_up)).await
         }
         CtlCommand::Verify { file, in_flight, give_up } => {
-            on_keys(KeyCommand::Verify(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
+            on_keys(KeyCommand::Verify(keys::Verify {
+                file: Some(RowsFile::at(&file)),
+                in_flight,
+                give_up,
+                delete_lost: false,
+            }))
+            .await
         }
     }
 }

@@ -17,6 +17,7 @@ pub mod settings;
 pub mod status;
 pub mod txn;
 pub mod users;
+pub mod verify;
 pub mod watch;
 
 use serde::{Deserialize, Serialize};

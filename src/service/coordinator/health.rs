@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::{BoxFuture, join, join_all, join3};
+use futures_util::future::{BoxFuture, join_all, join3};
 
+use super::verify::Verifier;
 use crate::{
     config::ClusterSettings,
     env::{Channel, Env, within},
@@ -11,8 +12,8 @@ use crate::{
     router::{AddressBook, Router},
     types::{ClusterVersion, ReplicaId, ShardRoute, StoreId},
     wire::{
-        Health, HotKey, LongHold, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response, StoreInfo,
-        Traffic,
+        DiskRequest, Health, HotKey, LongHold, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
+        StoreInfo, Traffic,
     },
 };
 
@@ -141,10 +142,13 @@ impl<E: Env> HealthChecker<E> {
             let answer = self.call_member(&member, silence.is_some()).await;
             (member, answer, silence)
         }));
-        let (stores, members) = join(self.call_stores(stores), members).await;
+        let verifier = Verifier::new(self.router.clone());
+        let (stores, members, disks) =
+            join3(self.call_stores(stores), members, verifier.reports(DiskRequest::Report)).await;
+        let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, answer)| (info.id, (info, answer))).collect();
         let unreachable = self.router.rpc().failures().into_iter().map(|link| (link.address, link.why)).collect();
-        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable }
+        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, disks }
     }
 
     async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {

@@ -9,3 +9,4 @@ pub mod cut;
 pub mod health;
 pub mod recovery;
 pub mod txn;
+pub mod verify;

@@ -19,7 +19,7 @@ use super::{
     request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
-    settings, txn, users,
+    settings, txn, users, verify,
 };
 use crate::{
     api::{
@@ -145,6 +145,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/watch": GET ranges::watch::<E>, POST ranges::watch::<E>;
         "/explain": GET operate::explain::<E>;
         "/recovery": GET recovery::preview::<E>;
+        "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
         "/shards": GET shards::<E>;
         "/status": GET status::<E>;
         "/stores": GET stores::<E>;

@@ -32,6 +32,7 @@ mod settings;
 mod timer;
 mod txn;
 mod users;
+mod verify;
 mod views;
 mod write;
 

@@ -83,7 +83,7 @@ fn demand_version<E: Env>(front: &Front<E>, feature: &str) -> Result<(), ApiErro
     Err(ApiError::new(StatusCode::NOT_FOUND, "", why))
 }
 
-async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Body) -> Result<T, ApiError> {
+pub(super) async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Body) -> Result<T, ApiError> {
     let body = read_body(front, body).await?;
     let text = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&body);
     // serde would also take the fields as a list, in their order.

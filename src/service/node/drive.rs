@@ -17,7 +17,7 @@ use super::{
     watchdog::Watch,
 };
 use crate::{
-    engine::{Batch, Engine, EngineError, View, rows_scanned},
+    engine::{Batch, Engine, EngineError, Live, View, rows_scanned},
     env::{Disk, Env, Space, Work, within},
     metrics::Metrics,
     probe::probe,
@@ -78,12 +78,12 @@ pub(super) trait Driven: Send + 'static {
     fn has_throttled_writes(&self) -> bool {
         false
     }
-    /// Bytes of its keys and values, if it counts them.
-    fn bytes_held(&self) -> Option<u64> {
+    /// The bytes of its rows, if it counts them.
+    fn live_bytes(&self) -> Option<Live> {
         None
     }
-    /// Its file has no more free bytes than these.
-    fn limit_free_pages(&mut self, _bytes: u64) {}
+    /// Its files have this slack.
+    fn set_slack(&mut self, _bytes: u64) {}
 }
 
 /// The output of a turn.
@@ -102,8 +102,6 @@ pub(super) struct DriverSetup {
     pub folder: PathBuf,
     /// `limits.disk-reserve`.
     pub disk_reserve: u64,
-    /// `limits.file-slack-max`.
-    pub file_slack_max: u64,
     /// The flush of the engine.
     pub flush: Flusher,
     /// The metrics of the node.
@@ -133,7 +131,6 @@ pub(super) async fn drive<E: Env, M: Driven>(
         view: None,
         syncs,
         pace,
-        is_short: false,
         work: Work::default(),
     };
     // The start may have left a full segment.
@@ -157,8 +154,6 @@ struct Driver<E, M: Driven, D> {
     view: Option<View>,
     syncs: Syncs<M::Send>,
     pace: Pace,
-    /// Whether the disk has less than the reserve, and enough for deletions.
-    is_short: bool,
     /// The size of the next turn so far.
     work: Work,
 }
@@ -248,10 +243,8 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         // The flush may have failed, and there may be no commit that would notice it.
         self.engine.check().inspect_err(|error| self.failed(error))?;
         self.machine.step(self.steady.at(clock), M::tick());
-        if let Some(held) = self.machine.bytes_held() {
-            let limits = (self.setup.file_slack_max, self.setup.disk_reserve);
-            let free_pages = self.setup.flush.look(&self.env, &self.engine, held, limits, self.is_short);
-            free_pages.into_iter().for_each(|bytes| self.machine.limit_free_pages(bytes));
+        if let Some(slack) = self.setup.flush.look(&self.env, &self.engine, self.machine.live_bytes()) {
+            self.machine.set_slack(slack);
         }
         Ok(())
     }
@@ -344,8 +337,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         // While the disk is short, rows are flushed early, because redb reuses the pages of deleted rows only after a
         // flush. Below half of the reserve the store refuses deletions too, so a flush would only use up pages.
         let reserve = self.setup.disk_reserve;
-        self.is_short = (reserve / 2..reserve).contains(&space.available);
-        if self.is_short && !self.engine.must_flush() {
+        if (reserve / 2..reserve).contains(&space.available) && !self.engine.must_flush() {
             let (engine, _underway) = (self.engine.clone(), self.setup.watch.begin());
             self.env
                 .disk()
@@ -415,8 +407,7 @@ mod tests {
             watch: Watch::default(),
             folder: folder.clone(),
             disk_reserve: 0,
-            file_slack_max: 0,
-            flush: Flusher::new(&folder, "hangs.redb", &engine),
+            flush: Flusher::new(&folder, "hangs.redb", &crate::config::Config::default().limits),
             metrics: Arc::default(),
         };
         let watch = setup.watch.clone();

@@ -8,7 +8,8 @@ use std::{
 };
 
 use crate::{
-    engine::{Engine, EngineError, Shrinking},
+    config::Limits,
+    engine::{Engine, EngineError, Live, Reclaimer, Shrinking},
     env::{Disk, Env},
     types::{DiskFact, Fact, Instant},
 };
@@ -18,11 +19,8 @@ use crate::{
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The time between two looks for space to give back, and the same while the disk is short.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-const LOOK_EVERY_IF_SHORT: Duration = Duration::from_secs(1);
-/// Space is given back when the rows have shrunk by this part, and by `limits.file-slack-max`.
-const SHRUNK_PART: u64 = 16;
+/// The time between two looks for space to give back.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Begins the flushes of one engine.
 pub(super) struct Flusher {
@@ -31,14 +29,25 @@ pub(super) struct Flusher {
     path: PathBuf,
     state: Arc<Mutex<State>>,
     last_look: Instant,
-    /// The most bytes of rows since space was given back.
-    most_held: u64,
 }
 
-#[derive(Default)]
 struct State {
     is_under_way: bool,
+    reclaimer: Reclaimer,
+    /// The live rows for the look that is due, if the machine counts them.
+    look: Option<Option<Live>>,
+    /// The result of the last look, until the driver takes it.
+    slack: Option<u64>,
     shrinking: Option<Shrinking>,
+}
+
+impl State {
+    fn advance(&mut self, shrinking: Shrinking) {
+        self.shrinking = Some(shrinking).filter(|shrinking| !shrinking.is_done());
+        if shrinking.is_done() {
+            self.reclaimer.has_shrunk(&shrinking);
+        }
+    }
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
@@ -47,10 +56,10 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 
 impl Flusher {
     /// For the engine with this file, before its first flush.
-    pub fn new(folder: &Path, file: &'static str, engine: &Engine) -> Flusher {
-        // Long values that are mostly garbage show deletions before the start.
-        let most_held = engine.bytes_of_long_values() / 2;
-        Flusher { file, path: folder.join(file), state: Arc::default(), last_look: Instant::default(), most_held }
+    pub fn new(folder: &Path, file: &'static str, limits: &Limits) -> Flusher {
+        let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
+        let state = State { is_under_way: false, reclaimer, look: None, slack: None, shrinking: None };
+        Flusher { file, path: folder.join(file), state: Arc::new(Mutex::new(state)), last_look: Instant::default() }
     }
 
     /// Begins a flush, if there is something to write and no other flush is under way.
@@ -60,32 +69,18 @@ impl Flusher {
         }
     }
 
-    /// At a tick: gives space back if the rows, which have `held` bytes, have shrunk, or if the disk `is_short`. After
-    /// that it gives the most bytes that can be free in redb's file, once.
-    pub fn look<E: Env>(
-        &mut self,
-        env: &E,
-        engine: &Engine,
-        held: u64,
-        limits: (u64, u64),
-        is_short: bool,
-    ) -> Option<u64> {
-        let ((slack, reserve), now, mut state) = (limits, env.now(), lock(&self.state));
-        let free_pages = state.shrinking.take_if(|done| done.free_pages_max().is_some());
-        self.most_held = self.most_held.max(held);
-        let is_due = now.since(self.last_look) >= if is_short { LOOK_EVERY_IF_SHORT } else { LOOK_EVERY };
-        if is_due && state.shrinking.is_none() {
-            self.last_look = now;
-            if is_short || self.most_held - held > slack.max(self.most_held / SHRUNK_PART) {
-                (self.most_held, state.shrinking) = (held, Some(Shrinking::new(held, slack, reserve)));
-            }
+    /// At a tick: measures the slack of the files now and then, and gives space back. Gives each new figure once.
+    pub fn look<E: Env>(&mut self, env: &E, engine: &Engine, live: Option<Live>) -> Option<u64> {
+        let mut state = lock(&self.state);
+        if env.now().since(self.last_look) >= LOOK_EVERY {
+            (self.last_look, state.look) = (env.now(), Some(live));
         }
-        let has_work = state.shrinking.is_some() || engine.can_release();
+        let (has_work, slack) = (state.look.is_some() || engine.can_release(), state.slack.take());
         drop(state);
         if has_work {
             self.spawn(env, engine);
         }
-        free_pages?.free_pages_max()
+        slack
     }
 
     fn spawn<E: Env>(&self, env: &E, engine: &Engine) {
@@ -120,13 +115,22 @@ impl<E: Env> Work<E> {
     async fn run(&self) -> Result<(), EngineError> {
         loop {
             let (engine, disk, path) = (self.engine.clone(), self.env.disk().clone(), self.path.clone());
-            let shrinking = lock(&self.state).shrinking.filter(|shrinking| shrinking.free_pages_max().is_none());
-            if engine.must_flush() {
+            let (look, shrinking, mut reclaimer) = {
+                let mut state = lock(&self.state);
+                (state.look.take(), state.shrinking, state.reclaimer)
+            };
+            // The look comes first, since a busy engine always has something to flush.
+            if let Some(live) = look {
+                let look = move || reclaimer.look(&engine, &disk, &path, live).map(|found| (found, reclaimer));
+                let ((slack, due), reclaimer) = self.env.disk().offload(look).await?;
+                let mut state = lock(&self.state);
+                (state.reclaimer, state.slack, state.shrinking) = (reclaimer, Some(slack), shrinking.or(due));
+            } else if engine.must_flush() {
                 self.flush().await?;
             } else if let Some(shrinking) = shrinking {
                 let began = self.env.now();
                 let shrinking = self.env.disk().offload(move || engine.shrink(&disk, &path, shrinking)).await?;
-                lock(&self.state).shrinking = Some(shrinking);
+                lock(&self.state).advance(shrinking);
                 self.env.sleep(self.env.now().since(began).min(PAUSE_MIN)).await;
             } else if engine.can_release() {
                 self.env.disk().offload(move || engine.release()).await?;

@@ -4,18 +4,17 @@ use std::{path::Path, sync::atomic::Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use super::{NodeError, ballast, versions::VERSIONS_MAX};
+use super::{NodeError, ballast, damaged_files::DamagedFiles, versions::VERSIONS_MAX};
 use crate::{
     config::Config,
     engine::{
-        Batch, Compaction, Engine, EngineError, Sizes, Table, View,
+        Batch, Engine, EngineError, Sizes, Table,
         format6::{self, Content, Part},
     },
-    env::{Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
+    env::{DAMAGED, Disk, Env, Identity, Lock, SharedIdentity, SharedLock},
     log,
     planted::{Bug, planted},
     router::AddressBook,
-    store,
     types::{ClusterId, ClusterVersion, FolderVersion, Incarnation, NodeToken, ReplicaId, StoreId, User},
     wire::{Policy, decode, encode},
 };
@@ -82,10 +81,25 @@ impl Folder {
         let disk = env.disk().clone();
         let folder = config.dir_data.clone();
         let lock = SharedLock::new(lock(&disk, &folder)?);
-        ballast::give_up(&disk, &folder, config.limits.disk_reserve)
-            .map_err(|error| NodeError::Disk(error.to_string()))?;
+        let files = DamagedFiles::new(env, config);
+        ballast::give_up(&disk, &folder, config.limits.disk_reserve).map_err(NodeError::disk)?;
+        files.set_aside().await?;
+        match Self::open_locked(env, config, build, lock.clone()).await {
+            // Files that cannot be opened help no majority, so the other nodes are not asked.
+            Err(NodeError::Disk(why)) if why.contains(DAMAGED) && files.has_peers()? => Err(files.give_up(why).await),
+            opened => opened,
+        }
+    }
+
+    async fn open_locked<E: Env>(
+        env: &E,
+        config: &Config,
+        build: ClusterVersion,
+        lock: SharedLock,
+    ) -> Result<Folder, NodeError> {
+        let (disk, folder) = (env.disk(), &config.dir_data);
         let engine = open_engine(env, config, STORE_FILE, lock.clone()).await?;
-        let names = disk.list(&folder).map_err(|error| NodeError::Disk(error.to_string()))?;
+        let names = disk.list(folder).map_err(NodeError::disk)?;
         let prophet = match config.prophet.prophet_node || names.iter().any(|name| name == PROPHET_FILE) {
             true => Some(open_engine(env, config, PROPHET_FILE, lock).await?),
             false => None,
@@ -164,14 +178,14 @@ fn segment_bytes(config: &Config, name: &str) -> usize {
     if name == STORE_FILE { bytes } else { bytes.min(PROPHET_ROUND_BYTES) }
 }
 
-/// Opens an engine of today's format, or creates it. Compacts it first if most of the file is free.
+/// Opens an engine of today's format, or creates it.
 async fn open_current<E: Env>(
     env: &E,
     config: &Config,
     name: &'static str,
     lock: SharedLock,
 ) -> Result<Engine, EngineError> {
-    let (opener, path, slack_max) = (env.disk().clone(), config.dir_data.join(name), config.limits.file_slack_max);
+    let (opener, path) = (env.disk().clone(), config.dir_data.join(name));
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
     // The space that the ballast has freed for this start may be gone by the next flush.
@@ -191,19 +205,7 @@ async fn open_current<E: Env>(
             ..Sizes::default()
         },
     };
-    let began = env.now();
-    // On a disk that is nearly full the store has to know how much of the file is free.
-    let may_skip_count = name == STORE_FILE && !is_disk_short;
-    let used_min = move |view: &View| if may_skip_count { store::bytes_held(view) } else { Ok(0) };
-    let open = move || {
-        let opened = Engine::open_compact(&opener, &path, slack_max, &sizes, used_min);
-        opened.map(|(engine, compaction)| (engine.with_lock(lock), compaction))
-    };
-    let (engine, compaction) = env.disk().offload(open).await?;
-    if let Some(Compaction { before, after }) = compaction {
-        log::info!(name, before, after, took = ?env.now().since(began), "compacted a file that was mostly free");
-    }
-    Ok(engine)
+    env.disk().offload(move || Engine::open_with(&opener, &path, &sizes).map(|engine| engine.with_lock(lock))).await
 }
 
 /// Makes the address book durable.
@@ -225,7 +227,7 @@ pub(super) async fn save_policy<E: Env>(env: &E, engine: &Engine, policy: &Polic
     put_all(env, engine, vec![(POLICY, encode(policy)), (USERS, encode(&policy.users))]).await
 }
 
-async fn put<E: Env>(env: &E, engine: &Engine, key: &[u8], value: Vec<u8>) -> Result<(), EngineError> {
+pub(super) async fn put<E: Env>(env: &E, engine: &Engine, key: &[u8], value: Vec<u8>) -> Result<(), EngineError> {
     put_all(env, engine, vec![(key, value)]).await
 }
 
@@ -238,7 +240,7 @@ async fn put_all<E: Env>(env: &E, engine: &Engine, rows: Vec<(&[u8], Vec<u8>)>) 
 
 /// Whether a file of this name in a data folder is a node's.
 pub fn is_own_file(name: &str) -> bool {
-    ["LOCK", "ballast", ".gitkeep", "store.", "prophet."].iter().any(|own| name.starts_with(own))
+    ["LOCK", "ballast", ".gitkeep", "store.", "prophet.", "damaged-"].iter().any(|own| name.starts_with(own))
 }
 
 /// Whether a node with `config` would take the folder. `disk` must keep its writes to itself.

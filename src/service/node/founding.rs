@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{
     NodeError,
+    damaged_files::DamagedFiles,
     folder::Membership,
     inboxes::Inbox,
     prophet::{ProphetTask, check_cluster},
@@ -65,9 +66,14 @@ impl<E: Env> ProphetTask<E> {
     /// Waits for a call from a running cluster, and gives the caller's address. `None` if this node must found a
     /// cluster.
     async fn listen(&self, inbox: &mut Inbox<Input>) -> Result<Option<String>, NodeError> {
-        let may_found = self.parts.config.prophet.embed_etcd.initial_cluster_state != "existing";
+        // A new cluster would answer that the keys of the old one are missing.
+        let has_had_cluster = DamagedFiles::new(&self.parts.env, &self.parts.config).has_files_aside()?;
+        let may_found = !has_had_cluster && self.parts.config.prophet.embed_etcd.initial_cluster_state != "existing";
         let mut wait = self.parts.config.prophet.founding_wait;
-        if !may_found {
+        if has_had_cluster {
+            log::warn!("the damaged files of this node are set aside: it waits for its cluster to call");
+            wait = wait.max(CALL_MARGIN);
+        } else if !may_found {
             log::warn!(
                 "prophet.embed-etcd.initial-cluster-state = \"existing\": this node founds no cluster, and waits for its \
                  old one to call"

@@ -3,15 +3,17 @@
 //! Invariants:
 //! - the new incarnation is durable before the node sends the first byte;
 //! - a node that was called by a running cluster never founds another one;
-//! - a disk that fails or hangs ends the node.
+//! - a disk that fails or hangs ends the node. Damage does not: see [`repair`] and [`refill`].
 
 mod addresses;
 mod ballast;
 mod checkup;
 mod cold;
 mod copies;
+mod damaged_files;
 mod dedup;
 mod discovery;
+mod disk_state;
 mod dispatch;
 mod drive;
 mod elections;
@@ -27,6 +29,9 @@ mod parts;
 mod peers;
 mod prophet;
 mod ranges;
+mod refill;
+mod repair;
+mod scrub;
 mod start;
 mod store;
 mod syncs;
@@ -67,6 +72,20 @@ pub enum NodeError {
     /// This node may not take part with this data folder.
     #[error("{0}")]
     Identity(String),
+    /// A file is damaged, and other nodes have its data. The node is to be started again at once.
+    #[error("disk: {why}")]
+    Damaged {
+        /// The error that has shown it.
+        why: String,
+        /// Whether the next start sets the files aside, and returns as a new store.
+        is_given_up: bool,
+    },
+}
+
+impl NodeError {
+    fn disk(error: std::io::Error) -> NodeError {
+        NodeError::Disk(error.to_string())
+    }
 }
 
 impl From<crate::engine::EngineError> for NodeError {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{cold, elections::Elections, heartbeat::Ask, parts::Parts, ranges, transactions};
+use super::{cold, disk_state, elections::Elections, heartbeat::Ask, parts::Parts, ranges, transactions};
 use crate::{
     env::{Channel, Env, Network},
     log,
@@ -32,6 +32,10 @@ pub(super) struct Outbox<E: Env> {
 
 impl<E: Env> Outbox<E> {
     pub fn deliver(&mut self, sends: Vec<Send>) {
+        // The turn may have met a damaged value.
+        if self.parts.engine.take_has_new_damage() {
+            self.parts.disk_state.wake_repair.notify_one();
+        }
         let may_share = sends.len() >= SHARED_FROM.get() && self.parts.router.knows(ClusterVersion::DIRECT_READS);
         let mut shared: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for send in sends {
@@ -97,6 +101,7 @@ impl<E: Env> Outbox<E> {
             Send::Polled { ticket, polled } => {
                 self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Polled(polled));
             }
+            Send::Examined { ticket, reply } => disk_state::answer(&self.parts, ticket.0, reply),
             Send::Activity(activity) => drop(self.asks.try_send(Ask::Borders(activity))),
             Send::Absorb { shard, start, right, only_asks } => {
                 ranges::absorb(&self.parts, shard, &start, *right, only_asks)

@@ -9,6 +9,7 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc};
 
 use super::{
     NodeError,
+    disk_state::DiskState,
     folder::Folder,
     inboxes::{Inbox, Inboxes, Sender, inbox},
     peers::Peers,
@@ -36,6 +37,7 @@ pub(super) struct Parts<E: Env> {
     pub build: ClusterVersion,
     pub engine: Engine,
     pub folder: AsyncMutex<Folder>,
+    pub disk_state: DiskState,
     pub identity: SharedIdentity,
     pub network: E::Network,
     pub peers: Peers,

@@ -92,8 +92,7 @@ impl<E: Env> ProphetTask<E> {
             watch: self.watch.clone(),
             folder: self.parts.config.dir_data.clone(),
             disk_reserve: self.parts.config.limits.disk_reserve,
-            file_slack_max: self.parts.config.limits.file_slack_max,
-            flush: Flusher::new(&self.parts.config.dir_data, PROPHET_FILE, &engine),
+            flush: Flusher::new(&self.parts.config.dir_data, PROPHET_FILE, &self.parts.config.limits),
             metrics: self.parts.metrics.clone(),
         };
         let mut status = Default::default();

@@ -9,9 +9,9 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, dedup::Dedup, dispatch::Dispatcher, folder::Folder,
-    forward::Forwarder, inboxes::Inboxes, parts::Parts, peers::Peers, prophet::ProphetTask, store::run_store,
-    tickets::Tickets, versions::LastVersions,
+    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, dedup::Dedup, disk_state::DiskState,
+    dispatch::Dispatcher, folder::Folder, forward::Forwarder, inboxes::Inboxes, parts::Parts, peers::Peers,
+    prophet::ProphetTask, refill, store::run_store, tickets::Tickets, versions::LastVersions,
 };
 use crate::{
     config::Config,
@@ -43,7 +43,11 @@ pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(),
     let mut node = Node::start(env, options, stop.clone(), fatal).await?;
     tokio::select! {
         biased;
-        Some(error) = failed.recv() => Err(error),
+        Some(error) = failed.recv() => tokio::select! {
+            biased;
+            error = refill::judge(&node.parts, error) => Err(error),
+            () = stop.raised() => Ok(()),
+        },
         () = stop.raised() => {
             node.wind_down().await;
             Ok(())
@@ -99,6 +103,7 @@ impl<E: Env> Node<E> {
             may_start: asked.signal(),
             engine: folder.engine.clone(),
             folder: AsyncMutex::new(folder),
+            disk_state: DiskState::default(),
             inboxes: Inboxes::default(),
             peers: Peers::default(),
             metrics: Arc::default(),

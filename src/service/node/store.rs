@@ -6,6 +6,7 @@ use tokio::sync::mpsc;
 
 use super::{
     NodeError,
+    damaged_files::DamagedFiles,
     drive::{Driven, DriverSetup, Turn, drive},
     elections::Elections,
     flusher::Flusher,
@@ -13,10 +14,10 @@ use super::{
     heartbeat::HeartbeatClient,
     outbox::Outbox,
     parts::Parts,
-    users,
+    refill, repair, scrub, users,
 };
 use crate::{
-    engine::{Batch, EngineError},
+    engine::{Batch, EngineError, Live},
     env::{Env, Space},
     store::{Input, Send, Store, StoreConfig},
     types::Instant,
@@ -36,11 +37,12 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     let config = StoreConfig::new(&parts.config, parts.last_settings());
     let mut store = Store::open(id, incarnation, config, parts.env.rng(), &parts.engine.view())?;
     store.let_driver_read_ahead();
+    let errors = DamagedFiles::new(&parts.env, &parts.config).known_damage()?;
+    errors.iter().for_each(|errors| store.avoid_damaged_pages(errors));
     if !E::OBSERVES {
         store.omit_proofs();
     }
     store.learn_version(parts.address_book.lock().expect("no holder panics").version);
-    store.has_free_pages(parts.engine.free_pages());
     store.learn_names(parts.address_book.lock().expect("no holder panics").stores.values());
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEATS_WAITING);
     let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEATS_WAITING);
@@ -55,14 +57,16 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     parts.env.spawn("ask Prophet", client.clone().ask(ask_inbox));
     parts.spawn("watch disk space", client.clone().watch_disk_space());
     parts.spawn("users", users::keep(parts.clone()));
+    parts.spawn("repair values", repair::run(parts.clone()));
+    parts.spawn("scrub", scrub::run(parts.clone()));
+    parts.spawn("tend files", refill::tend_files(parts.clone()));
     parts.spawn("keep house", client.keep_house());
     let setup = DriverSetup {
         tick_interval: parts.config.raft.tick_interval,
         watch: parts.watched("the store's disk"),
         folder: parts.config.dir_data.clone(),
         disk_reserve: parts.config.limits.disk_reserve,
-        file_slack_max: parts.config.limits.file_slack_max,
-        flush: Flusher::new(&parts.config.dir_data, STORE_FILE, &parts.engine),
+        flush: Flusher::new(&parts.config.dir_data, STORE_FILE, &parts.config.limits),
         metrics: parts.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
@@ -133,11 +137,11 @@ impl Driven for Store {
         Store::has_throttled_writes(self)
     }
 
-    fn bytes_held(&self) -> Option<u64> {
-        Some(self.bytes_of_rows())
+    fn live_bytes(&self) -> Option<Live> {
+        Some(Store::live_bytes(self))
     }
 
-    fn limit_free_pages(&mut self, bytes: u64) {
-        Store::limit_free_pages(self, bytes);
+    fn set_slack(&mut self, bytes: u64) {
+        Store::set_slack(self, bytes);
     }
 }

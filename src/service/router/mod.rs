@@ -75,6 +75,9 @@ const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
 const READ_TRIES_MIN: u32 = 4;
 /// After a follower on this node could not answer a read, the shard's leader is asked for this time.
 const FOLLOWER_PAUSE: Duration = Duration::from_secs(1);
+/// The time for which a write waits for a leadership to leave a full disk. The Redis port gives up soon after it, and
+/// could not say then that the write did not happen.
+const FULL_DISK_WAIT: Duration = Duration::from_millis(1500);
 /// The pause before a request is tried again: short at first, since a shard that was split or moved has a leader soon,
 /// then doubled up to the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -148,6 +151,8 @@ enum Next {
     Again(String),
     /// It did not happen. Try again after a pause.
     Later(String),
+    /// The leader's disk is full, and another replica may take over soon.
+    Full(String),
     /// It may have happened, and it is idempotent. Try again after a pause.
     Unsure(String),
 }
@@ -314,7 +319,8 @@ impl<E: Env> Router<E> {
                 Next::Done(value) => return Ok(value),
                 Next::Failed(failure) => return Err(failure),
                 Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason.into(),
-                Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) => {
+                Next::Full(reason) if now.since(tries.began) >= FULL_DISK_WAIT => return Err(Failure::NotNow(reason)),
+                Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) | Next::Full(reason) => {
                     tries.why = reason.into();
                     let pause = lock(&self.rng).jitter(backoff.next_delay());
                     let pause = if planted(Bug::LeakHashOrder) { pause + crate::planted::leak() } else { pause };
@@ -440,11 +446,23 @@ impl<E: Env> Router<E> {
             DataReply::Done(answer) => Next::Done(answer),
             DataReply::Unknown(why) => unsure(op, why),
             DataReply::Refused(Refusal::Invalid(why)) => Next::Failed(Failure::Invalid(why)),
-            DataReply::Refused(refusal @ (Refusal::Panicked(_) | Refusal::KeyIsBusy(_))) => {
+            DataReply::Refused(refusal @ (Refusal::Panicked(_) | Refusal::KeyIsBusy(_) | Refusal::Lost(_))) => {
                 Next::Failed(Failure::NotNow(format!("{}: {refusal}", peer.store)))
+            }
+            DataReply::Refused(refusal) if refusal.is_disk_full() => {
+                let why = format!("{}: {refusal}", peer.store);
+                if self.may_move_to_space(op, peer) { Next::Full(why) } else { Next::Failed(Failure::NotNow(why)) }
             }
             DataReply::Refused(refusal) => self.learn_refusal(op, shard, peer, &refusal),
         }
+    }
+
+    /// Whether Prophet can move the leadership away from the full disk of `leader`, by the last heartbeats.
+    fn may_move_to_space(&self, op: &Op, leader: Peer) -> bool {
+        let Some(route) = lock(&self.state).cache.share_before(op.key()).cloned() else { return false };
+        let book = lock(&self.address_book);
+        let has_space = |peer: &Peer| book.stores.get(&peer.store).is_some_and(|store| store.available > 0);
+        route.shard.voters().any(|peer| peer.store != leader.store && has_space(peer))
     }
 
     fn learn_refusal(&self, op: &Op, shard: ShardId, peer: Peer, refusal: &Refusal) -> Next {

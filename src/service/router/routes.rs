@@ -2,7 +2,11 @@
 //!
 //! Invariant: the ranges in the cache never overlap.
 
-use std::{collections::{BTreeMap, BTreeSet}, ops::Bound, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
 
 use crate::types::{KeyRange, ReplicaId, ShardId, ShardRoute, SortKey};
 

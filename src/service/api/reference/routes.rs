@@ -14,6 +14,7 @@ use crate::api::{
     status::{Alive, Ready, Status, Version},
     txn::{Transacted, Transaction},
     users::{self, Role, Users},
+    verify::{Verified, Verify},
     watch::Watch,
 };
 
@@ -301,6 +302,16 @@ fn commands(api: &mut Description) {
             "The name of a lost node, or the number of its store. Repeat the parameter for each one.",
         )
         .answers::<Recovery>(200, "The result that a recovery would have.")
+        .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("POST /verify", "verify", "Lets all stores read their data, and repair what is damaged.")
+        .needs(Role::Admin)
+        .takes(Verify::default())
+        .answers::<Verified>(200, "The stores that answer have begun.")
+        .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("GET /verify", "verification", "Shows the progress of the verification, and the damage that is known.")
+        .details("When no store reads its data any more, the node also compares the hashes of all replicas.")
+        .needs(Role::Viewer)
+        .answers::<Verified>(200, "The state of each store.")
         .answers::<Written>(404, "Some nodes run a build without this route.");
     api.route("POST /prophet", "recoverProphet", "Recovers Prophet after the loss of its majority.")
         .details("If most members are on the lost nodes, one of the others goes on alone.")

@@ -1,0 +1,107 @@
+//! `ctl verify` without a file: lets all nodes read their data, and waits for the result.
+
+use std::time::Duration;
+
+use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+
+use super::{End, accepted, decode, operate::refused};
+use crate::{
+    api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
+    cli::out::{self, print_line},
+    client::Client,
+    env::Env,
+};
+
+const POLL_EVERY: Duration = Duration::from_millis(300);
+/// The time for which the nodes may go on repairing without progress.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> End {
+    match run(env, client, delete_lost).await {
+        Ok(verified) => report(&verified),
+        Err(end) => end,
+    }
+}
+
+async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<Verified, End> {
+    ask(client, Some(Verify::default())).await?;
+    // The keys of a report are only the first lost ones.
+    let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
+    let verified = wait(env, client, is_settled).await?;
+    if !delete_lost || verified.stores.iter().all(|store| store.lost_keys.is_empty()) {
+        return Ok(verified);
+    }
+    if !out::is_json() {
+        lost_keys(&verified).into_iter().for_each(|key| print_line!("deleting {key}"));
+    }
+    ask(client, Some(Verify { delete_lost })).await?;
+    wait(env, client, |store| store.damaged == 0).await
+}
+
+async fn ask<E: Env>(client: &Client<E>, order: Option<Verify>) -> Result<Verified, End> {
+    let body = order.as_ref().map(|order| serde_json::to_vec(order).expect("it is JSON")).unwrap_or_default();
+    let answer = client.request(if order.is_some() { "POST" } else { "GET" }, "/verify", None, &body).await;
+    decode(&accepted(answer)?.body).map_err(|why| refused(&why))
+}
+
+/// Waits until no store reads any more, and each `is_settled` or repairs nothing more.
+async fn wait<E: Env>(env: &E, client: &Client<E>, is_settled: fn(&VerifiedStore) -> bool) -> Result<Verified, End> {
+    let style = ProgressStyle::with_template("verifying {wide_bar} {bytes}/{total_bytes} ({eta} left)");
+    let bar = ProgressBar::new(0).with_style(style.expect("the template is sound"));
+    let mut progress = (Vec::new(), env.now());
+    loop {
+        let verified = ask(client, None).await.inspect_err(|_| bar.finish_and_clear())?;
+        bar.set_length(verified.stores.iter().map(|store| store.bytes_total).sum());
+        bar.set_position(verified.stores.iter().map(|store| store.bytes_read.min(store.bytes_total)).sum());
+        let counts: Vec<_> = verified.stores.iter().map(|store| (store.bytes_read, store.damaged)).collect();
+        if counts != progress.0 {
+            progress = (counts, env.now());
+        }
+        let is_over = verified.stores.iter().all(is_settled) || env.now().since(progress.1) > REPAIR_TIMEOUT;
+        if verified.replicas.is_some() && is_over {
+            bar.finish_and_clear();
+            return Ok(verified);
+        }
+        env.sleep(POLL_EVERY).await;
+    }
+}
+
+fn lost_keys(verified: &Verified) -> std::collections::BTreeSet<&String> {
+    verified.stores.iter().flat_map(|store| &store.lost_keys).collect()
+}
+
+fn report(verified: &Verified) -> End {
+    let Compared { equal, different, undecided } = verified.replicas.as_ref().expect("no store reads any more");
+    let is_sound =
+        |store: &VerifiedStore| store.state == ScrubState::Done && store.damaged == 0 && store.miscounted.is_empty();
+    let is_sound = verified.stores.iter().all(is_sound) && different.is_empty() && undecided.is_empty();
+    if out::is_json() {
+        out::print(serde_json::to_string(verified).expect("it is JSON"));
+    } else {
+        verified
+            .stores
+            .iter()
+            .for_each(|store| print_line!("{} (store-{}): {}", store.name, store.store_id, line(store)));
+        lost_keys(verified).into_iter().for_each(|key| print_line!("damaged on all replicas: {key}"));
+        print_line!("the replicas of {equal} shards are equal");
+        different
+            .iter()
+            .for_each(|shard| print_line!("the replicas of shard {shard} differ; this is a bug, please report it"));
+        undecided.iter().for_each(|shard| print_line!("a replica of shard {shard} lags too far for a comparison"));
+    }
+    if is_sound { End::Done } else { End::NotDone }
+}
+
+fn line(store: &VerifiedStore) -> String {
+    let mut line = match (store.state, &store.damaged_file) {
+        (_, Some(why)) => format!("a file is damaged: {}", why.escape_debug()),
+        (ScrubState::Silent, _) => return "does not answer".into(),
+        (ScrubState::Idle | ScrubState::Reading, _) => "has restarted before it read all data; verify again".into(),
+        (ScrubState::Done, _) => format!("{} read", BinaryBytes(store.bytes_read)),
+    };
+    line += &format!(", {} values repaired since its start, {} still damaged", store.repaired, store.damaged);
+    for shard in &store.miscounted {
+        line += &format!("; its replica of shard {shard} is wrong, and is replaced");
+    }
+    line
+}

@@ -1,0 +1,171 @@
+//! Lets all stores read their data, and compares their replicas. The stores keep the progress, so any node can ask for
+//! it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, join_all};
+
+use crate::{
+    env::{Channel, Env},
+    router::Router,
+    types::{ClusterVersion, ShardId},
+    wire::{DiskReply, DiskReport, DiskRequest, ReplicaHashes, Request, Response, StoreInfo},
+};
+
+/// The time for another node.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval at which the progress is looked at.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// Looks after the last scrub for which the stores may still repair what they have found.
+const REPAIR_POLLS: u32 = 10;
+/// Replicas under load have no index in common now and then. They are asked so often, with this pause.
+const COMPARISONS: u32 = 5;
+const COMPARISON_PAUSE: Duration = Duration::from_millis(100);
+
+/// The result of a comparison of all replicas.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Comparison {
+    /// Shards in which each replica has the state of another one.
+    pub equal: BTreeSet<ShardId>,
+    /// Shards with two replicas that differ at the same index.
+    pub different: BTreeSet<ShardId>,
+    /// Shards with a replica that has no index in common with any other.
+    pub undecided: BTreeSet<ShardId>,
+}
+
+/// Asks the stores about their disks.
+pub(crate) struct Verifier<E: Env> {
+    router: Router<E>,
+}
+
+impl<E: Env> Verifier<E> {
+    pub fn new(router: Router<E>) -> Verifier<E> {
+        Verifier { router }
+    }
+
+    /// Sends `request` to each store in use, unless some nodes do not know it.
+    async fn ask(&self, request: DiskRequest) -> Vec<(StoreInfo, Option<DiskReply>)> {
+        let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+        stores.retain(|info| !info.state.is_gone() && self.router.knows(ClusterVersion::REPAIRS));
+        // A node that came back with an empty folder is a new store at the old address.
+        let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
+        let answers = last.into_values().map(async |info| {
+            let request = Request::Disk(request.clone());
+            match self.router.rpc().call(Channel::Client, &info.client_address, request, PEER_TIMEOUT).await {
+                Ok(Response::Disk(reply)) => (info, Some(reply)),
+                _ => (info, None),
+            }
+        });
+        join_all(answers).await
+    }
+
+    /// The reports with which the stores answer `request`; `None` for a store that does not.
+    pub fn reports(&self, request: DiskRequest) -> BoxFuture<'_, Vec<(StoreInfo, Option<DiskReport>)>> {
+        Box::pin(async move {
+            let report = |(info, reply)| match reply {
+                Some(DiskReply::Report(report)) => (info, Some(*report)),
+                _ => (info, None),
+            };
+            self.ask(request).await.into_iter().map(report).collect()
+        })
+    }
+
+    /// Waits until all stores that answer have read their data, except for those with a damaged file. Fails if one of
+    /// them stops answering, or finds damage that it cannot repair.
+    pub async fn verify_all(&self) -> Result<(), String> {
+        let begun = self.reports(DiskRequest::Verify).await.into_iter().filter_map(|(_, report)| report);
+        let awaited: Vec<_> = begun.filter(|report| report.damaged_file.is_none()).map(|report| report.store).collect();
+        let mut polls_left = REPAIR_POLLS;
+        loop {
+            self.router.env().sleep(POLL_EVERY).await;
+            let reports = self.reports(DiskRequest::Report).await.into_iter().filter_map(|(_, report)| report);
+            let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
+            let (mut is_done, mut damaged) = (true, None);
+            for store in &awaited {
+                let report = reports.get(store).filter(|report| report.damaged_file.is_none());
+                let found = report.and_then(|report| Some((report.damaged, report.verification.as_ref()?)));
+                let (values, progress) = found.ok_or_else(|| format!("{store} has not read all its data"))?;
+                is_done &= progress.is_done;
+                if values > 0 || !progress.miscounted.is_empty() {
+                    damaged = Some(store);
+                }
+            }
+            match damaged {
+                _ if !is_done => {}
+                None => return Ok(()),
+                Some(store) if polls_left == 0 => return Err(format!("{store} has damage that it cannot repair")),
+                Some(_) => polls_left -= 1,
+            }
+        }
+    }
+
+    /// Compares the replicas of the stores that answer.
+    pub fn compare(&self) -> BoxFuture<'_, Comparison> {
+        Box::pin(async move {
+            let mut comparison = Comparison::default();
+            for _ in 0..COMPARISONS {
+                let replies = self.ask(DiskRequest::Hashes).await.into_iter().filter_map(|(_, reply)| match reply {
+                    Some(DiskReply::Hashes(replicas)) => Some(replicas),
+                    _ => None,
+                });
+                comparison.add(replies.flatten());
+                if comparison.undecided.is_empty() {
+                    break;
+                }
+                self.router.env().sleep(COMPARISON_PAUSE).await;
+            }
+            comparison
+        })
+    }
+}
+
+impl Comparison {
+    /// Adds one look at all replicas.
+    fn add(&mut self, replicas: impl Iterator<Item = ReplicaHashes>) {
+        let mut by_shard: BTreeMap<ShardId, Vec<BTreeMap<u64, u64>>> = BTreeMap::new();
+        for ReplicaHashes { shard, hashes } in replicas.filter(|replica| !replica.hashes.is_empty()) {
+            by_shard.entry(shard).or_default().push(hashes.into_iter().collect());
+        }
+        self.undecided.clear();
+        for (shard, replicas) in by_shard {
+            let mut by_index: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+            replicas.iter().flatten().for_each(|(index, hash)| by_index.entry(*index).or_default().push(*hash));
+            let is_compared = |own: &BTreeMap<u64, u64>| own.keys().any(|index| by_index[index].len() > 1);
+            if by_index.values().any(|hashes| hashes.iter().any(|hash| *hash != hashes[0])) {
+                self.equal.remove(&shard);
+                self.different.insert(shard);
+            } else if self.different.contains(&shard) || self.equal.contains(&shard) {
+                continue;
+            } else if replicas.len() == 1 || replicas.iter().all(is_compared) {
+                self.equal.insert(shard);
+            } else {
+                self.undecided.insert(shard);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_are_compared_at_the_indexes_that_they_share() {
+        let replicas: [(u64, &[(u64, u64)]); 7] = [
+            (1, &[(33, 5), (32, 4)]),
+            (1, &[(35, 6), (32, 4)]),
+            (2, &[(33, 5), (32, 4)]),
+            (2, &[(35, 6), (32, 9)]),
+            (3, &[(33, 5)]),
+            (3, &[(33, 5)]),
+            (3, &[(7, 1)]),
+        ];
+        let mut found = Comparison::default();
+        found.add(replicas.into_iter().map(|(id, own)| ReplicaHashes { shard: ShardId(id), hashes: own.to_vec() }));
+        let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
+        assert_eq!(found, Comparison { equal, different, undecided });
+    }
+}

@@ -1,0 +1,189 @@
+//! Runs the [scrubs](crate::store::Scrub) of a node. The slow one reads one replica after the other, spread over
+//! `limits.scrub-interval`. `ctl verify` begins one at full speed.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    NodeError,
+    folder::{PROPHET_FILE, STORE_FILE, put},
+    parts::Parts,
+};
+use crate::{
+    engine::{DAMAGED_VALUES_MAX, Engine, EngineError, Table},
+    env::{Disk, Env, within},
+    probe::probe,
+    store::{self, Scrub, Scrubbed},
+    threshold::{Threshold, threshold},
+    types::ClusterVersion,
+    wire::{Verification, decode, encode},
+};
+
+/// The row of `Table::Meta` with the [`Position`] of the slow scrub.
+const SAVED: &[u8] = b"scrub";
+/// Bytes that a step reads.
+const STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 10);
+/// Bytes of redb's file that are checked at once. No flush can begin meanwhile.
+const BLOCKS_BYTES: u64 = 1 << 20;
+/// The time for which a verification waits for the rewrite of a file. A disk may lack the space for it.
+const REWRITE_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The slow scrub rests so many times as long as a step has taken, and at least for the given time. So it gives way
+/// where clients keep the disk or the CPU busy.
+const REST_FACTOR: u32 = 19;
+const REST_MIN: Duration = Duration::from_millis(5);
+/// A position is written only if the next replica is this far away. A start that loses it repeats little.
+const SAVED_AFTER: Duration = Duration::from_secs(10);
+/// The interval at which a new store looks whether its cluster knows that row.
+const VERSION_LOOK: Duration = Duration::from_secs(600);
+/// The wait for repairs while the engine can list no more damage.
+const FULL_LIST_WAIT: Duration = Duration::from_secs(1);
+
+/// The progress of the slow scrub. Without it a node that restarts often would never get to its last keys.
+#[derive(Clone, Serialize, Deserialize)]
+struct Position {
+    /// The first key of the next replica.
+    from: Vec<u8>,
+    /// The time at which that is due, since 1970.
+    due: Duration,
+}
+
+struct Scrubber<E: Env> {
+    parts: Arc<Parts<E>>,
+    prophet: Option<Engine>,
+}
+
+/// Scrubs for ever.
+pub(super) async fn run<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeError> {
+    let prophet = parts.folder.lock().await.prophet.clone();
+    let (interval, engine) = (parts.config.limits.scrub_interval, parts.engine.clone());
+    let saved = parts.env.disk().offload(move || engine.view().get(Table::Meta, SAVED)).await?;
+    let saved = saved.and_then(|row| decode::<Position>(&row).ok());
+    let scrubber = Scrubber { parts: parts.clone(), prophet };
+    let mut is_saved = saved.is_some();
+    let mut position = saved.unwrap_or(Position { from: Vec::new(), due: parts.env.unix_time() + interval / 2 });
+    loop {
+        // The clock may have been set back, or the interval lowered.
+        position.due = position.due.min(parts.env.unix_time() + interval);
+        let wait = if interval.is_zero() { VERSION_LOOK } else { position.due.saturating_sub(parts.env.unix_time()) };
+        within(&parts.env, wait.min(VERSION_LOOK), parts.disk_state.wake_scrub.notified()).await;
+        if parts.disk_state.report().damaged_file.is_some() {
+            // It would only meet that page again, and end a node that a majority may need.
+            return Ok(());
+        }
+        if parts.disk_state.must_verify.swap(false, Ordering::AcqRel) {
+            scrubber.verify().await?;
+        } else if !interval.is_zero() && position.due <= parts.env.unix_time() {
+            (position, is_saved) = (scrubber.read_next(position.from, interval).await?, false);
+        }
+        let is_far = position.due > parts.env.unix_time() + SAVED_AFTER;
+        if !is_saved && is_far && parts.router.knows(ClusterVersion::REPAIRS) {
+            put(&parts.env, &parts.engine, SAVED, encode(&position)).await?;
+            is_saved = true;
+        }
+    }
+}
+
+impl<E: Env> Scrubber<E> {
+    /// Reads the replica at `from`, and after the last one all other rows.
+    async fn read_next(&self, from: Vec<u8>, interval: Duration) -> Result<Position, EngineError> {
+        let (env, began) = (&self.parts.env, self.parts.env.unix_time());
+        let mut scrub = self.begin(from.clone()).await?;
+        let due = began + interval / scrub.replicas.max(1) as u32;
+        let (mut engine, mut next) = (&self.parts.engine, self.prophet.as_ref());
+        while !self.parts.disk_state.must_verify.load(Ordering::Acquire) {
+            let step_began = env.now();
+            (scrub, _) = self.step(engine, scrub).await?;
+            if let Some(from) = scrub.resting_at() {
+                return Ok(Position { from: from.to_vec(), due });
+            }
+            if scrub.is_done() {
+                self.check_blocks(engine, REST_FACTOR).await?;
+                let Some(prophet) = next.take() else {
+                    probe!("a slow scrub has read all data of a node");
+                    return Ok(Position { from: Vec::new(), due });
+                };
+                (engine, scrub) = (prophet, Scrub::of_tables());
+            }
+            env.sleep((env.now().since(step_began) * REST_FACTOR).max(REST_MIN)).await;
+        }
+        Ok(Position { from, due })
+    }
+
+    /// Reads all data at once. A later request ends it, and begins another one.
+    async fn verify(&self) -> Result<(), EngineError> {
+        let of_store = self.begin(Vec::new()).await?;
+        let mut progress = Verification { bytes_total: of_store.bytes_total, ..Verification::default() };
+        let of_prophet = self.prophet.iter().map(|engine| (engine, Scrub::of_tables()));
+        for (engine, mut scrub) in [(&self.parts.engine, of_store)].into_iter().chain(of_prophet) {
+            while !scrub.is_done() {
+                let scrubbed;
+                (scrub, scrubbed) = self.step(engine, scrub).await?;
+                progress.bytes_read += scrubbed.bytes;
+                progress.miscounted.extend(scrubbed.miscounted);
+                if !self.report(&progress) {
+                    return Ok(());
+                }
+            }
+            self.check_blocks(engine, 0).await?;
+            let until = self.parts.env.now() + REWRITE_WAIT_MAX;
+            while engine.is_rewrite_due() && self.parts.env.now() < until {
+                engine.check()?;
+                self.parts.env.sleep(REST_MIN * 20).await;
+            }
+        }
+        probe!("a node has verified all its data");
+        self.report(&Verification { is_done: true, ..progress });
+        Ok(())
+    }
+
+    /// Checks the blocks of the file of `engine`, and rests so many times as long as that takes.
+    async fn check_blocks(&self, engine: &Engine, rest_factor: u32) -> Result<(), EngineError> {
+        let (env, is_store) = (&self.parts.env, std::ptr::eq(engine, &self.parts.engine));
+        let path = self.parts.config.dir_data.join(if is_store { STORE_FILE } else { PROPHET_FILE });
+        let mut next = Some(0);
+        while let Some(offset) = next {
+            let (engine, disk, path, began) = (engine.clone(), env.disk().clone(), path.clone(), env.now());
+            next = env.disk().offload(move || engine.check_blocks(&disk, &path, offset, BLOCKS_BYTES)).await?;
+            if rest_factor > 0 {
+                env.sleep((env.now().since(began) * rest_factor).max(REST_MIN)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// False if a later request wants the rows that this scrub has passed.
+    fn report(&self, progress: &Verification) -> bool {
+        let mut report = self.parts.disk_state.report();
+        let is_current = !self.parts.disk_state.must_verify.load(Ordering::Acquire);
+        if is_current {
+            report.verification = Some(progress.clone());
+        }
+        is_current
+    }
+
+    async fn begin(&self, from: Vec<u8>) -> Result<Scrub, EngineError> {
+        let engine = self.parts.engine.clone();
+        self.parts.env.disk().offload(move || Scrub::of_store(&engine.view(), from)).await
+    }
+
+    async fn step(&self, engine: &Engine, mut scrub: Scrub) -> Result<(Scrub, Scrubbed), EngineError> {
+        if engine.damaged_count() > DAMAGED_VALUES_MAX / 2 {
+            self.parts.env.sleep(FULL_LIST_WAIT).await;
+        }
+        let engine = engine.clone();
+        let step = move || scrub.step(engine.view(), STEP_BYTES.get()).map(|scrubbed| (scrub, scrubbed));
+        let (scrub, scrubbed) = self.parts.env.disk().offload(step).await?;
+        self.parts.metrics.scrubbed(scrubbed.bytes);
+        if self.parts.engine.take_has_new_damage() {
+            self.parts.disk_state.wake_repair.notify_one();
+        }
+        if let Some(shard) = scrubbed.miscounted {
+            self.parts.inboxes.to_store(store::Input::Miscounted(shard));
+        }
+        Ok((scrub, scrubbed))
+    }
+}
