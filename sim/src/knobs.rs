@@ -256,6 +256,9 @@ pub struct Knobs {
     pub journal_bytes_max: u64,
     /// `[limits] file-slack-max`.
     pub file_slack_max: u64,
+    /// `[limits] scrub-interval`; zero for the default, which no run sees the end of.
+    #[serde(default, with = "span", skip_serializing_if = "Duration::is_zero")]
+    pub scrub_interval: Duration,
     /// `[limits] disk-stall-max`.
     #[serde(with = "span")]
     pub disk_stall_max: Duration,
@@ -377,6 +380,7 @@ fn usual_knobs() -> Knobs {
         founding_wait: millis(1000),
         disk_latency: (micros(50), millis(2)),
         file_slack_max: 64 << 20,
+        scrub_interval: Duration::ZERO,
         disk_stall_max: millis(60_000),
         transport: Transport::Datagrams,
         links: usual_links(),

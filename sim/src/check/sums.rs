@@ -25,6 +25,9 @@ pub const JOURNAL: &str = "/data/matrixkv/store.journal";
 /// Its long values.
 pub const VALUES: &str = "/data/matrixkv/store.values";
 
+/// The next start sets the files of the node aside.
+pub const GIVEN_UP: &str = "/data/matrixkv/store.given-up";
+
 /// Where a member of Prophet keeps what it knows.
 pub const PROPHET: &str = "/data/matrixkv/prophet.redb";
 

@@ -127,7 +127,7 @@ impl fmt::Display for Part {
 }
 
 /// The process dies, one bit of its files changes, and it starts again. If the node reads that bit, it must notice the
-/// damage. Then it stays out for good. Only while everything has all its voters.
+/// damage, and repair the value or be refilled. Only while everything has all its voters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BitFlip {
@@ -155,6 +155,10 @@ impl BitFlip {
         let (file, aim) = found.map_or((file, None), |(file, aim)| (file, Some(aim)));
         let is_aimed = aim.is_some() || self.part == Part::Any;
         let may_be_another = self.part != Part::ProphetJournal;
+        if let (VALUES, Some(bytes)) = (file, &aim) {
+            world.rot(node, bytes.clone());
+            return true;
+        }
         is_aimed && (world.spoil(node, file, aim.clone()) || may_be_another && world.spoil(node, STORE, aim))
     }
 }
@@ -178,7 +182,7 @@ impl FaultType for BitFlip {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let Some(node) = kill_when_fully_replicated(world, self.node).await else { return Injected::Skipped };
-        let injected = !world.is_spoiled(node) && self.flip(world, node);
+        let injected = !world.is_spoiled(node) && !world.truth().has_rot && self.flip(world, node);
         if injected {
             site.report(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
         }
@@ -218,15 +222,20 @@ fn sound(node: usize, error: &EngineError) -> ! {
 
 /// Waits for a moment in which everything has all its voters, and ends the process of a node then.
 async fn kill_when_fully_replicated(world: &World, node: Target) -> Option<usize> {
+    let node = wait_for_all_voters(world).await.then(|| world.resolve(node))??;
+    (world.kill(node, KillKind::Process).await && world.state(node) == State::Down).then_some(node)
+}
+
+/// Whether a moment comes soon in which everything has all its voters.
+pub(super) async fn wait_for_all_voters(world: &World) -> bool {
     let patience = world.now() + PATIENCE;
     while !has_all(world).await {
         if world.now() > patience {
-            return None;
+            return false;
         }
         world.sleep(GLANCE).await;
     }
-    let node = world.resolve(node)?;
-    (world.kill(node, KillKind::Process).await && world.state(node) == State::Down).then_some(node)
+    true
 }
 
 async fn has_all(world: &World) -> bool {

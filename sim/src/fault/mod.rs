@@ -23,6 +23,7 @@ mod power;
 mod procedure;
 mod process;
 mod removal;
+mod rot;
 mod rude_clients;
 mod settings;
 mod stranger;
@@ -52,6 +53,7 @@ pub use self::{
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},
     removal::{RemoveMember, RemoveStore},
+    rot::BitRot,
     rude_clients::RudeClients,
     settings::Configure,
     stranger::{Stranger, Who},
@@ -317,7 +319,7 @@ faults! {
     #[serde(alias = "links")] BadLinks, BadLink, OldMessages,
     DiskStall, SlowDisk, DiskError, DiskFull, FullStart, Overload,
     ClockJump, ClockDrift, ClockFreeze,
-    Damage, BitFlip, EmptyFolder, OldFolder,
+    Damage, BitFlip, BitRot, EmptyFolder, OldFolder,
     SplitAt, Move, Drain, Configure, RemoveMember, RemoveStore, LoseMajority,
     AtMoment, Rush, Upkeep,
     Stranger, BadFrames, RudeClients,
@@ -339,7 +341,7 @@ mod tests {
 
     #[test]
     fn what_is_drawn_is_counted_as_the_kind_that_drew_it() {
-        let knobs = Knobs::draw(1);
+        let knobs = Knobs { replicas: 3, old_builds: false, ..Knobs::draw(1) };
         for kind in Fault::kinds() {
             let mut rng = seeded_rng(1, kind.name);
             for _ in 0..50 {

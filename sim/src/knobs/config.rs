@@ -60,9 +60,13 @@ impl Knobs {
              [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
              journal-bytes-max = {journal}\ncut-pause-max = {pause}\n\
-             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}",
+             disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}{scrub}",
             borders = self.border_keys(),
             history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
+            scrub = match self.scrub_interval {
+                Duration::ZERO => String::new(),
+                interval => format!("scrub-interval = {}\n", ms(interval)),
+            },
             queues = if self.short_queues { SHORT_QUEUES } else { "" },
             labels =
                 if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },

@@ -113,6 +113,7 @@ impl Knobs {
             ),
             // From every start to none: a file is a few hundred kilobytes, and grows by doubling.
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
+            scrub_interval: Duration::ZERO,
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
             workloads: draw_workloads(seed, !old_builds),
             transaction_round: usual_transaction_round(),

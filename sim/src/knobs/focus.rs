@@ -154,6 +154,9 @@ impl Knobs {
         let slowdown = pick(&mut rng, &[0, 0, 1, 4]);
         self.cpu_slowdown = if is_light { slowdown } else { slowdown.min(1) };
         self.interleaves = rng.chance(0.4);
+        if is_light && !self.old_builds {
+            self.scrub_interval = millis(pick(&mut seeded_rng(self.seed, "scrub"), &[0, 0, 0, 8_000, 40_000]));
+        }
         if self.zones > 1 {
             self.zone_distance = millis(pick(&mut rng, &[0, 1, 5]));
         }

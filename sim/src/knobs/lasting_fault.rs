@@ -55,6 +55,11 @@ pub enum LastingFault {
         /// How many nodes.
         nodes: usize,
     },
+    /// A bit flips in a page of the data file, on one node or on two at once.
+    DamagedFiles {
+        /// How many nodes.
+        nodes: usize,
+    },
 }
 
 impl LastingFault {
@@ -72,6 +77,16 @@ impl LastingFault {
             4 => LastingFault::SmallDisk { holes: rng.chance(0.6) },
             5 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
             _ => LastingFault::SlowCpu { slowdown: pick(rng, &[2, 200, 2000]) },
+        }
+    }
+
+    /// One of those that concern a disk's size or damage.
+    pub(crate) fn draw_of_disk(seed: u64) -> Self {
+        let rng = &mut seeded_rng(seed, "lasting disk fault");
+        match rng.below(3) {
+            0 => LastingFault::SmallDisk { holes: rng.chance(0.6) },
+            1 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            _ => LastingFault::DamagedFiles { nodes: rng.between(1, 2) as usize },
         }
     }
 
@@ -97,6 +112,9 @@ impl LastingFault {
             }
             LastingFault::DamagedValues { nodes } if !(1..=knobs.nodes).contains(&nodes) => {
                 Err(format!("nodes: {nodes}, must be 1 to {}", knobs.nodes))
+            }
+            LastingFault::DamagedFiles { nodes } if !(1..knobs.nodes).contains(&nodes) || knobs.prophet_nodes < 3 => {
+                Err(format!("nodes: {nodes}, must leave a sound one, and Prophet needs three members"))
             }
             _ => Ok(()),
         }
@@ -162,6 +180,7 @@ impl fmt::Display for LastingFault {
             LastingFault::SmallDisk { holes: true } => f.write_str("a small disk fills up"),
             LastingFault::SmallDisk { holes: false } => f.write_str("a small disk without holes fills up"),
             LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
+            LastingFault::DamagedFiles { nodes } => write!(f, "a bit flips in a page on {nodes} of the nodes"),
         }
     }
 }

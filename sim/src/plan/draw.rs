@@ -26,6 +26,8 @@ fn is_possible(kind: &Kind, knobs: &Knobs) -> bool {
     let fits = match kind.name {
         "bad-frames" | "stranger" => knobs.transport == Transport::Streams,
         "old-messages" | "held-messages" => knobs.transport == Transport::Datagrams,
+        // In a large journal no value is flushed.
+        "bit-rot" => knobs.replicas >= 3 && !knobs.old_builds && knobs.journal_bytes_max <= 128 << 10,
         "add-replica" => knobs.nodes > knobs.replicas,
         "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
         _ => true,
@@ -37,6 +39,10 @@ impl Plan {
     /// The plan of the knobs' seed for a run of `length`, with the faults of `profile`.
     pub fn draw(knobs: &Knobs, length: Duration, profile: &Profile) -> Self {
         let mut plan = Plan::empty(length);
+        if knobs.lasting_fault.is_some() && !profile.has_lasting_fault() {
+            // Its checks need a cluster that other faults have left whole.
+            return plan;
+        }
         let faulty = plan.draw_liveness(knobs, profile.liveness());
         let until = plan.liveness.as_ref().map_or(plan.heal_at, |liveness| liveness.from);
         // Among many faults hardly any shard is steady, so that nearly every request may fail.
@@ -113,6 +119,11 @@ impl Plan {
         let folders = ["empty-folder", "old-folder"];
         self.drop_beside("damage", &[&folders[..], &["remove-replica"]].concat());
         self.drop_beside("bit-flip", &[&folders[..], &["remove-replica", "damage"]].concat());
+        // The sound copies of a value must stay.
+        self.drop_beside(
+            "bit-rot",
+            &[&folders[..], &["bit-flip", "damage", "lose-majority", "replace-disks"]].concat(),
+        );
         // A member that joins does not report new ports until it has data.
         let others = [&folders[..], &["bit-flip", "new-ports"]].concat();
         self.drop_beside("lose-majority", &[&others[..], &["damage"]].concat());
@@ -134,11 +145,12 @@ impl Plan {
     /// it, and a store that is removed needs other stores for its replicas.
     fn keep_replicas(&mut self, knobs: &Knobs) {
         let has = |is_meant: fn(&Fault) -> bool| self.faults.iter().any(|timed| is_meant(&timed.fault));
-        let bearable = match has(Fault::takes_a_voter) || self.liveness.is_some() {
-            true if has(|fault| matches!(fault, Fault::RemoveStore(_))) => 3..=knobs.nodes - 1,
-            true => 3..=knobs.nodes,
-            false => 1..=usize::MAX,
-        };
+        let bearable =
+            match has(|fault| fault.takes_a_voter() || matches!(fault, Fault::BitRot(_))) || self.liveness.is_some() {
+                true if has(|fault| matches!(fault, Fault::RemoveStore(_))) => 3..=knobs.nodes - 1,
+                true => 3..=knobs.nodes,
+                false => 1..=usize::MAX,
+            };
         self.faults.retain(|timed| match &timed.fault {
             Fault::Configure(change) => change.replicas().is_none_or(|replicas| bearable.contains(&replicas)),
             _ => true,

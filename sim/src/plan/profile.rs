@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
 use serde::Deserialize;
 
-use crate::{fault::Fault, knobs::Knobs};
+use crate::{
+    fault::Fault,
+    knobs::{Knobs, LastingFault, seeded_rng},
+};
 
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
@@ -29,6 +32,7 @@ pub struct Profile {
     liveness: f64,
     sparse: f64,
     has_lasting_fault: bool,
+    lasting_disk_fault: f64,
     faults: BTreeMap<String, Frequency>,
 }
 
@@ -52,6 +56,8 @@ struct Written {
     sparse: f64,
     #[serde(default, rename = "lasting-fault")]
     has_lasting_fault: bool,
+    #[serde(default, rename = "lasting-disk-fault")]
+    lasting_disk_fault: f64,
     faults: BTreeMap<String, Frequency>,
 }
 
@@ -108,7 +114,13 @@ impl Profile {
 
     /// The knobs of `seed` for a simulated run.
     pub fn knobs(&self, seed: u64) -> Knobs {
-        if self.has_lasting_fault { Knobs::draw_lasting(seed) } else { Knobs::draw(seed) }
+        if self.has_lasting_fault {
+            Knobs::draw_lasting(seed)
+        } else if seeded_rng(seed, "has a lasting disk fault").chance(self.lasting_disk_fault) {
+            Knobs { lasting_fault: Some(LastingFault::draw_of_disk(seed)), ..Knobs::draw_lasting(seed) }
+        } else {
+            Knobs::draw(seed)
+        }
     }
 
     /// The kinds that it draws.
@@ -117,9 +129,9 @@ impl Profile {
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let Written { about, liveness, sparse, has_lasting_fault, faults } =
+        let Written { about, liveness, sparse, has_lasting_fault, lasting_disk_fault, faults } =
             toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
-        for (key, chance) in [("liveness", liveness), ("sparse", sparse)] {
+        for (key, chance) in [("liveness", liveness), ("sparse", sparse), ("lasting-disk-fault", lasting_disk_fault)] {
             if !(0.0..=1.0).contains(&chance) {
                 return Err(format!("{name}: {key}: {chance}, must be 0 to 1"));
             }
@@ -135,7 +147,7 @@ impl Profile {
                 return Err(format!("{name}: faults.{kind}.most: {most}, must be 1 to {MOST_MAX}"));
             }
         }
-        Ok(Profile { name: name.to_owned(), about, liveness, sparse, has_lasting_fault, faults })
+        Ok(Profile { name: name.to_owned(), about, liveness, sparse, has_lasting_fault, lasting_disk_fault, faults })
     }
 }
 

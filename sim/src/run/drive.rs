@@ -12,6 +12,7 @@ use super::{
     lasting,
     migration::demand_whole_migration,
     restore::demand_equal_restore,
+    verification,
 };
 use crate::{
     check::{Invariant, converge, sums},
@@ -131,6 +132,11 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
 
 /// Whether the healed cluster converges. From then on each request must be done.
 async fn recover(world: &World, plan: &Plan) -> bool {
+    // Damage that is found later would fail requests to a cluster that counts as calm.
+    let is_damaged = world.truth().has_rot || (0..world.knobs().nodes).any(|node| world.is_spoiled(node));
+    if is_damaged && !verification::demand_sound(world).await {
+        return false;
+    }
     if !demand_full_replication(world, bound(world, plan)).await {
         return false;
     }
@@ -160,6 +166,9 @@ async fn audit(world: &World, plan: &Plan) -> bool {
         return true;
     }
     inspector::audit(world).await;
+    if world.knobs().is_inspected {
+        verification::demand_sound(world).await;
+    }
     let settled = probe::wait_until_fully_replicated(world, world.now() + bound(world, plan)).await;
     settled.map_err(|why| world.misleads(format!("the cluster does not settle after the last commands: {why}"))).is_ok()
 }

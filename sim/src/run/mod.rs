@@ -19,6 +19,7 @@ mod migration;
 mod report;
 mod restore;
 mod results;
+mod verification;
 mod watchdog;
 
 use std::{

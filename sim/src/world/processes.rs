@@ -10,7 +10,10 @@ use matrixkv::{
 
 use super::{State, World, address, new_disk};
 use crate::{
-    check::Invariant,
+    check::{
+        Invariant,
+        sums::{GIVEN_UP, VALUES},
+    },
     env::{Image, KillKind, NodeState, run_node},
     knobs::Knobs,
 };
@@ -19,6 +22,11 @@ use crate::{
 const KILL_WAIT: Duration = Duration::from_millis(1);
 
 impl World {
+    /// Whether `node` has opened replicas with the folder that it has now.
+    pub fn is_store(&self, node: usize) -> bool {
+        self.nodes()[node].is_store
+    }
+
     /// Whether `node`'s files were changed at rest.
     pub fn is_spoiled(&self, node: usize) -> bool {
         self.nodes()[node].spoiled
@@ -32,6 +40,11 @@ impl World {
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         slot.spoiled |= slot.disk.flip_bit(file, bytes);
         slot.spoiled
+    }
+
+    /// Changes a bit among these `bytes` of the long values of `node`. The node loses nothing by that, and may run.
+    pub fn rot(&self, node: usize, bytes: Range<u64>) {
+        self.truth().has_rot |= self.disk(node).flip_bit(VALUES, Some(bytes));
     }
 
     /// Starts `node` for the first time.
@@ -48,6 +61,7 @@ impl World {
 
     /// One incarnation of `node`, from its start to its end.
     async fn live(self, node: usize) {
+        self.notice_files_given_up(node);
         self.0.record.observer.started(node, self.now());
         self.0.record.observer.event(self.now(), format!("node{node} starts"));
         self.recording(node, NodeState::Up);
@@ -67,6 +81,22 @@ impl World {
                 world.restart(node);
             }
         });
+    }
+
+    /// A node that has given its damaged files up returns as a new store. The disk tells it, since the node may have
+    /// been killed before it could.
+    fn notice_files_given_up(&self, node: usize) {
+        if !self.disk(node).has_file(GIVEN_UP) {
+            return;
+        }
+        let was_spoiled = std::mem::take(&mut self.nodes()[node].spoiled);
+        if !was_spoiled && !self.lost_its_folder(node) {
+            self.0.record.violation(Invariant::Recovery, self.now(), format!("node{node} gives up sound files"));
+        }
+        self.nodes()[node].lost_folder = true;
+        self.0.record.count("flipped bits that were noticed", u64::from(was_spoiled));
+        self.0.record.observer.lost_folder(node);
+        self.truth().progress.lost_folder(node);
     }
 
     /// Drops what an incarnation that ended by itself left behind.
@@ -97,8 +127,13 @@ impl World {
         let reported = match outcome {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
-            // A bit that flipped in the last records of a journal looks like writes that never ended; others heard of
-            // them.
+            Err(NodeError::Damaged { .. }) if slot.spoiled => {
+                slot.gave_up = true;
+                self.0.record.observer.event(self.now(), format!("node{node} starts again, since a file is damaged"));
+                return;
+            }
+            // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
+            // writes that never ended; others heard of them.
             Err(NodeError::Disk(_) | NodeError::Identity(_)) if slot.spoiled => {
                 slot.state = State::Gone;
                 slot.lost_folder = true;
@@ -194,7 +229,7 @@ impl World {
         Handle::current().restart(machine);
     }
 
-    /// Whether `node` is away because its disk stood still for too long.
+    /// Whether `node` has ended by itself, and its supervisor starts it again.
     pub fn gave_up(&self, node: usize) -> bool {
         self.nodes()[node].gave_up
     }

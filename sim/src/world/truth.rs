@@ -20,6 +20,8 @@ pub struct Truth {
     pub rivals: Rivals,
     /// The progress of all replicas.
     pub progress: Progress,
+    /// Whether a bit has flipped in a long value.
+    pub has_rot: bool,
     /// The settings of the cluster.
     pub settings: Settings,
     /// The nodes that are to be members of Prophet.
@@ -48,6 +50,7 @@ impl Truth {
     pub(super) fn new(knobs: &Knobs) -> Self {
         Truth {
             rivals: Rivals::default(),
+            has_rot: false,
             progress: Progress::default(),
             settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
             members: (0..knobs.prophet_nodes).collect(),

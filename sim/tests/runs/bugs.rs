@@ -7,7 +7,8 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::bugs::{Finder, finders};
 
 use crate::{
-    backups, connections, crashes, disasters, flushes, links, liveness, machines, moves, prophet, snapshots, splits,
+    backups, connections, crashes, damage, disasters, flushes, links, liveness, machines, moves, prophet, snapshots,
+    splits,
     support::{breaks, share},
     transactions, upgrades, watches, workloads,
 };
@@ -37,6 +38,8 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     links::writes_that_time_out_commit_late,
     liveness::a_killed_leader_is_replaced_before_a_time_out,
     liveness::a_node_that_stops_hands_over,
+    damage::files_are_damaged_on_two_nodes,
+    damage::values_are_damaged_on_all_nodes,
     machines::a_node_returns_with_an_old_copy,
     machines::crashes_between_data_and_applied_index,
     machines::disks_are_full,

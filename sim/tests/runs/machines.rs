@@ -174,7 +174,8 @@ pub fn deleted_rows_free_space_on_full_disks() {
     let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
     let plan = Plan { scripts: Some(scripts), ..(0..4).fold(Plan::empty(LENGTH), full) };
     let knobs = Knobs { nodes: 4, clients: 20, keys: 20, request_deadline: millis(500), ..patient(moving(227)) };
-    let knobs = Knobs { starts: vec![secs(0); 4], ..knobs };
+    // Logs and slack would give space back, and the disks would not be full.
+    let knobs = Knobs { starts: vec![secs(0); 4], compacts_replicated: true, file_slack_max: 64 << 10, ..knobs };
     let report = must_hold_recorded(knobs, plan);
     at_least(&report, "fault disk-full", 4);
     let (asked, done) = requests(&report, Function::Set, secs(12), secs(16));

@@ -9,6 +9,7 @@ mod bugs;
 mod causes;
 mod connections;
 mod crashes;
+mod damage;
 mod disasters;
 mod engine_crash;
 mod explorer;

@@ -265,13 +265,17 @@ impl SimDisk {
 
     /// The first place of `needle` in the file whose name ends with `name`.
     pub fn find(&self, name: &str, needle: &[u8]) -> Option<Range<u64>> {
+        let start = self.content(name)?.windows(needle.len()).position(|window| window == needle)?;
+        Some(start as u64..(start + needle.len()) as u64)
+    }
+
+    /// All bytes of the file whose name ends with `name`.
+    pub fn content(&self, name: &str) -> Option<Vec<u8>> {
         let machine = self.machine();
         let (_, file) = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name))?;
         let file = file.lock().expect("no holder panics");
         let mut bytes = vec![0; file.len()];
-        file.read(0, &mut bytes)?;
-        let start = bytes.windows(needle.len()).position(|window| window == needle)?;
-        Some(start as u64..(start + needle.len()) as u64)
+        file.read(0, &mut bytes).map(|_| bytes)
     }
 
     /// So many bytes are left for all files together.

@@ -44,9 +44,13 @@ impl Load {
     }
 
     /// Each key follows a register's key, and so lies in that register's shard.
-    fn path(&self, number: u64) -> String {
+    pub fn key(&self, number: u64) -> String {
         let knobs = self.world.knobs();
-        format!("/kv/{}", encoded(&format!("{}-{number}", knobs.key(number as usize % knobs.keys))))
+        format!("{}-{number}", knobs.key(number as usize % knobs.keys))
+    }
+
+    fn path(&self, number: u64) -> String {
+        format!("/kv/{}", encoded(&self.key(number)))
     }
 
     /// The value of the key with this number. Its first [`Self::marker`] is on no other key.

@@ -3,6 +3,7 @@
 //! what the nodes report.
 
 mod administrator;
+mod damage;
 mod load;
 mod recovery;
 mod service;
@@ -48,10 +49,13 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
             recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
         }
         LastingFault::SmallDisk { holes } => recovery::free_space(&load, node, holes).await,
-        LastingFault::DamagedValues { nodes } => recovery::repair(&load, node, nodes).await,
+        LastingFault::DamagedValues { nodes } => damage::repair_values(&load, node, nodes).await,
+        LastingFault::DamagedFiles { nodes } => damage::refill(&load, node, nodes).await,
     };
     // Damage needs the nodes one after the other to be killed.
-    let is_sound = |other| other != node && !matches!(fault, LastingFault::DamagedValues { nodes: 2.. });
+    let harms_others =
+        matches!(fault, LastingFault::DamagedValues { nodes: 2.. } | LastingFault::DamagedFiles { nodes: 2.. });
+    let is_sound = |other| other != node && !harms_others;
     let lost = world.truth().tapped.wire.lost_leaders();
     let judged = judged.and_then(|()| match lost.difference(&lost_before).find(|(.., leader)| is_sound(*leader)) {
         Some((shard, term, leader)) => Err((

@@ -1,4 +1,4 @@
-//! Recovery and cost: a node catches up behind a narrow link, deleting frees a small disk, and damage is repaired.
+//! Recovery and cost: a node catches up behind a narrow link, and deleting frees a small disk.
 //! Where that does not happen by itself, the status must name the node and a remedy that works.
 
 use std::{num::NonZeroU64, time::Duration};
@@ -10,20 +10,14 @@ use super::{
     administrator::follow_status,
     load::{Load, VALUE_BYTES},
 };
-use crate::{
-    check::Invariant,
-    cluster::call::Call,
-    env::KillKind,
-    show,
-    world::{State, World},
-};
+use crate::{check::Invariant, env::KillKind, show, world::World};
 
 /// The time for a start, an election or a flush, beyond what the bytes take.
-const GRACE: Duration = Duration::from_secs(10);
+pub(super) const GRACE: Duration = Duration::from_secs(10);
 
 /// The writes beside a node that catches up take a fifth of its link, and at most 50 values a second.
 const LINK_SHARE: u32 = 5;
-const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+pub(super) const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// It may take this multiple of the time that its link needs.
 const CATCH_UP_FACTOR: u32 = 3;
@@ -35,10 +29,7 @@ const OVERHEAD_BYTES: u64 = 512 << 10;
 const SPARE_BYTES: u64 = 4 << 20;
 
 /// The time in which a deletion frees a disk, or damage is repaired.
-const HEALS_WITHIN: Duration = Duration::from_secs(60);
-
-/// Values among which some are damaged. They fill the journal several times, so the first ones are flushed.
-const COLD_VALUES: u64 = 256;
+pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
 /// `node` misses values, and returns behind a narrow link while clients write.
 pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_bytes: u64) -> Result<(), Broken> {
@@ -78,7 +69,8 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool) -> Res
         load.insist(load.delete(number)).await?;
     }
     let later = format!("{} after all its values were deleted", show::time(HEALS_WITHIN));
-    if let Some(lag) = lag_despite_remedy(load, node, HEALS_WITHIN).await {
+    // The administrator has done what the status advises, so no other remedy is tried.
+    if let Some(lag) = wait_for(world, HEALS_WITHIN, || world.record().observer.laggard()).await {
         return Err((Invariant::Recovery, format!("{later} {lag}")));
     }
     // Below its reserve a store refuses writes.
@@ -87,39 +79,6 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool) -> Res
         Some(kept) => Err((Invariant::Cost, format!("{later} it keeps {kept} bytes, and has space for {SPARE_BYTES}"))),
         None => Ok(()),
     }
-}
-
-/// A bit flips in one value on each of `count` nodes from `first` on. Each value keeps two sound copies.
-pub(super) async fn repair(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
-    let (world, nodes) = (&load.world, load.world.knobs().nodes);
-    write(load, 0..COLD_VALUES).await?;
-    let mut cold = 0..COLD_VALUES;
-    let mut damaged = Vec::new();
-    for node in (first..first + count).map(|node| node % nodes) {
-        world.kill(node, KillKind::Process).await;
-        let place = |number| Some((number, world.disk(node).find("store.values", Load::marker(number).as_bytes())?));
-        let found = cold.find_map(place);
-        let (number, place) = found.ok_or((Invariant::Recovery, format!("node{node} has flushed no value")))?;
-        world.spoil(node, "store.values", Some(place));
-        damaged.push(number);
-        world.restart(node);
-        sleep(GRACE).await;
-    }
-    // The collector moves the damaged values when their neighbours are overwritten.
-    let overwrites = cold.clone().chain(cold).map(|number| load.put(number, VALUE_BYTES));
-    load.steady(overwrites, WRITE_INTERVAL_MIN).await;
-    let reads: Vec<_> =
-        damaged.into_iter().map(|number| (load.get(number), Load::value(number, VALUE_BYTES))).collect();
-    // The first reads may be the ones that find the damage.
-    _ = read_everywhere(world, &reads).await;
-    sleep(HEALS_WITHIN).await;
-    let Err((invariant, why)) = read_everywhere(world, &reads).await else { return Ok(()) };
-    let mut advice = Vec::new();
-    for node in (first..first + count).map(|node| node % nodes) {
-        advice.push(follow_status(load, node).await.unwrap_or_else(|why| why));
-    }
-    sleep(HEALS_WITHIN).await;
-    read_everywhere(world, &reads).await.map_err(|_| (invariant, format!("{why}; {}", advice.join("; "))))
 }
 
 /// The replica that lags after `limit`, unless the remedy of the status for `node` ends that.
@@ -133,29 +92,7 @@ async fn lag_despite_remedy(load: &Load, node: usize, limit: Duration) -> Option
     Some(format!("{lag}; {advice}"))
 }
 
-/// Sends each read through each node. A wrong value is a violation at once.
-async fn read_everywhere(world: &World, reads: &[(Call, String)]) -> Result<(), Broken> {
-    let mut result = Ok(());
-    for node in 0..world.knobs().nodes {
-        for (call, value) in reads {
-            let called = call.to(world, node).await;
-            if called.status() == Some(200) && called.text() == *value {
-                continue;
-            }
-            let why = match world.state(node) {
-                State::Up => format!("node{node} answers {call} with {called}"),
-                _ => format!("node{node} has exited"),
-            };
-            if !called.is_undecided() && called.status() != Some(500) {
-                world.record().violation(Invariant::Durable, world.now(), why.clone());
-            }
-            result = result.and(Err((Invariant::Recovery, why)));
-        }
-    }
-    result
-}
-
-async fn write(load: &Load, numbers: std::ops::Range<u64>) -> Result<(), Broken> {
+pub(super) async fn write(load: &Load, numbers: std::ops::Range<u64>) -> Result<(), Broken> {
     for number in numbers {
         load.insist(load.put(number, VALUE_BYTES)).await?;
     }

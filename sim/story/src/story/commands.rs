@@ -163,6 +163,7 @@ impl Cluster {
             "hand-over" => self.input(words.number(1), Input::HandOver),
             "wind-down" => self.input(words.number(1), Input::KeepHandingOver),
             "free" => self.set_free_bytes(words.number(1), words.number(2)),
+            "slack" => self.node(words.number(1)).store.set_slack(words.number(2)),
             "damage" => self.damage(words.number(1), words.word(2)),
             _ => return false,
         }

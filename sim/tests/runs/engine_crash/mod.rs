@@ -17,8 +17,8 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Shrinking, Sizes, Table},
-    env::Disk,
+    engine::{Batch, Engine, EngineError, Live, Shrinking, Sizes, Table},
+    env::{Disk, File},
     planted::{Bug, plant},
     types::Rng,
 };
@@ -111,8 +111,8 @@ impl Victim {
         }
         // Often through a compaction, which is a good place to die in.
         let engine = if self.random.chance(0.4) {
-            Engine::open_compact(&self.disk.mount(), &path(), 1, &self.sizes, |_| Ok(0)).map(|(engine, done)| {
-                self.compacted += u64::from(done.is_some());
+            open_and_shrink(&self.disk, &self.sizes).map(|(engine, done)| {
+                self.compacted += u64::from(done.after < done.before);
                 engine
             })
         } else {
@@ -214,8 +214,8 @@ impl Victim {
                 true => engine.allow_heads(&disk, &path())?,
             }
         }
-        if shrinking.is_none_or(|last| last.free_pages_max().is_some()) {
-            *shrinking = self.random.chance(0.2).then(|| Shrinking::new(0, 1, 0));
+        if shrinking.is_none_or(|last| last.is_done()) {
+            *shrinking = self.random.chance(0.2).then(|| Shrinking::new(Live::default(), 1, 0, 0.75));
         }
         for _ in 0..self.random.below(10) {
             *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
@@ -469,13 +469,33 @@ fn mostly_free(disk: &SimDisk) -> Rows {
     rows(&engine).expect("it can be read")
 }
 
+/// The bytes that redb's file has occupied before a shrinking, and after it.
+#[derive(Debug)]
+struct Compaction {
+    before: u64,
+    after: u64,
+}
+
+/// Opens the file, and gives all the space back that it can.
+fn open_and_shrink(disk: &SimDisk, sizes: &Sizes) -> Result<(Engine, Compaction), EngineError> {
+    let mount = disk.mount();
+    let occupied =
+        || mount.open(&path()).and_then(|file| file.occupied()).map_err(|e| EngineError::Disk(e.to_string()));
+    let (engine, before) = (Engine::open_with(&mount, &path(), sizes)?, occupied()?);
+    let mut shrinking = Shrinking::new(Live::default(), 1, 0, 0.75);
+    while !shrinking.is_done() {
+        while engine.flush()? {}
+        shrinking = engine.shrink(&mount, &path(), shrinking)?;
+    }
+    Ok((engine, Compaction { before, after: occupied()? }))
+}
+
 /// Opens the file through a compaction with the power cut inside `operation`, then looks at what is left of `before`.
 /// Returns whether the compaction finished before the power went.
 fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> bool {
     disk.arm_crash(operation);
-    let opened = Engine::open_compact(&disk.mount(), &path(), 1, &Sizes::default(), |_| Ok(0));
+    let opened = open_and_shrink(disk, &Sizes::default());
     if let Ok((engine, compaction)) = &opened {
-        let compaction = compaction.expect("most of it is free");
         assert!(compaction.after < compaction.before / 2, "{compaction:?}");
         assert_eq!(rows(engine).expect("it can be read"), *before);
     }
@@ -485,8 +505,7 @@ fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> boo
     disk.power_loss();
     disk.revive();
     // The file that the power cut left opens, holds every row, and can be compacted.
-    let (engine, _) = Engine::open_compact(&disk.mount(), &path(), 1, &Sizes::default(), |_| Ok(0))
-        .expect("it opens whatever is left");
+    let (engine, _) = open_and_shrink(disk, &Sizes::default()).expect("it opens whatever is left");
     assert_eq!(rows(&engine).expect("it can be read"), *before, "after a cut at operation {operation}");
     done
 }
@@ -532,7 +551,7 @@ fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
             let disk = powered(seed << 32 | operation, Trace::new());
             mostly_free(&disk);
             disk.arm_error(operation);
-            let engine = Engine::open_compact(&disk.mount(), &path(), 1, &Sizes::default(), |_| Ok(0));
+            let engine = open_and_shrink(&disk, &Sizes::default());
             // redb does not report errors that it meets while it closes its file.
             drop(engine.and_then(|(engine, _)| commit_much(&engine)));
             let erred = disk.failed();

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, Shrinking, Sizes, Table},
+    engine::{Batch, Engine, Live, Shrinking, Sizes, Table},
     env::{Disk, File},
     planted::{Bug, plant},
     types::Rng,
@@ -129,8 +129,8 @@ fn the_space_of_deleted_rows_returns_while_the_engine_is_open() {
         change(&engine, 0..keys, Some(bytes));
         change(&engine, (0..keys).filter(|number| number % 20 != 0), None);
         let (full, expected) = (keys * bytes as u64, rows(&engine).unwrap());
-        let mut shrinking = Shrinking::new(keys / 20 * (15 + bytes as u64), 1, 0);
-        while shrinking.free_pages_max().is_none() {
+        let mut shrinking = Shrinking::new(Live { rows: keys / 20 * (15 + bytes as u64), logs: 0 }, 1, 0, 0.75);
+        while !shrinking.is_done() {
             while engine.flush().unwrap() {}
             shrinking = engine.shrink(&disk.mount(), &path(), shrinking).unwrap();
         }

@@ -1,0 +1,112 @@
+//! Bits flip in the long values of all nodes, while they run and while they are away.
+
+use std::{ops::Range, time::Duration};
+
+use matrixkv::{engine::Table, types::Rng};
+use serde::{Deserialize, Serialize};
+
+use super::{Drawn, FaultType, Injected, Site, damage::wait_for_all_voters};
+use crate::{
+    check::sums::VALUES,
+    cluster::Cluster,
+    knobs::{Knobs, seeded_rng},
+    span,
+    world::World,
+};
+
+/// The time between two rounds of flips.
+const INTERVAL: Duration = Duration::from_millis(700);
+/// Values that are damaged on a node in one round, at most.
+const VALUES_MAX: usize = 64;
+/// The chance that a bit flips in the bytes before a value, which only a scrub reads.
+const IN_HEAD: f64 = 0.1;
+/// Bytes of a record before its key: table, length of the key, length of the value.
+const HEAD_BYTES: usize = 9;
+
+/// Each key has one node on which its values are damaged, again and again. So each value keeps a sound copy, as long as
+/// every shard has three replicas and no folder is lost.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BitRot {
+    /// For how long.
+    #[serde(with = "span")]
+    pub lasts: Duration,
+}
+
+impl FaultType for BitRot {
+    const NAMES: &'static [&'static str] = &["bit-rot"];
+
+    fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
+        BitRot { lasts: Duration::from_millis(rng.between(2_000, 15_000)) }
+    }
+
+    fn lasts(&self) -> Duration {
+        self.lasts
+    }
+
+    fn words(&self) -> String {
+        "in the long values of all nodes".into()
+    }
+
+    fn check(&self, knobs: &Knobs) -> Result<(), String> {
+        if knobs.replicas < 3 || knobs.old_builds {
+            return Err("it needs three replicas, and no old-builds".into());
+        }
+        Ok(())
+    }
+
+    async fn simulate(&self, site: &Site<World>) -> Injected {
+        let world = &site.cluster;
+        // The first replicas of a cluster have no peers yet.
+        if !world.truth().has_rot && !wait_for_all_voters(world).await {
+            return Injected::Skipped;
+        }
+        let (nodes, until) = (world.knobs().nodes, world.now() + self.lasts);
+        let mut rng = seeded_rng(world.knobs().seed ^ site.number as u64, "bit-rot");
+        let mut injected = Injected::Skipped;
+        while world.now() < until {
+            for node in 0..nodes {
+                let content = world.disk(node).content(VALUES).unwrap_or_default();
+                let mut own = records(&content);
+                own.retain(|record| record.key.iter().map(|byte| usize::from(*byte)).sum::<usize>() % nodes == node);
+                let chance = VALUES_MAX as f64 / own.len().max(VALUES_MAX) as f64;
+                for Record { head, value, .. } in own {
+                    if !rng.chance(chance) {
+                        continue;
+                    }
+                    if std::mem::replace(&mut injected, Injected::Yes) == Injected::Skipped {
+                        site.report(until - world.now(), "bits flip in the long values of all nodes");
+                    }
+                    world.rot(node, if rng.chance(IN_HEAD) { head } else { value });
+                }
+            }
+            world.sleep(INTERVAL).await;
+        }
+        injected
+    }
+}
+
+/// A user's row in the file of long values.
+struct Record<'a> {
+    /// Without the key, whose damage would give the record to another node in the next round.
+    head: Range<u64>,
+    key: &'a [u8],
+    value: Range<u64>,
+}
+
+/// The records in `file`, live or not. The product's own tables are not asked where they are.
+fn records(file: &[u8]) -> Vec<Record<'_>> {
+    let (mut found, mut at) = (Vec::new(), 0);
+    while let Some(head) = file.get(at..at + HEAD_BYTES) {
+        let length = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("four bytes")) as usize;
+        let (key, value) = (at + HEAD_BYTES, at + HEAD_BYTES + length(1));
+        let end = value + length(5);
+        if head[0] == Table::Data as u8 && length(1) > 0 && end > value && end <= file.len() {
+            found.push(Record { head: at as u64..key as u64, key: &file[key..value], value: value as u64..end as u64 });
+            // Not behind the value, since a damaged length could hide the next records.
+            at = key;
+        }
+        at += 1;
+    }
+    found
+}

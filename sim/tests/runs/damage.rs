@@ -1,0 +1,54 @@
+//! Damage and small disks that are never healed, and bits that flip under load.
+
+use matrixkv_sim::{
+    fault::{BitRot, Kill},
+    knobs::{KeyShape, Knobs, LastingFault, Workload},
+    plan::Plan,
+    run::Report,
+    target::Target,
+};
+
+use crate::support::{at_least, must_hold, secs};
+
+fn endure(fault: LastingFault, seed: u64) -> Report {
+    let report = must_hold(Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(seed) }, Plan::empty(secs(8)));
+    at_least(&report, "fault lasting", 1);
+    report
+}
+
+/// Each node has damaged values at once, and loses power inside a repair. Aims at recovery and durability.
+#[test]
+pub fn values_are_damaged_on_all_nodes() {
+    at_least(&endure(LastingFault::DamagedValues { nodes: 3 }, 1), "power cuts in repairs", 1);
+}
+
+/// Two of three nodes have a damaged page, so they have to be refilled one after the other. Aims at recovery.
+#[test]
+pub fn files_are_damaged_on_two_nodes() {
+    at_least(&endure(LastingFault::DamagedFiles { nodes: 2 }, 1), "flipped bits that were noticed", 2);
+}
+
+/// The power is cut at most operations with which a node sets its files aside. Aims at recovery.
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn a_refill_survives_a_power_cut_at_each_step() {
+    (2..62).for_each(|seed| drop(endure(LastingFault::DamagedFiles { nodes: 1 }, seed)));
+}
+
+/// A follower's disk fills up, and all keys are deleted. Aims at recovery and cost.
+#[test]
+fn deleting_frees_a_small_disk() {
+    endure(LastingFault::SmallDisk { holes: false }, 1);
+}
+
+/// Transactions need values that are damaged, also on a node that returns when the others have replaced them. Aims at
+/// identical replicas and linearizability.
+#[test]
+pub fn bits_rot_under_transactions() {
+    let workloads = [Workload::Transactions].into();
+    let knobs = Knobs { lasting_fault: None, workloads, journal_bytes_max: 8 << 10, ..Knobs::draw_lasting(3) };
+    let away = |node| Kill { node: Target::Node(node), down: secs(2) };
+    let plan = Plan::empty(secs(32)).with(secs(8), BitRot { lasts: secs(14) });
+    let plan = (0..3).fold(plan, |plan, node| plan.with(secs(10 + 4 * node as u64), away(node)));
+    at_least(&must_hold(Knobs { key_shape: KeyShape::Short, ..knobs }, plan), "fault bit-rot", 1);
+}
