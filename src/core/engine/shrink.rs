@@ -150,7 +150,7 @@ impl Engine {
         let before = occupied(disk, path)?;
         let available = disk.space(folder_of(path)).map_err(EngineError::disk)?.available;
         // A store with less than half of its reserve takes no entries, and needs that space only for a flush.
-        let kept = if available < with.reserve / 2 { with.reserve / 4 } else { with.reserve / 2 };
+        let kept = if available < with.reserve / 2 { self.flush_bytes(with.reserve) } else { with.reserve / 2 };
         let Some(mut rewrite) = tree.rewrite.take() else {
             let needed = PAGES_PER_ROWS * self.rows_in_tree(tree, with.live)?;
             let slack_max = if available < with.reserve { with.reserve / 16 } else { u64::MAX };
@@ -164,7 +164,7 @@ impl Engine {
             tree.rewrite = Some(Rewrite::begin(disk, path, self.0.sizes.cache_bytes, &self.0.failure)?);
             return Ok(Step::Rewrite);
         };
-        if available < with.reserve / 4 {
+        if available < self.flush_bytes(with.reserve) {
             drop(rewrite);
             return disk.remove(&aside(path)).map(|()| Step::Done).map_err(EngineError::disk);
         }

@@ -8,8 +8,14 @@
 use std::{path::Path, sync::atomic::Ordering};
 
 use super::{
-    Engine, EngineError, Shrinking, Table, backend::on_disk, files::folder_of, layers, renewal::Renewal,
-    rows::ROW_BYTES, tree::Tree, values,
+    Engine, EngineError, Shrinking, Table,
+    backend::{BLOCK_BYTES, on_disk},
+    files::folder_of,
+    layers,
+    renewal::Renewal,
+    rows::ROW_BYTES,
+    tree::Tree,
+    values,
 };
 use crate::{
     env::{Disk, File},
@@ -19,6 +25,8 @@ use crate::{
 
 /// The bytes of a new file, as a multiple of those of its rows: pages may be half empty.
 pub(super) const PAGES_PER_ROWS: u64 = 2;
+/// A flush writes a page for each row at worst, and so many for redb itself.
+const FLUSH_PAGES_MIN: u64 = 32;
 /// Extents with at most this share of live bytes are collected while shrinking, and the same on a disk that is short.
 const LIVE_SHARE: f64 = 0.75;
 const LIVE_SHARE_IF_SHORT: f64 = 0.9375;
@@ -131,10 +139,10 @@ impl Reclaimer {
         let is_idle = count_same(&mut self.last_rows, engine.rows_waiting()) == CALM_LOOKS;
         let shrinking = |live_share| Some(Shrinking::new(live, self.slack_bytes_max, self.reserve, live_share));
         let growth = slack - self.floor;
-        // A flush needs up to a quarter of the reserve. Below half of it no deletion comes but in a snapshot, so only
-        // new slack is worth that space.
+        // Below half of the reserve no deletion comes but in a snapshot, so only new slack is worth the space of a
+        // flush.
         if is_short {
-            let has_gain = available >= self.reserve / 2 || available >= self.reserve / 4 && growth > 0;
+            let has_gain = available >= self.reserve / 2 || available >= engine.flush_bytes(self.reserve) && growth > 0;
             return Ok((slack, shrinking(LIVE_SHARE_IF_SHORT).filter(|_| has_gain)));
         }
         // Under load the flushes collect garbage by themselves, at a third of the cost.
@@ -211,6 +219,13 @@ impl Engine {
         let old_files = tree.bytes_of_old_files();
         let slack = pages.saturating_sub(live_pages) + long.saturating_sub(live_long) + old_files;
         Ok(Usage { occupied: pages + long + old_files, slack })
+    }
+
+    /// The free bytes that a flush of the waiting rows may need. The `reserve` is meant to be four times the most.
+    pub fn flush_bytes(&self, reserve: u64) -> u64 {
+        let pages = (self.rows_waiting() + FLUSH_PAGES_MIN) * BLOCK_BYTES as u64;
+        let rows = PAGES_PER_ROWS * self.memory().bytes() as u64;
+        if self.must_flush() { reserve / 4 } else { (pages + rows).min(reserve / 4) }
     }
 
     /// The rows that have not reached the tree, about.

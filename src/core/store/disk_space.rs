@@ -48,6 +48,8 @@ pub(super) struct DiskSpace {
     /// The least slack since no view was pinned. The rest is the cost of the views.
     slack_without_views: u64,
     live: Live,
+    /// The free bytes that the next flush may need, if the driver has said so.
+    flush_bytes: Option<u64>,
     /// Whether clients' writes are refused.
     is_full: bool,
     /// The shards whose entries were dropped, each with the tick at which its replica asks for a snapshot.
@@ -121,6 +123,11 @@ impl Store {
         self.judge_disk_space();
     }
 
+    /// See [`crate::engine::Engine::flush_bytes`].
+    pub fn set_flush_bytes(&mut self, bytes: u64) {
+        self.disk_space.flush_bytes = Some(bytes);
+    }
+
     /// The bytes of all rows and logs, as of the last tick.
     pub fn live_bytes(&self) -> Live {
         self.disk_space.live
@@ -185,10 +192,10 @@ impl Store {
         let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
         let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| decode::<KvMachine>(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
-        // Its rows are staged and then moved, and a flush needs up to a quarter of the reserve. The rows of a snapshot
-        // that has begun are on the disk in part.
+        // Its rows are staged and then moved. Those of a snapshot that has begun are on the disk in part.
         let needed = if self.features.receiving.has(head.shard) { 0 } else { 2 * new };
-        let frees = new < own && self.disk_space.available >= self.config.disk_reserve / 4 + needed;
+        let for_flush = self.disk_space.flush_bytes.unwrap_or(self.config.disk_reserve / 4);
+        let frees = new < own && self.disk_space.available >= for_flush + needed;
         probe!(frees, "a follower on a full disk takes a snapshot that frees space");
         frees
     }
