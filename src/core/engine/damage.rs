@@ -31,6 +31,12 @@ impl DamagedValue {
         self.outline().hash
     }
 
+    /// The first bytes of the right value. The tree has them, so they are sound.
+    pub fn start(&self) -> Bytes {
+        let Outline { start, bytes, .. } = self.outline();
+        Bytes::copy_from_slice(&start[..bytes.min(start.len())])
+    }
+
     /// Tells it from other damaged values of the same key.
     pub fn offset(&self) -> u64 {
         self.place.offset

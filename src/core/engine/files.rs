@@ -14,6 +14,11 @@ use crate::env::{Disk, File};
 /// Bytes of redb's page cache by default.
 pub(super) const CACHE_BYTES: usize = 16 << 20;
 
+/// The bytes of the disk that the file at `path` takes.
+pub(super) fn occupied<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineError> {
+    disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)
+}
+
 /// Opens redb on `file`. The disk's first error goes to `failure`.
 pub(super) fn attach<F: File>(file: F, cache_bytes: usize, failure: Failure) -> Result<Database, EngineError> {
     let backend = Backend::new(file, failure);

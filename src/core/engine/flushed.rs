@@ -11,8 +11,7 @@ use redb::{
 use super::{
     EngineError, Table,
     deferred::Deferred,
-    key::Key,
-    layers::end_of,
+    key::{Key, end_of},
     values::{Glimpse, Place, Stored, Values},
 };
 

@@ -4,10 +4,15 @@ use std::{
     borrow::Borrow,
     cmp::Ordering,
     hash::{Hash, Hasher},
-    ops::Deref,
+    ops::{Bound, Deref},
 };
 
 use crate::types::SortKey;
+
+/// The end of a scan; an empty key is no end.
+pub(super) fn end_of(end: &[u8]) -> Bound<&[u8]> {
+    if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
+}
 
 /// Ordered as its bytes are.
 #[derive(Clone, Debug)]

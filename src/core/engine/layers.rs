@@ -9,7 +9,7 @@ use super::{
     EngineError, Table,
     changes::Changes,
     flushed::Tables,
-    key::Key,
+    key::{Key, end_of},
     record::{AllChanges, row_bytes},
     rows::Row,
 };
@@ -122,11 +122,6 @@ impl Iterator for Cursor {
         self.from = Bound::Excluded(key.clone());
         Some((key, value))
     }
-}
-
-/// The end of a scan; an empty key is no end.
-pub(super) fn end_of(end: &[u8]) -> Bound<&[u8]> {
-    if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
 /// The key of a row of a scan. A damaged value has one too, so that a newer change can hide it.

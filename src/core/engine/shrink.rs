@@ -8,12 +8,12 @@
 use std::path::Path;
 
 use super::{
-    Engine, EngineError, Live,
-    files::{aside, folder_of, replace},
+    Engine, EngineError,
+    files::{aside, folder_of, occupied, replace},
     flushed::Tables,
+    live::{Live, PAGES_PER_ROWS},
     renewal::Renewal,
     rewrite::Rewrite,
-    slack::{PAGES_PER_ROWS, occupied},
     tree::Tree,
 };
 use crate::{env::Disk, log, probe::probe};

@@ -10,21 +10,20 @@ use std::{path::Path, sync::atomic::Ordering};
 use super::{
     Engine, EngineError, Shrinking, Table,
     backend::{BLOCK_BYTES, on_disk},
-    files::folder_of,
+    files::{folder_of, occupied},
     layers,
+    live::{Live, PAGES_PER_ROWS},
     renewal::Renewal,
     rows::ROW_BYTES,
     tree::Tree,
     values,
 };
 use crate::{
-    env::{Disk, File},
+    env::Disk,
     probe::probe,
     threshold::{Threshold, threshold},
 };
 
-/// The bytes of a new file, as a multiple of those of its rows: pages may be half empty.
-pub(super) const PAGES_PER_ROWS: u64 = 2;
 /// A flush writes a page for each row at worst, and so many for redb itself.
 const FLUSH_PAGES_MIN: u64 = 32;
 /// Extents with at most this share of live bytes are collected while shrinking, and the same on a disk that is short.
@@ -38,15 +37,6 @@ const CALM_LOOKS: u32 = 3;
 const REMOVALS_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Passing over so many removed rows costs about as much as the flush of one row.
 const PASSES_PER_ROW: u64 = 8;
-
-/// The rows that the owner of an engine has. It knows of deletions long before a flush does.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Live {
-    /// Bytes of keys and values in [`Table::Data`].
-    pub rows: u64,
-    /// Bytes of the entries in [`Table::Log`].
-    pub logs: u64,
-}
 
 /// The bytes that the files occupy, and the slack in them.
 struct Usage {
@@ -164,10 +154,6 @@ impl Reclaimer {
 fn count_same((last, count): &mut (u64, u32), value: u64) -> u32 {
     *count = if std::mem::replace(last, value) == value { count.saturating_add(1) } else { 0 };
     *count
-}
-
-pub(super) fn occupied<D: Disk>(disk: &D, path: &Path) -> Result<u64, EngineError> {
-    disk.open(path).and_then(|file| file.occupied()).map_err(EngineError::disk)
 }
 
 impl Engine {

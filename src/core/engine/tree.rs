@@ -15,10 +15,10 @@ use super::{
     extents::{EXTENTS, Extents},
     files::folder_of,
     flushed::Tables,
+    live::PAGES_PER_ROWS,
     put_format,
     rewrite::Rewrite,
     runs::{self, RUNS},
-    slack::PAGES_PER_ROWS,
     values::{self, Values},
 };
 use crate::{
