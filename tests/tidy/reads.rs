@@ -20,7 +20,6 @@ const UNGUARDED: [&str; 23] = [
     // They copy, count or erase rows as they are.
     "store/change/drive.rs",
     "store/change/merge.rs",
-    "store/change/recover.rs",
     "store/change/split.rs",
     "store/keyspace/garbage.rs",
     "store/snapshot/install.rs",
@@ -30,6 +29,7 @@ const UNGUARDED: [&str; 23] = [
     "store/rows_needed.rs",
     // They find and repair damage. A copy goes to another store, and is taken by its hash.
     "store/change/last_copies.rs",
+    "store/inspect/rehearse.rs",
     "store/scrub.rs",
     "node/disk_state.rs",
     "node/repair.rs",

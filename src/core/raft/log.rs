@@ -6,7 +6,7 @@
 //! - entries are contiguous from `truncated + 1`, and `recent` has the last ones;
 //! - memory and batch change together: rows of overwritten or truncated entries are removed in the batch that replaces
 //!   them;
-//! - `bytes` is the sum over `kept`.
+//! - `start` and the ends in `kept` ascend by the bytes of each entry.
 
 use std::{cell::RefCell, collections::VecDeque};
 
@@ -35,7 +35,8 @@ pub(super) struct Log {
     kept: VecDeque<Kept>,
     /// The term of the last entry in `kept`, if there is one.
     last_term: u64,
-    bytes: u64,
+    /// The [offset](Self::offset) of `truncated`.
+    start: u64,
     /// The entries that are not applied yet.
     recent: VecDeque<Entry>,
     /// Applied entries that were read again, while raft-rs makes a message of them.
@@ -47,18 +48,24 @@ pub(super) struct Log {
 /// An entry on disk.
 struct Kept {
     term: u64,
-    bytes: u64,
+    /// The offset after it.
+    end: u64,
 }
 
 impl Kept {
-    fn new(entry: &Entry) -> Kept {
-        Kept { term: entry.term, bytes: (entry.data.len() + entry.context.len()) as u64 + ENTRY_BYTES }
+    fn new(entry: &Entry, offset: u64) -> Kept {
+        Kept { term: entry.term, end: offset + entry_bytes(entry) }
     }
+}
+
+/// The bytes that count for an entry. Its encoding is no longer.
+pub(super) fn entry_bytes(entry: &Entry) -> u64 {
+    (entry.data.len() + entry.context.len()) as u64 + ENTRY_BYTES
 }
 
 /// Entries on disk that raft-rs asked for.
 pub(super) struct Wanted {
-    from: u64,
+    pub from: u64,
     /// Identifies the request for raft-rs.
     pub context: GetEntriesContext,
 }
@@ -80,10 +87,10 @@ impl Log {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(damaged)?,
             None => HardState::default(),
         };
-        let (mut kept, mut recent) = (VecDeque::new(), VecDeque::new());
+        let (mut kept, mut recent) = (VecDeque::<Kept>::new(), VecDeque::new());
         for entry in entries_from(shard, row.truncated + 1, view)? {
             let entry = entry?;
-            kept.push_back(Kept::new(&entry));
+            kept.push_back(Kept::new(&entry, kept.back().map_or(0, |before| before.end)));
             if entry.index > row.applied {
                 recent.push_back(entry);
             }
@@ -101,7 +108,7 @@ impl Log {
             conf: row.conf_state(),
             truncated: row.truncated,
             truncated_term: row.truncated_term,
-            bytes: kept.iter().map(|entry| entry.bytes).sum(),
+            start: 0,
             last_term: kept.back().map_or(0, |entry| entry.term),
             kept,
             recent,
@@ -163,18 +170,26 @@ impl Log {
 
     /// Bytes of the entries that are kept.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.end() - self.start
+    }
+
+    fn end(&self) -> u64 {
+        self.kept.back().map_or(self.start, |last| last.end)
+    }
+
+    /// The bytes of all entries up to `index` since the log was opened, as far as it still has them or has them yet.
+    pub fn offset(&self, index: u64) -> u64 {
+        let count = index.min(self.last()).saturating_sub(self.truncated) as usize;
+        count.checked_sub(1).map_or(self.start, |last| self.kept[last].end)
     }
 
     /// The lowest index after which the log has no more than `limit` bytes.
     pub fn beyond(&self, limit: u64) -> u64 {
-        let mut left = self.bytes;
-        let is_over = |entry: &&Kept| {
-            let goes = left > limit;
-            left -= entry.bytes;
-            goes
-        };
-        self.truncated + self.kept.iter().take_while(is_over).count() as u64
+        if self.bytes() <= limit {
+            return self.truncated;
+        }
+        let first_kept = self.end() - limit;
+        self.truncated + 1 + self.kept.partition_point(|entry| entry.end < first_kept) as u64
     }
 
     /// Appends entries, and removes those that they replace.
@@ -186,14 +201,12 @@ impl Log {
         for index in first..=self.last() {
             batch.delete(Table::Log, log_key(self.shard, index));
         }
-        let replaced = self.kept.split_off((first - self.truncated - 1) as usize);
-        self.bytes -= replaced.iter().map(|entry| entry.bytes).sum::<u64>();
+        self.kept.truncate((first - self.truncated - 1) as usize);
         self.recent.retain(|entry| entry.index < first);
         for entry in entries {
             let bytes = entry.write_to_bytes().expect("an entry encodes");
             batch.put_new(Table::Log, &entry_key(self.shard, entry.index), bytes.into());
-            let kept = Kept::new(&entry);
-            self.bytes += kept.bytes;
+            let kept = Kept::new(&entry, self.end());
             self.last_term = kept.term;
             self.kept.push_back(kept);
             self.recent.push_back(entry);
@@ -281,7 +294,7 @@ impl Log {
         self.truncated_term = self.term(index).expect("the entry is in the log");
         for old in self.truncated + 1..=index {
             batch.write(Table::Log, &entry_key(self.shard, old), None);
-            self.bytes -= self.kept.pop_front().map_or(0, |entry| entry.bytes);
+            self.start = self.kept.pop_front().map_or(self.start, |entry| entry.end);
         }
         self.truncated = index;
         self.forget_applied(index);
@@ -294,7 +307,6 @@ impl Log {
         }
         self.kept.clear();
         self.recent.clear();
-        self.bytes = 0;
         self.truncated = index;
         self.truncated_term = term;
         self.conf = conf;

@@ -16,6 +16,7 @@ mod group;
 mod log;
 mod pending;
 mod row;
+mod windows;
 
 use std::{fmt::Debug, time::Duration};
 
@@ -24,6 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub use group::{Group, GroupReady, Outgoing, SnapshotUse, Status};
 pub use log::unapplied;
 pub use row::GroupRow;
+pub(crate) use windows::{WINDOW_MIN, Windows};
 
 use crate::{
     engine::{Batch, EngineError, View},

@@ -1,7 +1,7 @@
 //! A limit on background work in one turn, so that a large replica does not hold up the store.
 
 use crate::{
-    engine::{Batch, EngineError, Glimpse, Table},
+    engine::{Batch, EngineError, Table},
     threshold::{Threshold, threshold},
 };
 
@@ -61,7 +61,12 @@ pub(super) fn clear(
     batch: &mut Batch,
     budget: &mut Budget,
 ) -> Result<Option<Vec<u8>>, EngineError> {
-    let (rows, rest) = slice(batch.scan_glimpses(table, start, end)?, Glimpse::bytes, budget)?;
+    let lengths = batch.scan_glimpses(table, start, end)?.map(|row| match row {
+        // The glimpse of a locked row reads its value.
+        Err(EngineError::DamagedValue(key)) => Ok((key.into(), 0)),
+        row => row.map(|(key, glimpse)| (key, glimpse.bytes())),
+    });
+    let (rows, rest) = slice(lengths, |bytes| *bytes, budget)?;
     rows.into_iter().for_each(|(key, _)| batch.delete(table, key));
     Ok(rest)
 }

@@ -34,6 +34,10 @@ use crate::{
 /// A follower that drops entries asks for a snapshot of a shard once in so many election time-outs. Each question costs
 /// its leader a chunk.
 const ASK_AFTER_ELECTIONS: u64 = 3;
+/// The rows of a snapshot are written to the journal, staged, and moved.
+const SNAPSHOT_COPIES: u64 = 3;
+/// A snapshot is tiny with at most this part of the reserve.
+const TINY_PART: u64 = 256;
 /// Views are ended if they keep this part of the reserve, while the disk has less than twice that part beyond it.
 const PINNED_PART: u64 = 8;
 
@@ -192,10 +196,12 @@ impl Store {
         let own = self.replicas.group(head.shard).and_then(Group::machine).map(KvMachine::bytes);
         let new = Group::<KvMachine>::machine_row_of(head).ok().and_then(|row| decode::<KvMachine>(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
-        // Its rows are staged and then moved. Those of a snapshot that has begun are on the disk in part.
-        let needed = if self.features.receiving.has(head.shard) { 0 } else { 2 * new };
-        let for_flush = self.disk_space.flush_bytes.unwrap_or(self.config.disk_reserve / 4);
-        let frees = new < own && self.disk_space.available >= for_flush + needed;
+        // The rows of a snapshot that has begun are on the disk in part.
+        let needed = if self.features.receiving.has(head.shard) { 0 } else { SNAPSHOT_COPIES * new };
+        // Without holes their space may not return. So only a tiny one takes the space that an empty one would need.
+        let (reserve, is_tiny) = (self.config.disk_reserve, new <= self.config.disk_reserve / TINY_PART);
+        let kept = self.disk_space.flush_bytes.filter(|_| is_tiny).unwrap_or(reserve / 4);
+        let frees = new < own && self.disk_space.available >= kept + needed;
         probe!(frees, "a follower on a full disk takes a snapshot that frees space");
         frees
     }

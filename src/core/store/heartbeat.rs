@@ -38,18 +38,22 @@ pub(super) struct Due {
 impl Store {
     pub(super) fn tick(&mut self, now: Instant) {
         self.tick_peer_stores();
-        for late in self.features.sending.tick(&self.replicas, &self.config) {
+        for late in self.features.sending.tick(&mut self.replicas, &self.config, &self.windows) {
             self.end_snapshot(late, false);
         }
         self.features.exports.tick();
         self.features.receiving.tick(&self.config, &mut self.keys);
         let mut one_gave_up = false;
         let (ticks, lost) = (self.peers.ticks, self.peers.lost.clone());
+        let mut windows = std::mem::take(&mut self.windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
+            group.share_windows(&mut windows);
             one_gave_up |= group.take_gave_up();
             group.has_work()
         });
+        windows.end_tick(self.config.group.election_ticks as u64);
+        self.windows = windows;
         if one_gave_up {
             self.check_leaderships();
         }

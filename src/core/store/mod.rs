@@ -45,6 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use damage::Damaged;
 pub use inspect::{
     Inspection, inspect,
+    rehearse::rehearse,
     rescue::{Rescued, rescue, rescue_with},
 };
 pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
@@ -113,6 +114,7 @@ pub struct Store {
     damage: damage::Damage,
     status: status::Reported,
     peers: peer_stores::PeerStores,
+    windows: crate::raft::Windows,
 }
 
 impl Store {
@@ -157,6 +159,7 @@ impl Store {
             damage: damage::Damage::default(),
             status: status::Reported::default(),
             peers: peer_stores::PeerStores::default(),
+            windows: Default::default(),
         };
         store.read_tombstones(view)?;
         for row in view.scan(Table::Group, &[], &[])? {

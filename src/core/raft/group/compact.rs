@@ -22,11 +22,13 @@ impl<M: Machine> Group<M> {
         let applied = applied_in_view.min(self.row.applied);
         let mut to = self.kept_behind(applied, 1);
         if self.leads() {
-            // A follower that lags further gets a snapshot. A silent one may need nothing older than
+            // A follower that lags further gets a snapshot, unless it gains. A silent one may need nothing older than
             // the kept log.
             let window = self.kept_behind(applied, WINDOWS);
-            let lags = self.raft.raft.prs().iter().map(|(_, progress)| progress.matched);
-            let waited_for = lags.filter(|matched| *matched.max(&log.truncated()) >= window);
+            let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
+                progress.matched.max(log.truncated()) >= window || self.is_gaining(**id, progress)
+            };
+            let waited_for = self.raft.raft.prs().iter().filter(is_waited_for).map(|(_, progress)| progress.matched);
             to = waited_for.chain(held).fold(to, u64::min);
         }
         if log.bytes() > budget {

@@ -225,6 +225,7 @@ impl<M: Machine> Group<M> {
         self.changed_at = self.ticks;
         self.election_ticks = draw(&mut self.rng, self.config.election_ticks);
         self.quorum.rounds.clear();
+        self.flows.clear();
         (self.fence, self.growth) = Default::default();
         probe!(self.proposals.next_index().is_some(), "a leader steps down with undecided writes");
         self.proposals.give_up(&mut self.next_ready.outcomes);

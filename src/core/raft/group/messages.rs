@@ -67,6 +67,14 @@ impl<M: Machine> Group<M> {
             }
             MessageType::MsgTimeoutNow => self.take_over(inner),
             MessageType::MsgSnapshot => self.step_snapshot(inner),
+            MessageType::MsgAppendResponse if !inner.reject && self.leads() && inner.term == self.raft.raft.term => {
+                let (from, index) = (inner.from, inner.index);
+                let is_news = self.raft.raft.prs().get(from).is_some_and(|progress| index != progress.matched);
+                drop(self.raft.step(inner));
+                if !is_news {
+                    self.end_empty_probe(from, index);
+                }
+            }
             // raft-rs returns an error for messages that it ignores, such as those of replicas that were removed.
             _ => drop(self.raft.step(inner)),
         }
@@ -139,8 +147,13 @@ impl<M: Machine> Group<M> {
     pub(super) fn collect_messages(&mut self, messages: Vec<Message>, to: &mut Vec<Outgoing>) {
         for mut message in messages {
             match message.get_msg_type() {
-                // raft-rs does not use this field of an append, and neither do older builds.
-                MessageType::MsgAppend => message.reject_hint = self.replicated(),
+                MessageType::MsgAppend => {
+                    let Some(bulk) = self.pass_append(&mut message) else { continue };
+                    // raft-rs does not use this field of an append, and neither do older builds.
+                    message.reject_hint = self.replicated();
+                    to.extend(self.to_outgoing(&message).map(|outgoing| Outgoing { bulk, ..outgoing }));
+                    continue;
+                }
                 MessageType::MsgReadIndexResp => {
                     if planted(Bug::ReuseReadContext) {
                         to.extend(self.to_outgoing(&message));

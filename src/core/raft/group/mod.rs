@@ -6,6 +6,7 @@ mod busy;
 mod compact;
 mod direct;
 mod fence;
+mod flow;
 mod hashes;
 mod invariants;
 mod leadership;
@@ -210,6 +211,8 @@ pub struct Group<M: Machine> {
     /// Epoch, leader and term at the last call of [`Self::take_has_news`].
     reported: Option<(Epoch, ReplicaId, u64)>,
     growth: busy::Growth,
+    /// On a leader, by follower.
+    flows: BTreeMap<u64, flow::Flow>,
     fence: Fence,
     snapshots: Snapshots,
     quorum: QuorumCheck,
@@ -355,6 +358,7 @@ impl<M: Machine> Group<M> {
             arrivals: Default::default(),
             reported: None,
             growth: busy::Growth::default(),
+            flows: BTreeMap::new(),
             fence: Fence::default(),
             snapshots: Snapshots::default(),
             quorum: QuorumCheck::default(),
@@ -479,6 +483,7 @@ impl<M: Machine> Group<M> {
         self.spare_heartbeats();
         self.ask_for_votes_in_turn();
         self.retry_snapshots();
+        self.look_for_lost_appends();
         self.count_rounds();
         self.repeat_transfer();
         self.transfer_when_decided();

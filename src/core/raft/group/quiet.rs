@@ -152,6 +152,7 @@ impl<M: Machine> Group<M> {
         self.quorum.heard_at.retain(|id, _| members.contains(id));
         self.quorum.returned_at.retain(|id, _| members.contains(id));
         self.quorum.rounds.retain(|id, _| members.contains(id));
+        self.flows.retain(|id, _| members.contains(id));
         self.snapshots.recovering.retain(|id, _| members.contains(id));
         for id in members {
             self.quorum.heard_at.entry(id).or_insert(self.ticks);

@@ -259,7 +259,9 @@ impl<M: Machine> Group<M> {
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
     fn read_entries(&mut self, view: &View) -> Result<(), EngineError> {
         for wanted in self.raft.mut_store().take_wanted() {
-            self.raft.mut_store().read(&wanted, self.read_bytes_max, view)?;
+            // An acknowledgement makes raft-rs ask again.
+            let Some(credit) = self.credit_from(wanted.from) else { continue };
+            self.raft.mut_store().read(&wanted, self.read_bytes_max.min(credit), view)?;
             self.raft.on_entries_fetched(wanted.context);
         }
         self.raft.mut_store().forget_read();

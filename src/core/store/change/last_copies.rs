@@ -13,15 +13,15 @@ use crate::{
         contained::contained_rows,
         feature::{Conditions, Context, Feature},
     },
-    types::ShardId,
+    types::{Instant, ShardId},
     wire::ShardOrder,
 };
 
 /// The reading of a shard's rows, for the removal of a voter from the membership `conf_ver`.
 struct Check {
     conf_ver: u64,
-    /// The order that has come since the last slice. An older one may be cancelled by now.
-    order: Option<ShardOrder>,
+    /// The order, and the time at which it came last.
+    order: (ShardOrder, Instant),
     progress: Progress,
 }
 
@@ -38,18 +38,18 @@ pub struct LastCopies(BTreeMap<ShardId, Check>);
 
 impl LastCopies {
     /// Whether all rows for `order` were read. If not, that begins or goes on; Prophet repeats its order.
-    pub fn may_remove(&mut self, order: ShardOrder) -> bool {
+    pub fn may_remove(&mut self, order: ShardOrder, now: Instant) -> bool {
         let ShardOrder { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
             Some(Check { progress: Progress::Done, .. }) => return true,
             Some(Check { progress: Progress::From(key) | Progress::Paused(key), .. }) => Progress::From(key),
             None => Progress::From(Vec::new()),
         };
-        self.0.insert(shard, Check { conf_ver, order: Some(order), progress });
+        self.0.insert(shard, Check { conf_ver, order: (order, now), progress });
         false
     }
 
-    /// Reads a slice of the rows. Gives the orders for which one slice was enough.
+    /// Reads a slice of the rows. Gives the orders whose rows are all read now, unless Prophet may have cancelled them.
     pub fn work(&mut self, view: &View, cx: &Context) -> Result<Vec<ShardOrder>, EngineError> {
         let mut due = Vec::new();
         self.0.retain(|shard, _| cx.replicas.led_machine(*shard).is_some());
@@ -78,7 +78,10 @@ impl LastCopies {
                 Err(EngineError::DamagedValue(key)) => Progress::Paused(key.into()),
                 Err(error) => return Err(error),
             };
-            due.extend(check.order.take().filter(|_| matches!(check.progress, Progress::Done)));
+            let (order, came) = check.order;
+            if matches!(check.progress, Progress::Done) && cx.now.since(came) < cx.config.group.tick {
+                due.push(order);
+            }
         }
         Ok(due)
     }

@@ -38,7 +38,7 @@ impl Store {
             voters.contains(&peer.replica) && voters.len() <= self.config.settings.max_replicas.max(REDUNDANT)
         };
         if matches!(step, ShardStep::Remove(peer) if peer.replica != group.replica() && is_last(peer))
-            && !self.features.last_copies.may_remove(ShardOrder { shard, conf_ver: current, step })
+            && !self.features.last_copies.may_remove(ShardOrder { shard, conf_ver: current, step }, self.now)
         {
             return;
         }

@@ -6,6 +6,7 @@
 //! - each log and hard state has a replica.
 
 mod gaps;
+pub mod rehearse;
 pub mod rescue;
 
 use std::collections::{BTreeMap, BTreeSet};

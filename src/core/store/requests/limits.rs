@@ -6,11 +6,19 @@ use crate::{
     wire::{Op, Program, RangeOp, Refusal, TxnOp},
 };
 
+/// A write is short if it has at most this part of the bytes that may wait.
+const SHORT_PART: usize = 1024;
+/// Short writes may take this part more.
+const SPARE_PART: usize = 8;
+
 pub fn check_load(op: &Op, waiting: &WaitingRequests, config: &StoreConfig) -> Result<(), Refusal> {
     let bytes = waiting.bytes();
     // The requests that fill the store may wait for just this one.
     let is_ending = matches!(op, Op::Txn(op) if op.is_ending());
-    if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > config.requests_bytes_max {
+    // Long writes must not keep short ones out.
+    let most = config.requests_bytes_max;
+    let most = if op.bytes() <= most / SHORT_PART { most + most / SPARE_PART } else { most };
+    if !op.is_read() && !is_ending && bytes > 0 && bytes + op.bytes() > most {
         let why = "too many bytes wait in this store (limits.memory-max)";
         return Err(Refusal::Overloaded(why.into()));
     }

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     engine::{Batch, EngineError, Table, View, group_key, shard_of},
+    log,
     planted::{Bug, planted},
     probe::probe,
     raft::{Group, SnapshotUse},
@@ -42,7 +43,7 @@ impl Store {
     /// The receiver answered a chunk.
     pub(in crate::store) fn chunk_ack(&mut self, ack: SnapshotAck) {
         let (shard, replica) = (ack.shard, ack.replica.replica);
-        match self.features.sending.acknowledge(&ack) {
+        match self.features.sending.acknowledge(&ack, &mut self.windows) {
             Some(Progress::Moved) => _ = self.with_group(shard, |group| group.snapshot_moves(replica)),
             Some(Progress::Ended { has_arrived }) => self.end_snapshot((shard, replica), has_arrived),
             None => {}
@@ -192,6 +193,7 @@ impl Store {
                 quarantined.stage = Some(stage);
                 continue;
             }
+            log::info!(shard = %head.shard, from = %head.from.store, "a snapshot is installed");
             self.keys.end_reservation(head.shard);
             let machine = self.replicas.group(head.shard).and_then(Group::machine);
             machine.into_iter().for_each(|machine| self.features.histories.restart(head.shard, machine.revision()));

@@ -50,6 +50,8 @@ pub struct Receiving {
     /// The sums over all staged rows.
     pub sums: Sums,
     silent_ticks: u64,
+    /// Bytes of the longest chunk so far. The next one may take as long on a narrow link.
+    longest: u64,
 }
 
 impl Receiving {
@@ -64,7 +66,7 @@ impl Receiving {
 
     /// Takes a chunk that is not staged yet. It may be early.
     fn take(&mut self, chunk: SnapshotChunk) {
-        self.silent_ticks = 0;
+        (self.silent_ticks, self.longest) = (0, self.longest.max(chunk.bytes()));
         if chunk.number.checked_sub(self.next).is_some_and(|ahead| ahead < WAITING_MAX.get()) {
             probe!(chunk.number > self.next, "a chunk of a snapshot overtakes an earlier one");
             self.waiting.insert(chunk.number, chunk);
@@ -189,6 +191,7 @@ impl Receivings {
             waiting: BTreeMap::from([(0, chunk)]),
             sums: Sums::default(),
             silent_ticks: 0,
+            longest: 0,
         };
         assert!(!self.stale.contains_key(&receiving.stage), "{shard}: its new stage is being removed");
         self.by_shard.insert(shard, receiving);
@@ -212,7 +215,8 @@ impl Receivings {
         let mut silent = Vec::new();
         for (shard, receiving) in &mut self.by_shard {
             receiving.silent_ticks += 1;
-            if receiving.silent_ticks > patience {
+            let travels = config.group.election_ticks as u64 * (receiving.longest / super::send::NARROWEST_WINDOW);
+            if receiving.silent_ticks > patience + travels {
                 silent.push(*shard);
             }
         }
@@ -306,7 +310,7 @@ mod tests {
     fn chunks_wait_in_whatever_order_they_come_and_memory_is_bounded() {
         let (waiting, sums) = (BTreeMap::new(), Sums::default());
         let mut receiving =
-            Receiving { head: head(), id: ID, term: 5, stage: 1, next: 10, waiting, sums, silent_ticks: 3 };
+            Receiving { head: head(), id: ID, term: 5, stage: 1, next: 10, waiting, sums, silent_ticks: 3, longest: 0 };
         for number in (11..4 * WAITING_MAX.get()).rev().chain(0..10) {
             receiving.take(SnapshotChunk::new(ID, number, false, head(), &[]));
         }

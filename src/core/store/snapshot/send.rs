@@ -3,7 +3,9 @@
 //!
 //! Invariants:
 //! - all chunks of a snapshot come from one view, that of its index;
-//! - at most `max-concurrency-snap-chunks` chunks of all snapshots are on their way;
+//! - at most `max-concurrency-snap-chunks` chunks of all snapshots are on their way, and to one store about the bytes
+//!   of its [window](Windows);
+//! - a chunk that is sent again has the same rows;
 //! - a snapshot ends when its receiver makes no progress, or after a fixed time, since its view costs disk space. Then
 //!   raft begins another one.
 
@@ -11,8 +13,9 @@ use std::collections::BTreeMap;
 
 use crate::{
     engine::{EngineError, Table, View},
+    log,
     probe::probe,
-    raft::Outgoing,
+    raft::{Outgoing, WINDOW_MIN, Windows},
     store::{
         Send, StoreConfig, StoreReady,
         contained::contained_rows,
@@ -20,12 +23,17 @@ use crate::{
         lifecycle::replica::Replicas,
         pinned_view::PinnedView,
     },
-    types::{KeyRange, ReplicaId, ShardId},
+    types::{KeyRange, ReplicaId, ShardId, StoreId},
     wire::{RaftMessage, SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState},
 };
 
 /// The driver has so many ticks to read ahead. Its answer may be lost.
 const READ_AHEAD_TICKS: u64 = 3;
+
+/// A window holds so many chunks.
+const CHUNKS_PER_WINDOW: u64 = 4;
+/// Bytes that any link is taken to carry in an election time-out.
+pub(super) const NARROWEST_WINDOW: u64 = 128 << 10;
 
 /// An outgoing snapshot.
 struct Job {
@@ -36,6 +44,10 @@ struct Job {
     end: Vec<u8>,
     /// By number: the first key of each chunk, from the first unacknowledged one to the next.
     starts: BTreeMap<u32, Vec<u8>>,
+    /// By number: the limit by which such a chunk was read, and its bytes.
+    sizes: BTreeMap<u32, (u64, u64)>,
+    /// The window of the receiver's store, as of the last tick.
+    window: u64,
     acknowledged: u32,
     next: u32,
     /// The number of chunks, once the last one was read.
@@ -48,6 +60,15 @@ struct Job {
 impl Job {
     fn under_way(&self) -> u32 {
         self.next - self.acknowledged
+    }
+
+    fn bytes_under_way(&self) -> u64 {
+        self.sizes.range(self.acknowledged..self.next).map(|(_, (_, bytes))| bytes).sum()
+    }
+
+    /// The limit on the bytes of the next chunk.
+    fn chunk_bytes(&self, most: u64) -> u64 {
+        self.sizes.get(&self.next).map_or(most.min(self.window.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
 
     /// Whether another chunk may be on its way. Until the first one is acknowledged, and while the receiver is silent,
@@ -75,29 +96,34 @@ impl Job {
         self.starts.contains_key(&number) || self.total == Some(number)
     }
 
-    /// The receiver has all chunks before `number`. The last one stays, since it may have to be sent again.
-    fn acknowledge(&mut self, number: u32) {
+    /// The receiver has all chunks before `number`. The last one stays, since it may have to be sent again. Gives
+    /// the bytes that are new.
+    fn acknowledge(&mut self, number: u32) -> u64 {
         assert!(number > self.acknowledged, "the acknowledged chunks of a snapshot only grow");
         let last = self.total.map_or(number, |total| total - 1);
+        let bytes = self.sizes.range(self.acknowledged..number).map(|(_, (_, bytes))| bytes).sum();
         self.starts.retain(|start, _| *start >= number.min(last));
+        self.sizes.retain(|start, _| *start >= number.min(last));
         (self.acknowledged, self.is_stalled) = (number, false);
         self.view.mark_used();
         // Chunks that were sent before a repetition may have arrived after all.
         self.next = self.next.max(number);
+        bytes
     }
 
     /// Asks for the rows of the next chunk, if there is one, and waits for them.
     fn read_ahead(&mut self, bytes: u64) -> Option<Send> {
         let range = KeyRange { start: self.starts.get(&self.next)?.clone(), end: self.end.clone() };
         self.read_ahead_ticks = READ_AHEAD_TICKS;
-        Some(Send::ReadAhead { id: self.id, range, bytes })
+        Some(Send::ReadAhead { id: self.id, range, bytes: self.chunk_bytes(bytes) })
     }
 
     /// Reads the next chunk.
     fn read(&mut self, bytes_max: u64) -> Result<SnapshotChunk, EngineError> {
-        let start = self.starts[&self.next].clone();
+        let (start, bytes_max) = (self.starts[&self.next].clone(), self.chunk_bytes(bytes_max));
         let (rows, rest) = read(self.view.get(), &KeyRange { start, end: self.end.clone() }, bytes_max)?;
         let chunk = SnapshotChunk::new(self.id, self.next, rest.is_none(), self.head.clone(), &rows);
+        self.sizes.insert(self.next, (bytes_max, chunk.bytes()));
         self.next += 1;
         match rest {
             Some(start) => drop(self.starts.insert(self.next, start)),
@@ -158,6 +184,14 @@ impl Sending {
         most.saturating_sub(self.jobs.values().map(Job::under_way).sum())
     }
 
+    fn bytes_to(&self, store: StoreId) -> u64 {
+        self.jobs.values().filter(|job| job.head.to.store == store).map(Job::bytes_under_way).sum()
+    }
+
+    fn may_send(&self, job: &Job, most: u32) -> bool {
+        job.may_send(most) && self.bytes_to(job.head.to.store) < job.window
+    }
+
     pub fn enable_read_ahead(&mut self) {
         self.reads_ahead = true;
     }
@@ -173,12 +207,15 @@ impl Sending {
         }
         self.begun += 1;
         let id = SnapshotId { incarnation: cx.incarnation, number: self.begun };
+        log::info!(shard = %head.shard, to = %head.to.store, "a snapshot is sent");
         let mut job = Job {
             id,
             head,
             view: PinnedView::new(view),
             end: range.end,
             starts: BTreeMap::from([(0, range.start)]),
+            sizes: BTreeMap::new(),
+            window: WINDOW_MIN.get(),
             acknowledged: 0,
             next: 0,
             total: None,
@@ -198,15 +235,16 @@ impl Sending {
         let mut left = self.window_left(most);
         let (mut bytes, mut broken) = (0, Vec::new());
         // A snapshot without a place in the window is given up, and the youngest loses least by that.
-        let mut oldest_first: Vec<_> = self.jobs.iter_mut().collect();
-        oldest_first.sort_by_key(|(_, job)| job.id);
-        for ((shard, _), job) in oldest_first {
+        let mut oldest_first: Vec<_> = self.jobs.iter().map(|(to, job)| (job.id, *to)).collect();
+        oldest_first.sort_unstable();
+        for (_, to) in oldest_first {
             if left == 0 || bytes >= chunk_bytes {
                 break;
             }
-            if !job.may_send(most) {
+            if !self.may_send(&self.jobs[&to], most) {
                 continue;
             }
+            let job = self.jobs.get_mut(&to).expect("listed just now");
             let read = match contained_rows(|| job.read(chunk_bytes)) {
                 Err(EngineError::DamagedValue(_)) => {
                     probe!("a snapshot waits for the repair of a value");
@@ -224,18 +262,18 @@ impl Sending {
                         out.send_before_commit.extend(job.read_ahead(chunk_bytes));
                     }
                 }
-                Err(why) => broken.push((*shard, why)),
+                Err(why) => broken.push((to.0, why)),
             }
         }
         Ok(broken)
     }
 
     /// The receiver answered a chunk. `None` for an answer that is stale or repeated.
-    pub fn acknowledge(&mut self, ack: &SnapshotAck) -> Option<Progress> {
+    pub fn acknowledge(&mut self, ack: &SnapshotAck, windows: &mut Windows) -> Option<Progress> {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.id == ack.id)?;
         match ack.state {
             SnapshotState::Has(number) if number > job.acknowledged && job.has_sent(number) => {
-                job.acknowledge(number);
+                windows.acknowledge(job.head.to.store, job.acknowledge(number));
                 Some(Progress::Moved)
             }
             SnapshotState::Has(_) => None,
@@ -248,23 +286,34 @@ impl Sending {
         self.jobs.remove(&(shard, replica));
     }
 
-    /// Ends snapshots that raft does not wait for any more, and sends chunks again that were not acknowledged for an
-    /// election time-out. Gives the snapshots whose view has expired.
-    pub fn tick(&mut self, replicas: &Replicas, config: &StoreConfig) -> Vec<(ShardId, ReplicaId)> {
-        let resend_after = config.group.election_ticks as u64;
+    /// Ends snapshots that raft does not wait for any more, and sends chunks again whose acknowledgement is overdue.
+    /// Gives the snapshots whose view has expired.
+    pub fn tick(
+        &mut self,
+        replicas: &mut Replicas,
+        config: &StoreConfig,
+        windows: &Windows,
+    ) -> Vec<(ShardId, ReplicaId)> {
+        let time_out = config.group.election_ticks as u64;
         self.jobs.retain(|(shard, replica), _| {
             replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
         });
         let mut late = Vec::new();
-        for (to, job) in &mut self.jobs {
+        let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_to(job.head.to.store)).collect();
+        for ((to, job), queued) in self.jobs.iter_mut().zip(queued) {
             assert!(job.acknowledged <= job.next, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
                 late.push(*to);
             }
             job.view.tick();
             job.read_ahead_ticks = job.read_ahead_ticks.saturating_sub(1);
-            if job.view.idle_ticks() >= resend_after {
+            job.window = windows.of(job.head.to.store);
+            // A link carries its window in a time-out, and appends may wait in it as well.
+            let travels = 2 * time_out * queued / job.window.max(NARROWEST_WINDOW);
+            if job.view.idle_ticks() >= time_out + travels {
                 job.resend();
+            } else if job.view.idle_ticks() < travels && job.under_way() > 0 && !job.is_stalled {
+                replicas.group_mut(to.0).into_iter().for_each(|group| group.snapshot_moves(to.1));
             }
         }
         late
@@ -275,7 +324,7 @@ impl Feature for Sending {
     #[inline]
     fn has_work(&self, when: &Conditions) -> bool {
         let chunks_max = when.config.snapshot_chunks_max;
-        self.jobs.values().any(|job| job.may_send(chunks_max)) && self.window_left(chunks_max) > 0
+        self.jobs.values().any(|job| self.may_send(job, chunks_max)) && self.window_left(chunks_max) > 0
     }
 
     fn replica_gone(&mut self, shard: ShardId, _: &mut Context) {

@@ -1,0 +1,57 @@
+//! Finds a row that a replica has only in its log. A replica that is stalled at one damaged value may have the last
+//! copy of another one in the entries behind it, and the snapshot that would end its stall needs that very copy.
+
+use bytes::Bytes;
+
+use crate::{
+    engine::{Batch, EngineError, Table, View, format6, row_hash},
+    probe::probe,
+    raft::{self, GroupRow, Machine as _},
+    shard::{Command, KvMachine},
+    types::ShardId,
+};
+
+/// Applies the rest of the log of `shard` to a batch that is never committed, until `key` has the row with this `hash`.
+/// Commands that need a damaged value are left out. That may lead to wrong rows, which the hash rules out. It also
+/// shifts the versions, so each row is tried with the `start` of the right one.
+pub fn rehearse(
+    view: &View,
+    shard: ShardId,
+    key: &[u8],
+    hash: u64,
+    start: &[u8],
+) -> Result<Option<Bytes>, EngineError> {
+    let Some(row) = GroupRow::read(view, shard)?.filter(GroupRow::is_initialised) else { return Ok(None) };
+    let (mut machine, mut batch) = (KvMachine::open(&row.machine, view)?, Batch::new(view.clone()));
+    batch.begin_part();
+    for command in raft::unapplied(shard, view)? {
+        let command = format6::decode::<Command>(&command)?;
+        let has_key = match &command {
+            Command::Write(write, _) => write.key == key,
+            Command::Txn(..) | Command::Expire { .. } => true,
+            // The others write no value, and rely on sums that a command which is left out has not changed.
+            _ => continue,
+        };
+        let (before, savepoint) = (machine.row(), batch.savepoint());
+        let row = machine.apply(command, &mut batch).and_then(|_| match has_key {
+            true => batch.get(Table::Data, key),
+            false => Ok(None),
+        });
+        match row {
+            Ok(Some(row)) if row.len() >= start.len() => {
+                let row = [start, &row[start.len()..]].concat();
+                if row_hash(key, &row) == hash {
+                    probe!("the last copy of a value is found in the log of a replica that is behind");
+                    return Ok(Some(row.into()));
+                }
+            }
+            Ok(_) => {}
+            Err(EngineError::DamagedValue(_)) => {
+                batch.roll_back(savepoint);
+                machine.roll_back(&before)?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
