@@ -395,6 +395,14 @@ bugs! {
     LeaveWithoutAsking = "leave-without-asking",
     /// A replica keeps the changes of an entry that has met a damaged value, and applies the entry again.
     KeepHalfAnEntry = "keep-half-an-entry",
+    /// Prophet takes no notice of the delays that stores report.
+    IgnoreSlowStores = "ignore-slow-stores",
+    /// A read that is late is given up for the next try.
+    EndLateReads = "end-late-reads",
+    /// A router sends all costly requests on at once.
+    AdmitAll = "admit-all",
+    /// Appends leave as raft-rs makes them, without a window or an order.
+    SendAllAppends = "send-all-appends",
 }
 
 /// Whether this build can plant bugs.

@@ -112,6 +112,8 @@ fn cluster(settings: &Settings) -> ClusterSettings {
         shard_capacity: SHARD_CAPACITY,
         merge_after: settings.duration("prophet.schedule.merge-after"),
         split_load: settings.number("prophet.schedule.split-load"),
+        avoid_leaders: settings.list("prophet.schedule.avoid-leaders"),
+        prefer_leaders: settings.pairs("prophet.schedule.prefer-leaders"),
     }
 }
 
@@ -130,9 +132,11 @@ fn limits(settings: &Settings) -> Limits {
     let key_bytes_max = settings.count("limits.key-bytes-max");
     let value_bytes_max = settings.count("limits.value-bytes-max");
     let body_given = settings.is_given("limits.body-bytes-max").then(|| settings.count("limits.body-bytes-max"));
+    let cut_pause_given = settings.is_given("limits.cut-pause-max").then(|| settings.duration("limits.cut-pause-max"));
     Limits {
         request_deadline: settings.duration("limits.request-deadline"),
-        cut_pause_max: settings.duration("limits.cut-pause-max"),
+        cut_pause_max: cut_pause_given.unwrap_or(std::time::Duration::from_millis(50)),
+        cut_pause_grows: cut_pause_given.is_none(),
         slow_request: settings.duration("limits.slow-request"),
         key_bytes_max,
         value_bytes_max,

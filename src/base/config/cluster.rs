@@ -70,6 +70,12 @@ pub struct ClusterSettings {
     /// Requests a second over which a shard is split by load; zero is never.
     #[serde(default = "split_load")]
     pub split_load: u64,
+    /// The names of the nodes that lead only where no other one can.
+    #[serde(default)]
+    pub avoid_leaders: Vec<String>,
+    /// Leaders go to the stores with all these labels.
+    #[serde(default)]
+    pub prefer_leaders: Vec<(String, String)>,
 }
 
 /// The values that an encoding without these fields stands for. They never change, whatever the defaults of a file are.
@@ -101,6 +107,7 @@ enum Field<'a> {
     Duration(&'a mut Duration),
     Ratio(&'a mut f64),
     Names(&'a mut Vec<String>),
+    Labels(&'a mut Vec<(String, String)>),
 }
 
 impl Field<'_> {
@@ -111,6 +118,7 @@ impl Field<'_> {
             Field::Duration(duration) => Setting::Duration(**duration),
             Field::Ratio(ratio) => Setting::Ratio(**ratio),
             Field::Names(names) => Setting::List((*names).clone()),
+            Field::Labels(labels) => Setting::Pairs((*labels).clone()),
         }
     }
 
@@ -124,6 +132,7 @@ impl Field<'_> {
             (Field::Duration(duration), Setting::Duration(new)) => *duration = new,
             (Field::Ratio(ratio), Setting::Ratio(new)) => *ratio = new,
             (Field::Names(names), Setting::List(new)) => *names = new,
+            (Field::Labels(labels), Setting::Pairs(new)) => *labels = new,
             (_, other) => panic!("a setting of the cluster cannot be {other:?}"),
         }
     }
@@ -131,7 +140,7 @@ impl Field<'_> {
 
 impl ClusterSettings {
     /// All settings with their keys, in the order of display.
-    fn fields(&mut self) -> [(&'static str, Field<'_>); 14] {
+    fn fields(&mut self) -> [(&'static str, Field<'_>); 16] {
         [
             ("prophet.replication.max-replicas", Field::Count(&mut self.max_replicas)),
             ("prophet.replication.location-labels", Field::Names(&mut self.location_labels)),
@@ -147,6 +156,8 @@ impl ClusterSettings {
             (SHARD_CAPACITY_KEY.path, Field::Number(&mut self.shard_capacity)),
             ("prophet.schedule.merge-after", Field::Duration(&mut self.merge_after)),
             ("prophet.schedule.split-load", Field::Number(&mut self.split_load)),
+            ("prophet.schedule.avoid-leaders", Field::Names(&mut self.avoid_leaders)),
+            ("prophet.schedule.prefer-leaders", Field::Labels(&mut self.prefer_leaders)),
         ]
     }
 
@@ -206,6 +217,11 @@ impl ClusterSettings {
         configured.min((self.down_time() / HEARTBEATS_IN_DOWN_TIME).max(HEARTBEAT_MIN))
     }
 
+    /// Whether a store with these labels is one that `prefer-leaders` names. Without that setting each one is.
+    pub fn prefers(&self, labels: &[(String, String)]) -> bool {
+        self.prefer_leaders.iter().all(|wanted| labels.contains(wanted))
+    }
+
     /// The silence after which a replica is replaced: the shorter one of the two down-times.
     pub fn down_time(&self) -> Duration {
         self.max_peer_down_time.min(self.max_store_down_time)
@@ -260,6 +276,8 @@ mod tests {
             ("shard-capacity", r#""1MB""#),
             ("merge-after", r#""0s""#),
             ("split-load", "100"),
+            ("avoid-leaders", r#"["node2"]"#),
+            ("prefer-leaders", r#"[["zone", "a"]]"#),
         ] {
             let mut settings = settings();
             let before = settings.describe();

@@ -1,6 +1,6 @@
 //! The encoding of the cluster's settings in messages and rows. It has no names, and older builds know only its first
 //! fields. So the later ones are left out while they have their defaults. Otherwise they come first, behind a zero in
-//! the place of `max_replicas`, which is never valid.
+//! the place of `max_replicas`, which is never valid. The settings for leaders follow a second zero.
 
 use std::fmt;
 
@@ -15,15 +15,23 @@ use crate::types::ClusterVersion;
 impl ClusterSettings {
     /// These settings without those that a cluster of this version cannot have.
     pub fn known_in(&self, version: ClusterVersion) -> ClusterSettings {
-        match version >= ClusterVersion::RANGES {
-            true => self.clone(),
-            false => ClusterSettings { merge_after: merge_after(), split_load: split_load(), ..self.clone() },
+        let mut known = self.clone();
+        if version < ClusterVersion::RANGES {
+            (known.merge_after, known.split_load) = (merge_after(), split_load());
         }
+        if version < ClusterVersion::REPAIRS {
+            (known.avoid_leaders, known.prefer_leaders) = Default::default();
+        }
+        known
     }
 
-    /// Whether `key` names a setting that needs [`ClusterVersion::RANGES`].
-    pub fn is_of_ranges(key: &str) -> bool {
-        matches!(key.strip_prefix("prophet.schedule.").unwrap_or(key), "merge-after" | "split-load")
+    /// The version that the setting `key` needs.
+    pub fn since(key: &str) -> ClusterVersion {
+        match key.strip_prefix("prophet.schedule.").unwrap_or(key) {
+            "merge-after" | "split-load" => ClusterVersion::RANGES,
+            "avoid-leaders" | "prefer-leaders" => ClusterVersion::REPAIRS,
+            _ => ClusterVersion::FIRST,
+        }
     }
 }
 
@@ -40,6 +48,9 @@ impl Serialize for ClusterSettings {
             (self.low_space_ratio, self.high_space_ratio, self.shard_capacity),
         );
         match (self.merge_after, self.split_load) {
+            later if !self.avoid_leaders.is_empty() || !self.prefer_leaders.is_empty() => {
+                (0_usize, later, 0_usize, (&self.avoid_leaders, &self.prefer_leaders), first).serialize(serializer)
+            }
             later if later == (merge_after(), split_load()) => first.serialize(serializer),
             later => (0_usize, later, first).serialize(serializer),
         }
@@ -73,6 +84,10 @@ impl<'de> Visitor<'de> for Fields {
             0 => next(&mut fields)?,
             max_replicas => ((merge_after(), split_load()), max_replicas),
         };
+        let ((avoid_leaders, prefer_leaders), max_replicas) = match max_replicas {
+            0 => next(&mut fields)?,
+            max_replicas => (Default::default(), max_replicas),
+        };
         let (location_labels, (max_peer_down_time, max_store_down_time), limits, space) = next(&mut fields)?;
         let [leader_limit, shard_limit, repair_limit, max_snapshots, max_pending_peers]: [u64; 5] = limits;
         let (low_space_ratio, high_space_ratio, shard_capacity) = space;
@@ -91,6 +106,8 @@ impl<'de> Visitor<'de> for Fields {
             shard_capacity,
             merge_after,
             split_load,
+            avoid_leaders,
+            prefer_leaders,
         })
     }
 }
@@ -109,10 +126,11 @@ mod tests {
         let mut named = postcard::Serializer { output: postcard::ser_flavors::StdVec::new() };
         ClusterSettings::serialize(&first, &mut named).unwrap();
         let all_fields = postcard::ser_flavors::Flavor::finalize(named.output).unwrap();
-        let later = postcard::to_stdvec(&(first.merge_after, first.split_load)).unwrap();
+        let later = postcard::to_stdvec(&(first.merge_after, first.split_load, 0_u8, 0_u8)).unwrap();
         assert_eq!([&encode(&first)[1..], &later].concat(), all_fields);
         let changed = ClusterSettings { split_load: 0, leader_limit: 7, ..first.clone() };
-        for settings in [first, changed] {
+        let newest = ClusterSettings { avoid_leaders: vec!["node2".into()], ..first.clone() };
+        for settings in [first, changed, newest] {
             assert_eq!(decode(&encode(&(&settings, 5_u8))), Ok((settings.clone(), 5_u8)));
             let text = serde_json::to_string(&settings).unwrap();
             assert_eq!(serde_json::from_str::<ClusterSettings>(&text).unwrap(), settings);

@@ -122,6 +122,8 @@ pub struct Limits {
     pub request_deadline: Duration,
     pub slow_request: Duration,
     pub cut_pause_max: Duration,
+    /// Whether the file lacks `cut-pause-max`, so that a slow cluster may take longer.
+    pub cut_pause_grows: bool,
     pub key_bytes_max: usize,
     pub value_bytes_max: usize,
     pub body_bytes_max: usize,

@@ -16,6 +16,8 @@ pub enum DiskRequest {
         key: Bytes,
         /// The hash of key and row.
         hash: u64,
+        /// The first bytes of the row, which have its version.
+        start: Bytes,
     },
     /// The node's [`DiskReport`].
     Report,

@@ -9,6 +9,7 @@
 mod activity;
 mod checkup;
 mod codec;
+mod condition;
 mod confirm;
 mod cut;
 mod data;
@@ -26,6 +27,7 @@ mod range;
 mod shared;
 mod snapshot;
 mod sound;
+mod top;
 mod traffic;
 mod txn;
 mod watch;
@@ -37,6 +39,7 @@ use serde::{Deserialize, Serialize};
 pub use activity::{Activity, BorderOrder, HotKey};
 pub use checkup::{Checkup, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
+pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};
 pub use cut::{CutId, CutPage, CutReply, CutRow, CutStep};
 pub use data::{Answer, DataReply, DataRequest, Exported, HeldView, Op, Refusal};
@@ -55,6 +58,7 @@ pub use prophet::{
 pub use range::{Frozen, RangeAnswer, RangeOp};
 pub use shared::Sharing;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
+pub use top::{Busy, SlowRequest, SlowTries, Top};
 pub use traffic::Traffic;
 pub use txn::{Effect, Holder, LongHold, Seen, Settlements, Take, TxnAnswer, TxnId, TxnOp};
 pub use watch::{Changed, Happened, News, Poll, Polled, Span};
@@ -238,6 +242,8 @@ pub enum Request {
     KnowsIssuer(u64),
     /// To a store: a question about its disk. Since [`crate::types::ClusterVersion::REPAIRS`].
     Disk(DiskRequest),
+    /// To a store: the origin of its node's load. Since [`crate::types::ClusterVersion::REPAIRS`].
+    Top,
 }
 
 impl From<Forwarded> for Request {
@@ -298,4 +304,6 @@ pub enum Response {
     KnowsIssuer(bool),
     /// To [`Request::Disk`].
     Disk(DiskReply),
+    /// To [`Request::Top`], with the store that answers.
+    Top(crate::types::StoreId, Box<Top>),
 }

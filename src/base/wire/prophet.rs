@@ -150,6 +150,8 @@ pub enum ProphetRequest {
     MayMerge(Vec<u8>),
     /// The keys that get too many requests.
     HotKeys,
+    /// The stores that are slow. A store adds its own condition. Since [`ClusterVersion::REPAIRS`].
+    SlowStores(Option<super::Condition>),
 }
 
 impl ProphetRequest {
@@ -253,6 +255,8 @@ pub enum ProphetReply {
     Borders(Vec<BorderOrder>),
     /// To [`ProphetRequest::HotKeys`], the hottest first.
     HotKeys(Vec<HotKey>),
+    /// To [`ProphetRequest::SlowStores`].
+    SlowStores(Vec<super::SlowStore>),
 }
 
 /// The answer to a store's heartbeat.

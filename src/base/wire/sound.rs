@@ -46,6 +46,7 @@ impl Body {
                 | Request::ScanCursor(_)
                 | Request::Works(_)
                 | Request::Disk(_)
+                | Request::Top
                 | Request::LongHolds => true,
                 Request::Cut(_, CutStep::Page { range, .. }) => range.end.is_empty() || range.start <= range.end,
                 Request::Cut(..) => true,
@@ -53,7 +54,7 @@ impl Body {
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(route),
-                Response::Data(_) | Response::Disk(_) => true,
+                Response::Data(_) | Response::Disk(_) | Response::Top(..) => true,
                 Response::Prophet(reply) => prophet_reply(reply),
                 Response::Join(JoinReply::Joined { id: given, .. }) => id(given.0),
                 Response::Join(_) | Response::LastVersion(_) | Response::GivenUp | Response::KnowsIssuer(_) => true,
@@ -212,6 +213,7 @@ fn prophet_request(request: &ProphetRequest) -> bool {
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(heartbeat),
         ProphetRequest::CatchUpAndGoOn { knowledge: known, .. } => knowledge(known),
+        ProphetRequest::SlowStores(Some(condition)) => condition.delays.iter().all(|delay| number(delay.as_secs())),
         ProphetRequest::Activity(activity) => {
             let Activity { requests, samples, idle, .. } = &**activity;
             number(*requests) && samples.len() <= Activity::SAMPLES_MAX && idle.len() <= Activity::IDLE_MAX

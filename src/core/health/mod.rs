@@ -7,6 +7,7 @@
 mod diagnosis;
 mod disks;
 mod nodes;
+mod places;
 mod roll_call;
 mod shards;
 

@@ -30,6 +30,7 @@ impl RollCall {
         problems.extend(self.damage());
         problems.extend(self.single_points());
         problems.extend(protected(&nodes));
+        problems.extend(self.places(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
             let (address, why) = self.unreachable.iter().find(|(address, _)| *address == info.client_address)?;
             Some((*id, format!("{address}: {why}")))

@@ -6,7 +6,7 @@ use super::Leader;
 use crate::{
     config::ClusterSettings,
     types::{ShardRoute, StoreId},
-    wire::{Checkup, DiskReport, MemberInfo, StoreCheckup, StoreInfo},
+    wire::{Checkup, DiskReport, MemberInfo, SlowStore, StoreCheckup, StoreInfo},
 };
 
 /// The answer from the address of a store.
@@ -49,6 +49,8 @@ pub struct RollCall {
     pub unreachable: Vec<(String, String)>,
     /// The reports of the stores on their disks. A cluster with older builds has none.
     pub disks: BTreeMap<StoreId, DiskReport>,
+    /// The stores that Prophet holds for slow.
+    pub slow: Vec<SlowStore>,
 }
 
 impl RollCall {

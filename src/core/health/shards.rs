@@ -156,6 +156,7 @@ mod tests {
             routes: Vec::new(),
             unreachable: Vec::new(),
             disks: BTreeMap::new(),
+            slow: Vec::new(),
         }
     }
 

@@ -13,6 +13,34 @@ use crate::{
 /// Bytes. The snapshot of a smaller replica does not count for `max-snapshot-count`.
 const SMALL_BYTES: u64 = 1 << 20;
 
+/// The strongest reason against leaders on a store. A leadership goes to a store with a weaker one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Handicap {
+    None,
+    /// It lacks the labels of `prefer-leaders`.
+    Elsewhere,
+    Slow,
+    /// `avoid-leaders` names it.
+    Avoided,
+    /// A read may meet a damaged page, and end the node.
+    Damaged,
+    Full,
+}
+
+impl Handicap {
+    /// The reason in words, for a store that has it.
+    pub fn of(self, store: StoreId) -> String {
+        match self {
+            Handicap::None => format!("{store} may lead"),
+            Handicap::Elsewhere => format!("{store} lacks the labels of prefer-leaders"),
+            Handicap::Slow => format!("{store} is slow"),
+            Handicap::Avoided => format!("{store} is named in avoid-leaders"),
+            Handicap::Damaged => format!("{store} has a damaged file"),
+            Handicap::Full => format!("the disk of {store} is full"),
+        }
+    }
+}
+
 /// The input of all decisions.
 #[derive(Clone, Copy)]
 pub struct Cluster<'a> {
@@ -167,6 +195,26 @@ impl Cluster<'_> {
     /// Whether the store takes writes, by its last report of free space.
     pub fn takes_writes(&self, store: StoreId) -> bool {
         self.view.stores.get(&store).is_none_or(|heard| heard.info.capacity == 0 || heard.info.available > 0)
+    }
+
+    /// The reason against leaders on the store.
+    pub(super) fn handicap(&self, store: StoreId) -> Handicap {
+        match self.stores.get(&store) {
+            _ if !self.takes_writes(store) => Handicap::Full,
+            _ if self.view.conditions.has_damaged_file(store) => Handicap::Damaged,
+            Some(info) if self.settings.avoid_leaders.contains(&info.name) => Handicap::Avoided,
+            _ if self.view.conditions.verdict(store, self.now).is_some() => Handicap::Slow,
+            Some(info) if !self.settings.prefers(&info.labels) => Handicap::Elsewhere,
+            _ => Handicap::None,
+        }
+    }
+
+    /// The reason why no leadership may move from `giver` to `taker` for balance, if there is one.
+    pub(super) fn bars_balance(&self, giver: StoreId, taker: StoreId) -> Option<Handicap> {
+        match self.handicap(taker) {
+            handicap if handicap > self.handicap(giver) || handicap >= Handicap::Damaged => Some(handicap),
+            _ => self.view.conditions.is_suspect(taker).then_some(Handicap::Slow),
+        }
     }
 
     /// Whether the store has too little space for a new replica.

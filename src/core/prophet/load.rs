@@ -118,7 +118,7 @@ impl Prophet {
         busy.retain(|(heartbeat, ..)| scheduler::unrest(&cluster, heartbeat).is_none());
         let moves = busy.iter().flat_map(|(heartbeat, giver, rate)| {
             let fit = heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up.contains(&peer.replica));
-            let fit = fit.filter(|peer| cluster.takes_writes(peer.store));
+            let fit = fit.filter(|peer| cluster.bars_balance(*giver, peer.store).is_none());
             fit.filter_map(|peer| {
                 Some((led[giver], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *giver, peer))
             })

@@ -18,6 +18,7 @@ mod admin;
 mod by_store;
 pub mod checker;
 pub mod cluster;
+mod conditions;
 mod decide;
 mod health;
 mod invariants;
@@ -34,6 +35,7 @@ mod removal;
 mod requests;
 pub mod scheduler;
 mod settings;
+mod slow;
 mod successors;
 mod survivor;
 mod version;
@@ -224,6 +226,7 @@ impl Prophet {
                 self.raise_version();
                 self.share_settings();
                 self.recover_shards();
+                self.judge_conditions();
                 self.follow_load();
                 self.schedule();
             }

@@ -51,6 +51,7 @@ impl Prophet {
             ProphetRequest::Activity(activity) => ProphetReply::Borders(self.hear_activity(*activity)),
             ProphetRequest::MayMerge(key) => self.may_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.view.traffic.hot_keys()),
+            ProphetRequest::SlowStores(condition) => self.hear_condition(condition),
             ProphetRequest::Cluster => self.cluster(),
             ProphetRequest::SplitIds { shard, replicas } => self.split_ids(shard, replicas),
             ProphetRequest::Membership(asks) => ProphetReply::Removed(self.removed(node, &asks)),

@@ -13,7 +13,7 @@ use super::{Command, MetaMachine, Prophet, Ticket, Waiting};
 use crate::{
     config::{ClusterSettings, HEARTBEATS_IN_DOWN_TIME},
     planted::{Bug, planted},
-    types::{ClusterVersion, StoreId},
+    types::StoreId,
     wire::{ProphetReply, StoreInfo, StoreState},
 };
 
@@ -29,8 +29,9 @@ impl Prophet {
             Ok(proposed) => proposed,
             Err(why) => return Some(ProphetReply::Refused(why)),
         };
-        if self.meta()?.version() < ClusterVersion::RANGES && ClusterSettings::is_of_ranges(&key) {
-            let why = format!("{key} needs {}; it rises when all nodes run a newer build", ClusterVersion::RANGES);
+        let needed = ClusterSettings::since(&key);
+        if self.meta()?.version() < needed {
+            let why = format!("{key} needs {needed}; it rises when all nodes run a newer build");
             return Some(ProphetReply::Refused(why));
         }
         let is_shorter = changed.max_store_down_time < settings.max_store_down_time;

@@ -8,6 +8,7 @@ use std::{
 use super::{
     activity::{Merges, Traffic},
     by_store::ByStore,
+    conditions::Conditions,
     operator::Operators,
 };
 use crate::{
@@ -70,6 +71,8 @@ pub struct ClusterView {
     pub(super) split_ids: BTreeMap<ShardId, Instant>,
     /// The requests of shards.
     pub(super) traffic: Traffic,
+    /// The slow stores.
+    pub(super) conditions: Conditions,
     /// The merges that are ordered, and the shards that they have ended.
     pub(super) merges: Merges,
     loads: BTreeMap<StoreId, Load>,

@@ -1,11 +1,15 @@
-//! Balances leaderships, from the store with the most to a voter's store with the fewest. A store on a full disk
-//! refuses writes, so it gives up all leaderships that another store can take.
+//! Balances leaderships, from the store with the most to a voter's store with the fewest. A store with a
+//! [handicap](Handicap) gives up all leaderships that a store with a lesser one can take.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{Search, TOLERANCE, is_calm};
 use crate::{
-    prophet::{checker::OperatorDraft, cluster::Cluster, operator::Kind},
+    prophet::{
+        checker::OperatorDraft,
+        cluster::{Cluster, Handicap},
+        operator::Kind,
+    },
     types::{Peer, ShardId, StoreId},
     wire::{ShardHeartbeat, ShardStep},
 };
@@ -16,29 +20,36 @@ pub fn schedule(cluster: &Cluster, search: &mut Search) -> Option<(ShardId, Oper
     relieve(cluster, &counts).or_else(|| even_out(cluster, &counts, search))
 }
 
-/// Moves the first leadership that is on a store which refuses writes and that another store can take.
+/// Moves the first leadership that has a better store, from the stores with the worst handicap first.
 fn relieve(cluster: &Cluster, counts: &BTreeMap<StoreId, f64>) -> Option<(ShardId, OperatorDraft)> {
-    if !counts.keys().any(|store| cluster.takes_writes(*store)) {
-        return None;
-    }
-    let full = cluster.view.stores.keys().copied().filter(|store| !cluster.takes_writes(*store));
-    full.filter_map(|store| relieve_store(cluster, counts, store)).min_by_key(|(shard, _)| *shard)
+    let least = counts.keys().map(|store| cluster.handicap(*store)).min()?;
+    let unfit = cluster.view.stores.keys().copied().filter(|store| cluster.handicap(*store) > least);
+    let moves = unfit.filter_map(|store| Some((cluster.handicap(store), relieve_store(cluster, counts, store)?)));
+    moves.min_by_key(|(handicap, (shard, _))| (Reverse(*handicap), *shard)).map(|(_, found)| found)
 }
 
 fn relieve_store(
     cluster: &Cluster,
     counts: &BTreeMap<StoreId, f64>,
-    full: StoreId,
+    giver: StoreId,
 ) -> Option<(ShardId, OperatorDraft)> {
-    cluster.view.led_by(full).find_map(|heartbeat| {
+    let handicap = cluster.handicap(giver);
+    cluster.view.led_by(giver).find_map(|heartbeat| {
         let shard = &heartbeat.route.shard;
         if cluster.view.operators.get(shard.id).is_some() {
             return None;
         }
-        let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && cluster.takes_writes(peer.store);
+        let rank = |peer: &Peer| match cluster.handicap(peer.store) {
+            // The verdict may follow in a moment.
+            own if cluster.view.conditions.is_suspect(peer.store) => own.max(Handicap::Slow),
+            own => own,
+        };
+        let may_lead = |peer: &&Peer| heartbeat.caught_up.contains(&peer.replica) && rank(peer) < handicap;
         let successors = shard.voters().filter(may_lead).filter_map(|peer| Some((counts.get(&peer.store)?, peer)));
-        let (_, successor) = successors.min_by(|a, b| a.0.total_cmp(b.0).then(a.1.store.cmp(&b.1.store)))?;
-        let reason = format!("the disk of {full} is full, and {} has space", successor.store);
+        let (_, successor) = successors
+            .min_by(|a, b| rank(a.1).cmp(&rank(b.1)).then(a.0.total_cmp(b.0)).then(a.1.store.cmp(&b.1.store)))?;
+        let better = if handicap == Handicap::Full { "has space" } else { "is fitter to lead" };
+        let reason = format!("{}, and {} {better}", handicap.of(giver), successor.store);
         Some((
             shard.id,
             OperatorDraft { lead: Some(successor.replica), ..OperatorDraft::new(Kind::BalanceLeaders, reason) },
@@ -68,7 +79,9 @@ fn give(
 ) -> Option<(ShardId, OperatorDraft)> {
     let many = *counts.get(&giver)?;
     // The giver must keep at least as many as the taker gets.
-    let fewer = |taker| counts.get(&taker).copied().filter(|few| many - few > gap && cluster.takes_writes(taker));
+    let fewer = |taker| {
+        counts.get(&taker).copied().filter(|few| many - few > gap && cluster.bars_balance(giver, taker).is_none())
+    };
     let successors = cluster.view.led_by(giver).flat_map(|heartbeat| {
         let fit = heartbeat.route.shard.peers.iter().filter(move |peer| heartbeat.caught_up.contains(&peer.replica));
         fit.filter_map(move |peer| Some((fewer(peer.store)?, peer, heartbeat)))
@@ -97,16 +110,16 @@ pub fn why_still(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> String {
         return "it is busy, so its leader is placed by the requests that each store leads".into();
     }
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
-    let reasons = others.map(|peer| match counts.get(&peer.store) {
-        None => format!("{} is not in use", peer.store),
-        Some(_) if !cluster.takes_writes(peer.store) => format!("the disk of {} is full", peer.store),
-        Some(few) if many - few <= gap => {
+    let reasons = others.map(|peer| match (counts.get(&peer.store), cluster.bars_balance(leader.store, peer.store)) {
+        (None, _) => format!("{} is not in use", peer.store),
+        (_, Some(handicap)) => handicap.of(peer.store),
+        (Some(few), _) if many - few <= gap => {
             format!("{} leads {many} shards, {} leads {few}, and they may differ by {gap:.1}", leader.store, peer.store)
         }
-        Some(_) if !heartbeat.caught_up.contains(&peer.replica) => {
+        _ if !heartbeat.caught_up.contains(&peer.replica) => {
             format!("the replica on {} has not caught up, or answers too late", peer.store)
         }
-        Some(few) => {
+        (Some(few), _) => {
             format!("{} leads {few} shards, and is next to lead this one unless another comes first", peer.store)
         }
     });

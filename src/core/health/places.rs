@@ -1,0 +1,83 @@
+//! The places of leaders and replicas: slow nodes, and wishes of an administrator that do not hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{RollCall, list, shards::Seen};
+use crate::{
+    config::ClusterSettings,
+    types::{ShardId, StoreId},
+    wire::{Problem, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
+};
+
+fn notice(what: String, remedy: String) -> Problem {
+    Problem { severity: Severity::Notice, what, since_ms: None, under_way: String::new(), remedy }
+}
+
+impl RollCall {
+    pub(super) fn places(&self, shards: &BTreeMap<ShardId, Seen>) -> Vec<Problem> {
+        let mut problems: Vec<_> = self.slow.iter().filter_map(|slow| self.slow_store(slow)).collect();
+        if let Some(settings) = &self.settings {
+            problems.extend(self.void_wishes(settings));
+            problems.extend(settings.location_labels.first().and_then(|label| self.crowded(label, shards)));
+        }
+        problems
+    }
+
+    fn in_use(&self) -> impl Iterator<Item = &StoreInfo> {
+        self.stores.values().map(|(info, _)| info).filter(|info| info.state == StoreState::Up)
+    }
+
+    fn slow_store(&self, slow: &SlowStore) -> Option<Problem> {
+        let name = self.stores.get(&slow.store)?.0.full_name();
+        let remedy = match slow.cause {
+            SlowCause::Cpu => "give the node more CPU, or look for other programs on its machine",
+            SlowCause::Disk => "look for other programs that use its disk, or replace the disk",
+            SlowCause::Network => "check its link, unless the node is meant to be distant",
+        };
+        let probation = slow.probation.as_secs().max(1);
+        Some(Problem {
+            since_ms: Some(slow.since.as_millis() as u64),
+            under_way: format!("leaders stay away from it until it has been quick for {probation} s more"),
+            ..notice(format!("{name} has a {slow}"), remedy.into())
+        })
+    }
+
+    /// Settings for leaders that name no store. They may be misspelt.
+    fn void_wishes(&self, settings: &ClusterSettings) -> Vec<Problem> {
+        let is_known = |name: &&String| self.stores.values().any(|(info, _)| info.name == **name);
+        let unknown = settings.avoid_leaders.iter().filter(|name| !is_known(name));
+        let mut whats: Vec<_> = unknown.map(|name| format!("avoid-leaders names {name:?}, which is no node")).collect();
+        if !settings.prefer_leaders.is_empty() && !self.in_use().any(|info| settings.prefers(&info.labels)) {
+            whats.push(format!("no store in use has the labels of prefer-leaders, {:?}", settings.prefer_leaders));
+        }
+        whats.into_iter().map(|what| notice(what, "correct it with `matrixkv ctl config set`".into())).collect()
+    }
+
+    /// Stores that lack the first of the location labels, or shards that would not survive the loss of one such place.
+    fn crowded(&self, label: &str, shards: &BTreeMap<ShardId, Seen>) -> Option<Problem> {
+        let place = |store: StoreId| {
+            let mut labels = self.stores.get(&store)?.0.labels.iter();
+            labels.find(|(name, _)| name == label).map(|(_, value)| value.as_str())
+        };
+        let unlabelled: Vec<_> = self.in_use().filter(|info| place(info.id).is_none()).map(|info| &info.name).collect();
+        if !unlabelled.is_empty() {
+            let what = format!("location-labels has the label {label:?}, which is not set on {}", list(&unlabelled));
+            return Some(notice(what, "set `labels` in their files, in the same spelling, and restart them".into()));
+        }
+        let majority_in = |seen: &Seen| {
+            let places: Vec<_> = seen.shard.voters().map(|peer| place(peer.store)).collect();
+            let has_most = |one: &Option<&str>| 2 * places.iter().filter(|other| *other == one).count() >= places.len();
+            places.iter().copied().find(has_most).flatten().filter(|_| places.len() >= super::REDUNDANT)
+        };
+        let crowded: Vec<_> = shards.values().filter_map(majority_in).collect();
+        let places: Vec<_> = BTreeSet::from_iter(&crowded).into_iter().map(|place| format!("{place:?}")).collect();
+        let (count, all) = (crowded.len(), shards.len());
+        (count > 0).then(|| {
+            let what = format!(
+                "{count} of {all} shards have half or more of their voters in one {label}, and stop without it: {}",
+                list(&places)
+            );
+            notice(what, format!("keep stores in use with three or more values of the label {label:?}"))
+        })
+    }
+}
