@@ -1,5 +1,8 @@
 //! The metrics of a node, for Prometheus. No label has a value for each shard, key or client.
 
+mod strain;
+mod usage;
+
 use std::time::Duration;
 
 use prometheus_client::{
@@ -14,9 +17,11 @@ use prometheus_client::{
 };
 use strum::IntoEnumIterator;
 
+pub(crate) use self::strain::Samples;
+use self::{strain::Strain, usage::Usage};
 use crate::{
     types::{DiskFact, Fact, ShardId},
-    wire::{Health, Severity},
+    wire::{Health, Severity, SlowCause},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -51,6 +56,11 @@ struct CodeLabel {
     code: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CauseLabel {
+    cause: &'static str,
+}
+
 /// Trouble on the Redis port that its clients may not report.
 #[derive(Clone, Copy, strum::EnumIter, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
@@ -70,7 +80,10 @@ type States = Family<StateLabel, Gauge>;
 
 /// The metrics of a node.
 pub struct Metrics {
+    pub(crate) strain: Strain,
+    pub(crate) usage: Usage,
     registry: Registry,
+    slow: Family<CauseLabel, Gauge>,
     requests: Times,
     in_flight: Gauge,
     commits: Histogram,
@@ -118,7 +131,10 @@ fn times() -> Histogram {
 impl Default for Metrics {
     fn default() -> Metrics {
         let mut metrics = Metrics {
+            strain: Strain::default(),
+            usage: Usage::default(),
             registry: Registry::default(),
+            slow: Family::default(),
             requests: Times::new_with_constructor(times),
             in_flight: Gauge::default(),
             commits: times(),
@@ -154,6 +170,7 @@ impl Default for Metrics {
             watches_ended: Family::default(),
         };
         metrics.register();
+        metrics.slow_for(None);
         metrics
     }
 }
@@ -184,6 +201,7 @@ impl Metrics {
         all.register("damaged_files", "1 while the node runs with a damaged file", self.damaged_files.clone());
         all.register("values_repaired", "Damaged values that were repaired", self.repaired_values.clone());
         all.register_with_unit("scrubbed", "Keys and values that scrubs have read", bytes(), self.scrubbed.clone());
+        all.register("slow", "1 while Prophet keeps leaders away from this node, by cause", self.slow.clone());
         all.register("splits_applied", "Splits that replicas of this node applied", self.splits.clone());
         all.register("merges_applied", "Merges that replicas of this node applied", self.merges.clone());
         all.register("replicas", "Replicas on this node", self.replicas.clone());
@@ -231,6 +249,13 @@ impl Metrics {
         all.register("watches_ended", "Watches that this node has ended", self.watches_ended.clone());
         for code in ["slow", "forbidden", "unavailable"] {
             self.watches_ended.get_or_create(&CodeLabel { code }).inc_by(0);
+        }
+    }
+
+    /// Prophet holds this node for slow, or does not.
+    pub(crate) fn slow_for(&self, cause: Option<SlowCause>) {
+        for one in SlowCause::ALL {
+            self.slow.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
         }
     }
 
@@ -312,6 +337,7 @@ impl Metrics {
     /// A commit has ended.
     pub fn commit(&self, took: Duration) {
         self.commits.observe(took.as_secs_f64());
+        self.strain.commit(took);
     }
 
     /// Counts a fact of a state machine.

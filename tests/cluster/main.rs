@@ -45,6 +45,7 @@ mod sessions;
 mod settings;
 #[path = "../support/skipped.rs"]
 mod skipped;
+mod slow;
 mod splits;
 mod starting;
 mod status;

@@ -58,6 +58,8 @@ const OTHER_VALUES: &[(&str, &str)] = &[
     ("prophet.schedule.max-pending-peer-count", "1"),
     ("prophet.schedule.merge-after", r#""10m""#),
     ("prophet.schedule.split-load", "500"),
+    ("prophet.schedule.avoid-leaders", r#"["node2"]"#),
+    ("prophet.schedule.prefer-leaders", r#"[["zone", "a"]]"#),
     ("prophet.schedule.low-space-ratio", "1"),
     ("prophet.schedule.high-space-ratio", "0.5"),
     ("prophet.embed-etcd.join", r#""http://node0:8085, http://node1:8085/""#),

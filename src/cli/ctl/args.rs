@@ -244,6 +244,12 @@ pub enum CtlCommand {
     Operators,
     /// Show the stores as Prophet knows them
     Stores,
+    /// The busiest users, addresses and keys, and the latest slow requests. A terminal shows them anew until Ctrl-C
+    Top {
+        /// Print them once, as into a pipe
+        #[arg(long)]
+        once: bool,
+    },
     /// Users and their tokens
     User {
         /// The command.

@@ -23,6 +23,7 @@ mod scan;
 mod scrub;
 mod settled;
 mod show;
+mod top;
 mod txn;
 mod user;
 mod verify;
@@ -224,6 +225,7 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
             print_answer(get("/operators").await, |operators| show::operators(operators, &names))
         }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
+        CtlCommand::Top { once } => top::top(env, nodes, once).await,
         CtlCommand::Stores => print_answer(get("/stores").await, show::stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
             wait.asker(env, nodes).remove_member(&member).await

@@ -15,6 +15,7 @@ pub mod recovery;
 mod reference;
 pub mod settings;
 pub mod status;
+pub mod top;
 pub mod txn;
 pub mod users;
 pub mod verify;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures_util::future::{BoxFuture, join_all, join3};
+use futures_util::future::{BoxFuture, join_all, join3, join4};
 
 use super::verify::Verifier;
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     types::{ClusterVersion, ReplicaId, ShardRoute, StoreId},
     wire::{
         DiskRequest, Health, HotKey, LongHold, MemberInfo, Oversight, ProphetReply, ProphetRequest, Request, Response,
-        StoreInfo, Traffic,
+        SlowStore, StoreInfo, Top, Traffic,
     },
 };
 
@@ -70,8 +70,12 @@ impl<E: Env> HealthChecker<E> {
                 !info.state.is_gone() && (may_ask_all || self.router.rpc().is_own(&info.client_address))
             });
             let answers = stores.into_iter().map(async |info| {
-                let call =
-                    self.router.rpc().call(Channel::Client, &info.client_address, Request::Traffic, PEER_PATIENCE);
+                let call = self.router.rpc().call(
+                    Channel::Client,
+                    &info.client_address,
+                    Request::Traffic,
+                    self.peer_patience(),
+                );
                 match call.await {
                     Ok(Response::Traffic(traffic)) if traffic.store == info.id => (info.id, Some(*traffic)),
                     _ => (info.id, None),
@@ -81,12 +85,47 @@ impl<E: Env> HealthChecker<E> {
         })
     }
 
+    /// The origin of the load of each store that is in use, likewise.
+    pub fn tops(&self) -> BoxFuture<'_, Vec<(StoreInfo, Option<Top>)>> {
+        Box::pin(async move {
+            let may_ask_all = self.router.knows(ClusterVersion::REPAIRS);
+            let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
+            stores.retain(|info| !info.state.is_gone());
+            let answers = stores.into_iter().map(async |info| {
+                let (rpc, address) = (self.router.rpc(), &info.client_address);
+                if !may_ask_all && !rpc.is_own(address) {
+                    return (info, None);
+                }
+                match rpc.call(Channel::Client, address, Request::Top, self.peer_patience()).await {
+                    Ok(Response::Top(store, top)) if store == info.id => (info, Some(*top)),
+                    _ => (info, None),
+                }
+            });
+            join_all(answers).await
+        })
+    }
+
+    fn peer_patience(&self) -> Duration {
+        self.router.rpc().patience(PEER_PATIENCE)
+    }
+
+    async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
+        if !has_prophet || !self.router.knows(ClusterVersion::REPAIRS) {
+            return Vec::new();
+        }
+        let question = self.router.prophet().ask(ProphetRequest::SlowStores(None));
+        match within(self.router.env(), self.peer_patience(), question).await {
+            Some(Ok(ProphetReply::SlowStores(slow))) => slow,
+            _ => Vec::new(),
+        }
+    }
+
     /// The locks that last too long, from all nodes that answer in time.
     async fn long_holds(&self) -> Vec<LongHold> {
         let addresses =
             if self.router.knows(ClusterVersion::TRANSACTIONS) { self.router.store_addresses() } else { Vec::new() };
         let answers = addresses.into_iter().map(async |address| {
-            match self.router.rpc().call(Channel::Client, &address, Request::LongHolds, PEER_PATIENCE).await {
+            match self.router.rpc().call(Channel::Client, &address, Request::LongHolds, self.peer_patience()).await {
                 Ok(Response::LongHolds(holds)) => holds,
                 _ => Vec::new(),
             }
@@ -98,7 +137,8 @@ impl<E: Env> HealthChecker<E> {
         if !has_prophet || !self.router.knows(ClusterVersion::RANGES) {
             return Vec::new();
         }
-        match within(self.router.env(), PEER_PATIENCE, self.router.prophet().ask(ProphetRequest::HotKeys)).await {
+        match within(self.router.env(), self.peer_patience(), self.router.prophet().ask(ProphetRequest::HotKeys)).await
+        {
             Some(Ok(ProphetReply::HotKeys(keys))) => keys,
             _ => Vec::new(),
         }
@@ -143,12 +183,12 @@ impl<E: Env> HealthChecker<E> {
             (member, answer, silence)
         }));
         let verifier = Verifier::new(self.router.clone());
-        let (stores, members, disks) =
-            join3(self.call_stores(stores), members, verifier.reports(DiskRequest::Report)).await;
+        let (disks, slow) = (verifier.reports(DiskRequest::Report), self.slow_stores(prophet_cause.is_none()));
+        let (stores, members, disks, slow) = join4(self.call_stores(stores), members, disks, slow).await;
         let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, answer)| (info.id, (info, answer))).collect();
         let unreachable = self.router.rpc().failures().into_iter().map(|link| (link.address, link.why)).collect();
-        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, disks }
+        RollCall { leader, prophet_cause, settings, stores, members, routes, unreachable, disks, slow }
     }
 
     async fn call_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, Answer)> {
@@ -157,7 +197,8 @@ impl<E: Env> HealthChecker<E> {
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let answers = stores.into_iter().map(async |info| {
-            let call = self.router.rpc().call(Channel::Client, &info.client_address, request.clone(), PEER_PATIENCE);
+            let call =
+                self.router.rpc().call(Channel::Client, &info.client_address, request.clone(), self.peer_patience());
             let answer = match call.await {
                 Ok(Response::Checkup(checkup)) => Answer::Checkup(checkup),
                 Ok(_) if last[&info.client_address] == info.id => Answer::Present,
@@ -172,7 +213,7 @@ impl<E: Env> HealthChecker<E> {
     async fn call_member(&self, member: &MemberInfo, is_missed: bool) -> MemberAnswer {
         let (request, store) = (Request::Prophet(ProphetRequest::Settings), self.router.store());
         let own = self.router.address_book().stores.get(&store).map(|store| store.node);
-        match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, PEER_PATIENCE).await {
+        match self.router.rpc().call(Channel::Prophet, &member.rpc_address, request, self.peer_patience()).await {
             Ok(Response::Prophet(ProphetReply::Settings(_) | ProphetReply::NotLeader(Some(_)))) if !is_missed => {
                 MemberAnswer::TakesPart
             }

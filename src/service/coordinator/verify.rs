@@ -54,7 +54,12 @@ impl<E: Env> Verifier<E> {
         let last: BTreeMap<_, _> = stores.into_iter().map(|info| (info.client_address.clone(), info)).collect();
         let answers = last.into_values().map(async |info| {
             let request = Request::Disk(request.clone());
-            match self.router.rpc().call(Channel::Client, &info.client_address, request, PEER_TIMEOUT).await {
+            match self
+                .router
+                .rpc()
+                .call(Channel::Client, &info.client_address, request, self.router.rpc().patience(PEER_TIMEOUT))
+                .await
+            {
                 Ok(Response::Disk(reply)) => (info, Some(reply)),
                 _ => (info, None),
             }

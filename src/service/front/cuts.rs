@@ -2,13 +2,16 @@
 
 use bytes::Bytes;
 
-use super::Front;
+use super::{
+    Front,
+    measure::{Subject, answer_bytes},
+};
 use crate::{
     client::Failure,
     env::Env,
     router::join_pages,
     types::{ClusterVersion, Incarnation, KeyRange, Role, StoreId},
-    wire::{Answer, CutId, CutPage, CutRow, Exported, HeldView, Op},
+    wire::{Answer, CutId, CutPage, CutRow, Exported, HeldView, Op, encoded_bytes},
 };
 
 /// The pages of a cut need no view of their own.
@@ -48,7 +51,8 @@ impl<E: Env> Front<E> {
         bytes_max: usize,
     ) -> Result<Answer, Failure> {
         let parts = self.caller.readable(range)?;
-        self.measured("scan", self.scan_parts(cut, parts, rows_max, bytes_max)).await
+        self.measured_on("scan", Subject::default(), answer_bytes, self.scan_parts(cut, parts, rows_max, bytes_max))
+            .await
     }
 
     async fn scan_parts(
@@ -93,15 +97,16 @@ impl<E: Env> Front<E> {
             // The caller has named no cut, so its request is not wrong.
             page.map(|page| (page, None)).map_err(|failure| Failure::NotNow(failure.to_string()))
         };
-        self.measured("scan", scan).await
+        self.measured_on("scan", Subject::default(), |(rows, _)| answer_bytes(rows), scan).await
     }
 
     /// A page of the shard that had `from` in the cut, with lifetimes. Its `next` names no view.
     pub async fn export_in(&self, cut: CutId, from: Bytes, bytes_max: u32) -> Result<Exported, Failure> {
         self.caller.demand(Role::Admin)?;
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
-        let CutPage { rows: found, next, end } =
-            self.measured("export", self.cuts.page(cut, range, u32::MAX, bytes_max)).await?;
+        let CutPage { rows: found, next, end } = self
+            .measured_on("export", Subject::default(), encoded_bytes, self.cuts.page(cut, range, u32::MAX, bytes_max))
+            .await?;
         let (mut rows, mut lifetimes) = (Vec::new(), Vec::new());
         for CutRow { key, content, .. } in found {
             let Some((value, millis_left)) = content else { continue };

@@ -10,6 +10,8 @@ use crate::config::Limits;
 /// The part of `limits.memory-max` for bodies. One permit is one byte.
 pub struct BodyMemory {
     requests: Arc<Semaphore>,
+    /// For short requests, while long ones have taken all of `requests`.
+    spare: Arc<Semaphore>,
     answers: Arc<Semaphore>,
     pipelines: Arc<Semaphore>,
     /// Bytes for requests, and as many for answers.
@@ -39,6 +41,9 @@ impl Tally {
 /// Bytes. Shorter answers need not be counted: their connection needs more memory.
 pub const COUNTED_BYTES_MIN: u64 = 4 << 10;
 
+/// Short requests have this part of the bytes for requests in addition.
+const SPARE_PART: usize = 16;
+
 /// Bytes of memory, until it is dropped.
 pub struct Share(OwnedSemaphorePermit);
 
@@ -53,7 +58,8 @@ impl BodyMemory {
         let semaphore = || Arc::new(Semaphore::new(share));
         let pipelines_share = limits.pipelines_bytes_max().min(u32::MAX as usize);
         let pipelines = Arc::new(Semaphore::new(pipelines_share));
-        BodyMemory { requests: semaphore(), answers: semaphore(), pipelines, share, pipelines_share }
+        let spare = Arc::new(Semaphore::new(share / SPARE_PART));
+        BodyMemory { requests: semaphore(), spare, answers: semaphore(), pipelines, share, pipelines_share }
     }
 
     fn semaphore(&self, pool: Pool) -> &Arc<Semaphore> {
@@ -92,6 +98,12 @@ impl BodyMemory {
     /// Memory for a part of a request that has arrived.
     pub fn for_request(&self, bytes: usize) -> Result<Share, Full> {
         take(&self.requests, bytes as u64)
+    }
+
+    /// As [`Self::for_request`], for a part of a request with at most `total` bytes.
+    pub(crate) fn for_part_of(&self, bytes: usize, total: usize) -> Result<Share, Full> {
+        let is_short = total as u64 <= COUNTED_BYTES_MIN;
+        self.for_request(bytes).or_else(|full| if is_short { take(&self.spare, bytes as u64) } else { Err(full) })
     }
 
     /// Memory for an answer. A value near the limit is longer than that as JSON, so it passes if nothing else is

@@ -8,6 +8,7 @@ mod access;
 mod clients;
 mod cuts;
 mod gather;
+mod measure;
 mod memory;
 mod requests;
 mod txn;

@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use super::{
     Access, BodyMemory, Caller, Token,
     clients::{Client, Clients, LOGIN_PERIOD},
+    measure::{Subject, answer_bytes},
     watch::Watches,
 };
 use crate::{
@@ -27,7 +28,7 @@ use crate::{
     planted::{Bug, planted},
     probe::probe,
     router::{Answer, Router},
-    types::{Instant, KeyRange},
+    types::{KeyRange, brief},
     wire::{Found, Op, Read, Write, Written},
 };
 
@@ -95,32 +96,6 @@ pub enum Overloaded {
     Client(usize),
 }
 
-/// Measures a request until it is dropped: that may happen early, because the client has gone.
-struct Timed<'a, E: Env> {
-    front: &'a Front<E>,
-    kind: &'static str,
-    began: Instant,
-    outcome: &'static str,
-}
-
-impl<E: Env> Timed<'_, E> {
-    fn end<T>(mut self, result: &Result<T, Failure>) {
-        self.outcome = match result {
-            Ok(_) => "done",
-            Err(Failure::Invalid(_)) => "invalid",
-            Err(Failure::Unauthenticated(_) | Failure::Denied(_)) => "denied",
-            Err(Failure::NotNow(_)) => "refused",
-            Err(Failure::Unknown(_)) => "unknown",
-        };
-    }
-}
-
-impl<E: Env> Drop for Timed<'_, E> {
-    fn drop(&mut self) {
-        self.front.metrics.request(self.kind, self.outcome, self.front.env.now().since(self.began));
-    }
-}
-
 impl<E: Env> Front<E> {
     /// Sends requests to `router`. Call it once for a router and clone the result, so that ids of transactions differ.
     pub fn new(
@@ -152,7 +127,7 @@ impl<E: Env> Front<E> {
             parts: Arc::new(Parts {
                 health: HealthChecker::new(router.clone()),
                 recovery: RecoveryCoordinator::new(router.clone()),
-                cuts: CutCoordinator::new(router.clone(), limits.cut_pause_max),
+                cuts: CutCoordinator::new(router.clone(), &limits),
                 transactions,
                 env,
                 router,
@@ -219,7 +194,7 @@ impl<E: Env> Front<E> {
 
     /// Logs a command that changes the cluster.
     pub fn audit(&self, command: &dyn Debug) {
-        log::info!(user = self.caller.name(), ?command, "a command of an administrator");
+        log::info!(user = self.caller.name(), from = self.client.address, ?command, "a command of an administrator");
     }
 
     /// The rows from `range.start` on that the caller may read, see [`Router::scan`].
@@ -230,7 +205,9 @@ impl<E: Env> Front<E> {
             "a scan is limited to the prefixes of its user"
         );
         let Some(first) = parts.next() else { return Ok(Answer::Rows { rows: Vec::new(), next: None }) };
-        match self.measured("scan", self.router.scan(first, rows_max, bytes_max)).await? {
+        let subject = Subject(first.start.clone().into(), 0);
+        let scan = self.router.scan_for(self.origin(), first, rows_max, bytes_max);
+        match self.measured_on("scan", subject, answer_bytes, scan).await? {
             Answer::Rows { rows, next: None } => {
                 Ok(Answer::Rows { rows, next: parts.next().map(|part| part.start.into()) })
             }
@@ -244,13 +221,22 @@ impl<E: Env> Front<E> {
             let name = self.caller.name();
             return Err(Failure::Denied(format!("not all keys of this range may be written, by the user {name:?}")));
         }
-        self.measured("delete_range", self.router.delete_ranges(&[range])).await
+        self.delete_ranges(&[range]).await
     }
 
     /// Deletes all keys that the caller may write.
     pub(crate) async fn delete_all(&self) -> Result<(), Failure> {
         let ranges = self.caller.writer()?.readable(KeyRange::all())?;
-        self.measured("delete_range", self.router.delete_ranges(&ranges)).await
+        self.delete_ranges(&ranges).await
+    }
+
+    async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Failure> {
+        for KeyRange { start, end } in ranges {
+            let (user, start, end) = (self.caller.name(), brief(start), brief(end));
+            log::info!(user, from = self.client.address, start, end, "a range of keys is to be deleted");
+        }
+        let subject = Subject(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
+        self.measured_on("delete_range", subject, |()| 0, self.router.delete_ranges(ranges)).await
     }
 
     /// Reads a key: `None` where it is missing.
@@ -272,18 +258,7 @@ impl<E: Env> Front<E> {
     /// Sends `op` to the shard of its key.
     pub async fn execute(&self, op: Op) -> Result<Answer, Failure> {
         self.caller.demand_op(&op)?;
-        self.measured(op.name(), self.router.execute(op)).await
-    }
-
-    /// Measures a request of this kind.
-    pub fn measured<T>(
-        &self,
-        kind: &'static str,
-        request: impl Future<Output = Result<T, Failure>>,
-    ) -> impl Future<Output = Result<T, Failure>> {
-        let timed = Timed { front: self, kind, began: self.env.now(), outcome: "abandoned" };
-        // An `async fn` would have space for the request twice.
-        request.inspect(|result| timed.end(result))
+        self.measured_on(op.name(), Subject::of(&op), answer_bytes, self.router.execute_for(self.origin(), op)).await
     }
 
     /// The metrics of the node as text.

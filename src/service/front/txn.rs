@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::{
     Front,
     gather::{Taken, Wanted, did_not_happen},
+    measure::Subject,
 };
 use crate::{
     client::Failure,
@@ -21,7 +22,7 @@ use crate::{
     types::{ClusterVersion, Instant},
     wire::{
         Change, Effect, KEYS_MAX, KeyUse, Program, Ran, Seen, Settlements, Slot, Step, Test, TxnAnswer, TxnOp, When,
-        Write, WriteId,
+        Write, WriteId, encoded_bytes,
     },
 };
 
@@ -54,7 +55,8 @@ impl<E: Env> Front<E> {
     pub async fn transact(&self, program: Program, id: Option<WriteId>) -> Result<Ran, Failure> {
         let run = Arc::new(TxnOp::Run(program, id));
         let is_one_command = self.check_program(program_of(&run))?;
-        self.measured("txn", self.run(&run, id, is_one_command)).await
+        let subject = Subject(run.keys().next().cloned().unwrap_or_default(), program_of(&run).bytes());
+        self.measured_on("txn", subject, |ran: &Ran| encoded_bytes(ran), self.run(&run, id, is_one_command)).await
     }
 
     /// Checks rights and limits. Whether the program writes, and one shard has all its keys.
@@ -70,7 +72,8 @@ impl<E: Env> Front<E> {
     pub async fn look(&self, keys: BTreeMap<Bytes, bool>) -> Result<BTreeMap<Bytes, Seen>, Failure> {
         self.check_keys(keys.keys().map(|key| (key, false)))?;
         let keys = Vec::from_iter(keys);
-        let seen = self.measured("txn", self.read_at_once(&keys)).await?;
+        let subject = Subject(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let seen = self.measured_on("txn", subject, encoded_bytes, self.read_at_once(&keys)).await?;
         Ok(keys.into_iter().map(|(key, _)| key).zip(seen).collect())
     }
 
@@ -82,7 +85,9 @@ impl<E: Env> Front<E> {
         }
         let (may_grow, uses) = (uses.values().any(|key_use| key_use.may_write), Vec::from_iter(uses));
         let wanted = Wanted { uses: &uses, id: None, may_grow, waits: false, deadline: self.deadline() };
-        let (taken, seen) = self.measured("hold", self.take(wanted)).await?.map_err(|_| unexpected())?;
+        let subject = Subject(uses[0].0.clone(), 0);
+        let (taken, seen) =
+            self.measured_on("hold", subject, |_| 0, self.take(wanted)).await?.map_err(|_| unexpected())?;
         let seen = uses.iter().map(|(key, _)| key.clone()).zip(seen).collect();
         Ok(Holding { front: self.clone(), taken, uses, seen, since: self.env.now() })
     }
@@ -100,6 +105,7 @@ impl<E: Env> Front<E> {
         let then = vec![Step::Write(key.clone(), edit, lifetime)];
         let program = Program { conditions: vec![(key.clone(), Test::When(when))], then, otherwise: Vec::new() };
         let kind = if program.only_removes() { "delete" } else { "set" };
+        let subject = Subject(key.clone(), program.bytes());
         let swap = async {
             match self.transactions.swap(key, revision, program, self.limits.key_bytes_max, self.deadline()).await? {
                 Decision::Committed => Ok(true),
@@ -107,7 +113,7 @@ impl<E: Env> Front<E> {
                 Decision::Lost => Err(lost()),
             }
         };
-        self.measured(kind, swap).await
+        self.measured_on(kind, subject, |_| 0, swap).await
     }
 
     fn deadline(&self) -> Instant {

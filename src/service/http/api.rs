@@ -3,7 +3,7 @@
 use axum::{
     Router as App,
     extract::Request,
-    http::{Method, StatusCode, Uri, header},
+    http::{HeaderValue, Method, StatusCode, Uri, header},
     middleware::from_extractor_with_state,
     response::{IntoResponse, Redirect, Response},
 };
@@ -19,7 +19,7 @@ use super::{
     request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
-    settings, txn, users, verify,
+    settings, top, txn, users, verify,
 };
 use crate::{
     api::{
@@ -97,6 +97,9 @@ impl<E: Env> Handler for Api<E> {
         if let Some(warning) = warning {
             answer.headers_mut().append(header::WARNING, warning);
         }
+        if answer.status() == StatusCode::SERVICE_UNAVAILABLE {
+            answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
         if has_token && answer.status() == StatusCode::UNAUTHORIZED {
             self.front.fail_login().await;
         }
@@ -146,6 +149,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/explain": GET operate::explain::<E>;
         "/recovery": GET recovery::preview::<E>;
         "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
+        "/top": GET top::show::<E>;
         "/shards": GET shards::<E>;
         "/status": GET status::<E>;
         "/stores": GET stores::<E>;

@@ -88,7 +88,7 @@ fn role(method: &Method, path: &str) -> Option<Role> {
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Some(Role::Client),
         "/watch" | "/delete-range" => Some(Role::Client),
         path if path.starts_with(KEY_PATH) => Some(Role::Client),
-        "/split" | "/merge" | "/export" | "/export/metadata" | "/users" => Some(Role::Admin),
+        "/split" | "/merge" | "/export" | "/export/metadata" | "/users" | "/top" => Some(Role::Admin),
         _ if is_read(method) => Some(Role::Viewer),
         _ => Some(Role::Admin),
     }

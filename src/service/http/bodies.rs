@@ -114,7 +114,7 @@ async fn receive(mut body: Body, max: usize, memory: &BodyMemory) -> Result<Opti
         }
         if needed > bytes.capacity() {
             let capacity = needed.max(2 * bytes.capacity()).min(most);
-            let share = memory.for_request(capacity - bytes.capacity());
+            let share = memory.for_part_of(capacity - bytes.capacity(), most);
             shares.push(share.map_err(|full| ApiError::overloaded("", &full))?);
             bytes.reserve_exact(capacity - bytes.len());
         }

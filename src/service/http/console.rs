@@ -9,11 +9,15 @@ use axum::{
     http::{HeaderName, header},
     response::{IntoResponse, Redirect, Response},
 };
-use futures_util::{StreamExt, future::join3, stream};
+use futures_util::{
+    StreamExt,
+    future::{OptionFuture, join4},
+    stream,
+};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{authorized::Authorized, event_source, operate, routing};
+use super::{authorized::Authorized, event_source, operate, routing, top};
 use crate::{
     api::{
         cluster::{Shards, Stores},
@@ -36,6 +40,7 @@ const SCRIPT: &str = concat!(
     include_str!("ui/shards.js"),
     include_str!("ui/charts.js"),
     include_str!("ui/watch.js"),
+    include_str!("ui/top.js"),
     include_str!("ui/app.js")
 );
 
@@ -123,8 +128,11 @@ impl NodeTraffic {
 /// Events for all that has changed. Begins with a comment, so that the text is never empty.
 async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
     let mut text = ":\n\n".to_owned();
-    let (cluster, diagnosis, operators) =
-        join3(front.router.status(), front.health.diagnose(), operate::known_operators(front)).await;
+    // It has keys, which a viewer may not read.
+    let is_admin = front.again().caller.demand(Role::Admin).is_ok();
+    let top = OptionFuture::from(is_admin.then(|| top::collect(front)));
+    let (cluster, diagnosis, operators, top) =
+        join4(front.router.status(), front.health.diagnose(), operate::known_operators(front), top).await;
     add(&mut text, sent, "stores", &Stores::new(&cluster));
     add(&mut text, sent, "shards", &Shards::new(cluster.store, cluster.routes, &cluster.quarantined));
     let sizes: BTreeMap<_, _> = diagnosis.sizes().map(|(shard, size)| (shard.0, size)).collect();
@@ -133,6 +141,7 @@ async fn changes<E: Env>(front: &Front<E>, sent: &mut Sent) -> String {
     if let Ok(operators) = operators {
         add(&mut text, sent, "operators", &operators);
     }
+    add(&mut text, sent, "top", &top);
     text
 }
 

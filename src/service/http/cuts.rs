@@ -13,6 +13,7 @@ use super::{
 use crate::{
     api::{Outcome, keys::Cut},
     env::Env,
+    log,
     types::ClusterVersion,
     wire::CutId,
 };
@@ -28,7 +29,10 @@ pub(super) async fn begin<E: Env>(Authorized(front): Authorized<E>) -> Response 
         Err(full) => return plain_error(&ApiError::overloaded("", &full)),
     };
     match front.cut().await {
-        Ok(cut) => json(StatusCode::OK, &Cut { cut: cut.to_string(), error: String::new() }),
+        Ok(cut) => {
+            log::info!(user = front.caller.name(), from = front.client_address(), %cut, "a snapshot of all keys is taken");
+            json(StatusCode::OK, &Cut { cut: cut.to_string(), error: String::new() })
+        }
         Err(failure) => refused(&failure),
     }
 }

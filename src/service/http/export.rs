@@ -96,6 +96,9 @@ async fn page<E: Env>(front: &Front<E>, asked: Result<Asked, ApiError>) -> Respo
         Ok(asked) => asked,
         Err(error) => return plain_error(&error),
     };
+    if from.is_empty() && view.is_none() {
+        front.audit(&"export all keys");
+    }
     let wants_lifetimes = front.router.knows(ClusterVersion::REPORTS);
     let answer = match cut {
         Some(cut) => front.export_in(cut, from, bytes_max).await.map(Answer::Exported),

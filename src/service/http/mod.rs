@@ -30,6 +30,7 @@ pub mod rows;
 mod serve;
 mod settings;
 mod timer;
+mod top;
 mod txn;
 mod users;
 mod verify;

@@ -45,14 +45,12 @@ impl Places {
 
     /// The answer of `app`, or 503 if there is no place for the request.
     pub async fn answer<E: Env>(&self, front: &Front<E>, app: &App, mut request: Request) -> Response {
+        // It counts for the address of its client, which the state of `app` does not know.
+        request.extensions_mut().insert(front.clone());
         let answer = match request.uri().path() {
             "/scan" | "/export" => self.page(front, app, request).await,
             "/ui/events" => return self.console(app, request).await,
-            "/watch" | "/delete-range" => {
-                // These count for the address of their client, which the state of `app` does not know.
-                request.extensions_mut().insert(front.clone());
-                return app.answer(request).await;
-            }
+            "/watch" | "/delete-range" => return app.answer(request).await,
             // These need no token, and their answers are short or constant.
             "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(app.answer(request).await),
             path if path.starts_with("/ui") || !is_read(request.method()) => Ok(app.answer(request).await),

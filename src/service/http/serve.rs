@@ -201,7 +201,9 @@ async fn linger(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), is_full: boo
     if is_full {
         let body = format!(r#"{{"key":"","error":"{Full}"}}"#);
         let head = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nconnection: close";
-        stream.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+        stream
+            .write_all(format!("{head}\r\nretry-after: 1\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())
+            .await?;
     }
     stream.shutdown().await?;
     tokio::io::copy(stream, &mut tokio::io::sink()).await

@@ -40,6 +40,11 @@ impl<E: Env> Parts<E> {
         self.store_tickets.answer(&self.network, ticket, Response::Checkup(Box::new(checkup)));
     }
 
+    /// The origin of this node's load.
+    pub fn top(&self) -> Response {
+        Response::Top(self.identity.get().store, Box::new(self.metrics.usage.top(self.env.now())))
+    }
+
     /// The counts of this node's requests.
     pub fn traffic(&self) -> Response {
         let identity = self.identity.get();

@@ -41,7 +41,9 @@ pub(super) fn ask<E: Env>(parts: &Arc<Parts<E>>, reply_to: ReplyTo, request: Dis
     let (state, ticket) = (&parts.disk_state, parts.store_tickets.issue(reply_to));
     let wants_hashes = request == DiskRequest::Hashes;
     match request {
-        DiskRequest::Copy { shard, key, hash } => return send_copy(parts.clone(), ticket, shard, key, hash),
+        DiskRequest::Copy { shard, key, hash, start } => {
+            return send_copy(parts.clone(), ticket, shard, key, hash, start);
+        }
         DiskRequest::Verify => {
             let mut report = state.report();
             report.verification = Some(Verification::default());
@@ -72,16 +74,16 @@ pub(super) fn answer<E: Env>(parts: &Parts<E>, ticket: u64, mut reply: DiskReply
     parts.store_tickets.answer(&parts.network, ticket, Response::Disk(reply));
 }
 
-fn send_copy<E: Env>(parts: Arc<Parts<E>>, ticket: u64, shard: ShardId, key: Bytes, hash: u64) {
+fn send_copy<E: Env>(parts: Arc<Parts<E>>, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
     parts.env.clone().spawn("send a copy", async move {
         let engine = parts.engine.clone();
-        let found = parts.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash)).await;
+        let found = parts.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
         // A failed engine cannot tell whether it has a copy, and neither does a report.
         answer(&parts, ticket, found.unwrap_or_else(|_| DiskReply::Report(Box::default())));
     });
 }
 
-fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64) -> Result<DiskReply, EngineError> {
+fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64, start: &[u8]) -> Result<DiskReply, EngineError> {
     let is_also_damaged = match engine.find_copy(key, hash) {
         Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
         Ok(None) => false,
@@ -90,6 +92,9 @@ fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64) -> Result<D
     };
     // The view follows the search, so its index shows each replacement that has hidden the row from it.
     let view = engine.view();
+    if let Some(copy) = store::rehearse(&view, shard, key, hash, start)? {
+        return Ok(DiskReply::Copy(copy));
+    }
     let has_other = match view.get(Table::Data, key) {
         // Otherwise a later entry has replaced the damaged copy.
         Err(EngineError::DamagedValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoDamaged),

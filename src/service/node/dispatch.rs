@@ -204,6 +204,7 @@ impl<E: Env> Dispatcher<E> {
             | Request::Ping
             | Request::Inventory
             | Request::Traffic
+            | Request::Top
             | Request::KnowsIssuer(_)
             | Request::ScanCursor(_)
             | Request::Works(_)
@@ -250,6 +251,9 @@ impl<E: Env> Dispatcher<E> {
             }
             (Channel::Client, Request::Traffic) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.parts.traffic() });
+            }
+            (Channel::Client, Request::Top) => {
+                self.parts.network.reply(&via, Body::Response { call, response: self.parts.top() });
             }
             (Channel::Client, Request::Works(id)) => {
                 let response = Response::Works(self.parts.transactions.works_on(id));
@@ -360,6 +364,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Forward(_) => unreachable!("a node forwards nothing through itself"),
             Request::Inventory => drop(reply.send(self.inventory())),
             Request::Traffic => drop(reply.send(self.parts.traffic())),
+            Request::Top => drop(reply.send(self.parts.top())),
             Request::Works(id) => drop(reply.send(Response::Works(self.parts.transactions.works_on(id)))),
             Request::ScanCursor(cursor) => drop(reply.send(Response::ScanCursor(self.parts.router.own_cursor(cursor)))),
             Request::LongHolds => drop(reply.send(Response::LongHolds(self.parts.transactions.own_long_holds()))),

@@ -82,8 +82,8 @@ pub(super) trait Driven: Send + 'static {
     fn live_bytes(&self) -> Option<Live> {
         None
     }
-    /// Its files have this slack.
-    fn set_slack(&mut self, _bytes: u64) {}
+    /// Its files have this slack, and the next flush may need so many free bytes.
+    fn set_slack(&mut self, _bytes: u64, _flush_bytes: u64) {}
 }
 
 /// The output of a turn.
@@ -244,7 +244,7 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         self.engine.check().inspect_err(|error| self.failed(error))?;
         self.machine.step(self.steady.at(clock), M::tick());
         if let Some(slack) = self.setup.flush.look(&self.env, &self.engine, self.machine.live_bytes()) {
-            self.machine.set_slack(slack);
+            self.machine.set_slack(slack, self.engine.flush_bytes(self.setup.disk_reserve));
         }
         Ok(())
     }
@@ -254,13 +254,15 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
         let watch = self.setup.watch.clone();
         let _underway = watch.begin();
         let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
-        let scanned_before = rows_scanned();
+        let (began, scanned_before) = (self.env.now(), rows_scanned());
         let Turn { send_before_commit, send_after_commit, mut facts } = self.machine.ready(&mut batch)?;
         self.work.rows_scanned += rows_scanned() - scanned_before;
         self.work.bytes += batch.bytes();
         // The checks take the time of a fact for that of its step, so no time may pass before these.
         facts.extract_if(.., |fact| fact.is_early()).for_each(|fact| self.env.observe(&fact));
-        self.env.compute(std::mem::take(&mut self.work)).await;
+        let work = std::mem::take(&mut self.work);
+        self.env.compute(work).await;
+        self.setup.metrics.strain.turn(self.env.now().since(began).saturating_sub(time_for(&work)));
         (self.deliver)(&self.machine, send_before_commit);
         let (mut staged, mut space) = (None, None);
         let (bytes, must_sync, durable) = (batch.bytes(), batch.must_sync(), self.engine.last_durable());
@@ -357,6 +359,11 @@ impl<E: Env, M: Driven, D: FnMut(&M, Vec<M::Send>) + Send> Driver<E, M, D> {
     fn failed(&self, error: &EngineError) {
         failed(&self.env, error);
     }
+}
+
+/// The time that a sound CPU needs at most for `work`.
+fn time_for(work: &Work) -> Duration {
+    Duration::from_nanos(work.inputs * 50_000 + work.rows_scanned * 5_000 + work.bytes * 10)
 }
 
 fn failed<E: Env>(env: &E, error: &EngineError) {

@@ -9,6 +9,7 @@ mod addresses;
 mod ballast;
 mod checkup;
 mod cold;
+mod condition;
 mod copies;
 mod damaged_files;
 mod dedup;

@@ -174,7 +174,8 @@ impl<E: Env> Repairer<E> {
         if info.state.is_gone() {
             return Some(DiskReply::NoCopy { applied: 0, has_other: false });
         }
-        let request = DiskRequest::Copy { shard: owner.shard.id, key: value.key.clone(), hash: value.hash() };
+        let (key, hash, start) = (value.key.clone(), value.hash(), value.start());
+        let request = DiskRequest::Copy { shard: owner.shard.id, key, hash, start };
         match self.parts.rpc.call(Channel::Client, &info.client_address, Request::Disk(request), PEER_TIMEOUT).await {
             Ok(Response::Disk(reply)) => Some(reply),
             _ => None,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::{
-    NodeError,
+    NodeError, condition,
     damaged_files::DamagedFiles,
     drive::{Driven, DriverSetup, Turn, drive},
     elections::Elections,
@@ -60,6 +60,9 @@ pub(super) async fn run_store<E: Env>(parts: Arc<Parts<E>>) -> Result<(), NodeEr
     parts.spawn("repair values", repair::run(parts.clone()));
     parts.spawn("scrub", scrub::run(parts.clone()));
     parts.spawn("tend files", refill::tend_files(parts.clone()));
+    let (measured, reported) = mpsc::channel(1);
+    parts.env.spawn("measure delays", condition::measure(parts.clone(), measured));
+    parts.env.spawn("report delays", condition::report(parts.clone(), reported));
     parts.spawn("keep house", client.keep_house());
     let setup = DriverSetup {
         tick_interval: parts.config.raft.tick_interval,
@@ -141,7 +144,8 @@ impl Driven for Store {
         Some(Store::live_bytes(self))
     }
 
-    fn set_slack(&mut self, bytes: u64) {
+    fn set_slack(&mut self, bytes: u64, flush_bytes: u64) {
+        self.set_flush_bytes(flush_bytes);
         Store::set_slack(self, bytes);
     }
 }

@@ -156,8 +156,10 @@ async fn serve_requests<E: Env>(session: &mut Session<E>, socket: &mut Socket<E>
         batch.is_uncounted = !arrived.count(&batch.front);
         // The rest of a pipeline gets errors. Without replies, its client would also repeat the part that is done.
         batch.is_refused = closing_for.is_some_and(|time| !batch.front.stop.is_raised() || time > SHUTDOWN_SERVICE);
-        session.stats().commands.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        let count = requests.len() as u64;
+        session.stats().commands.fetch_add(count, Ordering::Relaxed);
         answer(session, requests, &mut batch, socket).await?;
+        session.publish(&batch.front, count);
         batch.report_to(session.outages());
         session.stats().hits.fetch_add(batch.hits, Ordering::Relaxed);
         session.stats().misses.fetch_add(batch.misses, Ordering::Relaxed);
@@ -178,7 +180,8 @@ async fn answer<E: Env>(
 ) -> io::Result<()> {
     let mut together = Together::default();
     for request in requests {
-        match command_of(request, session, batch).and_then(|command| session.stop_fallback(command)) {
+        let command = command_of(request, session, batch).inspect(|command| session.note_command(command));
+        match command.and_then(|command| session.stop_fallback(command)) {
             Ok(Command::OnKeys(name, KeyCommand::Each(on_keys))) if !session.is_queueing() => {
                 if !together.may_take(&on_keys) {
                     std::mem::take(&mut together).run(batch, session.protocol(), socket).await?;

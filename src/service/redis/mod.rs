@@ -24,6 +24,7 @@ mod info;
 mod inline;
 mod multi;
 mod name;
+mod observe;
 mod on_key;
 mod outage;
 mod output;

@@ -85,6 +85,7 @@ pub(super) enum Name {
     Time,
     Role,
     Sentinel,
+    Slowlog,
     /// Any other word.
     #[strum(disabled)]
     Unknown,
@@ -117,7 +118,7 @@ impl Name {
             GetRange | Substr | SetRange | SetEx | PsetEx => 3..=3,
             FlushDb | FlushAll | Ping | Hello | Quit | Info | Command | Unknown => 0..=ANY,
             GetEx | Mget | Del | Unlink | Exists | Touch | Scan | Watch | Auth | Client | Config => 1..=ANY,
-            Script | Sentinel => 1..=ANY,
+            Script | Sentinel | Slowlog => 1..=ANY,
             Eval | EvalSha | EvalRo | EvalShaRo => 2..=ANY,
             Set | Expire | Pexpire | ExpireAt | PexpireAt | Mset | MsetNx | Copy => 2..=ANY,
         }
@@ -138,10 +139,12 @@ impl Name {
                 ("SETNAME", 1..=1),
                 ("GETNAME", 0..=0),
                 ("ID", 0..=0),
+                ("LIST", 0..=ANY),
                 ("SETINFO", 2..=2),
                 ("NO-EVICT", 1..=1),
                 ("NO-TOUCH", 1..=1),
             ],
+            Name::Slowlog => &[("GET", 0..=1), ("LEN", 0..=0), ("RESET", 0..=0)],
             Name::Config => &[("GET", 1..=ANY)],
             Name::Script => &[("LOAD", 1..=1), ("EXISTS", 1..=ANY), ("FLUSH", 0..=ANY)],
             Name::Sentinel => &[

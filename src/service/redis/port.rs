@@ -18,7 +18,8 @@ const BIND_PAUSE: Duration = Duration::from_secs(1);
 pub async fn serve<E: Env>(front: Front<E>, mut listener: E::Listener, bound: &str, for_nodes: &str) {
     let address = Address::new(bound, for_nodes);
     let stats = Stats { began: front.env.now(), port: address.port, ..Stats::default() };
-    let shared = Arc::new(Shared { outages: OutageDetector::default(), scripts: Scripts::default(), address, stats });
+    let (outages, scripts, connections) = (OutageDetector::default(), Scripts::default(), Default::default());
+    let shared = Arc::new(Shared { outages, scripts, address, stats, connections });
     loop {
         let closing = Raise::new();
         let run =

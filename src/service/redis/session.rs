@@ -1,6 +1,6 @@
 //! The state of a connection between its requests, and all commands that are not on keys alone.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::{Arc, Mutex, atomic::Ordering};
 
 use bytes::Bytes;
 
@@ -13,6 +13,7 @@ use super::{
     info::{self, Stats},
     multi::{Queue, Watch},
     name::Name,
+    observe::{self, Connections, Listed},
     outage::OutageDetector,
     parse::{Command, SYNTAX, shown, unknown, word_of},
     resp::Reply,
@@ -26,7 +27,7 @@ use crate::{
     env::Env,
     front::{Caller, Front, Full, Pool, Tally, Token},
     planted::{Bug, planted},
-    router::ScanPosition,
+    router::{ScanPosition, lock},
     types::Role,
     wire::number,
 };
@@ -42,6 +43,7 @@ pub(super) struct Shared {
     pub scripts: Scripts,
     pub address: Address,
     pub stats: Stats,
+    pub connections: Connections,
 }
 
 /// The state of a connection.
@@ -49,6 +51,9 @@ pub(super) struct Session<E: Env> {
     shared: Arc<Shared>,
     front: Front<E>,
     id: u64,
+    listed: Arc<Mutex<Listed>>,
+    /// The last command.
+    command: Option<Name>,
     name: Bytes,
     protocol: u8,
     queue: Option<Queue>,
@@ -64,6 +69,7 @@ pub(super) struct Session<E: Env> {
 impl<E: Env> Drop for Session<E> {
     fn drop(&mut self) {
         self.shared.stats.open.fetch_sub(1, Ordering::Relaxed);
+        self.shared.connections.remove(self.id);
     }
 }
 
@@ -72,6 +78,8 @@ impl<E: Env> Session<E> {
         let id = shared.stats.connections.fetch_add(1, Ordering::Relaxed) + 1;
         shared.stats.open.fetch_add(1, Ordering::Relaxed);
         Session {
+            listed: shared.connections.add(id, front.client_address(), front.env.now()),
+            command: None,
             shared,
             front,
             id,
@@ -95,6 +103,24 @@ impl<E: Env> Session<E> {
             }
         }
         self.front.for_token(self.token.as_ref())
+    }
+
+    /// `command` is the next one.
+    pub fn note_command(&mut self, command: &Command) {
+        if let Command::OnKeys(name, _) | Command::Other(name, _) = command {
+            self.command = Some(*name);
+        }
+    }
+
+    /// Brings the entry in `CLIENT LIST` up to date, after so many commands of this caller.
+    pub fn publish(&self, front: &Front<E>, commands: u64) {
+        let mut listed = lock(&self.listed);
+        (listed.active, listed.command, listed.protocol) = (front.env.now(), self.command, self.protocol);
+        listed.commands += commands;
+        listed.name.clone_from(&self.name);
+        if listed.user != front.user() {
+            listed.user = front.user().into();
+        }
     }
 
     pub fn stats(&self) -> &Stats {
@@ -224,7 +250,7 @@ impl<E: Env> Session<E> {
         if name == Name::Select {
             self.database.select(&args[0], &batch.front);
         }
-        let Shared { scripts, address, stats, .. } = &*self.shared;
+        let Shared { scripts, address, stats, connections, .. } = &*self.shared;
         Ok(Job::Answered(match name {
             _ if name.runs_script() => match scripts.call(name, args, batch).await.map_err(Halt::into_failure)? {
                 Ok(call) => return Ok(Job::Script(call)),
@@ -233,6 +259,15 @@ impl<E: Env> Session<E> {
             Name::Script => scripts.command(args, batch).await.map_err(Halt::into_failure)?,
             Name::Info => info::info(args, &batch.front, stats, scripts).await,
             Name::Sentinel => sentinel::sentinel(args, address, &batch.front).await,
+            Name::Client if word_of(&args[0]) == "LIST" => {
+                batch.front.caller.demand(Role::Admin)?;
+                self.publish(&batch.front, 0);
+                connections.list(&args[1..], batch.front.env.now())
+            }
+            Name::Slowlog => {
+                batch.front.caller.demand(Role::Admin)?;
+                observe::slowlog(args, &batch.front)
+            }
             _ => self.without_keys(name, args),
         }))
     }
@@ -450,7 +485,7 @@ impl<E: Env> Session<E> {
             }
             ("GETNAME", _) => Reply::text_or_nil(Some(self.name.clone()).filter(|name| !name.is_empty())),
             ("ID", _) => Reply::Number(self.id as i64),
-            // The node keeps no list of clients, and evicts neither clients nor keys.
+            // The node evicts neither clients nor keys.
             _ => Reply::OK,
         }
     }

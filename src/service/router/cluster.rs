@@ -69,7 +69,7 @@ impl<E: Env> Router<E> {
 
     /// Asks Prophet for all routes. Without Prophet it asks the other stores, until one has a newer route.
     async fn ask_around(&self) {
-        if within(&self.env, PROPHET_PATIENCE, self.ask_prophet()).await.flatten().is_some() {
+        if within(&self.env, self.rpc.patience(PROPHET_PATIENCE), self.ask_prophet()).await.flatten().is_some() {
             return;
         }
         let own = lock(&self.state).store;
@@ -83,7 +83,8 @@ impl<E: Env> Router<E> {
                 .collect()
         };
         for address in stores {
-            let answer = self.rpc.call(Channel::Client, &address, Request::Routes, PEER_PATIENCE).await;
+            let answer =
+                self.rpc.call(Channel::Client, &address, Request::Routes, self.rpc.patience(PEER_PATIENCE)).await;
             if let Ok(Response::Routes { routes, stores }) = answer {
                 lock(&self.state).has_company = true;
                 lock(&self.address_book).learn(stores, Vec::new());

@@ -127,7 +127,12 @@ impl<E: Env> Router<E> {
         };
         let mut calls = Vec::new();
         for address in &addresses {
-            calls.push(self.rpc.call(Channel::Client, address, Request::ScanCursor(cursor.number()), ISSUER_TIMEOUT));
+            calls.push(self.rpc.call(
+                Channel::Client,
+                address,
+                Request::ScanCursor(cursor.number()),
+                self.rpc.patience(ISSUER_TIMEOUT),
+            ));
         }
         join_all(calls).await.into_iter().find_map(|answer| match answer {
             Ok(Response::ScanCursor(key)) => key,

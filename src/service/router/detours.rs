@@ -70,11 +70,22 @@ impl<E: Env> Detours<E> {
 
     /// As [`Rpc::call`], directly or through another store.
     pub async fn call(&self, address: &str, request: Forwarded, patience: Duration) -> Result<Response, CallError> {
+        self.call_until(address, request, patience, async { self.0.env.sleep(patience).await }).await
+    }
+
+    /// As [`Self::call`], and waits until `end` resolves. That must not take longer than `patience`.
+    pub async fn call_until(
+        &self,
+        address: &str,
+        request: Forwarded,
+        patience: Duration,
+        end: impl Future<Output = ()>,
+    ) -> Result<Response, CallError> {
         let via = self.searches().get(address).and_then(|search| search.via.clone());
         let answer = match via {
-            None => self.0.rpc.call(self.0.channel, address, request.into(), patience).await,
+            None => self.0.rpc.call_until(self.0.channel, address, request.into(), end).await,
             // Boxed, so that the future of each direct call stays small.
-            Some(via) => Box::pin(self.call_via(&via, address, request, patience)).await,
+            Some(via) => Box::pin(self.call_via(&via, address, request, patience, end)).await,
         };
         if answer.is_err() {
             self.begin_search(address);
@@ -88,19 +99,21 @@ impl<E: Env> Detours<E> {
         address: &str,
         request: Forwarded,
         patience: Duration,
+        end: impl Future<Output = ()>,
     ) -> Result<Response, CallError> {
         probe!(matches!(&request, Forwarded::Data(data) if !data.op.is_read()), "a write goes through a third node");
         probe!(matches!(request, Forwarded::Prophet(_)), "a request to Prophet goes through a third node");
         // The third node gives up first, so that there is time for its report that the request never left.
         let forward = Forward { address: address.to_owned(), patience: patience - patience / 8, request };
-        match self.0.rpc.call(Channel::Client, via, Request::Forward(Box::new(forward)), patience).await? {
+        match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), end).await? {
             Response::NotForwarded => Err(CallError::NotSent),
             Response::Unanswered => Err(CallError::Lost),
             response => Ok(response),
         }
     }
 
-    fn begin_search(&self, address: &str) {
+    /// `address` has not answered in time.
+    pub fn begin_search(&self, address: &str) {
         let may_forward = self.address_book().version >= ClusterVersion::REPORTS;
         if !may_forward || self.0.rpc.is_own(address) {
             return;
@@ -135,12 +148,16 @@ impl<E: Env> Detours<E> {
     async fn round(&self, address: &str, turn: usize) -> bool {
         let Shared { env, rpc, channel, .. } = &*self.0;
         let direct = async {
-            if rpc.call(*channel, address, Request::Ping, HEAD_START + PING_PATIENCE + PAUSE).await.is_err() {
+            if rpc
+                .call(*channel, address, Request::Ping, rpc.patience(HEAD_START + PING_PATIENCE + PAUSE))
+                .await
+                .is_err()
+            {
                 pending().await
             }
         };
         let indirect = async {
-            env.sleep(HEAD_START).await;
+            env.sleep(rpc.patience(HEAD_START)).await;
             let via = self.find_way(address, turn).await;
             self.take_way(address, via);
             env.sleep(PAUSE).await;
@@ -154,9 +171,10 @@ impl<E: Env> Detours<E> {
 
     /// The first store that brings an answer of `address`.
     async fn find_way(&self, address: &str, turn: usize) -> Option<String> {
-        let stores = self.candidates(address, turn);
+        let (stores, patience) = (self.candidates(address, turn), self.0.rpc.patience(PING_PATIENCE));
         let pings = stores.iter().map(|via| {
-            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, PING_PATIENCE).await.map(|_| via) })
+            let end = self.0.env.sleep(patience);
+            Box::pin(async move { self.call_via(via, address, Forwarded::Ping, patience, end).await.map(|_| via) })
         });
         let pings = Some(pings).filter(|_| !stores.is_empty())?;
         select_ok(pings).await.ok().map(|(via, _)| via.clone())

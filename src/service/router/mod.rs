@@ -8,11 +8,14 @@
 //! - a request that goes through a third node has the same three outcomes as a direct one.
 
 mod address_book;
+mod admission;
 mod cluster;
 mod cursors;
 mod detours;
 mod discovery;
+mod late;
 mod piggyback;
+mod pings;
 mod prophet;
 mod ranges;
 mod ready;
@@ -27,23 +30,23 @@ pub(crate) mod watch;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    pin::pin,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 pub use address_book::AddressBook;
+use admission::Admission;
+pub(crate) use admission::Origin;
 use bytes::Bytes;
 pub use cluster::ClusterStatus;
 use cursors::Cursors;
 pub(crate) use cursors::ScanPosition;
 use detours::Detours;
 pub use discovery::Discovery;
-use futures_util::{
-    FutureExt,
-    future::{Either, select},
-};
+use futures_util::FutureExt;
+use late::Try;
 use piggyback::Piggyback;
+use pings::Pings;
 pub use prophet::ProphetClient;
 pub use ready::Check;
 use rotation::Rotation;
@@ -58,7 +61,7 @@ pub use crate::api::recovery::Fate;
 pub use crate::coordinator::recovery::Preview;
 use crate::{
     client::Failure,
-    env::{Backoff, Channel, Env, within},
+    env::{Backoff, Channel, Env},
     planted::{Bug, planted},
     probe::probe,
     types::{
@@ -69,7 +72,7 @@ use crate::{
 
 pub use crate::wire::Answer;
 
-/// A read waits at most this long for one store before it tries another.
+/// A read waits at most this long for one store before it tries another one too.
 const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
 /// One try of a read takes at most the deadline divided by this.
 const READ_TRIES_MIN: u32 = 4;
@@ -111,6 +114,7 @@ struct State {
     rotation: Rotation,
     answers: Answers,
     searches: Searches,
+    pings: Pings,
     /// The time of the last request for routes.
     refreshed: Option<Instant>,
     /// Whether routes are being asked for.
@@ -132,6 +136,7 @@ pub struct Router<E: Env> {
     state: Arc<Mutex<State>>,
     rng: Arc<Mutex<Rng>>,
     piggyback: Arc<Piggyback>,
+    admission: Admission,
     issuers: watch::Issuers,
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
@@ -151,6 +156,8 @@ enum Next {
     Again(String),
     /// It did not happen. Try again after a pause.
     Later(String),
+    /// The tries beside this one have ended.
+    Beside(Result<Answer, Failure>),
     /// The leader's disk is full, and another replica may take over soon.
     Full(String),
     /// It may have happened, and it is idempotent. Try again after a pause.
@@ -184,6 +191,7 @@ impl<E: Env> Router<E> {
             state,
             rng,
             piggyback: Arc::default(),
+            admission: Admission::default(),
             issuers: watch::Issuers::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
@@ -264,7 +272,12 @@ impl<E: Env> Router<E> {
 
     /// Sends `op` to the shard of its key, until the deadline of `[limits] request-deadline`.
     pub fn execute(&self, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
-        self.execute_within(op, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
+        self.execute_for(Origin::default(), op)
+    }
+
+    /// As [`Self::execute`]. If it is costly, it takes turns with the requests of other origins.
+    pub(crate) fn execute_for(&self, origin: Origin, op: Op) -> impl Future<Output = Result<Answer, Failure>> {
+        self.execute_within(op, origin, None, Duration::MAX).map(|result| result.map(|(answer, _)| answer))
     }
 
     /// As [`Self::execute`], with another deadline if one is given. The flag says whether a try before the last one may
@@ -272,6 +285,7 @@ impl<E: Env> Router<E> {
     async fn execute_within(
         &self,
         op: Op,
+        origin: Origin,
         deadline: Option<Instant>,
         retry_time: Duration,
     ) -> Result<(Answer, bool), Failure> {
@@ -280,8 +294,7 @@ impl<E: Env> Router<E> {
             self.env.let_others_run().await;
         }
         let began = self.env.now();
-        let why = "no route to the key's shard is known yet".into();
-        let mut tries = Tries { may_be_done: false, began, last_try: began, count: 0, why };
+        let mut tries = Tries::new(origin, began);
         let result = self.try_until_done(&op, deadline.unwrap_or(began + self.deadline), retry_time, &mut tries).await;
         self.log_if_slow(&op, &tries);
         match result {
@@ -305,7 +318,7 @@ impl<E: Env> Router<E> {
                 return Err(Failure::NotNow(self.too_late(op, &tries.why)));
             }
             tries.last_try = now;
-            let next = self.attempt(op, tries.count, now, deadline - now).await;
+            let next = self.attempt(op, tries, now, deadline - now).await;
             probe!(matches!(next, Next::Unsure(_)), "a router repeats a write with an id whose outcome is unknown");
             probe!(
                 tries.may_be_done && matches!(next, Next::Again(_) | Next::Later(_)),
@@ -318,6 +331,7 @@ impl<E: Env> Router<E> {
             match next {
                 Next::Done(value) => return Ok(value),
                 Next::Failed(failure) => return Err(failure),
+                Next::Beside(result) => return result,
                 Next::Again(reason) if !(tries.count + 1).is_multiple_of(TRIES_PER_PAUSE) => tries.why = reason.into(),
                 Next::Full(reason) if now.since(tries.began) >= FULL_DISK_WAIT => return Err(Failure::NotNow(reason)),
                 Next::Again(reason) | Next::Later(reason) | Next::Unsure(reason) | Next::Full(reason) => {
@@ -336,8 +350,19 @@ impl<E: Env> Router<E> {
     /// The rows from `range.start` on, from as many shards as it takes: at most `rows_max` rows and about `bytes_max`
     /// bytes. Each shard's part is linearizable.
     pub async fn scan(&self, range: KeyRange, rows_max: usize, bytes_max: usize) -> Result<Answer, Failure> {
+        self.scan_for(Origin::default(), range, rows_max, bytes_max).await
+    }
+
+    /// As [`Self::scan`], taking turns with other origins.
+    pub(crate) async fn scan_for(
+        &self,
+        origin: Origin,
+        range: KeyRange,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<Answer, Failure> {
         let page = |range, rows_max, bytes_max| {
-            self.execute(Op::Scan { range, rows_max, bytes_max }).map(|answer| match answer? {
+            self.execute_for(origin, Op::Scan { range, rows_max, bytes_max }).map(|answer| match answer? {
                 Answer::Rows { rows, next } => Ok((rows, next)),
                 _ => Err(Failure::NotNow("a scan got a reply of an unexpected type".into())),
             })
@@ -357,15 +382,15 @@ impl<E: Env> Router<E> {
 
     /// Tries one replica. If none of a shard's replicas leads or answers, the route may be older than all of them, so
     /// it is asked for again.
-    async fn attempt(&self, op: &Op, tries: u32, now: Instant, left: Duration) -> Next {
-        let Some((route, peer, address, heard)) = self.guess(op, tries, now) else {
+    async fn attempt(&self, op: &Op, tries: &mut Tries, now: Instant, left: Duration) -> Next {
+        let Some((route, peer, address, heard)) = self.guess(op, tries.count, now) else {
             self.refresh();
             return Next::Later("no route to the key's shard is known".into());
         };
         let must_ping = heard == Heard::LongAgo && !op.is_read();
         let left = if must_ping { Box::pin(self.ping(&address, left)).await } else { Some(left) };
         let next = match left {
-            Some(left) => self.try_peer(op, &route, peer, &address, now, left).await,
+            Some(left) => self.try_peer(op, &route, peer, &address, tries, left).await,
             None => Next::Later(self.no_answer(&route, peer.store)),
         };
         if heard != Heard::JustNow && matches!(next, Next::Done(_) | Next::Again(_)) {
@@ -385,7 +410,7 @@ impl<E: Env> Router<E> {
             self.pass_over_follower(route.shard.id, peer);
         }
         probe!(!route.shard.range.contains(op.key()), "a router knows no shard for a key and asks the one before it");
-        let all_tried = (tries as usize + 1).is_multiple_of(route.shard.peers.len());
+        let all_tried = (tries.count as usize + 1).is_multiple_of(route.shard.peers.len());
         let is_outside_range = !route.shard.range.contains(op.key());
         let has_failed = matches!(next, Next::Later(_) | Next::Unsure(_) | Next::Failed(Failure::Unknown(_)));
         if has_failed && (all_tried || is_outside_range) {
@@ -405,23 +430,38 @@ impl<E: Env> Router<E> {
         route: &ShardRoute,
         peer: Peer,
         address: &str,
-        now: Instant,
-        left: Duration,
+        tries: &mut Tries,
+        mut left: Duration,
     ) -> Next {
-        // A retried write would queue behind the original, so a try gets all the time while its store leads.
-        let timeout = if op.is_read() { self.read_timeout(left) } else { left };
-        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
-        let mut call = pin!(self.detours.call(address, Forwarded::Data(request), timeout));
-        let answer = if !successor::can_answer(op) {
-            call.await
-        } else if let Some(answer) = within(&self.env, SEARCH_AFTER, &mut call).await {
-            answer
-        } else {
-            match select(call, Box::pin(self.await_successor(op.key(), peer.store))).await {
-                Either::Left((answer, _)) => answer,
-                Either::Right(_) => Err(CallError::Lost),
+        let (mut now, mut pass) = (tries.last_try, None);
+        (tries.store, tries.queued) = (peer.store, Duration::ZERO);
+        if let Some(cost) = admission::cost(op) {
+            let began = self.env.now();
+            let admitted = Box::pin(self.admit((peer.store, op.is_read()), tries.origin, cost, left)).await;
+            now = self.env.now();
+            (tries.queued, left) = (now.since(began), left.saturating_sub(now.since(began)));
+            match admitted {
+                Ok(admitted) => pass = Some(admitted),
+                Err(why) => return Next::Failed(Failure::NotNow(why)),
             }
+        }
+        // A retried write would queue behind the original, so a try gets all the time while its store leads.
+        let patience = self.read_timeout(left);
+        let timeout = if op.is_read() && !tries.may_run_beside(op) { patience } else { left };
+        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone() };
+        let (mut beside, tries) = (None, &*tries);
+        let end = async {
+            let early = SEARCH_AFTER.min(patience);
+            self.env.sleep(early).await;
+            // A ping may have come before the request.
+            let (now, store) = (self.env.now(), peer.store);
+            let (overdue, until) = (now + (patience - early), now + (timeout - early));
+            beside = self.outlast(Try { op, route, store, address, tries, overdue, until }, pass).await;
         };
+        let answer = self.detours.call_until(address, Forwarded::Data(request), timeout, end).await;
+        if let Some(next) = beside {
+            return next;
+        }
         match answer {
             Ok(Response::Data(reply)) => self.take_reply(op, route.shard.id, peer, reply),
             Ok(_) => Next::Later(format!("{} sent a reply of an unexpected type", peer.store)),
@@ -429,7 +469,7 @@ impl<E: Env> Router<E> {
                 let mut state = lock(&self.state);
                 state.forget_leader_on(route, peer.store);
                 // It has waited for a connection that is neither opened nor refused, and the next try would too.
-                if self.env.now() >= now + timeout / 2 {
+                if self.env.now() >= now + patience / 2 {
                     state.distrust(peer.store, self.env.now());
                 }
                 Next::Later(format!("{} cannot be reached", peer.store))

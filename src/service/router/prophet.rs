@@ -73,7 +73,7 @@ impl<E: Env> ProphetClient<E> {
             if hops > HOPS {
                 break;
             }
-            match self.detours.call(&address, Forwarded::Prophet(request.clone()), PATIENCE).await {
+            match self.detours.call(&address, Forwarded::Prophet(request.clone()), self.rpc.patience(PATIENCE)).await {
                 Ok(Response::Prophet(ProphetReply::NotLeader(leader))) => {
                     why = format!("{address} does not lead Prophet");
                     candidates.retain(|candidate| Some(candidate) != leader.as_ref());

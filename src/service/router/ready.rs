@@ -92,7 +92,9 @@ impl<E: Env> Router<E> {
             keys.collect::<BTreeMap<_, _>>().into_values()
         };
         let reads = keys.chain([Vec::new()]).take(READS_MAX).map(|start| Box::pin(self.execute(first_read(start))));
-        let serves = within(&self.env, READ_PATIENCE, select_ok(reads)).await.is_some_and(|read| read.is_ok());
+        let serves = within(&self.env, self.rpc.patience(READ_PATIENCE), select_ok(reads))
+            .await
+            .is_some_and(|read| read.is_ok());
         let trouble = (!serves).then(|| NO_SERVICE.to_owned());
         Check { name: "shards", is_needed: true, trouble }
     }

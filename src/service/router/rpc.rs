@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    pin::pin,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -9,10 +10,11 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    env::{Channel, Env, LinkFailure, Network, Via, within},
+    env::{Channel, Env, LinkFailure, Network, Via},
     probe::probe,
     types::CallId,
     wire::{Body, Request, Response},
@@ -51,6 +53,8 @@ pub struct Rpc<E: Env> {
     local: mpsc::Sender<LocalCall>,
     pending: Arc<Mutex<Pending>>,
     next: Arc<AtomicU64>,
+    /// In microseconds.
+    longest_round_trip: Arc<AtomicU64>,
 }
 
 /// A call whose caller waits. When the caller stops waiting, a request that is still here is not sent any more: a
@@ -83,7 +87,8 @@ impl<E: Env> Drop for Waiting<'_, E> {
 impl<E: Env> Rpc<E> {
     /// `own_address` is this node's client address. Calls to it go to `local`.
     pub fn new(env: E, network: E::Network, own_address: String, local: mpsc::Sender<LocalCall>) -> Rpc<E> {
-        Rpc { env, network, own_address, local, pending: Arc::default(), next: Arc::new(AtomicU64::new(1)) }
+        let (pending, next) = (Arc::default(), Arc::new(AtomicU64::new(1)));
+        Rpc { env, network, own_address, local, pending, next, longest_round_trip: Arc::default() }
     }
 
     /// The node's own client address.
@@ -104,27 +109,45 @@ impl<E: Env> Rpc<E> {
         request: Request,
         patience: Duration,
     ) -> Result<Response, CallError> {
+        self.call_until(channel, address, request, async { self.env.sleep(patience).await }).await
+    }
+
+    /// As [`Self::call`], and waits until `end` resolves.
+    pub(super) async fn call_until(
+        &self,
+        channel: Channel,
+        address: &str,
+        request: Request,
+        end: impl Future<Output = ()>,
+    ) -> Result<Response, CallError> {
+        let end = pin!(end);
         if channel == Channel::Client && address == self.own_address {
-            return self.call_local(request, patience).await;
+            let (reply, replied) = oneshot::channel();
+            self.local.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
+            return match select(replied, end).await {
+                Either::Left((Ok(response), _)) => Ok(response),
+                _ => Err(CallError::Lost),
+            };
         }
         let call = CallId(self.next.fetch_add(1, Ordering::Relaxed));
         let (answer, answered) = oneshot::channel();
         self.lock().calls.insert(call, (channel, address.to_owned(), answer));
         let waiting = Waiting { rpc: self, channel, address, call };
         self.network.send(channel, address, Body::Request { call, request });
-        match within(&self.env, patience, answered).await {
-            Some(Ok(result)) => result,
-            Some(Err(_)) | None => Err(waiting.give_up()),
+        match select(answered, end).await {
+            Either::Left((Ok(result), _)) => result,
+            _ => Err(waiting.give_up()),
         }
     }
 
-    async fn call_local(&self, request: Request, patience: Duration) -> Result<Response, CallError> {
-        let (reply, replied) = oneshot::channel();
-        self.local.try_send(LocalCall { request, reply }).map_err(|_| CallError::NotSent)?;
-        match within(&self.env, patience, replied).await {
-            Some(Ok(response)) => Ok(response),
-            Some(Err(_)) | None => Err(CallError::Lost),
-        }
+    /// The time to wait for an answer that takes up to `usual` between near nodes. It may need two round trips.
+    pub(crate) fn patience(&self, usual: Duration) -> Duration {
+        usual + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed))
+    }
+
+    /// The typical round trip to the most distant peer was measured.
+    pub(super) fn set_longest_round_trip(&self, time: Duration) {
+        self.longest_round_trip.store(time.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// The addresses that this node cannot reach.

@@ -62,7 +62,7 @@ impl<E: Env> Router<E> {
     /// The part of `left` that remains for a write after a ping; `None` if the store at `address` does not answer. A
     /// cluster of an older version knows no ping.
     pub(super) async fn ping(&self, address: &str, left: Duration) -> Option<Duration> {
-        let (until, patience) = (self.env.now() + left, self.read_timeout(left / 2));
+        let (until, patience) = (self.env.now() + left, self.rpc.patience(self.read_timeout(left / 2)).min(left / 2));
         let is_possible = self.knows(ClusterVersion::REPORTS) && !self.rpc.is_own(address);
         let answers = !is_possible || self.detours.call(address, Forwarded::Ping, patience).await.is_ok();
         probe!(!answers, "a write is kept from a store that answers no ping");

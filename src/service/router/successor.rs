@@ -15,7 +15,7 @@ use crate::{
 /// A request that takes longer begins to look for another leader.
 pub(super) const SEARCH_AFTER: Duration = Duration::from_millis(300);
 /// It looks at the routes at this interval, and a node asks the replicas of a shard no more often.
-const INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 /// The time for a replica to name its leader.
 const TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -71,8 +71,9 @@ impl<E: Env> Router<E> {
         let peer = others[turn.checked_rem(others.len())?];
         let address = self.address_book().stores.get(&peer.store)?.client_address.clone();
         let op = Op::Txn(TxnOp::Look(vec![(Bytes::copy_from_slice(key), false)]).into());
-        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout: TIMEOUT, op };
-        let answer = self.detours.call(&address, Forwarded::Data(request), TIMEOUT).await.ok()?;
+        let timeout = self.rpc.patience(TIMEOUT);
+        let request = DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op };
+        let answer = self.detours.call(&address, Forwarded::Data(request), timeout).await.ok()?;
         let mut state = lock(&self.state);
         match answer {
             Response::Data(DataReply::Done(_)) => {

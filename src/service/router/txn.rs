@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::FutureExt;
 
-use super::{Router, lock};
+use super::{Origin, Router, lock};
 use crate::{
     client::Failure,
     env::Env,
@@ -30,15 +30,17 @@ impl<E: Env> Router<E> {
         retry_time: Duration,
         deadline: Instant,
     ) -> impl Future<Output = Result<(TxnAnswer, bool), Failure>> {
-        self.execute_within(Op::Txn(op.into()), Some(deadline), retry_time).map(|result| match result? {
-            (Answer::Txn(answer), may_be_done) => Ok((answer, may_be_done)),
-            _ => Err(unexpected()),
+        self.execute_within(Op::Txn(op.into()), Origin::default(), Some(deadline), retry_time).map(|result| {
+            match result? {
+                (Answer::Txn(answer), may_be_done) => Ok((answer, may_be_done)),
+                _ => Err(unexpected()),
+            }
         })
     }
 
     /// As [`Self::execute`], with the deadline of a transaction.
     pub(crate) async fn execute_until(&self, op: Op, deadline: Instant) -> Result<Answer, Failure> {
-        Ok(self.execute_within(op, Some(deadline), Duration::MAX).await?.0)
+        Ok(self.execute_within(op, Origin::default(), Some(deadline), Duration::MAX).await?.0)
     }
 
     /// The shard of `key`, as far as the routes are known.

@@ -12,6 +12,7 @@ use crate::api::{
     recovery::{Lost, Recovery},
     settings::{self, Settings},
     status::{Alive, Ready, Status, Version},
+    top::Top,
     txn::{Transacted, Transaction},
     users::{self, Role, Users},
     verify::{Verified, Verify},
@@ -303,6 +304,9 @@ fn commands(api: &mut Description) {
         )
         .answers::<Recovery>(200, "The result that a recovery would have.")
         .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route("GET /top", "top", "Shows the busiest users, addresses and keys, and the latest slow requests.")
+        .needs(Role::Admin)
+        .answers::<Top>(200, "The requests of all nodes that answer.");
     api.route("POST /verify", "verify", "Lets all stores read their data, and repair what is damaged.")
         .needs(Role::Admin)
         .takes(Verify::default())

@@ -8,7 +8,7 @@
 mod pieces;
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -19,6 +19,7 @@ use pieces::{KnownCuts, Pieces};
 
 use crate::{
     client::Failure,
+    config::Limits,
     env::{Backoff, Channel, Env},
     planted::{Bug, planted},
     probe::probe,
@@ -29,6 +30,10 @@ use crate::{
 
 /// The time for a store to name its pieces.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// The longest pause of writes, where `limits.cut-pause-max` is not set.
+const GROWN_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// It grows by this factor after a store that lives was too late. The stores rest after each pause, so few tries fit.
+const PAUSE_GROWTH: u32 = 4;
 /// The pause before a second try. It doubles up to a second.
 const RETRY_MIN: Duration = Duration::from_millis(30);
 const RETRY_MAX: Duration = Duration::from_secs(1);
@@ -38,13 +43,22 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct CutCoordinator<E: Env> {
     router: Router<E>,
     known: Arc<Mutex<KnownCuts>>,
-    /// `limits.cut-pause-max` of this node.
+    /// `limits.cut-pause-max` of this node, and the longest pause that a slow cluster may get.
+    pause_usual: Duration,
     pause_max: Duration,
 }
 
 impl<E: Env> CutCoordinator<E> {
-    pub fn new(router: Router<E>, pause_max: Duration) -> CutCoordinator<E> {
-        CutCoordinator { router, known: Arc::default(), pause_max }
+    pub fn new(router: Router<E>, limits: &Limits) -> CutCoordinator<E> {
+        let pause_max = if limits.cut_pause_grows { GROWN_PAUSE_MAX } else { limits.cut_pause_max };
+        CutCoordinator { router, known: Arc::default(), pause_usual: limits.cut_pause_max, pause_max }
+    }
+
+    /// The pause for a first try. A leader needs the request, and two round trips for the writes under way.
+    fn first_pause(&self) -> Duration {
+        let leaders: Vec<_> = self.router.known().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
+        let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
+        (self.pause_usual + 4 * round_trips.max().unwrap_or_default()).min(self.pause_max)
     }
 
     async fn step_store(&self, address: &str, cut: CutId, step: CutStep, patience: Duration) -> Option<CutReply> {
@@ -73,7 +87,8 @@ impl<E: Env> CutCoordinator<E> {
 
     /// The pieces that these stores name, and whether all have answered.
     async fn gather_pieces(&self, addresses: &[String], cut: CutId, step: CutStep) -> (Pieces, bool) {
-        let replies = self.step_stores(addresses, cut, step, PATIENCE + self.pause_max).await;
+        let replies =
+            self.step_stores(addresses, cut, step, self.router.rpc().patience(PATIENCE + self.pause_usual)).await;
         let have_all_answered = replies.iter().all(Option::is_some);
         (Pieces::new(addresses, replies), have_all_answered)
     }
@@ -88,15 +103,15 @@ impl<E: Env> CutCoordinator<E> {
         Box::pin(async move {
             self.router.demand_version(ClusterVersion::TRANSACTIONS)?;
             let deadline = self.router.env().now() + self.router.deadline();
-            let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+            let (mut backoff, mut pause) = (Backoff::new(RETRY_MIN, RETRY_MAX), self.first_pause());
             loop {
-                let why = match self.try_cut(needed, user, is_admin).await {
+                let why = match self.try_cut(needed, user, is_admin, &mut pause).await {
                     Ok(cut) => return Ok(cut),
                     Err(why) => why,
                 };
                 probe!("a cut lacks a piece and begins again");
                 let wait = self.router.rng().jitter(backoff.next_delay());
-                if self.router.env().now() + wait + self.pause_max >= deadline {
+                if self.router.env().now() + wait + pause >= deadline {
                     return Err(Failure::NotNow(format!("no moment of all shards was found in time: {why}")));
                 }
                 self.router.env().sleep(wait).await;
@@ -104,19 +119,30 @@ impl<E: Env> CutCoordinator<E> {
         })
     }
 
-    async fn try_cut(&self, needed: &KeyRange, user: &str, is_admin: bool) -> Result<CutId, String> {
+    /// Lengthens `pause` if it was too short.
+    async fn try_cut(
+        &self,
+        needed: &KeyRange,
+        user: &str,
+        is_admin: bool,
+        pause: &mut Duration,
+    ) -> Result<CutId, String> {
         let (cut, all) = (CutId::new(self.router.rng().id(), user), self.router.store_addresses());
-        let replies =
-            self.step_stores(&all, cut, CutStep::Pause(self.pause_max, is_admin), self.pause_max * 7 / 10).await;
+        let replies = self.step_stores(&all, cut, CutStep::Pause(*pause, is_admin), *pause * 7 / 10).await;
         if let Some(CutReply::Later(why)) = replies.iter().flatten().find(|reply| matches!(reply, CutReply::Later(_))) {
             self.send_step(all, cut, CutStep::End);
             return Err(why.clone());
         }
         let (paused, late) = paused_and_late(all, replies);
+        // A longer pause would not bring a store back that answers nothing.
+        let is_short = late.iter().any(|address| !self.router.is_silent_at(address));
         self.send_step(late, cut, CutStep::End);
         let (pieces, _) = self.gather_pieces(&paused, cut, CutStep::Resume).await;
         if !pieces.cover(needed) {
             self.send_step(paused, cut, CutStep::End);
+            if is_short {
+                *pause = (*pause * PAUSE_GROWTH).min(self.pause_max);
+            }
             return Err("a shard has no leader, or it or its store needs more than limits.cut-pause-max".into());
         }
         lock(&self.known).insert(cut, pieces, self.router.env().now());
@@ -125,7 +151,9 @@ impl<E: Env> CutCoordinator<E> {
 
     /// Whether no store that answers has the cut.
     pub async fn is_over(&self, cut: CutId) -> bool {
-        let replies = self.step_stores(&self.router.store_addresses(), cut, CutStep::Pieces, PATIENCE).await;
+        let replies = self
+            .step_stores(&self.router.store_addresses(), cut, CutStep::Pieces, self.router.rpc().patience(PATIENCE))
+            .await;
         replies.iter().flatten().all(|reply| matches!(reply, CutReply::Over))
     }
 

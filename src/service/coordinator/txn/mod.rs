@@ -192,7 +192,7 @@ impl<E: Env> TxnCoordinator<E> {
     ) -> Result<Option<Ran>, Failure> {
         own.may_be_decided = true;
         let commit = TxnOp::Commit(own.holder.clone(), program, held);
-        let answer = self.router.ask_shard_briefly(commit, SHARD_TIMEOUT, deadline).await;
+        let answer = self.router.ask_shard_briefly(commit, self.router.rpc().patience(SHARD_TIMEOUT), deadline).await;
         own.may_be_decided = matches!(answer, Err(Failure::Unknown(_)));
         probe!(own.may_be_decided, "the answer to a commit in one command is lost");
         if matches!(answer, Err(Failure::NotNow(_))) && self.router.env().now() < deadline {
@@ -248,7 +248,12 @@ impl<E: Env> TxnCoordinator<E> {
             return false;
         }
         // Boxed here and below, so that a task in a queue is small.
-        let question = self.router.rpc().call(Channel::Client, &address, Request::Works(id), COORDINATOR_PATIENCE);
+        let question = self.router.rpc().call(
+            Channel::Client,
+            &address,
+            Request::Works(id),
+            self.router.rpc().patience(COORDINATOR_PATIENCE),
+        );
         let answer = Box::pin(question).await;
         lock(&self.overdue).note_question(id.store, answer.is_ok(), self.router.env().now());
         answer == Ok(Response::Works(true))

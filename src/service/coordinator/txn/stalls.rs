@@ -65,10 +65,16 @@ impl<E: Env> Stalls<E> {
         let env = self.router.env();
         loop {
             env.sleep(CHECK_AFTER).await;
-            if within(env, SHARD_TIMEOUT, Box::pin(self.reach_leader(key, deadline))).await.is_none() {
+            if within(env, self.router.rpc().patience(SHARD_TIMEOUT), Box::pin(self.reach_leader(key, deadline)))
+                .await
+                .is_none()
+            {
                 return self.note_down(key);
             }
-            if within(env, LOCK_TIMEOUT, Box::pin(self.wait_for_key(key, deadline))).await.is_none() {
+            if within(env, self.router.rpc().patience(LOCK_TIMEOUT), Box::pin(self.wait_for_key(key, deadline)))
+                .await
+                .is_none()
+            {
                 return;
             }
         }

@@ -1,4 +1,4 @@
-// The console. `events` sends what has changed: `status`, `shards`, `stores` and `operators`, each as in the API, and the
+// The console. `events` sends what has changed: `status`, `shards`, `stores`, `operators` and `top`, as in the API, and the
 // `sizes` of the shards. It sends the `traffic` of all nodes every second or two.
 const OPERATORS_SHOWN = 12;
 const ANSWER_WITHIN_MS = 4000;
@@ -80,6 +80,7 @@ function listen() {
     shards: answer => { shards = sortShards(answer); showShards(); },
     sizes: answer => { sizes = answer; showList(); },
     operators: showOperators,
+    top: showTop,
     traffic: nodes => { expectEvent(); showTraffic(nodes); },
   };
   for (const [name, update] of Object.entries(show)) {

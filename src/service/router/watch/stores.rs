@@ -87,7 +87,11 @@ impl<E: Env> Router<E> {
     ) -> Option<Vec<Polled>> {
         let address = lock(&self.address_book).stores.get(&store)?.client_address.clone();
         let poll = Poll { spans: spans.clone(), wait, bytes_max: PAGE_BYTES.get() as u32, asks_followers };
-        match self.detours.call(&address, Forwarded::Poll(Box::new(poll)), wait + self.tick + PATIENCE).await {
+        match self
+            .detours
+            .call(&address, Forwarded::Poll(Box::new(poll)), wait + self.tick + self.rpc.patience(PATIENCE))
+            .await
+        {
             Ok(Response::Polled(Ok(mut parts))) => {
                 let is_part = |part: &Polled| {
                     let is_empty = !part.range.end.is_empty() && part.range.end <= part.range.start;

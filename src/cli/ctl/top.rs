@@ -1,0 +1,69 @@
+//! `ctl top`: who makes the load. A terminal shows it anew until Ctrl-C; a pipe gets it once.
+
+use std::{
+    io::{IsTerminal, stdout},
+    time::Duration,
+};
+
+use indicatif::BinaryBytes;
+
+use super::{End, ask, print_answer, show::table};
+use crate::{
+    api::top::{Busy, SlowRequest, Top},
+    cli::out,
+    env::Env,
+    text::printable,
+};
+
+const REFRESH_EVERY: Duration = Duration::from_secs(2);
+/// Moves the cursor to the top, and clears the screen.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+/// Slow requests that are shown as text.
+const SLOW_SHOWN: usize = 5;
+
+pub(super) async fn top<E: Env>(env: &E, nodes: &[String], once: bool) -> End {
+    let goes_on = !once && !out::is_json() && stdout().is_terminal();
+    loop {
+        let answer = ask(env, nodes, "GET", "/top", &[]).await;
+        let end = print_answer(answer, |top| format!("{}{}", if goes_on { CLEAR } else { "" }, text(&top)).into());
+        if !goes_on || end != End::Done {
+            return end;
+        }
+        env.sleep(REFRESH_EVERY).await;
+    }
+}
+
+fn text(top: &Top) -> String {
+    let lists = [("user", &top.users), ("address", &top.addresses), ("key", &top.keys)];
+    let mut parts: Vec<_> =
+        lists.iter().filter(|(_, all)| !all.is_empty()).map(|(title, all)| busy(title, all)).collect();
+    if parts.is_empty() {
+        parts.push("no client has sent a request in the last 10 seconds".into());
+    }
+    if !top.slow_requests.is_empty() {
+        parts.push(slow(&top.slow_requests));
+    }
+    if !top.missing_nodes.is_empty() {
+        parts.push(format!("the requests to {} are not counted", printable(&top.missing_nodes.join(", "))));
+    }
+    parts.join("\n")
+}
+
+fn busy(title: &str, all: &[Busy]) -> String {
+    let mut table = table(&[title, "requests/s", "bytes/s"]);
+    for Busy { name, requests_per_second, bytes_per_second } in all {
+        let bytes = BinaryBytes(*bytes_per_second as u64);
+        table.add_row([printable(name).to_string(), format!("{requests_per_second:.1}"), bytes.to_string()]);
+    }
+    table.to_string()
+}
+
+fn slow(all: &[SlowRequest]) -> String {
+    let mut table = table(&["slow request", "from", "node", "took", "where the time went"]);
+    for SlowRequest { node, took_ms, kind, outcome, user, address, key, spent, .. } in all.iter().take(SLOW_SHOWN) {
+        let (request, from) = (format!("{kind} {key}"), format!("{user} {address}"));
+        let cells = [&request, from.trim(), node, &format!("{took_ms} ms, {outcome}"), spent];
+        table.add_row(cells.map(|cell| printable(cell).to_string()));
+    }
+    table.to_string()
+}

@@ -1,0 +1,138 @@
+//! Measures each request: for the metrics, for `ctl top`, and for the list of slow ones.
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Caller, Front};
+use crate::{
+    client::Failure,
+    env::Env,
+    router::Origin,
+    types::Instant,
+    wire::{Answer, Exported, Op, SlowRequest},
+};
+
+/// The first key of a request, and the bytes of its keys and values.
+#[derive(Default)]
+pub(super) struct Subject(pub Bytes, pub usize);
+
+impl Subject {
+    pub fn of(op: &Op) -> Subject {
+        let key = match op {
+            Op::Read(read) => read.key.clone(),
+            Op::Write(write) => write.key.clone(),
+            _ => Bytes::copy_from_slice(op.key()),
+        };
+        Subject(key, op.bytes())
+    }
+}
+
+/// The bytes of keys and values in `answer`.
+pub(super) fn answer_bytes(answer: &Answer) -> usize {
+    match answer {
+        Answer::Found(Some(found), _) => found.value.len(),
+        Answer::Rows { rows, .. } | Answer::Exported(Exported { rows, .. }) => {
+            rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+        }
+        _ => 0,
+    }
+}
+
+/// Measures a request until it is dropped: that may happen early, because the client has gone.
+struct Timed<'a, E: Env> {
+    front: &'a Front<E>,
+    kind: &'static str,
+    subject: Subject,
+    began: Instant,
+    outcome: &'static str,
+}
+
+impl<E: Env> Timed<'_, E> {
+    fn end<T>(mut self, result: &Result<T, Failure>, bytes: fn(&T) -> usize) {
+        self.subject.1 += result.as_ref().map_or(0, bytes);
+        self.outcome = match result {
+            Ok(_) => "done",
+            Err(Failure::Invalid(_)) => "invalid",
+            Err(Failure::Unauthenticated(_) | Failure::Denied(_)) => "denied",
+            Err(Failure::NotNow(_)) => "refused",
+            Err(Failure::Unknown(_)) => "unknown",
+        };
+    }
+
+    #[cold]
+    fn keep_as_slow(&self, now: Instant) {
+        let (front, took, key) = (self.front, now.since(self.began), &self.subject.0);
+        front.metrics.usage.add_slow(SlowRequest {
+            id: 0,
+            began: front.env.unix_time().saturating_sub(took),
+            took,
+            kind: self.kind.into(),
+            outcome: self.outcome.into(),
+            user: front.user().into(),
+            address: front.client_address().into(),
+            key: key.clone(),
+            tries: front.router.slow_tries(key, self.began),
+        });
+    }
+}
+
+impl<E: Env> Drop for Timed<'_, E> {
+    fn drop(&mut self) {
+        let (front, Subject(key, bytes)) = (self.front, &self.subject);
+        let now = front.env.now();
+        front.metrics.request(self.kind, self.outcome, now.since(self.began));
+        front.metrics.usage.count(
+            now,
+            [front.user().as_bytes(), front.client_address().as_bytes(), key],
+            *bytes as u64,
+        );
+        if now.since(self.began) >= front.limits.slow_request {
+            self.keep_as_slow(now);
+        }
+    }
+}
+
+impl<E: Env> Front<E> {
+    /// Measures a request of this kind.
+    pub fn measured<T>(
+        &self,
+        kind: &'static str,
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        self.measured_on(kind, Subject::default(), |_| 0, request)
+    }
+
+    /// As [`Self::measured`], for a request with keys. `bytes` gives those of its answer.
+    pub(super) fn measured_on<T>(
+        &self,
+        kind: &'static str,
+        subject: Subject,
+        bytes: fn(&T) -> usize,
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        let timed = Timed { front: self, kind, subject, began: self.env.now(), outcome: "abandoned" };
+        // An `async fn` would have space for the request twice.
+        request.inspect(move |result| timed.end(result, bytes))
+    }
+
+    /// The name of the user; empty where there is none.
+    pub(crate) fn user(&self) -> &str {
+        if let Caller::User(user) = &self.caller { &user.name } else { "" }
+    }
+
+    /// Users take turns, and without users addresses do.
+    pub(super) fn origin(&self) -> Origin {
+        let name = if self.user().is_empty() { self.client_address() } else { self.user() };
+        Origin(xxh3_64(name.as_bytes()))
+    }
+
+    /// The latest slow requests of this node, the latest first.
+    pub(crate) fn slow_requests(&self) -> Vec<SlowRequest> {
+        self.metrics.usage.slow()
+    }
+
+    pub(crate) fn forget_slow_requests(&self) {
+        self.metrics.usage.forget_slow();
+    }
+}

@@ -1,0 +1,88 @@
+//! `GET /top`: who makes the load, over all nodes.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+use axum::{http::StatusCode, response::Response};
+use bytes::Bytes;
+
+use super::{answers::json, authorized::Authorized};
+use crate::{
+    api::top::{Busy, SlowRequest, Top},
+    env::Env,
+    front::Front,
+    text::printable,
+    types::StoreId,
+    wire::{self, SlowTries},
+};
+
+/// Names in a list for each of its two orders, and slow requests.
+const NAMES_SHOWN: usize = 10;
+const SLOW_SHOWN: usize = 20;
+/// A rate is taken over at least this time.
+const WINDOW_MIN: Duration = Duration::from_secs(1);
+
+pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    json(StatusCode::OK, &collect(&front).await)
+}
+
+pub(super) async fn collect<E: Env>(front: &Front<E>) -> Top {
+    let tops = front.health.tops().await;
+    let names: BTreeMap<_, _> = tops.iter().map(|(info, _)| (info.id, info.name.clone())).collect();
+    let (mut all, mut rates) = (Top::default(), <[BTreeMap<Bytes, (f64, f64)>; 3]>::default());
+    for (info, top) in tops {
+        let Some(wire::Top { window, busiest, slow }) = top else {
+            all.missing_nodes.push(info.name);
+            continue;
+        };
+        let seconds = window.max(WINDOW_MIN).as_secs_f64();
+        for (rates, busiest) in rates.iter_mut().zip(busiest) {
+            for wire::Busy { name, requests, bytes } in busiest {
+                let rate = rates.entry(name).or_default();
+                *rate = (rate.0 + requests as f64 / seconds, rate.1 + bytes as f64 / seconds);
+            }
+        }
+        all.slow_requests.extend(slow.into_iter().map(|slow| slow_request(&info.name, slow, &names)));
+    }
+    all.slow_requests.sort_by_key(|slow| Reverse(slow.began_ms));
+    all.slow_requests.truncate(SLOW_SHOWN);
+    [all.users, all.addresses, all.keys] = rates.map(busiest);
+    all
+}
+
+fn busiest(rates: BTreeMap<Bytes, (f64, f64)>) -> Vec<Busy> {
+    let mut all = Vec::from_iter(rates);
+    all.sort_by(|(_, a), (_, b)| b.1.total_cmp(&a.1));
+    let mut by_bytes = Vec::from_iter(all.into_iter().enumerate());
+    by_bytes.sort_by(|(_, (_, a)), (_, (_, b))| b.0.total_cmp(&a.0));
+    let shown = by_bytes.into_iter().enumerate().filter(|(place, (other, _))| *place.min(other) < NAMES_SHOWN);
+    let busy = |(_, (_, (name, (requests, bytes)))): (_, (_, (Bytes, (f64, f64))))| Busy {
+        name: text(&name),
+        requests_per_second: (requests * 10.0).round() / 10.0,
+        bytes_per_second: bytes.round(),
+    };
+    shown.map(busy).collect()
+}
+
+fn text(name: &[u8]) -> String {
+    let part = |chunk: std::str::Utf8Chunk| format!("{}{}", printable(chunk.valid()), chunk.invalid().escape_ascii());
+    name.utf8_chunks().map(part).collect()
+}
+
+fn slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
+    let wire::SlowRequest { began, took, kind, outcome, user, address, key, tries, .. } = slow;
+    let (began_ms, took_ms) = (began.as_millis() as u64, took.as_millis() as u64);
+    let spent = tries.map_or_else(|| "in several steps, or waiting for other keys".into(), |tries| spent(tries, names));
+    SlowRequest { node: node.into(), began_ms, took_ms, kind, outcome, user, address, key: text(&key), spent }
+}
+
+fn spent(tries: SlowTries, names: &BTreeMap<StoreId, String>) -> String {
+    let SlowTries { queued, earlier: (count, before), why, last: (store, waited) } = tries;
+    let store = names.get(&store).map_or("a store", String::as_str);
+    let parts = [
+        (before, format!("in {count} earlier tries ({why})")),
+        (queued, "behind other costly requests".into()),
+        (waited, format!("waiting for {store}")),
+    ];
+    let parts = parts.iter().filter(|(time, _)| time.as_millis() > 0);
+    parts.map(|(time, what)| format!("{} ms {what}", time.as_millis())).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,123 @@
+//! `CLIENT LIST` and `SLOWLOG`, which show administrators the connections and the slow requests of this node.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+
+use super::{
+    name::Name,
+    parse::{SYNTAX, word_of},
+    resp::Reply,
+};
+use crate::{
+    env::Env,
+    front::Front,
+    router::lock,
+    types::Instant,
+    wire::{SlowRequest, number},
+};
+
+/// Entries of `SLOWLOG GET` without a count.
+const SLOWLOG_COUNT: usize = 10;
+/// Bytes of a client's name that are listed.
+const NAME_BYTES_SHOWN: usize = 128;
+
+/// A connection, as of its last requests.
+pub(super) struct Listed {
+    pub address: String,
+    pub began: Instant,
+    pub active: Instant,
+    pub name: Bytes,
+    pub user: String,
+    pub protocol: u8,
+    pub command: Option<Name>,
+    pub commands: u64,
+}
+
+/// The open connections by id. Each has a lock of its own, so that they do not wait for each other.
+#[derive(Default)]
+pub(super) struct Connections(Mutex<BTreeMap<u64, Arc<Mutex<Listed>>>>);
+
+impl Connections {
+    pub fn add(&self, id: u64, address: &str, now: Instant) -> Arc<Mutex<Listed>> {
+        let (address, name, user) = (address.into(), Bytes::new(), String::new());
+        let new = Listed { address, began: now, active: now, name, user, protocol: 2, command: None, commands: 0 };
+        lock(&self.0).entry(id).or_insert(Arc::new(Mutex::new(new))).clone()
+    }
+
+    pub fn remove(&self, id: u64) {
+        lock(&self.0).remove(&id);
+    }
+
+    /// `CLIENT LIST [TYPE type] [ID id ...]`.
+    pub fn list(&self, args: &[Bytes], now: Instant) -> Reply {
+        let ids = match args {
+            [] => None,
+            [option, kind] if word_of(option) == "TYPE" => match &word_of(kind)[..] {
+                "NORMAL" => None,
+                "MASTER" | "REPLICA" | "SLAVE" | "PUBSUB" => Some(Vec::new()),
+                _ => return Reply::Error("ERR Unknown client type".into()),
+            },
+            [option, ids @ ..] if word_of(option) == "ID" && !ids.is_empty() => {
+                let ids = ids.iter().map(|id| u64::try_from(number(id)?).ok()).collect::<Option<Vec<_>>>();
+                let Some(mut ids) = ids else { return Reply::Error("ERR Invalid client ID".into()) };
+                ids.sort_unstable();
+                Some(ids)
+            }
+            _ => return Reply::Error(SYNTAX.into()),
+        };
+        let all = lock(&self.0);
+        let wanted = all.iter().filter(|(id, _)| ids.as_ref().is_none_or(|ids| ids.binary_search(id).is_ok()));
+        Reply::text(wanted.map(|(id, listed)| lock(listed).line(*id, now)).collect::<String>())
+    }
+}
+
+impl Listed {
+    fn line(&self, id: u64, now: Instant) -> String {
+        let Listed { protocol, commands, .. } = self;
+        let (age, idle) = (now.since(self.began).as_secs(), now.since(self.active).as_secs());
+        let command = self.command.filter(|name| *name != Name::Unknown);
+        let command = command.map_or("NULL".into(), |name| name.to_string().to_lowercase());
+        let name = word(&self.name[..self.name.len().min(NAME_BYTES_SHOWN)]);
+        let user = if self.user.is_empty() { "default".into() } else { word(self.user.as_bytes()) };
+        format!(
+            "id={id} addr={} name={name} age={age} idle={idle} flags=N db=0 cmd={command} user={user} resp={protocol} \
+             tot-cmds={commands}\n",
+            with_port(&self.address)
+        )
+    }
+}
+
+/// Clients split a line at spaces, and a field at its equals sign.
+fn word(text: &[u8]) -> String {
+    text.escape_ascii().to_string().replace(' ', "\\x20").replace('=', "\\x3d")
+}
+
+/// Clients expect a port, and the node does not keep it.
+fn with_port(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]:0") } else { format!("{host}:0") }
+}
+
+/// `SLOWLOG GET [count]`, `LEN` or `RESET`.
+pub(super) fn slowlog<E: Env>(args: &[Bytes], front: &Front<E>) -> Reply {
+    let count = match (&word_of(&args[0])[..], args.get(1).map(|count| number(count))) {
+        ("LEN", _) => return Reply::Number(front.slow_requests().len() as i64),
+        ("RESET", _) => {
+            front.audit(&"forget the slow requests");
+            front.forget_slow_requests();
+            return Reply::OK;
+        }
+        (_, None) => SLOWLOG_COUNT,
+        (_, Some(Some(count @ -1..))) => usize::try_from(count).unwrap_or(usize::MAX),
+        _ => return Reply::Error("ERR count should be greater than or equal to -1".into()),
+    };
+    let entry = |SlowRequest { id, began, took, kind, user, address, key, .. }| {
+        let numbers = [id, began.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
+        let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
+        Reply::List(numbers.into_iter().chain([request, Reply::text(with_port(&address)), Reply::text(user)]).collect())
+    };
+    Reply::List(front.slow_requests().into_iter().take(count).map(entry).collect())
+}

@@ -1,0 +1,89 @@
+//! A try whose answer is late. It goes on, since the store may only be distant or busy. But it ends as soon as another
+//! replica has done the work, or is the only one that can.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::{BoxFuture, Either, select};
+
+use super::{
+    Next, Router,
+    admission::Pass,
+    slow::Tries,
+    successor::{self, INTERVAL, SEARCH_AFTER},
+};
+use crate::{
+    env::Env,
+    planted::{Bug, planted},
+    probe::probe,
+    types::{Instant, ShardRoute, StoreId},
+    wire::Op,
+};
+
+/// The tries of a read that wait at once. A further one is given up when it is late.
+const BESIDE_MAX: u8 = 3;
+
+/// A try under way.
+pub(super) struct Try<'a> {
+    pub op: &'a Op,
+    pub route: &'a ShardRoute,
+    pub store: StoreId,
+    pub address: &'a str,
+    pub tries: &'a Tries,
+    /// The times at which a read is tried elsewhere too, and at which this try ends.
+    pub overdue: Instant,
+    pub until: Instant,
+}
+
+impl Tries {
+    /// Whether the next tries of `op` may run beside this one.
+    pub(super) fn may_run_beside(&self, op: &Op) -> bool {
+        if planted(Bug::EndLateReads) {
+            return false;
+        }
+        op.is_read() && self.beside < BESIDE_MAX
+    }
+}
+
+impl<E: Env> Router<E> {
+    /// Resolves when the try is to end, with the result of the tries beside it if there is one.
+    pub(super) fn outlast<'a>(&'a self, late: Try<'a>, pass: Option<Pass>) -> BoxFuture<'a, Option<Next>> {
+        Box::pin(async move {
+            let Try { op, route, store, address, tries, overdue, until } = late;
+            let by_time = async {
+                self.env.sleep(overdue.since(self.env.now())).await;
+                // It may wait for a lock or a dead store, and the requests behind it need not.
+                drop(pass);
+                if !tries.may_run_beside(op) || self.env.now() >= until {
+                    self.env.sleep(until.since(self.env.now())).await;
+                    return None;
+                }
+                probe!("a read is tried again beside a try that is late");
+                // Other requests must not lose the route to a leader that is only slow.
+                let why = if self.has_answered(store, tries.last_try + SEARCH_AFTER) {
+                    format!("{store} answers late")
+                } else {
+                    self.detours.begin_search(address);
+                    self.no_answer(route, store)
+                };
+                let mut beside = tries.beside(why);
+                Some(Next::Beside(self.try_until_done(op, until, Duration::MAX, &mut beside).await))
+            };
+            let by_successor = async {
+                // An old leader that lives still answers, and only it can tell the outcome of a plain write.
+                while !successor::can_answer(op) && !self.is_silent(store) {
+                    self.env.sleep(INTERVAL).await;
+                }
+                self.await_successor(op.key(), store).await;
+                probe!(!successor::can_answer(op), "a request leaves a silent leader that was replaced");
+            };
+            // The pages of an export are only on the store with its view.
+            if op.holder().is_some() {
+                return by_time.await;
+            }
+            match select(pin!(by_time), pin!(by_successor)).await {
+                Either::Left((beside, _)) => beside,
+                Either::Right(_) => None,
+            }
+        })
+    }
+}

@@ -1,0 +1,54 @@
+//! Slow nodes, the places of leaders, and the origin of the load, on real processes.
+
+use serde_json::Value;
+
+use crate::{
+    members::three_with,
+    support::{Folder, Node, asked, ctl, done, single, within},
+};
+
+/// The names of the nodes that lead a shard.
+fn leaders(node: &Node) -> Vec<String> {
+    let stores = asked(node, "/stores");
+    let leading = stores["stores"].as_array().unwrap().iter().filter(|store| store["leader-count"] != 0);
+    leading.map(|store| store["name"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn an_administrator_keeps_leaders_off_nodes() {
+    let folder = Folder::new();
+    let nodes = three_with(&folder, "");
+    within("the cluster is healthy", || ctl(&nodes[0], &["status"]).0 == 0);
+    let stores = asked(&nodes[0], "/stores");
+    let names: Vec<_> = stores["stores"].as_array().unwrap().iter().map(|store| &store["name"]).collect();
+    for (avoided, left) in [([0, 1], 2), ([0, 2], 1)] {
+        done(
+            &nodes[0],
+            &["config", "set", "avoid-leaders", &format!("[{}, {}]", names[avoided[0]], names[avoided[1]])],
+        );
+        within("only the third node leads", || leaders(&nodes[0]) == [names[left].as_str().unwrap()]);
+    }
+    done(&nodes[0], &["config", "set", "avoid-leaders", r#"["misspelt"]"#]);
+    let (code, said, _) = ctl(&nodes[0], &["status"]);
+    assert!(code == 0 && said.contains("\"misspelt\", which is no node"), "{said}");
+}
+
+#[test]
+fn top_names_the_busiest_key_as_text() {
+    let folder = Folder::new();
+    let node = single(&folder, "[limits]\nslow-request = \"1ms\"\n");
+    within("a key is written", || node.request("PUT", "/kv/hot%1B%FF", &[b'x'; 4 << 20]).status == 200);
+    (0..30).for_each(|_| assert_eq!(node.request("GET", "/kv/often", b"").status, 404));
+    let top: Value = asked(&node, "/top");
+    assert_eq!(top["keys"][0]["name"], "often", "{top}");
+    let long = &top["keys"][1];
+    assert!(
+        long["name"].as_str().unwrap().ends_with("\\xff") && long["bytes-per-second"].as_f64() > Some(1e5),
+        "{top}"
+    );
+    assert_eq!(top["addresses"].as_array().unwrap().len(), 1, "{top}");
+    assert!(top["slow-requests"].as_array().unwrap().iter().any(|slow| slow["kind"] == "set"), "{top}");
+    let (code, said, _) = ctl(&node, &["top"]);
+    assert!(code == 0 && said.contains("often") && said.contains("hot") && !said.contains('\x1b'), "{said}");
+}
