@@ -487,6 +487,10 @@ impl Knobs {
 
     /// `[limits] cut-pause-max`. Half of it must be enough for two commits, as an administrator would choose it.
     fn cut_pause_max(&self) -> Duration {
+        if self.lasting_fault.is_some() {
+            // The key is not set then, and this is the longest pause of the default.
+            return millis(1000);
+        }
         let commit = self.latency_max() * 2 + self.sync_max() * 4;
         (commit * pick(&mut seeded_rng(self.seed, "cut-pause-max"), &[4, 8])).clamp(millis(50), millis(1000))
     }

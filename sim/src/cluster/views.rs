@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// All paths that [`look`] judges.
-pub const PATHS: [&str; 19] = [
+pub const PATHS: [&str; 20] = [
     "/status",
     "/shards",
     "/shards?local=true",
@@ -31,6 +31,7 @@ pub const PATHS: [&str; 19] = [
     "/explain",
     "/config",
     "/users",
+    "/top",
     "/metrics",
     "/health",
     "/ready",
@@ -63,6 +64,16 @@ pub fn elements(list: &Value) -> &[Value] {
 
 fn number(value: &Value) -> Result<u64, String> {
     value.as_u64().ok_or_else(|| format!("{value} is no number"))
+}
+
+/// The lists of `/top` are short and in order, and their names are text.
+fn top(view: &Value) -> Judged {
+    ["users", "addresses", "keys"].into_iter().try_for_each(|list| {
+        let all = view[list].as_array().ok_or(format!("it has no {list}"))?;
+        let is_text = |busy: &Value| busy["name"].as_str().is_some_and(|name| !name.contains(char::is_control));
+        let rates = all.iter().rev().map(|busy| busy["requests-per-second"].as_f64());
+        demand(all.len() <= 20 && all.iter().all(is_text) && rates.is_sorted(), "a list is long, unsorted or no text")
+    })
 }
 
 /// Asks `node` for one of [`PATHS`], and judges the answer.
@@ -119,6 +130,7 @@ impl Look<'_> {
             ("/explain", _) => demand(!elements(&view["explanation"]).is_empty(), "nothing is explained"),
             ("/config", _) => self.world.truth().settings.judge_shown(&text, self.began),
             ("/users", _) => self.users(&view),
+            ("/top", _) => top(&view),
             ("/metrics", _) => metrics(&text),
             ("/version", _) => demand(view["wire"] == matrixkv::wire::VERSION, "it is another version"),
             ("/openapi.json", _) => demand(view["paths"]["/openapi.json"].is_object(), "it does not describe itself"),

@@ -24,7 +24,7 @@ const REPLICAS: &str = "max-replicas";
 
 /// Each setting with its section, valid values as `GET /config` shows them, and values that are not valid. Any valid
 /// values fit together, and none of them stops repairs.
-const SETTINGS: [(&str, &[&str], &[&str]); 14] = [
+const SETTINGS: [(&str, &[&str], &[&str]); 16] = [
     ("prophet.replication.max-replicas", &["1", "2", "3", "3", "4", "4", "5", "5"], &["0", "10", "three", ""]),
     (
         "prophet.replication.location-labels",
@@ -43,10 +43,12 @@ const SETTINGS: [(&str, &[&str], &[&str]); 14] = [
     ("shard-capacity", &["512B", "2KB", "8KB", "1GB"], &["15", "1,5GB", "1XB"]),
     ("prophet.schedule.merge-after", &["0s", "1s", "2s", "1h"], &["-1s", "soon"]),
     ("prophet.schedule.split-load", &["0", "10", "3000"], &["-1", "much"]),
+    ("prophet.schedule.avoid-leaders", &["[]", r#"["node0"]"#, r#"["node1", "node2"]"#], &["node0", "[1]"]),
+    ("prophet.schedule.prefer-leaders", &["[]", r#"[["zone", "z0"]]"#, r#"[["zone", "z1"]]"#], &["z0", r#"["z0"]"#]),
 ];
 
 /// The last settings of the list, which a cluster with older builds refuses.
-const NEWER: usize = 2;
+const NEWER: usize = 4;
 
 /// Keys that name no setting of the cluster.
 const NO_SETTINGS: [&str; 4] = ["max-replica", "tick-interval", "raft.max-replicas", ""];

@@ -59,7 +59,7 @@ impl Knobs {
              [prophet.schedule]\nmax-container-down-time = {store_down}\n{borders}\
              [prophet.replication]\nmax-replicas = {replicas}\nlocation-labels = {names}\ninitial-split-keys = {splits}\n\
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
-             journal-bytes-max = {journal}\ncut-pause-max = {pause}\n\
+             journal-bytes-max = {journal}\n{pause}\
              disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}{scrub}",
             borders = self.border_keys(),
             history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
@@ -98,7 +98,10 @@ impl Knobs {
             // JSON's escapes are valid in TOML.
             splits = serde_json::json!(self.split_keys()),
             deadline = ms(self.request_deadline),
-            pause = ms(self.cut_pause_max()),
+            pause = match self.lasting_fault {
+                Some(_) => String::new(),
+                None => format!("cut-pause-max = {}\n", ms(self.cut_pause_max())),
+            },
             journal = self.journal_bytes_max,
             slack = self.file_slack_max,
             stall = ms(self.disk_stall_max),

@@ -10,6 +10,7 @@ use crate::{show, span};
 /// Limits that keep a run short, and its times within the simulated clock.
 const SPAN_MAX: Duration = Duration::from_secs(60);
 const SLOWDOWN_MAX: u32 = 1_000_000;
+const CLIENTS_MAX: usize = 1000;
 const TRANSFER_SECONDS_MAX: u64 = 3600;
 
 /// A fault of one node, or of its disk or link.
@@ -38,6 +39,19 @@ pub enum LastingFault {
         /// Its turns take so many times as long as on a server's core.
         slowdown: u32,
     },
+    /// All nodes are equally far from each other.
+    AllDistant {
+        /// The time that each round trip takes longer.
+        #[serde(with = "span")]
+        round_trip: Duration,
+    },
+    /// A leader neither runs nor closes its connections.
+    FrozenNode,
+    /// Clients list all keys again and again, on machines with slow CPUs.
+    GreedyScans {
+        /// How many.
+        clients: usize,
+    },
     /// A node misses writes, and returns behind a narrow link.
     NarrowLink {
         /// The bandwidth of the link.
@@ -64,9 +78,14 @@ pub enum LastingFault {
 
 impl LastingFault {
     fn draw(seed: u64) -> Self {
+        if seeded_rng(seed, "lasting kind").chance(0.25) { Self::draw_of_disk(seed) } else { Self::draw_slow(seed) }
+    }
+
+    /// One of those that make a node, a link or all requests slow.
+    pub(crate) fn draw_slow(seed: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting fault");
         let kilobytes = |kilobytes: u64| NonZeroU64::new(kilobytes * 1000).expect("it is not zero");
-        match rng.below(7) {
+        match rng.below(8) {
             0 => LastingFault::DistantNode { round_trip: millis(pick(rng, &[2, 200, 600, 600])) },
             1 => LastingFault::NarrowDisk { bytes_per_second: kilobytes(pick(rng, &[30, 100, 10_000])) },
             2 => LastingFault::StarvedNode { waits: millis(pick(rng, &[5, 90, 450])) },
@@ -74,8 +93,9 @@ impl LastingFault {
                 bytes_per_second: kilobytes(pick(rng, &[500, 1250, 12_500])),
                 missed_bytes: pick(rng, &[1 << 20, 4 << 20, 12 << 20]),
             },
-            4 => LastingFault::SmallDisk { holes: rng.chance(0.6) },
-            5 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            4 => LastingFault::AllDistant { round_trip: millis(pick(rng, &[30, 200, 550])) },
+            5 => LastingFault::FrozenNode,
+            6 => LastingFault::GreedyScans { clients: pick(rng, &[16, 64]) },
             _ => LastingFault::SlowCpu { slowdown: pick(rng, &[2, 200, 2000]) },
         }
     }
@@ -98,7 +118,14 @@ impl LastingFault {
             LastingFault::StarvedNode { waits } if !(millis(1)..=SPAN_MAX).contains(&waits) => {
                 Err("waits: must be 1ms to 1m".into())
             }
-            LastingFault::DistantNode { round_trip } if round_trip > SPAN_MAX => Err("round-trip: at most 1m".into()),
+            LastingFault::DistantNode { round_trip } | LastingFault::AllDistant { round_trip }
+                if round_trip > SPAN_MAX =>
+            {
+                Err("round-trip: at most 1m".into())
+            }
+            LastingFault::GreedyScans { clients } if clients > CLIENTS_MAX => {
+                Err(format!("clients: at most {CLIENTS_MAX}"))
+            }
             LastingFault::SlowCpu { slowdown } if slowdown > SLOWDOWN_MAX => {
                 Err(format!("slowdown: at most {SLOWDOWN_MAX}"))
             }
@@ -176,6 +203,11 @@ impl fmt::Display for LastingFault {
             LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
                 write!(f, "a node misses {missed_bytes} bytes, behind a link of {bytes_per_second} bytes a second")
             }
+            LastingFault::AllDistant { round_trip } => {
+                write!(f, "all round trips take {} longer", show::time(round_trip))
+            }
+            LastingFault::FrozenNode => f.write_str("a node freezes"),
+            LastingFault::GreedyScans { clients } => write!(f, "{clients} clients list all keys again and again"),
             LastingFault::SlowCpu { slowdown } => write!(f, "turns take {slowdown} times as long"),
             LastingFault::SmallDisk { holes: true } => f.write_str("a small disk fills up"),
             LastingFault::SmallDisk { holes: false } => f.write_str("a small disk without holes fills up"),

@@ -15,6 +15,7 @@ const AGES: [u64; 2] = [(1 << 32) - 100, 1 << 38];
 
 /// Each other threshold with its tiny value. No request may fail for that value in a calm cluster.
 const TINY: &[(&str, u64)] = &[
+    ("admitted-bytes", 4096),
     ("apply-bytes", 100),
     ("brief-batch-bytes", 64),
     ("bulk-message-bytes", 200),
@@ -54,6 +55,7 @@ const TINY: &[(&str, u64)] = &[
     ("pipeline-requests", 2),
     ("pipeline-writes-of-key", 2),
     ("poll-spans", 1),
+    ("probe-bytes", 100),
     ("range-deletion-shards", 1),
     ("redis-keys-at-once", 2),
     ("redis-page-rows", 3),
@@ -94,6 +96,7 @@ const TINY: &[(&str, u64)] = &[
     ("watch-output-bytes", 1),
     ("watch-page-bytes", 64),
     ("watch-shards", 1),
+    ("window-bytes", 2048),
 ];
 
 /// The tiny thresholds of `seed`: none, a few, or a quarter of all. Many more would make any cluster slow.

@@ -33,6 +33,7 @@ pub struct Profile {
     sparse: f64,
     has_lasting_fault: bool,
     lasting_disk_fault: f64,
+    lasting_slow_fault: f64,
     faults: BTreeMap<String, Frequency>,
 }
 
@@ -58,6 +59,8 @@ struct Written {
     has_lasting_fault: bool,
     #[serde(default, rename = "lasting-disk-fault")]
     lasting_disk_fault: f64,
+    #[serde(default, rename = "lasting-slow-fault")]
+    lasting_slow_fault: f64,
     faults: BTreeMap<String, Frequency>,
 }
 
@@ -118,6 +121,8 @@ impl Profile {
             Knobs::draw_lasting(seed)
         } else if seeded_rng(seed, "has a lasting disk fault").chance(self.lasting_disk_fault) {
             Knobs { lasting_fault: Some(LastingFault::draw_of_disk(seed)), ..Knobs::draw_lasting(seed) }
+        } else if seeded_rng(seed, "has a lasting slow fault").chance(self.lasting_slow_fault) {
+            Knobs { lasting_fault: Some(LastingFault::draw_slow(seed)), ..Knobs::draw_lasting(seed) }
         } else {
             Knobs::draw(seed)
         }
@@ -129,9 +134,14 @@ impl Profile {
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let Written { about, liveness, sparse, has_lasting_fault, lasting_disk_fault, faults } =
+        let Written { about, liveness, sparse, has_lasting_fault, lasting_disk_fault, lasting_slow_fault, faults } =
             toml::from_str(text).map_err(|error| format!("{name}: {error}"))?;
-        for (key, chance) in [("liveness", liveness), ("sparse", sparse), ("lasting-disk-fault", lasting_disk_fault)] {
+        for (key, chance) in [
+            ("liveness", liveness),
+            ("sparse", sparse),
+            ("lasting-disk-fault", lasting_disk_fault),
+            ("lasting-slow-fault", lasting_slow_fault),
+        ] {
             if !(0.0..=1.0).contains(&chance) {
                 return Err(format!("{name}: {key}: {chance}, must be 0 to 1"));
             }
@@ -147,7 +157,16 @@ impl Profile {
                 return Err(format!("{name}: faults.{kind}.most: {most}, must be 1 to {MOST_MAX}"));
             }
         }
-        Ok(Profile { name: name.to_owned(), about, liveness, sparse, has_lasting_fault, lasting_disk_fault, faults })
+        Ok(Profile {
+            name: name.to_owned(),
+            about,
+            liveness,
+            sparse,
+            has_lasting_fault,
+            lasting_disk_fault,
+            lasting_slow_fault,
+            faults,
+        })
     }
 }
 

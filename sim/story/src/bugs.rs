@@ -285,6 +285,12 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::NeverRepair => (ANY, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
         Bug::LeaveWithoutAsking => (ANY, &[Scenario("damage::files_are_damaged_on_two_nodes")]),
         Bug::KeepHalfAnEntry => (ANY, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
+        Bug::IgnoreSlowStores => (ANY, &[Scenario("lasting::leaders_leave_a_distant_node")]),
+        Bug::EndLateReads => {
+            (ANY, &[Scenario("lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader")])
+        }
+        Bug::AdmitAll => (ANY, &[Scenario("lasting::greedy_scans_starve_no_small_write")]),
+        Bug::SendAllAppends => (ANY, &[Scenario("lasting::a_node_catches_up_behind_a_narrow_link")]),
         Bug::CheckSpaceOnce => (ANY, &[Scenario("machines::disks_are_full")]),
         Bug::ReplayEmptyAsRemoved => (ANY, &[EngineCrashes]),
         Bug::RefreshForEver => (ANY, &[Scenario("prophet::the_orders_of_an_old_prophet_come_late")]),

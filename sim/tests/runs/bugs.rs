@@ -7,8 +7,8 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::bugs::{Finder, finders};
 
 use crate::{
-    backups, connections, crashes, damage, disasters, flushes, links, liveness, machines, moves, prophet, snapshots,
-    splits,
+    backups, connections, crashes, damage, disasters, flushes, lasting, links, liveness, machines, moves, prophet,
+    snapshots, splits,
     support::{breaks, share},
     transactions, upgrades, watches, workloads,
 };
@@ -40,6 +40,10 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     liveness::a_node_that_stops_hands_over,
     damage::files_are_damaged_on_two_nodes,
     damage::values_are_damaged_on_all_nodes,
+    lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader,
+    lasting::a_node_catches_up_behind_a_narrow_link,
+    lasting::greedy_scans_starve_no_small_write,
+    lasting::leaders_leave_a_distant_node,
     machines::a_node_returns_with_an_old_copy,
     machines::crashes_between_data_and_applied_index,
     machines::disks_are_full,

@@ -1,4 +1,4 @@
-//! Faults that never end. The profile `limits` draws them, also those that the store does not bear.
+//! Faults that never end. Each seed of the profile `limits` draws one.
 
 use std::num::NonZeroU64;
 
@@ -30,6 +30,40 @@ fn mild_faults_pass() {
     }
 }
 
+fn endure(fault: LastingFault) {
+    at_least(&must_hold(knobs(fault), Plan::empty(secs(8))), "fault lasting", 1);
+}
+
+/// Aims at service.
+#[test]
+pub fn leaders_leave_a_distant_node() {
+    endure(LastingFault::DistantNode { round_trip: millis(200) });
+}
+
+/// A read through a node that does not lead needs two round trips, and so more than its first try. Aims at service.
+#[test]
+pub fn a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader() {
+    endure(LastingFault::AllDistant { round_trip: millis(550) });
+}
+
+/// Aims at recovery and cost.
+#[test]
+pub fn a_node_catches_up_behind_a_narrow_link() {
+    endure(narrow_link(1_250_000, 4 << 20));
+}
+
+/// Aims at service.
+#[test]
+fn no_request_waits_for_a_frozen_leader_that_was_replaced() {
+    endure(LastingFault::FrozenNode);
+}
+
+/// Aims at service.
+#[test]
+pub fn greedy_scans_starve_no_small_write() {
+    endure(LastingFault::GreedyScans { clients: 64 });
+}
+
 /// With two replicas each commit needs the distant one, so no cluster could pass this.
 #[test]
 fn a_distant_majority_is_poor_service() {
@@ -43,7 +77,7 @@ fn a_distant_majority_is_poor_service() {
 fn the_plan_of_each_kind_can_be_saved_and_read() {
     let profile: Profile = "limits".parse().unwrap();
     let mut kinds = Vec::new();
-    for seed in 0..40 {
+    for seed in 0..120 {
         let Options { knobs, plan, .. } = Options::of_profile(seed, secs(20), &profile);
         let kind = std::mem::discriminant(&knobs.lasting_fault.expect("each seed has one"));
         if !kinds.contains(&kind) {
@@ -52,5 +86,5 @@ fn the_plan_of_each_kind_can_be_saved_and_read() {
         let file = PlanFile { about: None, breaks: None, bug: None, knobs, plan };
         assert_eq!(PlanFile::parse(&file.text().unwrap()), Ok(file));
     }
-    assert_eq!(kinds.len(), 7);
+    assert_eq!(kinds.len(), 11);
 }

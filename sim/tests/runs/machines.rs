@@ -159,8 +159,10 @@ pub fn disks_are_full() {
 #[test]
 pub fn deleted_rows_free_space_on_full_disks() {
     const LARGE: usize = 300_000;
+    // A node on a short disk gives its slack back, so the disk is filled again until there is none.
     let full = |plan: Plan, node| {
-        plan.with(secs(12), DiskFull { node: Target::Node(node), left: RESERVE * 7 / 8, lasts: secs(17) })
+        let fill = |at| DiskFull { node: Target::Node(node), left: RESERVE * 7 / 8, lasts: secs(29) - at };
+        (9..13).fold(plan, |plan, at| plan.with(secs(at), fill(secs(at))))
     };
     // Each client has a key. It is made large, and cannot be changed. Most of them are deleted and written again: more
     // than the flush of the rows that waited in memory has taken.
@@ -174,10 +176,9 @@ pub fn deleted_rows_free_space_on_full_disks() {
     let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
     let plan = Plan { scripts: Some(scripts), ..(0..4).fold(Plan::empty(LENGTH), full) };
     let knobs = Knobs { nodes: 4, clients: 20, keys: 20, request_deadline: millis(500), ..patient(moving(227)) };
-    // Logs and slack would give space back, and the disks would not be full.
-    let knobs = Knobs { starts: vec![secs(0); 4], compacts_replicated: true, file_slack_max: 64 << 10, ..knobs };
+    let knobs = Knobs { starts: vec![secs(0); 4], compacts_replicated: true, ..knobs };
     let report = must_hold_recorded(knobs, plan);
-    at_least(&report, "fault disk-full", 4);
+    at_least(&report, "fault disk-full", 16);
     let (asked, done) = requests(&report, Function::Set, secs(12), secs(16));
     assert!(asked >= 20 && done == 0, "{done} of {asked} sets were done on full disks\n{report}");
     let (asked, done) = requests(&report, Function::Set, secs(20), secs(28));

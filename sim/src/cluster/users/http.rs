@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
-const ROUTES: [(&str, &str, Role); 22] = [
+const ROUTES: [(&str, &str, Role); 23] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
     ("GET", "/stores", Role::Viewer),
@@ -37,6 +37,7 @@ const ROUTES: [(&str, &str, Role); 22] = [
     ("GET", "/metrics", Role::Viewer),
     ("GET", "/ui/", Role::Viewer),
     ("GET", "/users", Role::Admin),
+    ("GET", "/top", Role::Admin),
     ("GET", "/export?bytes=1&from=tenant/a", Role::Admin),
     ("GET", "/export?bytes=1&from=tenant/b", Role::Admin),
     ("GET", "/export/metadata", Role::Admin),

@@ -4,6 +4,7 @@
 
 mod administrator;
 mod damage;
+mod greed;
 mod load;
 mod recovery;
 mod service;
@@ -18,6 +19,9 @@ use crate::{check::Invariant, knobs::LastingFault, world::World};
 
 /// A starved node waits so many times as long as it runs.
 const WAITS_PER_RUN: u32 = 9;
+
+/// The status has to name a node that is this far away.
+const NOTICED_ROUND_TRIP: Duration = Duration::from_millis(100);
 
 /// A violation.
 type Broken = (Invariant, String);
@@ -36,7 +40,10 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
         LastingFault::DistantNode { round_trip } => {
             let others = (0..world.knobs().nodes).filter(|other| *other != node);
             let inject = || others.for_each(|other| world.net().set_distance(node, other, round_trip / 2));
-            service::demand(&load, inject).await
+            match service::demand(&load, inject).await {
+                Ok(()) if round_trip >= NOTICED_ROUND_TRIP => service::demand_named(&load, node, "network").await,
+                served => served,
+            }
         }
         LastingFault::NarrowDisk { bytes_per_second } => {
             service::demand(&load, || world.disk(node).set_bandwidth(Some(bytes_per_second))).await
@@ -45,6 +52,9 @@ pub(super) async fn endure(world: &World, fault: LastingFault) {
             service::demand(&load, || drop(spawn(starve(world.clone(), node, waits)))).await
         }
         LastingFault::SlowCpu { slowdown } => service::demand(&load, || world.cpu(node).set_slowdown(slowdown)).await,
+        LastingFault::AllDistant { round_trip } => service::demand_steady_leaders(&load, round_trip).await,
+        LastingFault::FrozenNode => service::demand_quick_failover(&load, node).await,
+        LastingFault::GreedyScans { clients } => greed::demand_fairness(&load, clients).await,
         LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
             recovery::catch_up(&load, node, bytes_per_second, missed_bytes).await
         }

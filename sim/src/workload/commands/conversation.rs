@@ -152,8 +152,22 @@ impl<G: Cluster> Lane<G> {
         let is_map: fn(&Reply, u8) -> bool =
             |reply, version| matches!((reply, version), (Reply::List(Some(_)), 2) | (Reply::Map(_), 3));
         let is_number: fn(&Reply, u8) -> bool = |reply, _| matches!(reply, Reply::Number(_));
+        // Only an administrator may look at other clients.
+        fn is_denial(reply: &Reply) -> bool {
+            matches!(reply, Reply::Error(why) if why.starts_with("NOPERM"))
+        }
         let name = || Line { words: words!["CLIENT", "GETNAME"], expects: Expects::Text(text.clone()) };
-        match self.rng.below(13) {
+        match self.rng.below(14) {
+            13 => vec![
+                fits(words!["SLOWLOG", "GET", "2"], |reply, _| match reply {
+                    Reply::List(Some(entries)) => entries.len() <= 2,
+                    other => is_denial(other),
+                }),
+                fits(words!["CLIENT", "LIST"], |reply, _| match reply {
+                    Reply::Text(Some(lines)) => lines.windows(11).any(|field| field == b"cmd=client "),
+                    other => is_denial(other),
+                }),
+            ],
             12 => vec![
                 fits(
                     words!["ROLE"],

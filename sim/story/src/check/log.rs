@@ -10,7 +10,7 @@
 //!
 //! Two replicas that differ do not show which is wrong. So the odd one is named at the end, when more have reported.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv::types::{Fact, Peer, Shard, ShardId};
 
@@ -39,6 +39,8 @@ pub struct Logs {
     applied: BTreeMap<ReplicaKey, u64>,
     /// The snapshot by which each replica's data are being replaced, as recorded on its disk. It survives a restart.
     installing: BTreeMap<ReplicaKey, u64>,
+    /// Replicas that were open when their shard was lost. A removed one may still apply entries of the old log.
+    of_lost_logs: BTreeSet<ReplicaKey>,
 }
 
 impl Logs {
@@ -50,6 +52,7 @@ impl Logs {
     /// All replicas of `shard` are lost, and it begins with another log.
     pub(super) fn lost_shard(&mut self, shard: ShardId) {
         self.steps.retain(|(of, _), _| *of != shard);
+        self.of_lost_logs.extend(self.applied.keys().filter(|(_, of, _)| *of == shard));
     }
 
     /// Nothing that `node` had on disk is there.
@@ -138,6 +141,9 @@ impl Logs {
 
     /// All replicas have the same state at the same index.
     fn stands(&mut self, key: ReplicaKey, index: u64, now: Step) -> Found {
+        if self.of_lost_logs.contains(&key) {
+            return None;
+        }
         let (known, reports) = self.steps.entry((key.1, index)).or_insert((now, Vec::new()));
         reports.push(now);
         let found = known.contradiction(&now);

@@ -1,0 +1,60 @@
+//! Service under overload: however many clients list keys, small writes take about as long as beside a few of them.
+
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use madsim::time::sleep;
+
+use super::{
+    Broken,
+    load::{Load, Sample},
+    service::{SLOWDOWN_MAX, demand_all_done, p90},
+};
+use crate::{check::Invariant, cluster::call::Call, show};
+
+const KEYS: u64 = 600;
+const VALUE_BYTES: u64 = 20;
+/// With this slowdown a few hundred rows cost as much as tens of thousands.
+const CPU_SLOWDOWN: u32 = 100;
+/// The clients of the first measurement.
+const FEW: usize = 4;
+const MEASURED: Duration = Duration::from_secs(4);
+const WRITE_INTERVAL: Duration = Duration::from_millis(40);
+
+pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), Broken> {
+    let world = &load.world;
+    let filled = load.steady((0..KEYS).map(|number| load.put(number, VALUE_BYTES)), Duration::from_millis(2)).await;
+    demand_all_done(&filled, "before that")?;
+    (0..world.knobs().nodes).for_each(|node| world.cpu(node).set_slowdown(CPU_SLOWDOWN));
+    let usual = p90(&write_beside(load, FEW).await?);
+    let slow = p90(&write_beside(load, clients).await?);
+    if slow > usual * SLOWDOWN_MAX {
+        let (slow, usual) = (show::time(slow), show::time(usual));
+        return Err((
+            Invariant::Service,
+            format!("the p90 of small writes is {slow}, and {usual} beside {FEW} clients"),
+        ));
+    }
+    Ok(())
+}
+
+/// The small writes beside so many clients that list. A list may be refused, but some have to be served.
+async fn write_beside(load: &Load, clients: usize) -> Result<Vec<Sample>, Broken> {
+    let until = load.world.now() + MEASURED;
+    let list = async |client: usize| {
+        let mut served = 0;
+        while load.world.now() < until {
+            match load.send(Call::get("/scan?limit=10000"), client as u64).await.is_done() {
+                true => served += 1,
+                false => sleep(WRITE_INTERVAL).await,
+            }
+        }
+        served
+    };
+    let writes = (0..MEASURED.div_duration_f64(WRITE_INTERVAL) as u64).map(|number| load.put(number, VALUE_BYTES));
+    let (served, writes) = join(join_all((0..clients).map(list)), load.steady(writes, WRITE_INTERVAL)).await;
+    if clients > 0 && served.iter().sum::<u64>() == 0 {
+        return Err((Invariant::Service, format!("none of {clients} clients gets its list")));
+    }
+    demand_all_done(&writes, &format!("beside {clients} of them")).map(|()| writes)
+}
