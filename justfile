@@ -93,6 +93,11 @@ tables:
     bash tests/bench/record.sh failover "just tables"
     bash tests/bench/record.sh prophet "just tables"
 
+# What clients notice of a slow node, a frozen leader and greedy scans, beside etcd; needs etcd and strace
+slow-nodes:
+    cargo build --release
+    bash tests/bench/record.sh slow-nodes "just slow-nodes" etcd
+
 # How soon a new node is filled and one that was away has caught up, and what clients notice
 fill:
     cargo build --release
