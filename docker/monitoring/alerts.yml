@@ -50,6 +50,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has damaged data that it cannot repair"
           remedy: "`matrixkv ctl status` names the keys or the file, and what to do."
+      - alert: MatrixKVNodeSlow
+        expr: matrixkv_slow > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is much slower than its peers; the cause is its {{ $labels.cause }}"
+          remedy: "Leaders have left it. `matrixkv ctl status` shows its delay; look for other load on its machine or link."
       - alert: MatrixKVDiskFailing
         expr: increase(matrixkv_values_repaired_total[1d]) > 0
         labels: { severity: warning }
