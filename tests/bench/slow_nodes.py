@@ -7,6 +7,7 @@ It needs etcd and strace. All three nodes run on loopback, and clients use the t
 
 import asyncio
 import itertools
+import multiprocessing
 import signal
 import sys
 import tempfile
@@ -136,11 +137,21 @@ async def scans(cluster: Cluster) -> str:
     await cluster.fill(LISTED_KEYS)
 
     async def beside(clients: int) -> Tally:
-        listing = closed_loop(cluster, clients, 15, lambda _: cluster.scan(), 0)
-        return (await asyncio.gather(listing, writes(cluster, 15)))[1]
+        def list_keys() -> None:
+            if not asyncio.run(closed_loop(cluster, clients, 15, lambda _: cluster.scan(), 0)).times:
+                raise RuntimeError("no list succeeds")
+
+        # In one process the writers would wait for the lists to be read, and count that as the store's time.
+        listing = multiprocessing.get_context("fork").Process(target=list_keys)
+        listing.start()
+        tally = await writes(cluster, 15)
+        await asyncio.to_thread(listing.join)
+        if listing.exitcode != 0:
+            raise RuntimeError("the listing clients have failed")
+        return tally
 
     few, many = await beside(2), await beside(128)
-    return f"{many.p99() / few.p99():.1f}, with {many.errors} errors"
+    return f"{many.p99() / few.p99():.1f} ({many.p99() * 1000:.0f} ms), with {many.errors} errors"
 
 
 CASES: dict[str, tuple[str, Callable[[Cluster], Awaitable[str]]]] = {
