@@ -43,7 +43,6 @@ const TINY: &[(&str, u64)] = &[
     ("leader-searches", 1),
     ("link-write-bytes", 64),
     ("list-page-rows", 2),
-    ("live-map-stride", 16),
     ("merge-slice-bytes", 32),
     ("merging-shards", 2),
     ("missing-replicas", 1),

@@ -14,7 +14,6 @@ use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransactio
 use super::{
     EngineError,
     backend::BLOCK_BYTES,
-    live_map::LiveMap,
     values::{Stored, Values},
 };
 use crate::probe::probe;
@@ -30,8 +29,6 @@ struct Extent {
     flush: u64,
     /// The number of the first [state](super::tree::Tree::next_state) that can have places in it.
     first_state: u64,
-    /// Empty for an extent from before the start.
-    map: LiveMap,
 }
 
 /// All extents.
@@ -55,7 +52,7 @@ impl Extents {
         let (mut extents, mut end) = (Extents::default(), 0);
         for row in transaction.open_table(EXTENTS)?.iter()? {
             let (offset, (bytes, live, flush)) = row.map(|(offset, extent)| (offset.value(), extent.value()))?;
-            extents.used.insert(offset, Extent { bytes, live, flush, first_state: 0, map: LiveMap::default() });
+            extents.used.insert(offset, Extent { bytes, live, flush, first_state: 0 });
             extents.free.extend((end < offset).then(|| (end, offset - end)));
             end = offset + blocks(bytes);
         }
@@ -100,17 +97,10 @@ impl Extents {
         end
     }
 
-    /// A flush has written an extent. It gets a map while all maps have fewer than `map_bytes_max`.
-    pub fn add(&mut self, offset: u64, bytes: u64, flush: u64, first_state: u64, map_bytes_max: usize) {
-        let has_memory = self.used.values().map(|extent| extent.map.bytes()).sum::<usize>() < map_bytes_max;
-        let map = if has_memory { LiveMap::new(bytes) } else { LiveMap::default() };
-        self.used.insert(offset, Extent { bytes, live: 0, flush, first_state, map });
+    /// A flush has written an extent.
+    pub fn add(&mut self, offset: u64, bytes: u64, flush: u64, first_state: u64) {
+        self.used.insert(offset, Extent { bytes, live: 0, flush, first_state });
         self.changed.insert(offset);
-    }
-
-    /// The map of an extent in use.
-    pub fn map(&self, offset: u64) -> &LiveMap {
-        &self.used[&offset].map
     }
 
     /// redb has got (`sign` 1) or lost (-1) this row.
@@ -120,7 +110,6 @@ impl Extents {
         let (offset, extent) = self.used.range_mut(..place.offset).next_back().ok_or_else(unknown)?;
         let live = extent.live.checked_add_signed(sign * place.record_bytes(key) as i64);
         extent.live = live.filter(|_| place.offset <= offset + extent.bytes).ok_or_else(unknown)?;
-        extent.map.flip(place.offset - offset, place.bytes.into());
         self.changed.insert(*offset);
         Ok(())
     }

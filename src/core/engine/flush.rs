@@ -18,7 +18,6 @@ use super::{
     Engine, EngineError, Table,
     checkpoint::put_mark,
     deferred::{self, Deferred, Span},
-    extents::Extents,
     flushed::Tables,
     journal::Mark,
     key::Key,
@@ -224,7 +223,7 @@ impl Flush {
             if let Step::Collect(done) = self.step {
                 if let Some(extent) = self.sparse.get(done) {
                     self.step = Step::Collect(done + 1);
-                    return self.collect(*extent, &tree.extents, &values).map(|()| None);
+                    return self.collect(*extent, &values).map(|()| None);
                 }
                 let long = self.rows.iter().filter(|row| self.is_long(row));
                 let bytes = long.map(|(_, key, value)| values::record_bytes(key, value.as_ref().map_or(0, Bytes::len)));
@@ -239,7 +238,7 @@ impl Flush {
                 }
                 if end > offset {
                     let first_state = tree.next_state();
-                    tree.extents.add(offset, end - offset, self.number, first_state, self.segment_bytes / 2);
+                    tree.extents.add(offset, end - offset, self.number, first_state);
                 }
                 self.defer()?;
             }
@@ -248,12 +247,9 @@ impl Flush {
     }
 
     /// Adds the values of an extent that are live, and that this flush does not replace.
-    fn collect(&mut self, (offset, bytes): (u64, u64), extents: &Extents, values: &Values) -> Result<(), EngineError> {
-        let (mut live, map) = (Vec::new(), extents.map(offset));
+    fn collect(&mut self, (offset, bytes): (u64, u64), values: &Values) -> Result<(), EngineError> {
+        let mut live = Vec::new();
         values.read_records(offset..offset + bytes, self.piece_bytes(), |record| {
-            if map.is_garbage(record.offset - offset, record.value.len() as u64) {
-                return Ok(());
-            }
             let (table, key) = (record.table, Key::new(record.key));
             let place = self.before.place(table, &key)?;
             let Some(place) = place.filter(|place| place.offset == record.offset) else { return Ok(()) };

@@ -32,7 +32,6 @@ mod journal;
 mod key;
 mod layers;
 mod live;
-mod live_map;
 mod memory;
 mod place;
 mod progress;
