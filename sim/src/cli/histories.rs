@@ -40,7 +40,7 @@ pub struct Check {
     #[arg(
         long,
         value_name = "MODEL",
-        value_parser = PossibleValuesParser::new(Consistency::ALL.map(Consistency::name)).try_map(|name| name.parse::<Consistency>())
+        value_parser = PossibleValuesParser::new(Consistency::names()).try_map(|name| name.parse::<Consistency>())
     )]
     consistency: Option<Consistency>,
     /// Count a stale read as a violation in set-full, and in a counter with final reads

@@ -23,7 +23,14 @@ pub enum Consistency {
     SnapshotIsolation,
     /// Only the final writes of committed transactions are read, and no transaction depends on itself.
     ReadCommitted,
+    /// Adya's PL-2.99. It differs from serializability only in reads of predicates, which these workloads do not have.
+    RepeatableRead,
+    /// The writes of committed transactions have one order. A read may show any write, even one that is rolled back.
+    ReadUncommitted,
 }
+
+/// Elle's other names for consistency models.
+const ALIASES: [(&str, Consistency); 1] = [("strong-serializable", Consistency::StrictSerializable)];
 
 /// The order in time that a consistency model respects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +44,8 @@ pub enum Timing {
 }
 
 impl Consistency {
-    /// All of them, the default first.
+    /// The first seven consistency models. The length is part of the type, so later ones are only in
+    /// [`Self::VARIANTS`].
     pub const ALL: [Self; 7] = [
         Self::StrictSerializable,
         Self::StrongSessionSerializable,
@@ -47,6 +55,28 @@ impl Consistency {
         Self::SnapshotIsolation,
         Self::ReadCommitted,
     ];
+
+    /// Every consistency model, the default first. Later releases may add more.
+    pub const VARIANTS: &[Self] = &[
+        Self::StrictSerializable,
+        Self::StrongSessionSerializable,
+        Self::Serializable,
+        Self::RepeatableRead,
+        Self::StrongSnapshotIsolation,
+        Self::StrongSessionSnapshotIsolation,
+        Self::SnapshotIsolation,
+        Self::ReadCommitted,
+        Self::ReadUncommitted,
+    ];
+
+    /// Every name that `--consistency` and [`str::parse`] take, with the aliases at the end.
+    pub fn names() -> Vec<&'static str> {
+        Self::by_name().map(|(name, _)| name).collect()
+    }
+
+    fn by_name() -> impl Iterator<Item = (&'static str, Self)> {
+        Self::VARIANTS.iter().map(|model| (model.name(), *model)).chain(ALIASES)
+    }
 
     /// Elle's name for it, which `--consistency` takes.
     pub fn name(self) -> &'static str {
@@ -58,6 +88,8 @@ impl Consistency {
             Self::StrongSessionSnapshotIsolation => "strong-session-snapshot-isolation",
             Self::SnapshotIsolation => "snapshot-isolation",
             Self::ReadCommitted => "read-committed",
+            Self::RepeatableRead => "repeatable-read",
+            Self::ReadUncommitted => "read-uncommitted",
         }
     }
 
@@ -74,11 +106,12 @@ impl Consistency {
         match self {
             Self::StrictSerializable => (Level::Serializability, Timing::RealTime),
             Self::StrongSessionSerializable => (Level::Serializability, Timing::Process),
-            Self::Serializable => (Level::Serializability, Timing::Free),
+            Self::Serializable | Self::RepeatableRead => (Level::Serializability, Timing::Free),
             Self::StrongSnapshotIsolation => (Level::SnapshotIsolation, Timing::RealTime),
             Self::StrongSessionSnapshotIsolation => (Level::SnapshotIsolation, Timing::Process),
             Self::SnapshotIsolation => (Level::SnapshotIsolation, Timing::Free),
             Self::ReadCommitted => (Level::ReadCommitted, Timing::Free),
+            Self::ReadUncommitted => (Level::ReadUncommitted, Timing::Free),
         }
     }
 }
@@ -93,7 +126,7 @@ impl FromStr for Consistency {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|model| model.name() == name);
-        found.ok_or_else(|| format!("the consistency models are {}", Self::ALL.map(Self::name).join(", ")))
+        let found = Self::by_name().find(|(known, _)| *known == name).map(|(_, model)| model);
+        found.ok_or_else(|| format!("the consistency models are {}", Self::names().join(", ")))
     }
 }

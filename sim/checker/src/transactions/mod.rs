@@ -21,7 +21,7 @@
 //! Invariants:
 //! - A violation is certain: no order of the writes and no outcome of the indefinite transactions avoids it.
 //! - A transaction that failed did not happen. One without a known outcome happened if a read shows one of its
-//!   writes; otherwise it decides nothing.
+//!   writes; otherwise it decides nothing. Under read uncommitted such a read may be dirty, and proves nothing.
 //! - The work grows with the length of the history, never with the number of pairs of transactions.
 
 mod consistency;
@@ -135,6 +135,12 @@ fn notes(versions: &Versions<'_>, report: &Report) -> Vec<String> {
         && versions.history.transactions.iter().all(|one| one.began == 0)
     {
         notes.push("The history has no invocations, so real time was not checked".into());
+    }
+    if matches!(report.finding, Finding::Valid)
+        && report.consistency == Consistency::ReadUncommitted
+        && versions.workload == Workload::RwRegister
+    {
+        notes.push("Registers do not show dirty writes, so only the origin of each value was checked".into());
     }
     if let Some(value) = explaining_initial_value(versions, report) {
         notes

@@ -143,7 +143,7 @@ impl<'h> Key<'h> {
     }
 
     /// Of a list the longest read and those that contradict it, of a register all reads.
-    fn telling_reads(&self) -> impl Iterator<Item = &Read<'h>> {
+    pub fn telling_reads(&self) -> impl Iterator<Item = &Read<'h>> {
         self.longest.iter().chain(if self.longest.is_some() { &self.contradictory } else { &self.reads })
     }
 

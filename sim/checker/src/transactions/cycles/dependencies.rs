@@ -7,7 +7,7 @@ use super::{
     graph::{Graph, Kind},
     registers,
     rule::{Rule, Shape},
-    windows,
+    uncommitted, windows,
 };
 use crate::{
     history::Outcome,
@@ -29,6 +29,10 @@ pub struct Dependencies {
 /// The edges that matter to `rule`. A rule with read-write edges needs a history in which `reads` finds no anomaly.
 pub fn dependencies(versions: &Versions<'_>, rule: Rule) -> Dependencies {
     let mut builder = Builder::new(versions.happened.len());
+    if rule.allows_dirty_reads {
+        let is_complete = uncommitted::add(&mut builder, versions);
+        return Dependencies { graph: builder.graph(), is_complete };
+    }
     let unordered = match versions.workload {
         Workload::ListAppend => add_lists(&mut builder, versions, rule),
         Workload::RwRegister => registers::add(&mut builder, versions, rule),

@@ -11,6 +11,7 @@ mod shortest;
 mod solver;
 #[cfg(test)]
 mod tests;
+mod uncommitted;
 mod windows;
 
 use components::components;

@@ -29,6 +29,8 @@ pub struct Rule {
     pub timing: Timing,
     /// The strongest level that allows it.
     pub weaker: Option<Level>,
+    /// Whether a read may show a write that is rolled back later, and so does not prove that its transaction committed.
+    pub allows_dirty_reads: bool,
 }
 
 impl Rule {
@@ -42,8 +44,10 @@ impl Rule {
             (Shape::Any, Some(SnapshotIsolation)),
         ];
         let shapes = shapes.into_iter().filter(|(_, weaker)| *weaker < Some(level));
-        let free = shapes.clone().map(|(shape, weaker)| Self { shape, timing: Timing::Free, weaker });
-        let timed = shapes.map(|(shape, _)| Self { shape, timing, weaker: Some(level) });
+        let allows_dirty_reads = level == ReadUncommitted;
+        let free =
+            shapes.clone().map(|(shape, weaker)| Self { shape, timing: Timing::Free, weaker, allows_dirty_reads });
+        let timed = shapes.map(|(shape, _)| Self { shape, timing, weaker: Some(level), allows_dirty_reads });
         free.chain(timed.filter(|_| timing != Timing::Free)).collect()
     }
 

@@ -32,7 +32,7 @@ fn a_crowd_on_one_key_needs_no_edge_for_each_pair() {
             |number| format!("{{:type :ok, :value [[:r 0 nil]]}} {{:type :ok, :value [[:{write} 0 {number}]]}}\n");
         let [small, large] =
             [500, 5000].map(|count| History::parse(&(0..count).map(pair).collect::<String>()).unwrap());
-        for consistency in Consistency::ALL {
+        for &consistency in Consistency::VARIANTS {
             let (small, large) = (size(&small, consistency), size(&large, consistency));
             assert!(large <= 12 * small, "{write}, {consistency}: {small}, then {large}");
         }

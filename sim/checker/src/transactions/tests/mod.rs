@@ -5,10 +5,15 @@ mod oracle;
 mod planted;
 mod reports;
 pub(super) mod store;
+mod weak_levels;
 
 use super::{Consistency, History, Level, Options, Report, Verdict, Violation, Workload, check, is_history, judge};
 
 const WORKLOADS: [Workload; 2] = [Workload::ListAppend, Workload::RwRegister];
+
+fn models() -> impl Iterator<Item = Consistency> {
+    Consistency::VARIANTS.iter().copied()
+}
 
 fn judged(history: &History, consistency: Consistency) -> Report {
     judge(history, &Options { consistency, initial: None })

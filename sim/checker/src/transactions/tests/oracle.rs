@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 
-use super::{WORKLOADS, judged, store::Run};
+use super::{WORKLOADS, judged, models, store::Run};
 use crate::{
     history::Outcome,
     transactions::{
         Action, Consistency, Finding, History, Level, Operation, Transaction, Value, Workload, consistency::Timing,
+        versions::Versions,
     },
 };
 
@@ -41,6 +42,9 @@ fn apply(state: &mut State, operation: &Operation) {
 
 impl<'h> Oracle<'h> {
     fn allows(history: &'h History, consistency: Consistency) -> bool {
+        if consistency == Consistency::ReadUncommitted {
+            return is_read_uncommitted(history);
+        }
         let left: Vec<_> = history.transactions.iter().filter(|one| one.outcome != Outcome::Failed).collect();
         Self { consistency, committed: Vec::new(), states: vec![State::new()] }.can_commit(&left)
     }
@@ -77,7 +81,8 @@ impl<'h> Oracle<'h> {
         match self.consistency.parts().0 {
             Level::Serializability => self.has_snapshot(next, latest),
             Level::SnapshotIsolation => (0..=latest).any(|snapshot| self.has_snapshot(next, snapshot)),
-            Level::ReadCommitted | Level::ReadUncommitted => self.reads_committed_states(next),
+            Level::ReadCommitted => self.reads_committed_states(next),
+            Level::ReadUncommitted => unreachable!("its reads need no committed state"),
         }
     }
 
@@ -106,15 +111,69 @@ impl<'h> Oracle<'h> {
     }
 }
 
-/// Gives one read another result, from the values that any transaction wrote to its key.
+/// Whether each read has only values that were written to its key, each once, and the acknowledged transactions have
+/// an order in which the lists show their appends. A list whose reads disagree on those appends shows no order.
+fn is_read_uncommitted(history: &History) -> bool {
+    let is_done = |transaction: &usize| history.transactions[*transaction].outcome == Outcome::Done;
+    let writer = |key: &Value, value: &Value| {
+        history.writes().find(|write| write.0 == key && write.1 == value).map(|(_, _, [writer, _])| writer)
+    };
+    let mut lists: BTreeMap<&Value, Vec<Vec<&Value>>> = BTreeMap::new();
+    for (_, Operation { key, action }) in history.operations().filter(|(place, _)| is_done(&place[0])) {
+        let found = action.found().unwrap_or_default();
+        if found.iter().enumerate().any(|(at, value)| writer(key, value).is_none() || found[..at].contains(value)) {
+            return false;
+        }
+        if matches!(action, Action::Read(_)) {
+            let acknowledged = found.iter().filter(|value| writer(key, value).is_some_and(|writer| is_done(&writer)));
+            lists.entry(key).or_default().push(acknowledged.collect());
+        }
+    }
+    // The writer of each element of the longest read.
+    let mut shown = BTreeMap::new();
+    for (key, reads) in lists {
+        let longest = reads.iter().max_by_key(|read| read.len()).unwrap();
+        if reads.iter().all(|read| longest.starts_with(read)) {
+            shown.insert(key, longest.iter().map(|value| writer(key, value).unwrap()).collect());
+        }
+    }
+    can_append(history, &Vec::from_iter((0..history.transactions.len()).filter(is_done)), &shown)
+}
+
+/// Whether the transactions that are `left` can run one by one, so that each list gets the writers that are `shown`.
+fn can_append(history: &History, left: &[usize], shown: &BTreeMap<&Value, Vec<usize>>) -> bool {
+    left.is_empty()
+        || left.iter().enumerate().any(|(place, next)| {
+            let mut shown = shown.clone();
+            let mut appends =
+                history.transactions[*next].operations.iter().filter(|one| one.action.written().is_some());
+            let fits = appends.all(|append| {
+                shown.get_mut(&append.key).is_none_or(|writers| writers.is_empty() || writers.remove(0) == *next)
+            });
+            fits && can_append(history, &[&left[..place], &left[place + 1..]].concat(), &shown)
+        })
+}
+
+/// Whether the stronger levels take an order of appends from reads that read uncommitted does not trust.
+fn may_have_rollbacks(history: &History) -> bool {
+    let versions = Versions::new(history, None);
+    let mut transactions = history.transactions.iter().zip(&versions.happened);
+    versions.keys.iter().any(|key| !key.contradictory.is_empty())
+        || transactions.any(|(one, happened)| *happened && one.outcome == Outcome::Unknown)
+}
+
+/// Gives one read another result, mostly from the values that any transaction wrote to its key.
 fn damage(history: &mut History, rng: &mut Rng) {
     let reads = history.operations().filter(|(_, operation)| operation.action.found().is_some());
     let Some([transaction, operation]) = rng.choice(reads.map(|(place, _)| place).collect::<Vec<_>>()) else { return };
     let key = &history.operation([transaction, operation]).key;
     let values: Vec<Value> = history.writes().filter(|write| write.0 == key).map(|write| write.1.clone()).collect();
     let other = rng.choice(values).filter(|_| rng.u8(..4) > 0);
+    let is_garbage = rng.u8(..12) == 0;
+    let other = if is_garbage { Some(Value::Number(-1)) } else { other };
     match &mut history.transactions[transaction].operations[operation].action {
         Action::ReadRegister(value) => *value = other,
+        Action::Read(elements) if is_garbage => elements.extend(other),
         Action::Read(elements) => match (rng.u8(..6), elements.len()) {
             (0, count @ 2..) => elements.swap(rng.usize(..count), 0),
             (1, count @ 1..) => drop(elements.remove(rng.usize(..count))),
@@ -130,7 +189,7 @@ fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> Hist
     let mut rng = Rng::with_seed(seed);
     let mut history = Run {
         workload,
-        consistency: rng.choice(Consistency::ALL).unwrap(),
+        consistency: *rng.choice(Consistency::VARIANTS).unwrap(),
         transactions: rng.usize(3..=transactions_max),
         clients: rng.usize(1..4),
         keys: rng.i64(1..4),
@@ -142,24 +201,27 @@ fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> Hist
 }
 
 fn compare(workload: Workload, seeds: u64, transactions_max: usize) {
-    let mut counts = [[0; 2]; Consistency::ALL.len()];
+    let mut counts = [[0; 2]; Consistency::VARIANTS.len()];
     for seed in 0..seeds {
         let history = short_history(workload, seed, transactions_max);
-        let allowed = Consistency::ALL.map(|consistency| Oracle::allows(&history, consistency));
-        for (place, consistency) in Consistency::ALL.into_iter().enumerate() {
+        let allowed: Vec<bool> = models().map(|consistency| Oracle::allows(&history, consistency)).collect();
+        let is_unclear = |model| model == Consistency::ReadUncommitted && may_have_rollbacks(&history);
+        for (place, consistency) in models().enumerate() {
             let report = judged(&history, consistency);
             let context = || format!("seed {seed}, {consistency}: {report}\n{}", lines(&history));
             counts[place][usize::from(allowed[place])] += 1;
             match &report.finding {
-                Finding::Valid => assert!(allowed[place] && report.is_complete, "{}", context()),
+                Finding::Valid => {
+                    assert!(allowed[place] && (report.is_complete || is_unclear(consistency)), "{}", context())
+                }
                 Finding::Violation(found) => {
                     assert!(!allowed[place], "{}", context());
                     // The level that the violation is said to leave is the strongest that holds.
-                    for (model, is_allowed) in Consistency::ALL.into_iter().zip(allowed) {
+                    for (model, is_allowed) in models().zip(&allowed).filter(|(model, _)| !is_unclear(*model)) {
                         let (level, timing) = model.parts();
                         let is_left = Some(level) <= found.weaker;
                         let is_judged = timing == Timing::Free && level <= consistency.parts().0;
-                        assert!(!is_judged || is_left == is_allowed, "{model}, {}", context());
+                        assert!(!is_judged || is_left == *is_allowed, "{model}, {}", context());
                     }
                 }
                 Finding::Undecided(_) => assert!(history.transactions.iter().all(|one| one.outcome != Outcome::Done)),
@@ -183,13 +245,40 @@ fn verdicts_on_registers_are_those_of_the_definitions() {
     compare(Workload::RwRegister, 1000, 6);
 }
 
+/// Damage to one read seldom makes a dirty write, so here two appends change places in all reads.
+#[test]
+fn dirty_writes_are_those_of_the_definition() {
+    let mut counts = [0; 2];
+    for seed in 0..1000 {
+        let mut rng = Rng::with_seed(seed);
+        let (workload, consistency) = (Workload::ListAppend, Consistency::ReadUncommitted);
+        let run = Run { workload, consistency, transactions: 7, clients: 2, keys: 2, keys_last: usize::MAX };
+        let mut history = run.history(seed);
+        assert!(!matches!(judged(&history, consistency).finding, Finding::Violation(_)), "seed {seed}");
+        let values: Vec<Value> =
+            history.writes().filter(|write| *write.0 == Value::Number(0)).map(|write| write.1.clone()).collect();
+        let [Some(one), Some(other)] = [0, 1].map(|_| rng.choice(&values)) else { continue };
+        for operation in history.transactions.iter_mut().flat_map(|one| &mut one.operations) {
+            let Action::Read(elements) = &mut operation.action else { continue };
+            for element in elements.iter_mut().filter(|element| [one, other].contains(&&**element)) {
+                *element = if element == one { other.clone() } else { one.clone() };
+            }
+        }
+        let report = judged(&history, consistency);
+        let is_dirty = matches!(&report.finding, Finding::Violation(found) if found.anomaly == "G0");
+        assert_eq!(is_dirty, !is_read_uncommitted(&history), "seed {seed}: {report}\n{}", lines(&history));
+        counts[usize::from(is_dirty)] += 1;
+    }
+    assert!(counts.iter().all(|count| *count > 50), "too few of a kind: {counts:?}");
+}
+
 /// A long history is not searched, and its windows may part the transactions that matter.
 #[test]
 fn short_histories_keep_their_verdicts_within_long_ones() {
     for seed in 0..100 {
         let short = short_history(Workload::RwRegister, seed, 6);
         let long = padded(&short, seed as usize);
-        for consistency in Consistency::ALL {
+        for consistency in models() {
             let report = judged(&long, consistency);
             let is_valid = matches!(report.finding, Finding::Valid);
             assert_eq!(is_valid, Oracle::allows(&short, consistency), "seed {seed}: {report}\n{}", lines(&short));

@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 
-use super::{WORKLOADS, judged, one_by_one, overlapping, store::Run};
+use super::{WORKLOADS, judged, models, one_by_one, overlapping, store::Run};
 use crate::{
     card::card_of_anomaly,
     history::Outcome,
@@ -26,11 +26,10 @@ fn implies(stronger: Consistency, weaker: Consistency) -> bool {
 
 #[test]
 fn a_store_passes_its_model_and_the_weaker_ones() {
-    for (workload, store) in WORKLOADS.into_iter().flat_map(|workload| Consistency::ALL.map(|store| (workload, store)))
-    {
+    for (workload, store) in WORKLOADS.into_iter().flat_map(|workload| models().map(move |store| (workload, store))) {
         for seed in 0..3 {
             let history = run(workload, store, &mut Rng::with_seed(seed));
-            for model in Consistency::ALL.into_iter().filter(|model| implies(store, *model)) {
+            for model in models().filter(|model| implies(store, *model)) {
                 let report = judged(&history, model);
                 assert!(matches!(report.finding, Finding::Valid), "{workload}, {store}, seed {seed}: {report}");
                 assert!(report.failed > 0 && report.unobserved > 0, "{report:?}");
@@ -41,11 +40,10 @@ fn a_store_passes_its_model_and_the_weaker_ones() {
 
 #[test]
 fn a_store_fails_each_stronger_model() {
-    for (workload, store) in WORKLOADS.into_iter().flat_map(|workload| Consistency::ALL.map(|store| (workload, store)))
-    {
+    for (workload, store) in WORKLOADS.into_iter().flat_map(|workload| models().map(move |store| (workload, store))) {
         let history =
             Run { workload, consistency: store, transactions: 1000, clients: 4, keys: 4, keys_last: 100 }.history(1);
-        for model in Consistency::ALL.into_iter().filter(|model| !implies(store, *model)) {
+        for model in models().filter(|model| !implies(store, *model)) {
             let report = judged(&history, model);
             assert!(matches!(report.finding, Finding::Violation(_)), "{workload}, {store}: {report}");
         }
@@ -58,7 +56,7 @@ type Anomaly = (&'static str, Consistency, &'static [&'static str]);
 /// These are written for lists. A register shows the last element.
 #[rustfmt::skip]
 const OF_BOTH: [Anomaly; 19] = [
-    ("garbage-read", ReadCommitted, &["ok [[:r :x [1]]]"]),
+    ("garbage-read", ReadUncommitted, &["ok [[:r :x [1]]]"]),
     ("G1a", ReadCommitted, &["fail [[:append :x 1]]", "ok [[:r :x [1]]]"]),
     ("G1b", ReadCommitted, &["info [[:append :x 1] [:append :x 2]]", "ok [[:r :x [1]]]"]),
     ("G1c", ReadCommitted, &["ok [[:append :x 1] [:r :y [1]]]", "ok [[:append :y 1] [:r :x [1]]]"]),
@@ -81,8 +79,8 @@ const OF_BOTH: [Anomaly; 19] = [
 
 #[rustfmt::skip]
 const OF_LISTS: [Anomaly; 7] = [
-    ("duplicate-elements", ReadCommitted, &["ok [[:append :x 1]]", "ok [[:r :x [1 1]]]"]),
-    ("G0", ReadCommitted, &["ok [[:append :x 1] [:append :y 1]]", "ok [[:append :x 2] [:append :y 2]]", "ok [[:r :x [1 2]] [:r :y [2 1]]]"]),
+    ("duplicate-elements", ReadUncommitted, &["ok [[:append :x 1]]", "ok [[:r :x [1 1]]]"]),
+    ("G0", ReadUncommitted, &["ok [[:append :x 1] [:append :y 1]]", "ok [[:append :x 2] [:append :y 2]]", "ok [[:r :x [1 2]] [:r :y [2 1]]]"]),
     ("incompatible-order", ReadCommitted, &["ok [[:append :x 1]]", "ok [[:append :x 2]]", "ok [[:r :x [1]]]", "ok [[:r :x [2]]]"]),
     ("incompatible-order", ReadCommitted, &["ok [[:append :x 1]]", "ok [[:append :x 2]]", "ok [[:r :x [1]] [:r :x [2]]]"]),
     ("incompatible-order", ReadCommitted, &["ok [[:append :x 1] [:append :x 2]]", "ok [[:r :x [2]]]"]),
@@ -128,7 +126,7 @@ fn a_planted_anomaly_is_found_under_its_name() {
         plant(&mut history, anomaly, &mut rng);
         // Write skew by transactions that do not overlap is a stale read too.
         let is_stale_read = |model| weakest == Serializable && model == StrongSnapshotIsolation;
-        for model in Consistency::ALL.into_iter().filter(|model| !is_stale_read(*model)) {
+        for model in models().filter(|model| !is_stale_read(*model)) {
             let report = judged(&history, model);
             let Finding::Violation(found) = &report.finding else {
                 assert!(!implies(model, weakest), "{workload}, {anomaly:?}: {report}");

@@ -50,7 +50,7 @@ fn a_valid_history_gets_the_name_of_its_model() {
     assert_eq!(report.to_string(), "snapshot isolation: 5 transactions on 2 keys");
     assert_eq!((report.failed, report.unobserved), (1, 1));
     assert_eq!(report.json("a")["verdict"], "snapshot isolation");
-    assert!("repeatable-read".parse::<Consistency>().unwrap_err().contains("snapshot-isolation"));
+    assert!("cursor-stability".parse::<Consistency>().unwrap_err().contains("snapshot-isolation"));
 }
 
 #[test]

@@ -109,11 +109,11 @@ impl Store {
         self.begun += 1;
     }
 
-    /// Whether the next operation writes a key that another transaction has written. Only read committed has locks.
+    /// Whether the next operation writes a key that another transaction has written. Only the weak levels have locks.
     fn is_locked(&self, one: &Running) -> bool {
         let next = &one.operations[one.done];
         let mut others = self.running.iter().flat_map(|other| &other.operations[..other.done]);
-        self.run.consistency == Consistency::ReadCommitted
+        self.run.consistency.parts().0 <= Level::ReadCommitted
             && next.action.written().is_some()
             && others.any(|other| other.key == next.key && other.action.written().is_some())
     }
@@ -125,10 +125,13 @@ impl Store {
         if action.written().is_some() {
             return;
         }
-        let seen = if self.run.consistency == Consistency::ReadCommitted { self.commits } else { one.snapshot };
+        let level = self.run.consistency.parts().0;
+        let seen = if level <= Level::ReadCommitted { self.commits } else { one.snapshot };
         let committed = self.keys.get(key).into_iter().flatten().filter(|(commit, _)| *commit <= seen);
-        let own = before.iter().filter(|other| other.key == *key).filter_map(|other| other.action.written());
-        let mut values = committed.map(|(_, value)| value).chain(own);
+        let dirty = self.running.iter().filter(|_| level == Level::ReadUncommitted);
+        let pending = dirty.flat_map(|other| &other.operations[..other.done]).chain(&*before);
+        let pending = pending.filter(|other| other.key == *key).filter_map(|other| other.action.written());
+        let mut values = committed.map(|(_, value)| value).chain(pending);
         *action = match self.run.workload {
             Workload::ListAppend => Action::Read(values.cloned().collect()),
             Workload::RwRegister => Action::ReadRegister(values.next_back().cloned()),
