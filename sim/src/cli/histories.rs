@@ -31,7 +31,7 @@ pub struct Check {
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The workload; without this option it is recognised
-    #[arg(long, value_parser = PossibleValuesParser::new(Model::ALL.map(Model::name)).try_map(|name| name.parse::<Model>()))]
+    #[arg(long, value_parser = PossibleValuesParser::new(Model::names()).try_map(|name| name.parse::<Model>()))]
     model: Option<Model>,
     /// The first value of each register or counter, as EDN; for a multi-register also a map such as '{:x 0 :y 1}'
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]

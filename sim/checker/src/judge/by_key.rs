@@ -1,4 +1,5 @@
-//! The verdict on a history of mutexes, counters, sets, banks or multi-registers. Each key is judged by itself.
+//! The verdict on a history of mutexes, counters, sets, banks, queues, unique IDs or multi-registers. Each key is
+//! judged by itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,9 @@ use super::{
 use crate::{
     card::card_of_bars,
     edn::{Edn, counted, excerpt},
-    history::HistoryError,
+    history::{HistoryError, Outcome},
     linear::Budget,
-    models::{Call, Found, Violation, bank, calls_by_key, counter, multi_register, mutex, set},
+    models::{Call, Found, Violation, bank, calls_by_key, counter, multi_register, mutex, queue, set, unique_ids},
     source::{Syntax, is_read},
     timeline,
 };
@@ -56,10 +57,33 @@ pub fn check(name: &str, text: &str, survey: &Survey, model: Model, options: &Op
     draft.json["format"] = survey.syntax.to_string().into();
     draft.left_out = case.left_out();
     draft.notes = case.notes(&worst, survey);
+    if model == Model::Queue {
+        add_queue_counts(&mut draft, &keys)?;
+    }
     draft.notes.extend(without_key.map(|line| {
         format!("The read on line {} returned no [key set], so each pair that was added counts as an element", line + 1)
     }));
     Ok(draft)
+}
+
+/// Reports the two things that a queue may do and still pass: repeat an element, and keep elements to the end.
+fn add_queue_counts(draft: &mut Draft, keys: &BTreeMap<Edn, Vec<Call>>) -> Result<(), HistoryError> {
+    let mut counts = queue::Counts::default();
+    for calls in keys.values() {
+        counts.add(calls)?;
+    }
+    let words = ["enqueue that no drain came after", "enqueues that no drain came after"];
+    draft.left_out.push((counts.undrained, "undrained-enqueues", words));
+    draft.json["duplicates"] = counts.duplicates.into();
+    if counts.duplicates > 0 {
+        let duplicates = counted(counts.duplicates, "duplicate");
+        draft.notes.push(format!("{duplicates} came out, which at-least-once delivery allows"));
+    }
+    if counts.undrained > 0 && draft.status == Status::Valid {
+        let elements = counted(counts.undrained, "acknowledged element");
+        draft.notes.push(format!("{elements} may be lost or still in the queue; only a final drain shows which"));
+    }
+    Ok(())
 }
 
 impl<'c> Case<'c> {
@@ -89,6 +113,8 @@ impl<'c> Case<'c> {
             Model::SetFull if linearizable => set::check(calls, set::Reads::AllFresh, stale),
             Model::SetFull => set::check(calls, set::Reads::All, stale),
             Model::Bank => bank::check(calls, total_amount.map(i128::from), allow_negative_balances),
+            Model::UniqueIds => unique_ids::check(calls),
+            Model::Queue => queue::check(calls),
             Model::MultiRegister => multi_register::check(calls, initial, self.budget),
             other => unreachable!("{other} has a checker of its own"),
         }
@@ -111,6 +137,16 @@ impl<'c> Case<'c> {
         if matches!(self.model, Model::Set | Model::SetFull | Model::Counter) {
             let words = ["add that no read came after", "adds that no read came after"];
             left_out.push((self.keys.values().map(unread).sum(), "unread-adds", words));
+        }
+        let unanswered = |f: &str| {
+            self.keys.values().flatten().filter(|call| call.f == f && call.outcome == Outcome::Unknown).count()
+        };
+        if self.model == Model::UniqueIds {
+            left_out.push((unanswered("generate"), "unanswered-generates", ["without an answer"; 2]));
+        }
+        if self.model == Model::Queue {
+            let words = ["dequeue or drain without an answer", "dequeues or drains without an answer"];
+            left_out.push((unanswered("dequeue") + unanswered("drain"), "unanswered-dequeues", words));
         }
         left_out
     }

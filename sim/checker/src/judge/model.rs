@@ -26,10 +26,14 @@ pub enum Model {
     RwRegister,
     /// Elle's transactions on lists.
     ListAppend,
+    /// No ID is generated twice.
+    UniqueIds,
+    /// Only elements that were enqueued come out, and a drain leaves none behind that was acknowledged.
+    Queue,
 }
 
 impl Model {
-    /// All of them.
+    /// The first ten models. The length is part of the type, so later ones are only in [`Self::VARIANTS`].
     pub const ALL: [Self; 10] = [
         Self::Register,
         Self::CasRegister,
@@ -42,6 +46,27 @@ impl Model {
         Self::RwRegister,
         Self::ListAppend,
     ];
+
+    /// Every model. Later releases may add more.
+    pub const VARIANTS: &[Self] = &[
+        Self::Register,
+        Self::CasRegister,
+        Self::MultiRegister,
+        Self::Mutex,
+        Self::Counter,
+        Self::Set,
+        Self::SetFull,
+        Self::Bank,
+        Self::UniqueIds,
+        Self::Queue,
+        Self::RwRegister,
+        Self::ListAppend,
+    ];
+
+    /// Every name that `--model` and [`str::parse`] take.
+    pub fn names() -> Vec<&'static str> {
+        Self::VARIANTS.iter().map(|model| model.name()).collect()
+    }
 
     /// The name that `--model` takes.
     pub fn name(self) -> &'static str {
@@ -56,6 +81,8 @@ impl Model {
             Self::Bank => "bank",
             Self::RwRegister => "rw-register",
             Self::ListAppend => "list-append",
+            Self::UniqueIds => "unique-ids",
+            Self::Queue => "queue",
         }
     }
 
@@ -69,6 +96,8 @@ impl Model {
             Self::Counter => &["read", "get", "add"],
             Self::Set | Self::SetFull => &["read", "get", "add", "broadcast"],
             Self::Bank => &["read", "transfer", "init"],
+            Self::UniqueIds => &["generate"],
+            Self::Queue => &["enqueue", "dequeue", "drain"],
             Self::MultiRegister | Self::RwRegister | Self::ListAppend => return true,
         };
         functions.contains(&function)
@@ -85,7 +114,7 @@ impl FromStr for Model {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|model| model.name() == name);
-        found.ok_or_else(|| format!("the models are {}", Self::ALL.map(Self::name).join(", ")))
+        let found = Self::VARIANTS.iter().copied().find(|model| model.name() == name);
+        found.ok_or_else(|| format!("the models are {}", Self::names().join(", ")))
     }
 }

@@ -48,11 +48,13 @@ impl Options {
         if let Some(wrong) = self.initial().filter(|value| model == Model::Counter && value.whole().is_none()) {
             return Err(format!("--initial of a counter is an integer, and not {}", wrong.excerpt()));
         }
-        let has_no_initial =
-            matches!(model, Model::Mutex | Model::Set | Model::SetFull | Model::Bank | Model::ListAppend);
+        let has_no_options = matches!(model, Model::UniqueIds | Model::Queue);
+        let has_no_initial = has_no_options
+            || matches!(model, Model::Mutex | Model::Set | Model::SetFull | Model::Bank | Model::ListAppend);
+        let has_no_stale_reads = has_no_options || has_levels || matches!(model, Model::Set | Model::Bank);
         let unused = [
             ("--initial", self.initial.is_some() && has_no_initial),
-            ("--linearizable", self.linearizable && (has_levels || matches!(model, Model::Set | Model::Bank))),
+            ("--linearizable", self.linearizable && has_no_stale_reads),
             ("--total-amount", self.total_amount.is_some() && model != Model::Bank),
             ("--allow-negative-balances", self.allow_negative_balances && model != Model::Bank),
         ];

@@ -11,6 +11,18 @@ const UNCLEAR: &str = "the workload is unclear, so nothing was judged";
 
 /// The model of the history, which the user may have `named`.
 pub fn model(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
+    let model = of_clients(survey, named)?;
+    // In other workloads, a process that drains or generates something may well inject faults.
+    if matches!(model, Model::UniqueIds | Model::Queue)
+        && let Some((line, error)) =
+            survey.named_processes.iter().filter(|(f, _)| model.has(f)).map(|(_, first)| first).min()
+    {
+        return Err(format!("line {}: {error}", line + 1));
+    }
+    Ok(model)
+}
+
+fn of_clients(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
     if let Some((with, without)) = survey.keys.mixed() {
         let (with, without) = (with + 1, without + 1);
         return Err(format!(
@@ -42,6 +54,8 @@ fn recognise(survey: &Survey) -> Result<Model, String> {
         }
         () if has("txn") || !shapes.operations.is_empty() => Ok(of_transactions(survey)),
         () if fits(Model::Mutex) => of_locks(survey),
+        () if fits(Model::UniqueIds) => Ok(Model::UniqueIds),
+        () if fits(Model::Queue) => Ok(Model::Queue),
         () if fits(Model::Bank) && is_bank => Ok(Model::Bank),
         () if fits(Model::SetFull) && has("broadcast") => Ok(Model::SetFull),
         () if fits(Model::Counter) && has("add") => of_adds(survey),
@@ -62,7 +76,13 @@ pub fn doubt(survey: &Survey, model: Model, begins_at_zero: bool) -> Option<Stri
         let ways = "add --initial 0 if this is a counter, or --model register if it had no value at first";
         return Some(format!("{UNCLEAR}: adds return their sums, and a read finds 0; {ways}"));
     }
-    let other_keys = || sign_of_keys(survey).filter(|_| is_register);
+    let other_keys = || match model {
+        Model::UniqueIds | Model::Queue if !survey.keys.are_independent() => {
+            let line = survey.read_with_argument? + 1;
+            Some(format!("the operation that ends on line {line} has an argument, which may be a key"))
+        }
+        _ => sign_of_keys(survey).filter(|_| is_register),
+    };
     let advice = |sign| {
         format!(
             "{UNCLEAR}: {sign}; write the values of several keys as [key value], or add --model {model} for one key"
@@ -149,6 +169,6 @@ fn unknown(survey: &Survey) -> String {
     functions.sort_by_key(|(_, line)| **line);
     let named =
         functions.iter().take(FUNCTIONS_SHOWN).map(|(f, line)| format!("`{}` (line {})", excerpt(f), *line + 1));
-    let models = Model::ALL.map(Model::name).join(", ");
+    let models = Model::names().join(", ");
     format!("no model has all of the functions {}; the models are {models}", named.collect::<Vec<_>>().join(", "))
 }

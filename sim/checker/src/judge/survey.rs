@@ -48,13 +48,15 @@ pub struct Survey<'t> {
     pub keys: Keys,
     /// The functions of clients, each with its first line.
     pub functions: BTreeMap<String, usize>,
+    /// The functions of processes that have a name and may be no nemesis, each with its first line and its error.
+    pub named_processes: BTreeMap<String, (usize, String)>,
     /// The shapes of whole values, and of their second parts in case the first are keys.
     shapes: [Shapes; 2],
     /// The line of the first read that returned something else than a key and a value.
     pub read_without_key: Option<usize>,
     /// The line of the first read that returned what may be a key and a value.
     pub read_with_key: Option<usize>,
-    /// The line of the first read that was invoked with another value than it returned.
+    /// The line of the first read, dequeue, drain or generate that was invoked with another value than it returned.
     pub read_with_argument: Option<usize>,
     pub has_key_field: bool,
     pub has_index_field: bool,
@@ -64,7 +66,7 @@ pub struct Survey<'t> {
     /// Whether an amount is added twice.
     pub repeats_an_add: bool,
     added: BTreeSet<(Option<Edn<'t>>, Edn<'t>)>,
-    /// The clients that wait for an answer, and the value of those that add or read.
+    /// The clients that wait for an answer, and the value of those that add, read or take a value.
     open: BTreeMap<u64, Option<Edn<'t>>>,
 }
 
@@ -77,6 +79,7 @@ impl<'t> Survey<'t> {
             unfinished_line: None,
             keys: Keys::default(),
             functions: BTreeMap::new(),
+            named_processes: BTreeMap::new(),
             shapes: Default::default(),
             read_without_key: None,
             read_with_key: None,
@@ -93,7 +96,7 @@ impl<'t> Survey<'t> {
             let (line, event) = event?;
             match source::client(&event) {
                 Some(client) => survey.observe(client, line, &event),
-                None => survey.tally.nemesis_events += 1,
+                None => survey.observe_other(line, &event),
             }
         }
         survey.added.clear();
@@ -105,6 +108,13 @@ impl<'t> Survey<'t> {
     /// The shapes of the values, without their keys.
     pub fn shapes(&self) -> &Shapes {
         &self.shapes[usize::from(self.keys.are_independent())]
+    }
+
+    fn observe_other(&mut self, line: usize, event: &Edn) {
+        self.tally.nemesis_events += 1;
+        if let Some(error) = source::error_of_named_process(event) {
+            self.named_processes.entry(source::function(event).into()).or_insert((line, error));
+        }
     }
 
     fn observe(&mut self, client: u64, line: usize, event: &Edn<'t>) {
@@ -158,7 +168,7 @@ impl<'t> Survey<'t> {
         self.tally.operations += 1;
         self.tally.unanswered_reads += usize::from(source::is_read(f));
         self.keys.observe(line, event);
-        let asked = event.get("value").filter(|_| f == "add" || source::is_read(f)).cloned();
+        let asked = event.get("value").filter(|_| f == "add" || source::is_read(f) || source::takes_value(f)).cloned();
         if let Some(amount) = asked.as_ref().filter(|_| f == "add" && !self.repeats_an_add) {
             self.repeats_an_add = !self.added.insert((event.get("key").cloned(), amount.clone()));
         }

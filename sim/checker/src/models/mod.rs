@@ -10,7 +10,9 @@ mod call;
 pub mod counter;
 pub mod multi_register;
 pub mod mutex;
+pub mod queue;
 pub mod set;
+pub mod unique_ids;
 
 pub use call::{Call, calls_by_key};
 

@@ -45,11 +45,7 @@ pub fn normal(value: Edn<'_>) -> Result<Edn<'_>, String> {
         return Err(format!("the :type of an event is :invoke, :ok, :fail or :info, and not {}", word.excerpt()));
     }
     match event.get("process") {
-        Some(name) if is_named_client(&event, name) => Err(format!(
-            "process {} asks for {}, so it is a client, and the process of a client is a number from 0",
-            name.excerpt(),
-            excerpt(function(&event)),
-        )),
+        Some(name) if is_named_client(&event, name) => Err(needs_number(&event, name)),
         _ if client(&event).is_some() && event.get("value").is_some_and(Edn::is_shortened) => {
             Err("Clojure printed `...` in place of a part of this value; check a file that has all of it".into())
         }
@@ -115,10 +111,23 @@ pub fn operation_name<'a>(value: &'a Edn) -> Option<&'a str> {
 
 /// Whether a process without a number acts as a client. To skip it like a nemesis would hide its reads and writes.
 fn is_named_client(event: &Edn, name: &Edn) -> bool {
+    (CLIENT_FUNCTIONS.contains(&function(event)) || event.get("f").is_none()) && may_be_client(event, name)
+}
+
+fn may_be_client(event: &Edn, name: &Edn) -> bool {
     client(event).is_none()
         && event_type(event) != EventType::Info
-        && (CLIENT_FUNCTIONS.contains(&function(event)) || event.get("f").is_none())
         && !name.to_string().to_lowercase().contains("nemesis")
+}
+
+fn needs_number(event: &Edn, name: &Edn) -> String {
+    let (name, f) = (name.excerpt(), excerpt(function(event)));
+    format!("process {name} asks for {f}, so it is a client, and the process of a client is a number from 0")
+}
+
+/// The error for an event without a client, if its function turns out to be one of the workload.
+pub fn error_of_named_process(event: &Edn) -> Option<String> {
+    event.get("process").filter(|name| may_be_client(event, name)).map(|name| needs_number(event, name))
 }
 
 fn type_of(word: &Edn) -> Option<EventType> {
@@ -149,6 +158,11 @@ pub fn function<'a>(event: &'a Edn) -> &'a str {
 /// Whether a function changes nothing.
 pub fn is_read(function: &str) -> bool {
     matches!(function, "read" | "get")
+}
+
+/// Whether a function changes the store and returns a value that its client cannot know before.
+pub fn takes_value(function: &str) -> bool {
+    matches!(function, "generate" | "dequeue" | "drain")
 }
 
 /// The nanoseconds of a `:time`, which may have a point; `None` if it is no number.

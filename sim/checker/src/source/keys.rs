@@ -1,7 +1,7 @@
 //! Jepsen's independent keys: each value is `[key value]`, and each key is a test of its own. No mark says so, and a
 //! pair may be a plain value as well, so all invocations decide together.
 
-use super::event::{function, is_read, operation_name};
+use super::event::{function, is_read, operation_name, takes_value};
 use crate::edn::Edn;
 
 /// The evidence of the invocations so far.
@@ -31,7 +31,9 @@ impl Keys {
         }
         match key_and_value(event) {
             None => _ = self.without.get_or_insert(line),
-            Some((_, Edn::Nil)) if is_read(function(event)) => _ = self.with.get_or_insert(line),
+            Some((_, Edn::Nil)) if is_read(function(event)) || takes_value(function(event)) => {
+                _ = self.with.get_or_insert(line)
+            }
             Some((key, _)) if function(event) == "cas" && key.list().is_none() => _ = self.with.get_or_insert(line),
             Some(_) => {}
         }

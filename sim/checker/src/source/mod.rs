@@ -17,7 +17,7 @@ mod log;
 mod syntax;
 
 use cursor::Cursor;
-pub use event::{client, event_type, function, is_read, operation_name, time};
+pub use event::{client, error_of_named_process, event_type, function, is_read, operation_name, takes_value, time};
 pub use json::EDN;
 pub use keys::{Keys, key_and_value};
 pub use syntax::Syntax;

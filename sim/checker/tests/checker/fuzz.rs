@@ -50,7 +50,7 @@ fn mutate(text: &mut String, rng: &mut Rng) {
 /// Damages the history of `seed` in several ways. Counts the files by their status.
 fn fuzz(formats: &[Format], seed: u64, counts: &mut [usize; 4]) {
     let mut rng = Rng::with_seed(seed);
-    let model = rng.choice(Model::ALL).unwrap();
+    let model = *rng.choice(Model::VARIANTS).unwrap();
     let events = history(Plan { model, operations: 3, clients: 2, unknown_percent: 20, has_anomaly: rng.bool() }, seed);
     let events = if rng.u8(..4) == 0 { on_two_keys(&events, &events) } else { events };
     let whole = write(&events, *rng.choice(formats).unwrap());
@@ -58,7 +58,7 @@ fn fuzz(formats: &[Format], seed: u64, counts: &mut [usize; 4]) {
         let mut text = whole.clone();
         (0..rng.usize(1..=3)).for_each(|_| mutate(&mut text, &mut rng));
         let mut options = Options::default();
-        options.model = rng.choice(Model::ALL).filter(|_| rng.u8(..4) == 0);
+        options.model = rng.choice(Model::VARIANTS).copied().filter(|_| rng.u8(..4) == 0);
         options.initial = rng.choice(["0", "{1 2}", "a b"]).filter(|_| rng.u8(..8) == 0).map(String::from);
         let report = std::panic::catch_unwind(|| check_text("file", &text, &options));
         let report = report.unwrap_or_else(|_| panic!("seed {seed}, {options:?}: {text:?}"));

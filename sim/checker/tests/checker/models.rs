@@ -26,7 +26,7 @@ fn assert_verdict(text: &str, plan: Plan, seed: u64) {
 
 #[test]
 fn a_correct_store_passes_and_one_anomaly_fails_in_each_format() {
-    for (model, seed) in Model::ALL.into_iter().flat_map(|model| (0..6).map(move |seed| (model, seed))) {
+    for (model, seed) in Model::VARIANTS.iter().copied().flat_map(|model| (0..6).map(move |seed| (model, seed))) {
         let plan = plan(model, seed, seed % 2 == 1);
         let events = history(plan, seed);
         for format in FORMATS {
@@ -46,7 +46,8 @@ fn timeouts_before_a_violation_leave_it_decided() {
 
 #[test]
 fn independent_keys_are_judged_one_by_one() {
-    let models = Model::ALL.into_iter().filter(|model| !matches!(model, Model::RwRegister | Model::ListAppend));
+    let models =
+        Model::VARIANTS.iter().copied().filter(|model| !matches!(model, Model::RwRegister | Model::ListAppend));
     for (model, seed) in models.flat_map(|model| (0..14).map(move |seed| (model, seed))) {
         let second = plan(model, seed, seed % 2 == 1);
         let events = on_two_keys(&history(plan(model, seed, false), seed + 100), &history(second, seed));

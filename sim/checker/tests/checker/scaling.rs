@@ -91,7 +91,7 @@ fn median_pair(plan: Plan) -> [[f64; 2]; 2] {
 /// timeouts to compare, which the benchmark has.
 #[test]
 fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
-    for model in Model::ALL {
+    for &model in Model::VARIANTS {
         let [small, large] = [150, 1200]
             .map(|operations| cost(Plan { model, operations, clients: 3, unknown_percent: 0, has_anomaly: false }, 1));
         let growth = [0, 1].map(|measure| large[measure] / small[measure]);
@@ -117,7 +117,7 @@ fn benchmark() {
     println!(
         "| model | history | {operations} operations | ten times as many | time | memory |\n|---|---|---|---|---|---|"
     );
-    let models = std::env::var("MODEL").map_or(Model::ALL.to_vec(), |name| vec![name.parse().unwrap()]);
+    let models = std::env::var("MODEL").map_or(Model::VARIANTS.to_vec(), |name| vec![name.parse().unwrap()]);
     for (model, has_anomaly) in models.into_iter().flat_map(|model| [(model, false), (model, true)]) {
         let [[bytes, seconds], [more_bytes, more_seconds]] =
             median_pair(Plan { model, operations, clients: 5, unknown_percent: 1, has_anomaly });

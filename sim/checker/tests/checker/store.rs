@@ -40,7 +40,7 @@ struct Store {
     rng: Rng,
     events: Vec<Event>,
     registers: BTreeMap<i64, V>,
-    /// The elements of the set, under key 0, or the lists.
+    /// The elements of the set or the queue, under key 0, or the lists.
     lists: BTreeMap<i64, Vec<V>>,
     /// The counter, or 1 while the lock is held.
     number: i64,
@@ -64,6 +64,9 @@ pub fn history(plan: Plan, seed: u64) -> Vec<Event> {
     store.run(plan.operations - before);
     if matches!(plan.model, Model::Set | Model::SetFull | Model::Counter | Model::Bank) {
         store.alone("read", V::Nil);
+    }
+    if plan.model == Model::Queue {
+        store.alone("drain", V::Nil);
     }
     store.events
 }
@@ -103,7 +106,8 @@ impl Store {
     /// Acts, or fails. An operation without an answer does either.
     fn serve(&mut self, asked: &Event) -> (&'static str, V) {
         let [is_unknown, is_refused] = [0, 1].map(|_| self.rng.u8(..100) < self.plan.unknown_percent);
-        let acts = if is_unknown { self.rng.bool() } else { !is_refused };
+        // The queue keeps an element whose consumer timed out, as a broker with acknowledgements does.
+        let acts = if is_unknown { self.rng.bool() && asked.f != "dequeue" } else { !is_refused };
         self.unknown += i64::from(is_unknown);
         match acts.then(|| self.apply(asked.f, &asked.value)).flatten() {
             _ if is_unknown => ("info", asked.value.clone()),
@@ -122,6 +126,9 @@ impl Store {
         let [a, b] = [0, 1].map(|_| self.rng.i64(..).rem_euclid(ACCOUNTS));
         match self.plan.model {
             Model::Mutex => (if is_read { "acquire" } else { "release" }, V::Nil),
+            Model::UniqueIds => ("generate", V::Nil),
+            Model::Queue if is_read => ("dequeue", V::Nil),
+            Model::Queue => ("enqueue", self.fresh()),
             Model::SetFull if self.rng.usize(..self.plan.operations) < SET_READS => ("read", V::Nil),
             Model::Set | Model::SetFull => ("add", self.fresh()),
             Model::MultiRegister | Model::RwRegister | Model::ListAppend => {
@@ -166,7 +173,10 @@ impl Store {
                 return Some(V::List(steps.iter().map(|step| self.apply_step(step)).collect()));
             }
             (Model::Counter, "add", V::Int(amount)) => self.number += amount,
-            (_, "add", _) => self.lists.entry(0).or_default().push(value.clone()),
+            (_, "generate", _) => return Some(self.fresh()),
+            (_, "dequeue", _) => return self.lists.entry(0).or_default().pop(),
+            (_, "drain", _) => return Some(V::List(self.lists.remove(&0).unwrap_or_default())),
+            (_, "add" | "enqueue", _) => self.lists.entry(0).or_default().push(value.clone()),
             (_, "write", _) => _ = self.registers.insert(0, value.clone()),
             (_, "cas", V::List(pair)) if self.registers.get(&0) == Some(&pair[0]) => {
                 self.registers.insert(0, pair[1].clone());
@@ -223,6 +233,8 @@ impl Store {
                 [("add", value), ("read", V::Nil)].into_iter().for_each(|(f, value)| self.alone(f, value))
             }
             Model::Bank => self.alone("read", V::Nil),
+            Model::UniqueIds => (0..2).for_each(|_| self.alone("generate", V::Nil)),
+            Model::Queue => self.alone("enqueue", value),
             _ => self.alone("txn", V::List(vec![operation(self.names()[1], 0, value)])),
         }
     }
@@ -242,6 +254,14 @@ impl Store {
                 self.balances[1] += 1;
                 self.alone("read", V::Nil);
                 self.balances[1] -= 1;
+            }
+            Model::UniqueIds => (0..2).for_each(|_| self.record("generate", V::Nil, Some(old.clone()))),
+            // More elements are lost than the history has dequeues.
+            Model::Queue => {
+                for _ in 0..=self.plan.operations {
+                    let lost = self.fresh();
+                    self.record("enqueue", lost.clone(), Some(lost));
+                }
             }
             // A transaction sees one write of another, and misses the second.
             _ => {

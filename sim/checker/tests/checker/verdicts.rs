@@ -140,7 +140,7 @@ fn a_torn_transaction_without_an_answer_is_shown() {
 #[test]
 fn an_unclear_workload_is_not_judged() {
     for (steps, words) in [
-        ("0 :enqueue 1 | 0 :dequeue nil > 1", "`enqueue` (line 1), `dequeue` (line 3)"),
+        ("0 :push 1 | 0 :pop nil > 1", "`push` (line 1), `pop` (line 3)"),
         ("0 :add 1 | 0 :add 2", "--model counter or --model set"),
         ("0 :add 1 | 0 :read nil > 1 | 0 :read nil > #{1}", "both collections and single values"),
         ("0 :write 1 | 0 :read nil > #{1}", "collections that no client wrote"),
@@ -370,4 +370,104 @@ fn text_of_a_history_stays_text() {
     let report = check_text("file", &history(r#"0 :add "<b>\u001b[2J" | 1 :read nil > []"#), &Options::default());
     assert!(report.text.contains(r"<b>\u001b[2J") && !report.text.contains('\x1b'), "{}", report.text);
     assert!(report.page().contains("&lt;b>") && !report.page().contains("<b>"), "{}", report.page());
+}
+
+#[test]
+fn each_model_has_a_name_and_the_released_list_stays() {
+    assert!(Model::VARIANTS.iter().all(|model| model.name().parse() == Ok(*model)));
+    assert!(["unique-ids", "queue"].iter().all(|name| Model::names().contains(name)));
+    let released: [Model; 10] = Model::ALL;
+    assert!(released.iter().all(|model| Model::VARIANTS.contains(model)));
+}
+
+#[test]
+fn no_id_is_generated_twice() {
+    let two = r#"0 :generate nil > ["n1" 1] | 1 :generate nil > ["n2" 1]"#;
+    assert_steps(two, Valid, "Judged 2 of 2 operations as unique-ids");
+    let again = r#"2 :generate nil > ["n1" 1]"#;
+    assert_steps(&format!("{two} | {again}"), Violation, r#"client 2 got the ID ["n1" 1], which client 0 had got"#);
+    assert_steps(&format!("{two} | {again} | {again}"), Violation, "; 1 more duplicate followed");
+    let unanswered = r#"2 :invoke :generate nil | 2 :info :generate ["n1" 1]"#;
+    assert_steps(&format!("{two} | {unanswered}"), Valid, "left out: 1 without an answer");
+    assert_steps(r#"0 :generate nil > 1 | 0 :generate nil > "1""#, Valid, "");
+    assert_steps("0 :generate nil > 1", Undecided, "fewer than two IDs");
+    assert_steps("0 :generate nil > 1 | 0 :generate nil", Unreadable, "line 4: a generate returns its ID, and not nil");
+    assert_with(|options| options.initial = Some("0".into()), &history(two), Valid, "--initial has no effect");
+}
+
+#[test]
+fn a_queue_delivers_only_what_was_enqueued() {
+    for (steps, words) in [
+        ("0 :enqueue 1 | 1 :dequeue nil > 2", "client 1 dequeued 2, which no client enqueued"),
+        ("0 :enqueue 1 | 1 :drain nil > [1 2]", "<- unexpected element"),
+        ("0 :invoke :enqueue 1 | 0 :fail :enqueue 1 | 1 :dequeue nil > 1", "<- dequeue of a refused enqueue"),
+        ("1 :dequeue nil > 1 | 0 :enqueue 1 | 1 :dequeue nil > 1", "<- dequeue from the future"),
+    ] {
+        assert_steps(steps, Violation, words);
+    }
+    for steps in [
+        "0 :enqueue 1 | 0 :enqueue 2 | 1 :dequeue nil | 1 :dequeue nil > 2 | 1 :drain nil > #{1}",
+        "1 :invoke :dequeue nil | 0 :enqueue 1 | 1 :ok :dequeue 1",
+        "0 :invoke :enqueue 1 | 2 :invoke :enqueue 2 | 1 :drain nil > [1]",
+        "0 :invoke :enqueue 1 | 0 :fail :enqueue 1 | 0 :enqueue 1 | 1 :drain nil > [1]",
+        "0 :enqueue [1 2] | 0 :enqueue [3 4] | 1 :drain nil > [[3 4] [1 2]]",
+    ] {
+        assert_steps(steps, Valid, "as queue");
+    }
+    assert_steps("0 :enqueue nil", Unreadable, "line 1: an enqueue is invoked with its element");
+    assert_steps("0 :enqueue 1 | 1 :drain nil > 1", Unreadable, "line 4: a drain returns a list or a set");
+}
+
+#[test]
+fn a_queue_may_deliver_an_element_twice() {
+    let twice = "0 :enqueue 1 | 1 :dequeue nil > 1 | 1 :drain nil > [1]";
+    assert_steps(twice, Valid, "1 duplicate came out, which at-least-once delivery allows");
+    let duplicates = |steps: &str| check_text("file", &history(steps), &Options::default()).json["duplicates"].clone();
+    assert_eq!(duplicates(twice), 1);
+    assert_eq!(duplicates(&format!("2 :invoke :enqueue 1 | {twice}")), 0);
+    assert_steps(&format!("0 :enqueue 2 | {twice}"), Violation, "2, which client 0 had enqueued, never came out");
+}
+
+#[test]
+fn an_element_is_lost_only_if_no_call_without_an_answer_can_have_taken_it() {
+    let unanswered = "2 :invoke :dequeue nil | 2 :info :dequeue nil";
+    for (rest, status, words) in [
+        ("1 :drain nil > [2]".into(), Violation, "<- lost element"),
+        ("0 :enqueue 1 | 1 :drain nil > [1 2]".into(), Violation, "1 had been enqueued 2 times and came out 1 time"),
+        ("2 :invoke :dequeue nil | 2 :fail :dequeue :empty | 1 :drain nil > [2]".into(), Violation, "lost element"),
+        ("1 :drain nil > [2] | 1 :invoke :drain nil | 1 :fail :drain nil".into(), Violation, "lost element"),
+        ("1 :drain nil > [2] | 1 :dequeue nil > 1".into(), Valid, ""),
+        (format!("{unanswered} | 1 :drain nil > [1 2]"), Valid, "1 dequeue or drain without an answer"),
+        (format!("{unanswered} | 1 :drain nil > [2]"), Undecided, "may have taken as many"),
+        (format!("{unanswered} | 1 :drain nil > []"), Violation, "2 elements are missing in all, and dequeues"),
+        ("2 :invoke :drain nil | 1 :drain nil > []".into(), Undecided, "2 acknowledged elements never came out"),
+    ] {
+        assert_steps(&format!("0 :enqueue 1 | 0 :enqueue 2 | {rest}"), status, words);
+    }
+}
+
+#[test]
+fn a_queue_without_a_final_drain_shows_no_loss() {
+    let one_left = "0 :enqueue 1 | 0 :enqueue 2 | 1 :dequeue nil > 2";
+    assert_steps(one_left, Valid, "1 acknowledged element may be lost or still in the queue");
+    assert_steps(one_left, Valid, "Judged 2 of 3 operations as queue; left out: 1 enqueue that no drain came after");
+    assert_steps(&format!("{one_left} | 1 :invoke :drain nil"), Undecided, "the last drain did not succeed");
+    let overlapping =
+        "0 :enqueue 1 | 0 :invoke :enqueue 2 | 1 :invoke :drain nil | 0 :ok :enqueue 2 | 1 :ok :drain [1]";
+    assert_steps(overlapping, Valid, "only a final drain shows which");
+    assert_steps("0 :enqueue 1 | 1 :dequeue nil", Undecided, "no element came out");
+}
+
+#[test]
+fn queues_and_generators_with_keys_or_clients_of_their_own_are_not_accused() {
+    for (steps, model) in [
+        ("0 :generate :a > 1 | 0 :generate :b > 1", Model::UniqueIds),
+        ("0 :enqueue [:a 1] | 0 :dequeue :a > 1", Model::Queue),
+    ] {
+        assert_steps(steps, Unreadable, "has an argument, which may be a key");
+        assert_with(|options| options.model = Some(model), &history(steps), Violation, "");
+    }
+    assert_steps("0 :enqueue [:a 1] | 0 :dequeue [:a nil] | 0 :drain nil", Unreadable, "line 3 has the value of an");
+    assert_steps("0 :enqueue 1 | :c1 :dequeue nil > 1 | 0 :drain nil", Unreadable, "line 3: process :c1 asks for");
+    assert_steps("0 :write 1 | :admin :drain nil | 0 :read nil > 1", Valid, "2 events of a nemesis");
 }
