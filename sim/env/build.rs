@@ -7,8 +7,9 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     if std::env::var_os("CARGO_CFG_MADSIM").is_none() {
         println!(
-            "cargo::error=the simulator needs the compiler flag `--cfg madsim`: put RUSTFLAGS='--cfg madsim' before \
-             `cargo install`. In a checkout .cargo/config.toml sets the flag, unless an exported RUSTFLAGS replaces it"
+            "cargo::error=the simulator needs the compiler flag `--cfg madsim`. In a project of your own, add the lines \
+             `[build]` and `rustflags = [\"--cfg\", \"madsim\"]` to .cargo/config.toml, as a checkout has them, and \
+             do not export RUSTFLAGS, which replaces them. To install, put RUSTFLAGS='--cfg madsim' before `cargo install`"
         );
     }
 }

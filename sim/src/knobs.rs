@@ -430,6 +430,11 @@ pub(crate) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
 }
 
 impl Knobs {
+    /// The knobs of a plan that names none.
+    pub fn usual() -> Self {
+        toml::from_str("").expect("each knob has a default")
+    }
+
     /// Whether the nodes serve the Redis protocol. An older build does not know that section of the configuration.
     pub fn has_redis(&self) -> bool {
         !self.old_builds

@@ -1,6 +1,7 @@
 //! The seeded simulator of MatrixKV: whole clusters (Prophet, stores, clients) from one seed, with the server's own
 //! code. `docs/testing/simulation.md` describes its use, and how to read a failure.
 //!
+//! [`testing`] runs your own program against such a cluster.
 //! [`linear`], [`transactions`] and [`history`] are those of the crate `matrixkv-checker`;
 //! `docs/reference/rust-client.md` lists the items that later releases keep. The hidden modules are public only for the
 //! binary and the tests, and change with any release.
@@ -23,6 +24,7 @@ pub mod knobs;
 pub mod mutants;
 #[doc(hidden)]
 pub mod nemesis;
+mod orders;
 #[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
@@ -43,6 +45,7 @@ pub mod steer;
 pub mod sweep;
 #[doc(hidden)]
 pub mod target;
+pub mod testing;
 #[doc(hidden)]
 pub mod workload;
 #[doc(hidden)]

@@ -25,12 +25,19 @@ use crate::{
 const AGAIN: Duration = Duration::from_millis(500);
 
 /// The faults of a plan while they act on one kind of cluster.
-pub trait Nemesis {
+pub trait Nemesis: Default {
     /// That kind.
     type Cluster: Cluster;
 
     /// Begins to inject faults, each with its place in the plan and so much later than planned.
-    fn start<'a>(cluster: &Self::Cluster, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Self;
+    fn start<'a>(cluster: &Self::Cluster, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Self {
+        let mut nemesis = Self::default();
+        faults.for_each(|(number, timed)| nemesis.add(cluster, number, timed.later(later)));
+        nemesis
+    }
+
+    /// Injects one more fault, at its moment. No other fault has its `number`.
+    fn add(&mut self, cluster: &Self::Cluster, number: usize, timed: Timed);
 
     /// Ends all these faults for good: every node runs and reaches every other.
     fn heal(self, cluster: &Self::Cluster) -> impl Future<Output = ()>;
@@ -40,22 +47,19 @@ pub trait Nemesis {
 }
 
 /// The faults in a simulated world.
+#[derive(Default)]
 pub struct Tasks {
     tasks: Vec<JoinHandle<()>>,
+    network: Network,
     drained: Drained,
 }
 
 impl Nemesis for Tasks {
     type Cluster = World;
 
-    fn start<'a>(world: &World, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Tasks {
-        let (network, drained) = (Network::default(), Drained::default());
-        let tasks = faults.map(|(number, timed)| {
-            let (cluster, network, drained) = (world.clone(), network.clone(), drained.clone());
-            let timed = timed.later(later);
-            spawn(inject(Site { cluster, network, drained, number, name: timed.fault.name() }, timed))
-        });
-        Tasks { tasks: tasks.collect(), drained }
+    fn add(&mut self, world: &World, number: usize, timed: Timed) {
+        let (cluster, network, drained) = (world.clone(), self.network.clone(), self.drained.clone());
+        self.tasks.push(spawn(inject(Site { cluster, network, drained, number, name: timed.fault.name() }, timed)));
     }
 
     async fn heal(self, world: &World) {
@@ -78,6 +82,7 @@ impl Nemesis for Tasks {
         sleep(Duration::from_millis(2)).await;
         heal_links(world);
         world.heal_nodes();
+        world.heal_machines();
         self.drained.end(world).into_iter().for_each(|task| drop(spawn(task)));
         world.record().observer.healed(world.now());
     }
@@ -87,11 +92,14 @@ impl Nemesis for Tasks {
     }
 }
 
-async fn inject(site: Site<World>, Timed { at, fault }: Timed) {
-    site.cluster.sleep_until(at).await;
-    let is_skipped = fault.simulate(&site).await == Injected::Skipped;
+async fn inject(site: Site<World>, timed: Timed) {
+    site.cluster.sleep_until(timed.at).await;
+    let is_skipped = match timed.aimed(&site.cluster).await {
+        Some(fault) => fault.simulate(&site).await == Injected::Skipped,
+        None => true,
+    };
     if site.cluster.record().excuse(Excuse::SkippedFault, is_skipped) {
-        site.cluster.record().count(&format!("skipped {}", site.name), 1);
+        site.cluster.record().skip(site.name);
     }
 }
 

@@ -86,11 +86,16 @@ impl Sweep {
     /// Runs it, and reports each failing seed as it ends; a plan that only the sweep's own profile draws is kept as a
     /// file here.
     pub fn run(&self) -> Sums {
+        self.run_each(|seed| Options::of_profile(seed, self.length, &self.profile))
+    }
+
+    /// As [`Self::run`], with the runs that `options` makes of the seeds.
+    pub fn run_each(&self, options: impl Fn(u64) -> Options + Sync) -> Sums {
         let began = Instant::now();
         let screen = Screen::new(self.seeds.end.saturating_sub(self.seeds.start));
         let sums = Mutex::new(Sums::default());
         for_each(&self.seeds, self.jobs, |seed| {
-            let mut report = run(Options::of_profile(seed, self.length, &self.profile));
+            let mut report = run(options(seed));
             report.keep_plan(Path::new(""));
             let mut sums = sums.lock().expect("no worker panics");
             sums.add(&report);
@@ -125,8 +130,8 @@ impl Sums {
         format!("last {last}, {hours:.1} simulated hours, {} failed", self.failed.len())
     }
 
-    /// The reasons why the sweep as a whole is not good.
-    pub fn complaints(&self, profile: &Profile) -> Vec<String> {
+    /// The complaints about single seeds.
+    pub fn failures(&self) -> Vec<String> {
         let mut complaints = Vec::new();
         if !self.failed.is_empty() {
             complaints.push(format!("{} seeds failed: {:?}", self.failed.len(), self.failed));
@@ -134,6 +139,12 @@ impl Sums {
         if !self.undecided.is_empty() {
             complaints.push(format!("{} seeds are undecided: {:?}", self.undecided.len(), self.undecided));
         }
+        complaints
+    }
+
+    /// The reasons why the sweep as a whole is not good.
+    pub fn complaints(&self, profile: &Profile) -> Vec<String> {
+        let mut complaints = self.failures();
         if self.seeds >= SEEDS_TO_JUDGE {
             let never = profile.kinds().filter(|kind| self.counters.faults(kind) == 0);
             complaints.extend(never.map(|kind| format!("the fault {kind} never happened")));
@@ -269,7 +280,10 @@ mod tests {
         assert!(sums.complaints(&Profile::all()).is_empty());
         sums.counters.add(REFUSED, 1);
         assert_eq!(sums.complaints(&Profile::all()), ["only 10 of 21 operations were done"]);
-        assert_eq!(Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all()).len(), Fault::kinds().len() + 1);
+        assert_eq!(
+            Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all()).len(),
+            Profile::all().kinds().count() + 1
+        );
     }
 
     #[test]

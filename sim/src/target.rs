@@ -2,11 +2,12 @@
 
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use toml::Value;
 
 /// A node that a fault is meant for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "Value", into = "String")]
 pub enum Target {
     /// This one.
     Node(usize),
@@ -54,21 +55,60 @@ impl FromStr for Target {
         let node = text.strip_prefix("node").and_then(|number| number.parse().ok()).map(Target::Node);
         let leader = text.strip_prefix("leader of group ").and_then(|number| number.parse().ok()).map(Target::Leader);
         let prophet = (text == "leader of Prophet").then_some(Target::ProphetLeader);
-        let example = "\"node2\", \"leader of group 5\" or \"leader of Prophet\"";
+        let example = "\"node2\", \"leader of key KEY\", \"leader of group 5\" or \"leader of Prophet\"";
         node.or(leader).or(prophet).ok_or_else(|| format!("{text:?} is none of {example}"))
     }
 }
 
-impl TryFrom<String> for Target {
+impl TryFrom<Value> for Target {
     type Error = String;
 
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
+    fn try_from(value: Value) -> Result<Self, String> {
+        match value {
+            Value::String(text) => text.parse(),
+            other => {
+                let number = other.as_integer().and_then(|number| number.try_into().ok());
+                number.map(Target::Node).ok_or_else(|| format!("{other} is no node such as \"node2\""))
+            }
+        }
     }
 }
 
 impl From<Target> for String {
     fn from(target: Target) -> Self {
         target.to_string()
+    }
+}
+
+/// Reads a list of nodes that has no leaders.
+pub(crate) fn read_nodes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Error> {
+    let number = |target: Target| target.named().pop().ok_or_else(|| D::Error::custom(format!("{target} is no node")));
+    Vec::<Target>::deserialize(deserializer)?.into_iter().map(number).collect()
+}
+
+/// Any node that a plan can name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Aim {
+    /// A node, or the leader of a group.
+    Target(Target),
+    /// The leader of the shard that has this key.
+    Key(String),
+}
+
+impl FromStr for Aim {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.strip_prefix("leader of key ")
+            .map_or_else(|| text.parse().map(Aim::Target), |key| Ok(Aim::Key(key.into())))
+    }
+}
+
+impl fmt::Display for Aim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Aim::Target(target) => target.fmt(f),
+            Aim::Key(key) => write!(f, "leader of key {key}"),
+        }
     }
 }

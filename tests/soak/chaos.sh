@@ -36,7 +36,7 @@ fi
 passes() {
     local name=$1
     shift
-    "$sim" chaos "$@" --server "$server" --dir "$folder/nodes" --history "$folder/$name.jsonl" --html "$folder/$name.html" \
+    "$sim" chaos "$@" --verbose --server "$server" --dir "$folder/nodes" --history "$folder/$name.jsonl" --html "$folder/$name.html" \
         >"$folder/said.txt" || { cat "$folder/said.txt"; exit 1; }
     grep -E '^(seed|.*operations)' "$folder/said.txt"
     [ "$(grep -cE '^ *mirror (events|splits|merges) +[1-9]' "$folder/said.txt")" -eq 3 ] || { echo "the mirror has not run"; exit 1; }

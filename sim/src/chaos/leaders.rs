@@ -22,6 +22,12 @@ struct Shard {
     shard_id: u64,
     term: u64,
     replicas: Vec<Replica>,
+    range: Range,
+}
+#[derive(Deserialize)]
+struct Range {
+    start: String,
+    end: String,
 }
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -47,15 +53,20 @@ impl ProcessCluster {
         match target {
             Target::Node(node) => Some(node),
             Target::Leader(group) => {
-                let leaders = self.leaders().await;
+                let leaders = self.leaders(|_| true).await;
                 leaders.get(group.checked_rem(leaders.len() as u64)? as usize).copied()
             }
             Target::ProphetLeader => self.prophet_leader().await,
         }
     }
 
-    /// The nodes that lead a shard, by shard, as the nodes themselves report.
-    async fn leaders(&self) -> Vec<usize> {
+    /// The node that leads the shard of `key`.
+    pub async fn leader_of(&self, key: &str) -> Option<usize> {
+        self.leaders(|Range { start, end }| start.as_str() <= key && (end.is_empty() || key < end.as_str())).await.pop()
+    }
+
+    /// The nodes that lead a shard with such a range, by shard, as the nodes themselves report.
+    async fn leaders(&self, is_meant: impl Fn(&Range) -> bool) -> Vec<usize> {
         // A stale leader may still report that it leads: the higher term wins.
         let mut leaders: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
         for node in self.nodes_up() {
@@ -64,7 +75,7 @@ impl ProcessCluster {
             let leads = |shard: &&Shard| {
                 shard.replicas.iter().any(|replica| replica.store_id == answer.store_id && replica.role == "L")
             };
-            for shard in answer.shards.iter().filter(leads) {
+            for shard in answer.shards.iter().filter(leads).filter(|shard| is_meant(&shard.range)) {
                 let leader = leaders.entry(shard.shard_id).or_insert((shard.term, node));
                 *leader = (*leader).max((shard.term, node));
             }

@@ -9,7 +9,10 @@
 //! - a run ends: after its plan come waits that each have a bound.
 
 mod cluster;
+mod command;
+mod control;
 mod foreign;
+mod front;
 mod keeper;
 mod leaders;
 mod mirror;
@@ -28,6 +31,7 @@ use std::{
 
 use self::{cluster::ProcessCluster, mirror::Mirror};
 pub use self::{
+    command::{plan_for_command, run_command},
     places::server,
     software::{Server, Software},
 };
@@ -63,15 +67,24 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Runs it; what cannot be started at all is an error. It prints its progress.
 pub fn run(options: &Options) -> Result<Report, String> {
+    with_cluster(options, |line| println!("{line}"), async |cluster| course(cluster, options).await)
+}
+
+/// Takes `course` with the processes of `options`, and kills all that are left when it ends or is interrupted.
+fn with_cluster(
+    options: &Options,
+    print: fn(&str),
+    course: impl AsyncFnOnce(&ProcessCluster) -> Result<Report, String>,
+) -> Result<Report, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
     runtime.block_on(async {
-        let cluster = ProcessCluster::new(options)?;
+        let cluster = ProcessCluster::new(options, print)?;
         let interrupted = async { tokio::signal::ctrl_c().await.is_err() };
         let report = tokio::select! {
             biased;
             _ = interrupted => Err("interrupted".to_owned()),
-            report = course(&cluster, options) => report,
+            report = course(&cluster) => report,
         };
         cluster.kill_all().await;
         report
@@ -136,7 +149,12 @@ fn report(cluster: &ProcessCluster, options: &Options, reads_from: Option<Durati
         undecided,
         story,
         asked: record.take_asked(),
-        recorded: Some(Recorded { recording: cluster.take_recording(), faults: record.observer.faults(), history }),
+        recorded: Some(Recorded {
+            recording: cluster.take_recording(),
+            faults: record.observer.faults(),
+            history,
+            ..Recorded::default()
+        }),
         counters: record.counters(),
         reached: record.observer.take_reached(),
         trace_hash: None,
@@ -148,6 +166,6 @@ fn report(cluster: &ProcessCluster, options: &Options, reads_from: Option<Durati
 /// A node that ends by itself.
 fn ended(cluster: &ProcessCluster, node: usize, how: &str) {
     let message = format!("node{node} ended by itself, {how}; its log ends: {}", cluster.last_words(node));
-    println!("{message}");
+    cluster.record_of().announce(&message);
     cluster.record_of().violation(Invariant::Stopped, cluster.since(), message);
 }

@@ -1,7 +1,5 @@
 //! Injects the faults of a plan into processes. Some cannot be done to processes, and are counted as skipped.
 
-use std::time::Duration;
-
 use tokio::task::JoinHandle;
 
 use super::cluster::ProcessCluster;
@@ -14,26 +12,30 @@ use crate::{
 };
 
 /// The faults of a plan, under way.
+#[derive(Default)]
 pub struct Tasks {
     tasks: Vec<JoinHandle<()>>,
+    network: Network,
     drained: Drained,
+}
+
+/// A fault that went on after its run could start a node again.
+impl Drop for Tasks {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+    }
 }
 
 impl Nemesis for Tasks {
     type Cluster = ProcessCluster;
 
-    fn start<'a>(cluster: &ProcessCluster, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Tasks {
-        let (network, drained) = (Network::default(), Drained::default());
-        let task = |(number, timed): (usize, &Timed)| {
-            let timed = timed.later(later);
-            let (network, drained, name) = (network.clone(), drained.clone(), timed.fault.name());
-            cluster.run(inject(Site { cluster: cluster.clone(), network, drained, number, name }, timed))
-        };
-        Tasks { tasks: faults.map(task).collect(), drained }
+    fn add(&mut self, cluster: &ProcessCluster, number: usize, timed: Timed) {
+        let (network, drained, name) = (self.network.clone(), self.drained.clone(), timed.fault.name());
+        self.tasks.push(cluster.run(inject(Site { cluster: cluster.clone(), network, drained, number, name }, timed)));
     }
 
-    async fn heal(self, cluster: &ProcessCluster) {
-        for task in self.tasks {
+    async fn heal(mut self, cluster: &ProcessCluster) {
+        for task in std::mem::take(&mut self.tasks) {
             task.abort();
             // Whether it was over already is all the same.
             let _ = task.await;
@@ -48,13 +50,17 @@ impl Nemesis for Tasks {
         }
         self.drained.end(cluster).into_iter().for_each(|task| drop(cluster.run(task)));
         cluster.record().observer.healed(cluster.since());
-        println!("all faults are healed after {}", show::time(cluster.since()));
+        cluster.record().announce(&format!("all faults are healed after {}", show::time(cluster.since())));
     }
 }
 
-async fn inject(site: Site<ProcessCluster>, Timed { at, fault }: Timed) {
-    site.cluster.sleep_until(at).await;
-    if fault.inject(&site).await == Injected::Skipped {
-        site.cluster.record().count(&format!("skipped {}", site.name), 1);
+async fn inject(site: Site<ProcessCluster>, timed: Timed) {
+    site.cluster.sleep_until(timed.at).await;
+    let injected = match timed.aimed(&site.cluster).await {
+        Some(fault) => fault.inject(&site).await,
+        None => Injected::Skipped,
+    };
+    if injected == Injected::Skipped {
+        site.cluster.record().skip(site.name);
     }
 }

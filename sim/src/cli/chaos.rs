@@ -1,6 +1,7 @@
 //! `chaos`: a plan against real processes.
 
 use std::{
+    ffi::OsString,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -15,6 +16,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile, file::PlanFile},
     replay,
     run::{Report, Verdict},
+    show::shell_word,
 };
 
 use super::output::Output;
@@ -37,11 +39,12 @@ pub struct Chaos {
     /// cfg/targets/
     #[arg(long, conflicts_with_all = ["plan", "bug", "server", "old_server"])]
     target: Option<String>,
-    /// Seconds of faults and requests; the final checks take extra time
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(SECONDS_MIN..=SECONDS_MAX))]
-    seconds: u64,
-    /// Which faults: chaos, target, all, calm, storm, disk, membership, or a file like those in cfg/profiles/. If not
-    /// given: chaos for MatrixKV, target for other stores
+    /// Seconds of faults and requests, at least 10; the final checks take extra time. With a COMMAND: seconds of faults,
+    /// and 0 for only those that it orders [default: 60]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
+    seconds: Option<u64>,
+    /// Which faults: chaos, target, program, all, calm, storm, disk, membership, or a file like those in cfg/profiles/.
+    /// If not given: chaos for MatrixKV, target for other stores, program for a COMMAND
     #[arg(long)]
     profile: Option<Profile>,
     /// A bug to plant in every node; needs --features planted
@@ -65,8 +68,15 @@ pub struct Chaos {
     /// Draw the anomaly that a client saw, if any, as an SVG picture
     #[arg(long)]
     svg: Option<PathBuf>,
+    /// Print the knobs, the plan and all counters of a run that passes, too
+    #[arg(long, short)]
+    verbose: bool,
     #[command(flatten)]
     output: Output,
+    /// Your own program, in place of the built-in clients. It finds the nodes in MATRIXKV_NODES and MATRIXKV_REDIS, and
+    /// orders faults at MATRIXKV_CHAOS. The run ends with it, and fails if it does
+    #[arg(last = true, conflicts_with_all = ["target", "bug", "old_server", "history", "html", "svg"])]
+    command: Vec<OsString>,
 }
 
 /// Runs it; whether nothing was violated.
@@ -75,6 +85,12 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     let folder = arguments.dir.clone().unwrap_or(own);
     // Commands of a target file run in another folder.
     let folder = std::path::absolute(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    if !arguments.command.is_empty() {
+        return arguments.run_command(folder);
+    }
+    if arguments.seconds() < SECONDS_MIN {
+        return Err(format!("--seconds: at least {SECONDS_MIN}, since the nodes have to start"));
+    }
     let options = match arguments.other_store() {
         Some(target) => arguments.foreign(&target.parse()?, folder),
         None => arguments.own(folder)?,
@@ -87,7 +103,11 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     report.plan_file.clone_from(&arguments.plan);
     report.foreign_command = arguments.other_store().map(|_| arguments.command(options.knobs.seed));
     report.keep_plan(Path::new(""));
-    println!("{report}");
+    if arguments.verbose {
+        println!("{report}")
+    } else {
+        println!("{}", report.brief())
+    }
     arguments.write(&options, &report)?;
     arguments.output.write(&[(&report).into()])?;
     let good = report.verdict() == Verdict::Passed;
@@ -102,6 +122,64 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
 }
 
 impl Chaos {
+    fn seconds(&self) -> u64 {
+        self.seconds.unwrap_or(60)
+    }
+
+    /// Runs the user's command; whether it has succeeded.
+    fn run_command(&self, folder: PathBuf) -> Result<bool, String> {
+        let (knobs, plan) = self.what_for_command()?;
+        let program = self.server.clone().map_or_else(chaos::server, Ok)?;
+        let software = Software::Own(Server { program, old_program: None, bug: None });
+        let options = Options { knobs, plan, software, folder };
+        let seed = options.knobs.seed;
+        eprintln!("chaos: seed {seed}, {} nodes in {}", options.knobs.nodes, options.folder.display());
+        let result = chaos::run_command(&options, &self.command);
+        // The logs of the nodes are worth keeping only after a failure.
+        let is_failed = result.as_ref().is_ok_and(|report| report.verdict() != Verdict::Passed);
+        if !is_failed && self.dir.is_none() {
+            let removed = std::fs::remove_dir_all(&options.folder);
+            removed.unwrap_or_else(|error| eprintln!("chaos: {}: {error}", options.folder.display()));
+        }
+        let mut report = result?;
+        let mut again: Vec<_> = std::env::args_os().map(|word| shell_word(&word.to_string_lossy())).collect();
+        if self.seed.is_none() && self.plan.is_none() {
+            again.insert(2, format!("--seed {seed}"));
+        }
+        report.foreign_command = Some(again.join(" "));
+        if self.verbose {
+            eprintln!("knobs:\n{}\nplan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters);
+        }
+        report.violations.iter().for_each(|violation| eprintln!("chaos: {violation}"));
+        let faults = report.recorded.as_ref().map_or(0, |recorded| recorded.faults.len());
+        eprintln!("chaos: {} after {faults} faults", if is_failed { "FAILED" } else { "ok" });
+        if is_failed {
+            eprintln!("chaos: logs and data are in {}\nchaos: again: {}", options.folder.display(), report.again());
+        }
+        self.output.write(&[(&report).into()])?;
+        Ok(!is_failed)
+    }
+
+    fn what_for_command(&self) -> Result<(Knobs, Plan), String> {
+        // A real program may write so much that small shards would be thousands.
+        let knobs = Knobs { shard_capacity: 64 << 20, ..Knobs::draw_for_program(self.seed.unwrap_or_else(fresh_seed)) };
+        let Some(path) = &self.plan else {
+            if self.profile.as_ref().is_some_and(Profile::has_lasting_fault) {
+                return Err("real processes cannot have a lasting fault: use `run` or `sweep`".into());
+            }
+            let plan = chaos::plan_for_command(&knobs, Duration::from_secs(self.seconds()), self.profile.as_ref());
+            return Ok((knobs, plan));
+        };
+        if self.seconds.is_some() || self.profile.is_some() {
+            return Err("a plan has its own faults and times, so it takes neither --seconds nor --profile".into());
+        }
+        let text = matrixkv::text::read(path).map_err(|error| error.to_string());
+        let file = text.and_then(|text| PlanFile::parse_for_program(&text, &knobs));
+        let file = file.map_err(|why| format!("{}: {why}", path.display()))?;
+        // The real processes have no users.
+        Ok((Knobs { has_users: false, old_builds: false, ..file.knobs }, file.plan))
+    }
+
     /// The target, unless it is MatrixKV.
     fn other_store(&self) -> Option<&str> {
         self.target.as_deref().filter(|target| *target != "matrixkv")
@@ -131,7 +209,8 @@ impl Chaos {
     /// A run of another store.
     fn foreign(&self, target: &TargetFile, folder: PathBuf) -> Options {
         let knobs = Knobs::draw_foreign(self.seed.unwrap_or_else(fresh_seed), target.nodes);
-        let plan = Plan::draw(&knobs, Duration::from_secs(self.seconds), &self.profile()).without_leaders(target.nodes);
+        let plan =
+            Plan::draw(&knobs, Duration::from_secs(self.seconds()), &self.profile()).without_leaders(target.nodes);
         let software = Software::Foreign(Arc::new(ForeignStore::new(target.clone(), &folder)));
         Options { knobs, plan, software, folder }
     }
@@ -148,7 +227,7 @@ impl Chaos {
         }
         let seed = self.seed.unwrap_or_else(fresh_seed);
         let knobs = Knobs::draw_real(seed);
-        let plan = Plan::draw(&knobs, Duration::from_secs(self.seconds), &self.profile());
+        let plan = Plan::draw(&knobs, Duration::from_secs(self.seconds()), &self.profile());
         Ok((knobs, plan, None))
     }
 
@@ -175,7 +254,7 @@ impl Chaos {
             Some(path) => format!("--plan {}", path.display()),
             None => {
                 let target = self.target.as_ref().map_or(String::new(), |target| format!("--target {target} "));
-                format!("{target}--seed {seed} --seconds {} --profile {}", self.seconds, self.profile().name())
+                format!("{target}--seed {seed} --seconds {} --profile {}", self.seconds(), self.profile().name())
             }
         };
         // Users of the archive have no cargo.

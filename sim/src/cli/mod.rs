@@ -67,6 +67,9 @@ enum Command {
         /// Which faults: all, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
         #[arg(long, default_value = "all")]
         profile: Profile,
+        /// Run this plan with each seed, instead of the seed's own knobs and faults
+        #[arg(long, conflicts_with_all = ["seconds", "profile"])]
+        plan: Option<PathBuf>,
         #[command(flatten)]
         output: Output,
     },
@@ -105,6 +108,9 @@ struct Run {
     /// Print nothing but the hash of the trace
     #[arg(long)]
     hash_only: bool,
+    /// Print the knobs, the plan and all counters of a run that passes, too
+    #[arg(long, short)]
+    verbose: bool,
     /// Plant no bug, even if the plan names one
     #[arg(long, conflicts_with = "bug")]
     without_bug: bool,
@@ -170,8 +176,12 @@ pub fn main() -> ExitCode {
         Command::Replay(replay) => plans::replay(&replay),
         Command::Chaos(options) => chaos::chaos(&options),
         Command::Shrink(shrink) => plans::shrink_one(&shrink),
-        Command::Sweep { seeds, jobs, seconds, profile, output } => {
-            sweep(&Sweep { seeds, jobs, length: Duration::from_secs(seconds), profile }, &output)
+        Command::Sweep { seeds, jobs, seconds, profile, plan, output } => {
+            let options = Sweep { seeds, jobs, length: Duration::from_secs(seconds), profile };
+            match plan {
+                Some(plan) => plans::sweep(&options, &plan, &output),
+                None => sweep(&options, &output),
+            }
         }
         Command::Twice(compare) => twice(compare),
         Command::Hunt(hunt) => hunt::hunt(&hunt),
@@ -215,7 +225,7 @@ fn run_one(arguments: Run) -> Result<bool, String> {
         println!("{:016x}", report.trace_hash.expect("a simulated run has a trace"));
     } else {
         report.keep_plan(Path::new(""));
-        println!("{report}");
+        if arguments.verbose { println!("{report}") } else { println!("{}", report.brief()) }
     }
     arguments.output.write(&[(&report).into()])?;
     Ok(report.verdict() == Verdict::Passed)

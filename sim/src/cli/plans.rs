@@ -10,6 +10,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
+    knobs::Knobs,
     mutants::Mutant,
     plan::{Plan, Profile, file::PlanFile},
     replay,
@@ -17,7 +18,10 @@ use matrixkv_sim::{
     script::Script,
     show,
     shrink::{self, Case, Progress, Shrunk, shrink},
+    sweep::Sweep,
 };
+
+use super::output::Output;
 
 /// Where regressions are kept, seen from the root of the repository.
 pub const REGRESSIONS: &str = "sim/tests/regressions";
@@ -106,7 +110,7 @@ pub struct Shrink {
     /// The maximum number of runs
     #[arg(long, default_value_t = RUNS_MAX)]
     runs: u64,
-    /// Where to write the shrunk plan; by default under sim/tests/regressions/
+    /// Where to write the shrunk plan; by default under sim/tests/regressions/ in a checkout, and here elsewhere
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -170,6 +174,23 @@ pub fn print(arguments: &Print) -> Result<bool, String> {
     Ok(true)
 }
 
+/// Runs the plan at `path` with each seed of `sweep`.
+pub fn sweep(sweep: &Sweep, path: &Path, output: &Output) -> Result<bool, String> {
+    let PlanFile { bug, knobs, plan, .. } = PlanFile::read(path)?;
+    let bug = bug.map(|bug| super::bug(bug.name())).transpose()?;
+    if let Some(late) = plan.faults_after_healing().next() {
+        return Err(format!("{}: heal-at: it is before `{late}`", path.display()));
+    }
+    println!("seeds {}..{} of {}, {} at a time", sweep.seeds.start, sweep.seeds.end, path.display(), sweep.jobs);
+    let sums =
+        sweep.run_each(|seed| Options { bug, ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone()) });
+    println!("{}", sums.describe());
+    let failures = sums.failures();
+    failures.iter().for_each(|failure| println!("{failure}"));
+    output.write(&sums.results)?;
+    Ok(failures.is_empty())
+}
+
 /// Draws a run.
 pub fn replay(arguments: &Replay) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(false)?;
@@ -224,8 +245,13 @@ pub fn shrink_mutant(mutant: &mut Mutant, folder: &Path) -> Result<(), String> {
     write(&folder.join(format!("{}.toml", mutant.bug.name())), &shrunk.file(about(shrunk, &origin)).text()?)
 }
 
+/// The folder for the plans of failing runs: the regressions in a checkout, and the present folder elsewhere.
+pub fn default_folder() -> PathBuf {
+    if Path::new(REGRESSIONS).is_dir() { REGRESSIONS.into() } else { PathBuf::new() }
+}
+
 fn default_out(seed: u64, bug: Option<Bug>) -> PathBuf {
-    Path::new(REGRESSIONS).join(format!("{}-{seed}.toml", bug.map_or("seed", Bug::name)))
+    default_folder().join(format!("{}-{seed}.toml", bug.map_or("seed", Bug::name)))
 }
 
 fn origin(seed: u64, profile: &str) -> String {

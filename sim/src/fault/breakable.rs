@@ -8,7 +8,7 @@ use crate::{
     env::KillKind,
     knobs::Links,
     target::Target,
-    world::{State, World},
+    world::{ClientLinks, State, World},
 };
 
 /// How long a node may take to stop when it is asked to. Then it is killed.
@@ -18,6 +18,12 @@ const STOPPING_MAX: Duration = Duration::from_secs(10);
 pub trait Breakable: Cluster {
     /// The node that is meant now, if there is one.
     fn resolve(&self, target: Target) -> impl Future<Output = Option<usize>> + Send;
+
+    /// The node that leads the shard of `key` now, if there is one.
+    fn leader_of(&self, key: &str) -> impl Future<Output = Option<usize>> + Send;
+
+    /// Changes the links between a user's program and the nodes. Whether there is such a program.
+    fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool;
 
     /// Asks a node to stop. Whether it runs.
     fn ask_to_stop(&self, node: usize) -> bool;
@@ -59,6 +65,16 @@ pub trait Breakable: Cluster {
 impl Breakable for World {
     async fn resolve(&self, target: Target) -> Option<usize> {
         self.resolve(target)
+    }
+
+    async fn leader_of(&self, key: &str) -> Option<usize> {
+        let observer = &self.record().observer;
+        let shard = observer.descriptors().into_iter().find(|shard| shard.range.contains(key.as_bytes()))?;
+        observer.leaders().into_iter().find(|(led, _)| *led == shard.id).map(|(_, leader)| leader.node)
+    }
+
+    fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool {
+        self.change_client_links(change)
     }
 
     fn ask_to_stop(&self, node: usize) -> bool {

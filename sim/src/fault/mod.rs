@@ -22,6 +22,7 @@ mod ports;
 mod power;
 mod procedure;
 mod process;
+mod programs;
 mod removal;
 mod rot;
 mod rude_clients;
@@ -52,6 +53,7 @@ pub use self::{
     ports::NewPorts,
     power::{ArmedCrash, CheckpointCrash, PowerLoss, PowerLossAll},
     process::{Kill, KillLoop, Pause, Restart},
+    programs::{CrashMachine, CutAll, CutClients, LostAnswers, PauseMachine},
     removal::{RemoveMember, RemoveStore},
     rot::BitRot,
     rude_clients::RudeClients,
@@ -83,6 +85,8 @@ pub trait FaultType: Sized + Sync {
     const LOSES_A_FOLDER: bool = false;
     /// Whether a voter may be gone for good.
     const TAKES_A_VOTER: bool = Self::LOSES_A_FOLDER;
+    /// Whether it is meant for a user's program, and not for the simulator's own clients.
+    const IS_FOR_PROGRAMS: bool = false;
 
     /// The one of [`Self::NAMES`] under which this one is counted.
     fn name(&self) -> &'static str {
@@ -216,6 +220,8 @@ pub struct Kind {
     pub loses_a_folder: bool,
     /// See [`FaultType::TAKES_A_VOTER`].
     pub takes_a_voter: bool,
+    /// See [`FaultType::IS_FOR_PROGRAMS`].
+    pub is_for_programs: bool,
     draw: fn(&'static str, &Knobs, &mut Rng) -> Fault,
 }
 
@@ -249,6 +255,7 @@ macro_rules! faults {
                     name,
                     loses_a_folder: $fault::LOSES_A_FOLDER,
                     takes_a_voter: $fault::TAKES_A_VOTER,
+                    is_for_programs: $fault::IS_FOR_PROGRAMS,
                     draw: |name, knobs, rng| {
                         let drawn = Drawn::new($fault::AIMS_AT_LEADERS, knobs, rng);
                         $fault::draw(name, drawn, knobs, rng).into()
@@ -325,6 +332,7 @@ faults! {
     Stranger, BadFrames, RudeClients,
     CutLink, BadNames, WrongAddress,
     MergeAt, MergeAndSplit,
+    CutAll, LostAnswers, CutClients, CrashMachine, PauseMachine,
 }
 
 impl fmt::Display for Fault {

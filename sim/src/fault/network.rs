@@ -56,7 +56,7 @@ impl<C: Breakable> Site<C> {
         }
     }
 
-    async fn cut_for(&self, directions: &[Direction], lasts: Duration) -> Injected {
+    pub(super) async fn cut_for(&self, directions: &[Direction], lasts: Duration) -> Injected {
         self.cut(directions);
         self.cluster.sleep(lasts).await;
         self.mend(directions);

@@ -166,6 +166,26 @@ impl Knobs {
         }
     }
 
+    /// The knobs of `seed` for a user's program: a small and plain cluster. Some seeds split its keys into many shards,
+    /// and some keep so few changes that a watcher soon has to read again.
+    pub fn draw_for_program(seed: u64) -> Self {
+        let mut rng = seeded_rng(seed, "program");
+        Knobs {
+            seed,
+            nodes: PROPHET_NODES,
+            shards: 1,
+            shard_capacity: pick(&mut rng, &[64 << 20, 64 << 20, 4096]),
+            history_bytes: pick(&mut rng, &[None, Some(2048)]),
+            chunk_bytes: 256 << 10,
+            compacts_replicated: true,
+            founding_wait: millis(200),
+            peer_down_time: LONG_DOWN_TIME,
+            store_down_time: LONG_DOWN_TIME,
+            starts: vec![Duration::ZERO; PROPHET_NODES],
+            ..Knobs::usual()
+        }
+    }
+
     /// The knobs of `seed` for another store than MatrixKV: those of its clients are used, and those that faults are
     /// drawn from.
     pub fn draw_foreign(seed: u64, nodes: usize) -> Self {

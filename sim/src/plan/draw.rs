@@ -18,6 +18,9 @@ use crate::{
 /// The time without other faults before a damage.
 const CALM: Duration = Duration::from_secs(6);
 
+/// The faults of a program are drawn anew for each such time, so that a long run has as many in a minute.
+const PROGRAM_ROUND: Duration = Duration::from_secs(20);
+
 /// The share of its kinds that a sparse plan keeps.
 const SPARSE_KINDS: f64 = 0.25;
 
@@ -75,6 +78,22 @@ impl Plan {
         plan.keep_majorities();
         plan.keep_replicas(knobs);
         plan.make_calm_before_damage();
+        plan
+    }
+
+    /// The plan for a user's program, with faults of `profile` during `lasts`. None of them takes a voter away, since
+    /// only the simulator's own clients know when a cluster can bear that.
+    pub fn draw_for_program(knobs: &Knobs, lasts: Duration, profile: &Profile) -> Self {
+        let mut plan = Plan { heal_at: lasts, ..Plan::empty(lasts) };
+        let starts = (0..).map(|round| (round, PROGRAM_ROUND * round)).take_while(|(_, from)| *from < lasts);
+        for (round, from) in starts {
+            let seed = seeded_rng(knobs.seed, &format!("round {round}")).id();
+            // A drawn plan has its faults in the first three quarters.
+            let length = (lasts - from).min(PROGRAM_ROUND) * 4 / 3;
+            let drawn = Plan::draw(&Knobs { seed, ..knobs.clone() }, length, profile);
+            let harmless = drawn.faults_of(false).filter(|(_, timed)| !timed.fault.takes_a_voter());
+            plan.faults.extend(harmless.map(|(_, timed)| timed.later(from)));
+        }
         plan
     }
 
@@ -165,7 +184,7 @@ impl Plan {
             return;
         };
         let (from, until) = (last.saturating_sub(CALM), last + CALM / 2);
-        self.faults.retain(|Timed { at, fault }| is_damage(fault) || *at + fault.lasts() < from || *at > until);
+        self.faults.retain(|Timed { at, fault, .. }| is_damage(fault) || *at + fault.lasts() < from || *at > until);
     }
 
     /// Leaves the faults of `kind` out where there is one of the others.
@@ -178,7 +197,7 @@ impl Plan {
     /// Ends what would reach into the quiet time before it, and drops what would begin in it.
     fn make_quiet(&mut self, knobs: &Knobs) {
         let Some(quiet) = self.quiet(knobs) else { return };
-        self.faults.retain(|Timed { at, fault }| {
+        self.faults.retain(|Timed { at, fault, .. }| {
             let over_before = !fault.waits() && *at + fault.lasts() + CONTACT_MARGIN < quiet.from;
             fault.loses_a_folder() || over_before || *at > quiet.until
         });
@@ -194,7 +213,7 @@ fn draw_timed(kind: &Kind, knobs: &Knobs, until: Duration, rng: &mut Rng) -> Tim
         _ => (Duration::from_millis(500).min(until), until),
     };
     let at = rng.duration(earliest, latest);
-    Timed { at, fault: kind.draw(knobs, rng) }
+    Timed::new(at, kind.draw(knobs, rng))
 }
 
 #[cfg(test)]
@@ -211,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_hundred_seeds_have_every_kind() {
-        for Kind { name, .. } in Fault::kinds() {
+        for Kind { name, .. } in Fault::kinds().into_iter().filter(|kind| !kind.is_for_programs) {
             assert!((0..100).any(|seed| plan(seed).1.faults.iter().any(|timed| timed.fault.name() == name)), "{name}");
         }
     }
@@ -253,7 +272,7 @@ mod tests {
         for seed in 0..500 {
             let (knobs, plan) = plan(seed);
             let Some(quiet) = plan.quiet(&knobs) else { continue };
-            for Timed { at, fault } in &plan.faults {
+            for Timed { at, fault, .. } in &plan.faults {
                 let apart = !fault.waits() && *at + fault.lasts() < quiet.from || *at > quiet.until;
                 assert!(apart || fault.loses_a_folder(), "seed {seed}: {fault} at {at:?} in {quiet:?}");
             }

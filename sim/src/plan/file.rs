@@ -5,6 +5,7 @@ use std::{path::Path, time::Duration};
 
 use matrixkv::{config::Config, planted::Bug};
 use serde::{Deserialize, Serialize};
+use toml::{Spanned, Table, Value};
 
 use super::{Change, Liveness, Plan, Timed};
 use crate::{
@@ -50,7 +51,7 @@ pub struct PlanFile {
 /// As TOML has it: words and times before tables.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-struct Written {
+struct Written<F> {
     #[serde(skip_serializing_if = "Option::is_none")]
     about: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,7 +60,7 @@ struct Written {
     breaks: Option<String>,
     heal_at: Option<Moment>,
     end_at: Option<Moment>,
-    #[serde(default = "unwritten_knobs")]
+    #[serde(default = "Knobs::usual")]
     knobs: Knobs,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     liveness: Option<Liveness>,
@@ -67,8 +68,8 @@ struct Written {
     serving: Vec<Serving>,
     #[serde(default, rename = "change", skip_serializing_if = "Vec::is_empty")]
     changes: Vec<Change>,
-    #[serde(default, rename = "fault", skip_serializing_if = "Vec::is_empty")]
-    faults: Vec<Timed>,
+    #[serde(default = "Vec::new", rename = "fault", skip_serializing_if = "Vec::is_empty")]
+    faults: Vec<F>,
     /// Missing: random requests. Empty: no requests.
     #[serde(rename = "client", skip_serializing_if = "Option::is_none")]
     scripts: Option<Vec<Script>>,
@@ -79,14 +80,10 @@ struct Written {
 #[serde(transparent)]
 struct Moment(#[serde(with = "span")] Duration);
 
-fn unwritten_knobs() -> Knobs {
-    toml::from_str("").expect("each knob has a default")
-}
-
-impl Written {
+impl<F> Written<F> {
     /// `heal-at` and `end-at`. By default the healing waits for all that the plan names, and the end for the healing.
-    fn times(&self) -> (Duration, Duration) {
-        let faults = self.faults.iter().map(|timed| timed.at.saturating_add(timed.fault.lasts()));
+    fn times(&self, faults: &[Timed]) -> (Duration, Duration) {
+        let faults = faults.iter().map(|timed| timed.at.saturating_add(timed.fault.lasts()));
         let pauses = |script: &Script| {
             script.asks.iter().flat_map(|step| [step.rest, step.think]).fold(Duration::ZERO, Duration::saturating_add)
         };
@@ -114,16 +111,35 @@ impl PlanFile {
 
     /// Reads and checks `text`.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
-            return Err("the plan is empty; it needs a [[fault]] or another key".into());
-        }
-        let written: Written = toml::from_str(text).map_err(|error| error.to_string())?;
-        let file = Self::of_written(written)?;
-        check(&file.knobs, &file.plan)?;
-        Ok(file)
+        Self::of_written(read_written(text)?, text)
     }
 
-    fn of_written(written: Written) -> Result<Self, String> {
+    /// As [`Self::parse`], for a user's program. The knobs that the plan leaves out are those of `knobs`.
+    pub fn parse_for_program(text: &str, knobs: &Knobs) -> Result<Self, String> {
+        let mut written = read_written(text)?;
+        let mut all: Table = toml::from_str(text).map_err(|error| error.to_string())?;
+        let for_own_clients = ["client", "serving", "liveness", "change", "bug"];
+        if let Some(key) = for_own_clients.into_iter().find(|key| all.contains_key(*key)) {
+            return Err(format!("{key}: a plan for your own program has only faults, knobs and heal-at"));
+        }
+        // A seed need not fit into TOML.
+        let usual = Knobs { seed: 0, starts: Vec::new(), ..knobs.clone() };
+        let mut merged = Table::try_from(usual).map_err(|error| error.to_string())?;
+        let mut seed = knobs.seed;
+        if let Some(Value::Table(named)) = all.remove("knobs") {
+            seed = if named.contains_key("seed") { written.knobs.seed } else { seed };
+            merged.extend(named);
+        }
+        written.knobs = Knobs { seed, ..merged.try_into().map_err(|error| format!("knobs: {error}"))? };
+        if written.knobs.lasting_fault.is_some() {
+            return Err("knobs.lasting-fault: it needs the simulator's own clients".into());
+        }
+        let file = Self::of_written(written, text)?;
+        let late = file.plan.faults_after_healing().next().map(|timed| format!("heal-at: it is before `{timed}`"));
+        late.map_or(Ok(file), Err)
+    }
+
+    fn of_written(written: Written<Spanned<Table>>, text: &str) -> Result<Self, String> {
         let bug = |name: &String| {
             let found = Bug::ALL.iter().find(|bug| bug.name() == name);
             found.copied().ok_or_else(|| format!("bug: there is no {name:?}"))
@@ -132,20 +148,29 @@ impl PlanFile {
             let found = Invariant::ALL.iter().find(|invariant| invariant.letter() == letter);
             found.copied().ok_or_else(|| format!("breaks: there is no invariant {letter:?}"))
         };
-        let (heal_at, end_at) = written.times();
-        let mut knobs = written.knobs;
+        let mut knobs = written.knobs.clone();
         if knobs.starts.is_empty() {
             knobs.starts = vec![Duration::ZERO; knobs.nodes.min(NODES_MAX)];
         }
-        let mut faults = written.faults;
+        check_knobs(&knobs)?;
+        let read_fault = |fault: &Spanned<Table>| {
+            Timed::read(fault.get_ref().clone(), &knobs).map_err(|why| {
+                let line = text[..fault.span().start].matches('\n').count() + 1;
+                format!("the fault on line {line}: {}", matrixkv::text::printable(&why))
+            })
+        };
+        let mut faults = written.faults.iter().map(read_fault).collect::<Result<Vec<_>, _>>()?;
         faults.sort_by_key(|timed| timed.at);
+        let (heal_at, end_at) = written.times(&faults);
         let Written { liveness, serving, changes, scripts, .. } = written;
+        let plan = Plan { faults, changes, liveness, serving, scripts, heal_at, end_at };
+        check(&knobs, &plan)?;
         Ok(PlanFile {
             about: written.about,
             bug: written.bug.as_ref().map(bug).transpose()?,
             breaks: written.breaks.as_ref().map(invariant).transpose()?,
             knobs,
-            plan: Plan { faults, changes, liveness, serving, scripts, heal_at, end_at },
+            plan,
         })
     }
 
@@ -167,6 +192,13 @@ impl PlanFile {
         };
         toml::to_string_pretty(&written).map_err(|error| format!("the plan does not fit into TOML: {error}"))
     }
+}
+
+fn read_written(text: &str) -> Result<Written<Spanned<Table>>, String> {
+    if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
+        return Err("the plan is empty; it needs a [[fault]] or another key".into());
+    }
+    toml::from_str(text).map_err(|error| error.to_string())
 }
 
 /// Whether the plan can be run at all.

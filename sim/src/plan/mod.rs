@@ -30,8 +30,10 @@
 
 mod draw;
 pub mod file;
+pub mod kinds;
 mod liveness;
 pub mod profile;
+mod timed;
 mod words;
 
 use std::time::Duration;
@@ -39,26 +41,9 @@ use std::time::Duration;
 pub use liveness::{Failing, Liveness};
 pub use profile::Profile;
 use serde::{Deserialize, Serialize};
+pub use timed::Timed;
 
 use crate::{check::serving::Serving, fault::Fault, script::Script, span};
-
-/// A fault and its moment.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Timed {
-    /// Since the start of the run.
-    #[serde(with = "span")]
-    pub at: Duration,
-    /// The fault.
-    #[serde(flatten)]
-    pub fault: Fault,
-}
-
-impl Timed {
-    /// The same fault, so much later.
-    pub fn later(&self, later: Duration) -> Self {
-        Timed { at: self.at + later, fault: self.fault.clone() }
-    }
-}
 
 /// A stretch of time without any other fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +103,7 @@ impl Plan {
 
     /// This plan with one more fault, at `at`.
     pub fn with(mut self, at: Duration, fault: impl Into<Fault>) -> Self {
-        self.faults.push(Timed { at, fault: fault.into() });
+        self.faults.push(Timed::new(at, fault.into()));
         self.faults.sort_by_key(|timed| timed.at);
         self
     }
@@ -140,6 +125,11 @@ impl Plan {
     pub fn faults_of(&self, second: bool) -> impl Iterator<Item = (usize, &Timed)> {
         let is_second = |at| self.liveness.as_ref().is_some_and(|liveness| at >= liveness.from);
         self.faults.iter().enumerate().filter(move |(_, timed)| is_second(timed.at) == second)
+    }
+
+    /// The faults that never come, since all is healed before.
+    pub fn faults_after_healing(&self) -> impl Iterator<Item = &Timed> {
+        self.faults.iter().filter(|timed| timed.at > self.heal_at)
     }
 
     /// How many requests it lists, if it lists them.

@@ -13,7 +13,7 @@ use crate::{
 pub const MOST_MAX: u64 = 1000;
 
 /// The profiles that come with the simulator. `sim/profiles` is a link, since a package holds only its own folder.
-const KNOWN: [(&str, &str); 8] = [
+const KNOWN: [(&str, &str); 9] = [
     ("all", include_str!("../../profiles/all.toml")),
     ("calm", include_str!("../../profiles/calm.toml")),
     ("storm", include_str!("../../profiles/storm.toml")),
@@ -22,6 +22,7 @@ const KNOWN: [(&str, &str); 8] = [
     ("chaos", include_str!("../../profiles/chaos.toml")),
     ("target", include_str!("../../profiles/target.toml")),
     ("limits", include_str!("../../profiles/limits.toml")),
+    ("program", include_str!("../../profiles/program.toml")),
 ];
 
 /// A profile.
@@ -80,6 +81,11 @@ impl Profile {
         "target".parse().expect("the built-in profiles are valid")
     }
 
+    /// The default profile for a user's own program.
+    pub fn program() -> Self {
+        "program".parse().expect("the built-in profiles are valid")
+    }
+
     /// The names of those that come with the simulator.
     pub fn names() -> impl Iterator<Item = &'static str> {
         KNOWN.iter().map(|(name, _)| *name)
@@ -128,9 +134,13 @@ impl Profile {
         }
     }
 
-    /// The kinds that it draws.
+    /// The kinds that it draws for the simulator's own clients.
     pub fn kinds(&self) -> impl Iterator<Item = &'static str> {
-        Fault::kinds().into_iter().map(|kind| kind.name).filter(|kind| self.frequency(kind).is_some())
+        Fault::kinds()
+            .into_iter()
+            .filter(|kind| !kind.is_for_programs)
+            .map(|kind| kind.name)
+            .filter(|kind| self.frequency(kind).is_some())
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
@@ -198,8 +208,9 @@ mod tests {
     #[test]
     fn all_profiles_are_sound_and_together_have_every_kind() {
         let profiles: Vec<Profile> = Profile::names().map(|name| name.parse().unwrap()).collect();
-        for kind in Fault::kinds().iter().map(|kind| kind.name) {
-            assert!(Profile::all().frequency(kind).is_some(), "{kind} is not in the usual profile");
+        for crate::fault::Kind { name: kind, is_for_programs, .. } in Fault::kinds() {
+            let usual = if is_for_programs { Profile::program() } else { Profile::all() };
+            assert!(usual.frequency(kind).is_some(), "{kind} is not in the usual profile");
             assert!(
                 profiles[1..].iter().any(|profile| profile.frequency(kind).is_some()),
                 "{kind} is in no other profile"

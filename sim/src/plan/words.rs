@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use super::{Change, Liveness, Plan, Timed};
+use super::{Change, Liveness, Plan};
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (_, Timed { at, fault }) in self.faults_of(false) {
-            writeln!(f, "  {:>9.3} s  {fault}", at.as_secs_f64())?;
+        for (_, timed) in self.faults_of(false) {
+            writeln!(f, "  {:>9.3} s  {timed}", timed.at.as_secs_f64())?;
         }
         if let Some(Liveness { from, .. }) = &self.liveness {
             writeln!(
@@ -15,8 +15,8 @@ impl fmt::Display for Plan {
                 "  {:>9.3} s  all is healed; once all shards are fully replicated, these faults are permanent:",
                 from.as_secs_f64()
             )?;
-            for (_, Timed { at, fault }) in self.faults_of(true) {
-                writeln!(f, "  {:>9.3} s  {fault}", at.as_secs_f64())?;
+            for (_, timed) in self.faults_of(true) {
+                writeln!(f, "  {:>9.3} s  {timed}", timed.at.as_secs_f64())?;
             }
         }
         for Change { at, key, value } in &self.changes {

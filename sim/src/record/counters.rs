@@ -79,6 +79,16 @@ impl Counters {
         self.get(&fault_name(kind))
     }
 
+    /// A fault of `kind` found nothing to harm.
+    pub fn skip(&mut self, kind: &str) {
+        self.add(format!("skipped {kind}"), 1);
+    }
+
+    /// How often a fault of `kind` was skipped.
+    pub fn skips(&self, kind: &str) -> u64 {
+        self.get(&format!("skipped {kind}"))
+    }
+
     /// Operations of clients: done, and all.
     pub fn operations(&self) -> (u64, u64) {
         let done = self.get(DONE);

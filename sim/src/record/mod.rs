@@ -1,6 +1,7 @@
 //! The record of a run. The world writes into it, and a panic does not destroy it.
 
 mod counters;
+mod exchange;
 mod excuse;
 
 use std::{
@@ -12,6 +13,7 @@ use std::{
 use matrixkv::probe;
 
 pub use counters::{Counters, DONE, REFUSED, Reaches, UNKNOWN};
+pub use exchange::Exchange;
 pub use excuse::{Excuse, Share};
 
 use crate::{
@@ -43,7 +45,8 @@ pub struct Record {
     unseen_ends: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
     look: Arc<Mutex<Option<Look>>>,
     asked: Arc<Mutex<Vec<Asked>>>,
-    aloud: bool,
+    /// Prints a line, in a record that is aloud.
+    print: Option<fn(&str)>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -52,8 +55,23 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Record {
     /// A record that prints each fault as it happens.
-    pub fn aloud() -> Self {
-        Record { aloud: true, ..Record::default() }
+    pub fn aloud(print: fn(&str)) -> Self {
+        Record { print: Some(print), ..Record::default() }
+    }
+
+    /// Prints a line if the record is aloud.
+    pub fn announce(&self, line: &str) {
+        self.print.inspect(|print| print(line));
+    }
+
+    /// A fault of `kind` found nothing to harm.
+    pub fn skip(&self, kind: &str) {
+        lock(&self.counters).skip(kind);
+    }
+
+    /// How often a fault was skipped so far.
+    pub fn skips(&self, kind: &str) -> u64 {
+        lock(&self.counters).skips(kind)
     }
 
     /// Adds `n` to a counter.
@@ -83,9 +101,7 @@ impl Record {
         lock(&self.counters).fault(kind);
         let lasting = if lasts.is_zero() { String::new() } else { format!(" (for {})", show::time(lasts)) };
         let text = format!("{kind}: {what}{lasting}");
-        if self.aloud {
-            println!("{:>9.3} s  {text}", at.as_secs_f64());
-        }
+        self.announce(&format!("{:>9.3} s  {text}", at.as_secs_f64()));
         self.observer.fault(at, lasts, text);
     }
 

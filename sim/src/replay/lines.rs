@@ -17,8 +17,9 @@ use super::{
 };
 use crate::{
     env::recording::{Flight, Payload, Recording},
-    history::{Event, EventType, Operation, Value},
+    history::{Event, EventType, Function, Operation, Value},
     linear,
+    record::Exchange,
 };
 
 /// Bytes of a text that are shown.
@@ -226,7 +227,14 @@ pub fn asks(
         .filter(|event| event.event_type == EventType::Info)
         .map(|event| (event.process, event.time / 1000))
         .collect();
-    let asked = operations.iter().map(|one| {
+    // The end of a TTL is in the history as a request that is never answered, but no client has sent it.
+    let is_expiry = |one: &&Operation| {
+        let removes = matches!(one.value, Value::Pair([_, None])) && one.f == Function::Cas;
+        removes && one.node.is_none() && one.return_time.is_none() && !gave_up.contains_key(&one.process)
+    };
+    let has_nodes = operations.iter().any(|one| one.node.is_some());
+    let is_shown = |one: &&Operation| !(has_nodes && is_expiry(one)) || suspects.contains(&one.invoke_index);
+    let asked = operations.iter().filter(is_shown).map(|one| {
         let value = match &one.value {
             Value::Text(None) => String::new(),
             Value::Text(Some(text)) => format!(" {}", named(text)),
@@ -239,4 +247,14 @@ pub fn asks(
         Ask(lane, one.invoke_time / 1000, answered, one.outcome.name(), words.of(text), one.node, is_suspect)
     });
     asked.collect()
+}
+
+/// The requests of a user's program, in a lane for each machine.
+pub fn exchanges(exchanges: &[Exchange], words: &mut Words) -> Vec<Ask> {
+    let micros = |at: Duration| at.as_micros() as u64;
+    let ask = |one: &Exchange| {
+        let (text, node) = (words.of(cut(one.to_string())), one.node.map(|node| node as u64));
+        Ask(one.machine, micros(one.began), one.ended.map(micros), one.outcome().name(), text, node, false)
+    };
+    exchanges.iter().map(ask).collect()
 }

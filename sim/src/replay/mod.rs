@@ -154,7 +154,10 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
     events.sort_by_key(|event| event.0);
     let operations = operations(&recorded.history).expect("a recorded history is well-formed");
     let order = linear::check_operations(&operations, Budget::default());
-    let asks = lines::asks(&recorded.history, &operations, &order, knobs.lanes(), &mut words);
+    let (asks, lanes) = match &recorded.machines[..] {
+        [] => (lines::asks(&recorded.history, &operations, &order, knobs.lanes(), &mut words), lanes::of_run(knobs)),
+        machines => (lines::exchanges(&recorded.exchanges, &mut words), machines.to_vec()),
+    };
     let wrong = |violation: &'a crate::check::Violation| Wrong {
         at: violation.at.as_micros() as u64,
         letter: violation.invariant.letter(),
@@ -178,7 +181,7 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
             .collect(),
         nodes: knobs.nodes,
         clients: asks.iter().map(|ask| ask.0 + 1).max().unwrap_or_default(),
-        lanes: lanes::of_run(knobs),
+        lanes,
         end,
         missing: recording.missing,
         messages,
@@ -311,6 +314,16 @@ mod tests {
         assert!(to_the_dead.iter().any(|message| message[3].is_null()), "{to_the_dead:?}");
         let across_the_cut = drawn.iter().filter(|message| while_away(message, 2, 6));
         assert!(across_the_cut.into_iter().any(|message| message[3].as_u64() >= Some(7_000_000)), "what waits arrives");
+    }
+
+    #[test]
+    fn the_end_of_a_ttl_is_no_request() {
+        let file = crate::plan::file::PlanFile::parse("end-at = '10s'").unwrap();
+        let report = run(Options { recording: true, ..Options::of_plan(file.knobs, file.plan) });
+        let history = &report.recorded.as_ref().unwrap().history;
+        assert!(history.iter().any(|event| event.f == Function::Cas && event.node.is_none()), "no value had a TTL");
+        let run = unpacked(&page(&report, String::new()));
+        assert!(run["asks"].as_array().unwrap().iter().all(|ask| !ask[2].is_null()));
     }
 
     #[test]

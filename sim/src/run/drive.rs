@@ -182,7 +182,8 @@ async fn send_rude_clients(world: &World) {
     }
 }
 
-fn start_nodes(world: &World) {
+/// Starts each node at its time.
+pub fn start_nodes(world: &World) {
     for (node, at) in world.knobs().starts.iter().copied().enumerate() {
         let world = world.clone();
         spawn(async move {

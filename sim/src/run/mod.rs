@@ -28,6 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::LocalBoxFuture;
 use madsim::runtime::Runtime;
 use matrixkv::{
     planted::{self, Bug},
@@ -36,7 +37,7 @@ use matrixkv::{
 use matrixkv_story::panic;
 
 pub(crate) use course::{demand_full_replication, read_all, under_faults};
-pub(crate) use drive::End;
+pub(crate) use drive::{End, start_nodes};
 pub(crate) use liveness::FAULTY_MINORITIES;
 pub use report::{Report, Verdict};
 pub use results::{RunResult, json_lines, junit};
@@ -49,7 +50,7 @@ use crate::{
     knobs::Knobs,
     linear::write_events,
     plan::{Plan, Profile},
-    record::{Excuse, Record, Share},
+    record::{Exchange, Excuse, Record, Share},
     workload::fast_clocks,
     world::World,
 };
@@ -95,6 +96,10 @@ pub struct Recorded {
     pub faults: Vec<(std::ops::Range<Duration>, String)>,
     /// The clients' requests and answers.
     pub history: Vec<Event>,
+    /// The names of the machines of a user's program.
+    pub machines: Vec<String>,
+    /// The requests of that program.
+    pub exchanges: Vec<Exchange>,
 }
 
 impl Options {
@@ -118,13 +123,21 @@ impl Options {
 
 /// Runs it, on a thread of its own.
 pub fn run(options: Options) -> Report {
+    run_course(options, None)
+}
+
+/// Takes a run from its empty world to its end, in place of the simulator's own clients and checks.
+pub(crate) type Course = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, End> + Send>;
+
+/// As [`run`], with another course if one is given.
+pub(crate) fn run_course(options: Options, course: Option<Course>) -> Report {
     panic::install();
     let began = Instant::now();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
     let trace = if options.recording { trace.with_recording() } else { trace };
     let watchdog = Watchdog::new(trace.clone(), watchdog::STUCK_AFTER);
     let (name, given, traced) = (format!("seed-{}", options.knobs.seed), options.clone(), trace.clone());
-    match watchdog.run(name, move |watchdog| run_here(given, traced, watchdog)) {
+    match watchdog.run(name, move |watchdog| run_here(given, course, traced, watchdog)) {
         Some(report) => report,
         None => stuck(options, &trace, began),
     }
@@ -155,13 +168,13 @@ fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     }
 }
 
-fn run_here(options: Options, trace: Trace, watchdog: &Watchdog) -> Report {
+fn run_here(options: Options, course: Option<Course>, trace: Trace, watchdog: &Watchdog) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
     threshold::set(options.knobs.thresholds.clone());
     probe::listen();
     let record = Record::default();
-    let outcome = watchdog.watch(|| panic::catch(|| simulate(&options, &record, &trace)));
+    let outcome = watchdog.watch(|| panic::catch(|| simulate(&options, course, &record, &trace)));
     let end = match outcome {
         Ok((end, contained)) => {
             let (excused, unplanned): (Vec<_>, Vec<_>) =
@@ -182,8 +195,12 @@ fn run_here(options: Options, trace: Trace, watchdog: &Watchdog) -> Report {
     let undecided = if is_cut_short { None } else { judge(&options.knobs, &options.plan, &record, &history, end) };
     write_files(&options, &history, &trace);
     let (violations, story) = record.observer.finish();
-    let recorded =
-        trace.take_recording().map(|recording| Recorded { recording, faults: record.observer.faults(), history });
+    let recorded = trace.take_recording().map(|recording| Recorded {
+        recording,
+        faults: record.observer.faults(),
+        history,
+        ..Recorded::default()
+    });
     let reached = record.observer.take_reached();
     record.observer.release();
     Report {
@@ -205,16 +222,17 @@ fn run_here(options: Options, trace: Trace, watchdog: &Watchdog) -> Report {
     }
 }
 
-fn simulate(options: &Options, record: &Record, trace: &Trace) -> End {
+fn simulate(options: &Options, other: Option<Course>, record: &Record, trace: &Trace) -> End {
     let runtime = Runtime::with_seed_and_config(options.knobs.seed, madsim::Config::default());
     // After a panic it is left as it is: dropping what is half broken would panic again, and end the process.
     let runtime = ManuallyDrop::new(runtime);
     let (world, end) = runtime.block_on(async {
         let world = World::new(options.knobs.clone(), trace.clone(), record.clone());
-        let course = drive::drive(&world, &options.plan);
-        let end = match options.until {
-            Until::End => course.await,
-            Until::FirstViolation => early::until_violated(&world, &options.plan, course).await,
+        let course = || drive::drive(&world, &options.plan);
+        let end = match (other, options.until) {
+            (Some(other), _) => other(world.clone()).await,
+            (None, Until::End) => course().await,
+            (None, Until::FirstViolation) => early::until_violated(&world, &options.plan, course()).await,
         };
         (world, end)
     });

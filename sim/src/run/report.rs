@@ -13,11 +13,16 @@ use matrixkv::planted::Bug;
 use super::Recorded;
 use crate::{
     check::{Invariant, Line, Reached, Story, Violation, converge},
+    fault::Fault,
     knobs::Knobs,
     plan::{Plan, Profile, file::PlanFile},
-    record::Counters,
+    record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
+    show,
 };
+
+/// Kinds of faults in a line of a brief report.
+const KINDS_IN_A_LINE: usize = 7;
 
 /// The verdict on a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -167,6 +172,41 @@ impl Report {
         }
     }
 
+    /// The whole report, or about ten lines for a run that has passed.
+    pub fn brief(&self) -> impl fmt::Display {
+        fmt::from_fn(move |f| if self.verdict() == Verdict::Passed { self.write_brief(f) } else { write!(f, "{self}") })
+    }
+
+    fn write_brief(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_head(f)?;
+        let Report { knobs, counters, .. } = self;
+        let counted = |count: fn(&Counters, &str) -> u64| {
+            let kinds = Fault::kinds().into_iter().map(|kind| (kind.name, count(counters, kind.name)));
+            let kinds: Vec<_> = kinds.filter(|(_, n)| *n > 0).map(|(name, n)| format!("{name} {n}")).collect();
+            let lines: Vec<_> = kinds.chunks(KINDS_IN_A_LINE).map(|line| line.join(", ")).collect();
+            if lines.is_empty() { "none".into() } else { lines.join(",\n           ") }
+        };
+        let [done, refused, unknown] = [DONE, REFUSED, UNKNOWN].map(|name| counters.get(name));
+        writeln!(f, "  cluster  {} nodes, {} clients, {} keys", knobs.nodes, knobs.clients, knobs.keys)?;
+        writeln!(f, "  requests {done} done, {refused} refused, {unknown} unknown")?;
+        writeln!(f, "  faults   {}", counted(Counters::faults))?;
+        writeln!(f, "  skipped  {}", counted(Counters::skips))?;
+        writeln!(f, "--verbose adds the knobs, the plan and all counters")?;
+        match &self.foreign_command {
+            Some(command) => write!(f, "again: {command}"),
+            None => self.write_again(f),
+        }
+    }
+
+    fn write_head(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.summary())?;
+        for timed in self.plan.faults_after_healing() {
+            let (at, heal_at) = (show::time(timed.at), show::time(self.plan.heal_at));
+            writeln!(f, "warning: the {} at {at} is skipped, since heal-at is {heal_at}", timed.fault.name())?;
+        }
+        Ok(())
+    }
+
     fn write_failure(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, others)) = self.violations.split_first() else { return Ok(()) };
         writeln!(f, "{first}")?;
@@ -194,7 +234,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.summary())?;
+        self.write_head(f)?;
         self.write_failure(f)?;
         if let Some(why) = &self.undecided {
             writeln!(f, "linearizability [{}] is {why}", Invariant::Linearizable.letter())?;

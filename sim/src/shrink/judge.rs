@@ -54,7 +54,12 @@ impl<'a> Judge<'a> {
     }
 
     pub fn gave_up(&self) -> bool {
-        self.runs >= self.options.runs_max
+        self.cases_left() == 0
+    }
+
+    /// The candidates that can still have all their tries.
+    fn cases_left(&self) -> usize {
+        (self.options.runs_max.saturating_sub(self.runs) / self.trial.tries) as usize
     }
 
     pub fn show_progress(&self, best: &Failing) {
@@ -67,6 +72,7 @@ impl<'a> Judge<'a> {
         if self.gave_up() {
             return None;
         }
+        let cases = &cases[..cases.len().min(self.cases_left())];
         let (trial, next) = (self.trial, AtomicUsize::new(0));
         let lowest: Mutex<Lowest> = Mutex::new(None);
         std::thread::scope(|scope| {

@@ -30,7 +30,7 @@ pub struct Options {
     pub jobs: usize,
     /// Random numbers that each candidate is tried with, 1 at least.
     pub tries: u64,
-    /// Runs after which nothing more is tried.
+    /// The most runs, the first one included.
     pub runs_max: u64,
 }
 

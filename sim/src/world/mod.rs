@@ -9,6 +9,7 @@
 //! - a fault on a node that is away has no effect.
 
 mod counters;
+mod machines;
 mod places;
 mod processes;
 mod steady;
@@ -35,7 +36,8 @@ use matrixkv::{
 };
 use tokio::sync::Notify;
 
-pub use self::{places::Advertised, truth::Truth};
+use self::machines::Machines;
+pub use self::{machines::ClientLinks, places::Advertised, truth::Truth};
 use crate::{
     check::Invariant,
     env::{Clock, Cpu, Net, NetworkKind, SimDisk, SimEnv, SimEnvSetup, Trace},
@@ -118,6 +120,7 @@ struct Inner {
     /// Until when clients do not think at all.
     flooded_until: Mutex<Duration>,
     truth: Mutex<Truth>,
+    machines: Mutex<Machines>,
     /// How many pauses clients leave out.
     burst_left: AtomicU64,
 }
@@ -159,6 +162,7 @@ impl World {
             rush,
             flooded_until,
             truth,
+            machines: Mutex::default(),
             burst_left: AtomicU64::new(0),
         }))
     }

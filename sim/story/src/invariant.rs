@@ -57,6 +57,8 @@ pub enum Invariant {
     Recovery,
     /// The bytes that are sent and kept stay within a multiple of the work.
     Cost,
+    /// A user's own program ends, and succeeds.
+    Program,
 }
 
 impl Invariant {
@@ -92,6 +94,7 @@ impl Invariant {
             Invariant::Service => "poor service beside a lasting fault",
             Invariant::Recovery => "no recovery during a lasting fault",
             Invariant::Cost => "too many bytes for the work",
+            Invariant::Program => "the program failed",
         }
     }
 
@@ -124,6 +127,7 @@ impl Invariant {
             Invariant::Service => "service",
             Invariant::Recovery => "recovery",
             Invariant::Cost => "cost",
+            Invariant::Program => "program",
         }
     }
 }

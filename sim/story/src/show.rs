@@ -141,6 +141,13 @@ pub fn nodes_in(text: &str) -> impl Iterator<Item = usize> {
     text.split(|c: char| !c.is_alphanumeric()).filter_map(|word| word.strip_prefix("node")?.parse().ok())
 }
 
+/// `text` as one word of a shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain =
+        !text.is_empty() && text.chars().all(|letter| letter.is_alphanumeric() || "/._-=:,".contains(letter));
+    if is_plain { text.into() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

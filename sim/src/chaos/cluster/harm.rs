@@ -18,6 +18,7 @@ use crate::{
     knobs::Links,
     show,
     target::Target,
+    world::ClientLinks,
 };
 
 /// How long a node may take to stop when it is asked to.
@@ -26,6 +27,14 @@ const STOPPING_MAX: Duration = Duration::from_secs(15);
 impl Breakable for ProcessCluster {
     async fn resolve(&self, target: Target) -> Option<usize> {
         self.resolve(target).await
+    }
+
+    async fn leader_of(&self, key: &str) -> Option<usize> {
+        self.leader_of(key).await
+    }
+
+    fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool {
+        self.client_links().as_mut().map(change).is_some()
     }
 
     fn ask_to_stop(&self, node: usize) -> bool {
@@ -141,6 +150,7 @@ impl ProcessCluster {
         lock(&self.0.recording).cuts.extend(cut.iter().map(|direction| (now, *direction, false)));
         lock(&self.0.wires).number += 1;
         self.0.proxies.set_latencies(BTreeMap::new());
+        self.change_client_links(|links| *links = ClientLinks::default());
     }
 
     /// Whether messages from `from` to `to` are lost.

@@ -5,7 +5,7 @@
 mod harm;
 
 use std::{
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -30,6 +30,7 @@ use crate::{
     foreign::ForeignStore,
     knobs::{Knobs, redis_address},
     record::Record,
+    world::ClientLinks,
 };
 
 /// How often it is looked whether a process has ended, and whether all know what is cut.
@@ -49,12 +50,14 @@ struct Inner {
     nodes: Mutex<Vec<Process>>,
     wires: Mutex<Wires>,
     proxies: Proxies,
+    /// `None` without a user's command.
+    client_links: Mutex<Option<ClientLinks>>,
     recording: Mutex<Recording>,
 }
 
 impl ProcessCluster {
-    /// The nodes of `options`, none of them started. Writes what they need.
-    pub fn new(options: &Options) -> Result<Self, String> {
+    /// The nodes of `options`, none of them started. Writes what they need. `print` shows the progress.
+    pub fn new(options: &Options, print: fn(&str)) -> Result<Self, String> {
         let Options { knobs, software, folder, .. } = options;
         make_folder(folder)?;
         let places = Places::find(knobs.nodes, folder)?;
@@ -63,12 +66,13 @@ impl ProcessCluster {
             knobs: knobs.clone(),
             software: software.clone(),
             places,
-            record: Record::aloud(),
+            record: Record::aloud(print),
             env: RealEnv::new(),
             began: OnceLock::new(),
             nodes: Mutex::new((0..knobs.nodes).map(|_| Process::new()).collect()),
             wires: Mutex::default(),
             proxies: Proxies::default(),
+            client_links: Mutex::default(),
             recording: Mutex::default(),
         };
         Ok(ProcessCluster(Arc::new(inner)))
@@ -219,6 +223,11 @@ impl ProcessCluster {
     /// The connections between the nodes of another store.
     pub fn proxies(&self) -> &Proxies {
         &self.0.proxies
+    }
+
+    /// The faults between a user's command and the nodes, once there is one.
+    pub fn client_links(&self) -> MutexGuard<'_, Option<ClientLinks>> {
+        lock(&self.0.client_links)
     }
 
     /// The process groups of the nodes that run.

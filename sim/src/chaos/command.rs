@@ -1,0 +1,85 @@
+//! A user's command beside a failing cluster. The command is the only client, and its exit status is the verdict.
+
+#![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
+
+use std::{ffi::OsString, process::ExitStatus, time::Duration};
+
+use tokio::process::Command;
+
+use super::{Options, cluster::ProcessCluster, control, front, keeper::Keeper, nemesis::Tasks, report, with_cluster};
+use crate::{
+    check::Invariant,
+    cluster::Cluster,
+    fault::{CutAll, LostAnswers},
+    knobs::Knobs,
+    orders::{Orders, wait_until_whole},
+    plan::{Plan, Profile},
+    run::Report,
+    world::ClientLinks,
+};
+
+/// The variable by which the processes of a command are found. Its value differs from run to run.
+const MARK: &str = "MATRIXKV_CHAOS_RUN";
+
+/// The time that the opening of the default profile takes.
+const OPENING: Duration = Duration::from_secs(10);
+
+/// The faults for a command, during `lasts`. Without a `profile` they open with lost answers and an outage, one after
+/// the other, so that even a short run meets each outcome of a write.
+pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile>) -> Plan {
+    if let Some(profile) = profile {
+        return Plan::draw_for_program(knobs, lasts, profile);
+    }
+    let drawn = Plan::draw_for_program(knobs, lasts.saturating_sub(OPENING), &Profile::program());
+    let faults = drawn.faults.iter().map(|timed| timed.later(OPENING)).collect();
+    let secs = Duration::from_secs;
+    let mut plan = Plan { faults, heal_at: lasts, end_at: lasts, ..drawn }
+        .with(secs(1), LostAnswers { share: 0.5, lasts: secs(2) })
+        .with(secs(4), CutAll { lasts: secs(5) });
+    plan.faults.retain(|timed| timed.at < lasts);
+    plan
+}
+
+/// Runs `command` to its end. The progress goes to the standard error, since the output belongs to the command.
+pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, String> {
+    with_cluster(
+        options,
+        |line| eprintln!("chaos: {}", line.trim_start()),
+        async |cluster| {
+            let run = format!("{}-{}", std::process::id(), cluster.seed());
+            let keeper = Keeper::start(&format!("{MARK}={run}"))?;
+            let status = course(cluster, &options.plan, command, &run).await;
+            keeper.finish().await;
+            let status = status?;
+            if !status.success() {
+                let message = format!("{} ended with {status}", command[0].display());
+                cluster.record().violation(Invariant::Program, cluster.now(), message);
+            }
+            cluster.look_for_panics();
+            Ok(report(cluster, options, None))
+        },
+    )
+}
+
+async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run: &str) -> Result<ExitStatus, String> {
+    cluster.begin_plan();
+    cluster.begin();
+    wait_until_whole(cluster).await?;
+    *cluster.client_links() = Some(ClientLinks::default());
+    let (mut nodes, mut redis) = (Vec::new(), Vec::new());
+    for node in 0..cluster.knobs().nodes {
+        nodes.push(front::open(cluster, cluster.http_address(node)).await?);
+        redis.push(front::open(cluster, cluster.redis_address(node)).await?);
+    }
+    let (orders, obey) = Orders::start::<Tasks>(cluster, plan);
+    let mut process = Command::new(&command[0]);
+    process.args(&command[1..]).kill_on_drop(true).env(MARK, run);
+    process.env("MATRIXKV_NODES", nodes.join(",")).env("MATRIXKV_REDIS", redis.join(","));
+    process.env("MATRIXKV_CHAOS", control::open(cluster, orders).await?);
+    let named = |error| format!("cannot run {}: {error}", command[0].display());
+    let mut child = process.spawn().map_err(named)?;
+    tokio::select! {
+        status = child.wait() => status.map_err(named),
+        () = obey => unreachable!("the orders never end"),
+    }
+}

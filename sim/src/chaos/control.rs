@@ -1,0 +1,86 @@
+//! The HTTP address at which a user's command orders faults and healing. docs/testing/your-program.md describes it.
+
+#![allow(clippy::disallowed_methods, reason = "real sockets at the edge")]
+
+use std::{convert::Infallible, time::Duration};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+
+use super::{cluster::ProcessCluster, front};
+use crate::{cluster::Cluster, orders::Orders};
+
+/// Bytes of the longest order.
+const BODY_BYTES_MAX: usize = 16 << 10;
+
+/// The pause after a connection could not be accepted.
+const AGAIN: Duration = Duration::from_millis(10);
+
+/// A status, and the reason.
+type Refusal = (u16, String);
+
+/// Begins to serve, and gives the `host:port`.
+pub async fn open(cluster: &ProcessCluster, orders: Orders<ProcessCluster>) -> Result<String, String> {
+    let (listener, address) = front::listen().await?;
+    let serving = cluster.clone();
+    cluster.run(async move {
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                serving.sleep(AGAIN).await;
+                continue;
+            };
+            let orders = orders.clone();
+            let service = service_fn(move |request| answer(orders.clone(), request));
+            drop(tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service)));
+        }
+    });
+    Ok(address)
+}
+
+async fn answer(
+    orders: Orders<ProcessCluster>,
+    request: Request<Incoming>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
+    let (status, body) = match obey(&orders, request).await {
+        Ok(body) => (200, body),
+        Err((status, why)) => (status, json!({ "error": why })),
+    };
+    let head = Response::builder().status(status).header("content-type", "application/json");
+    Ok(head.body(Full::from(format!("{body}\n"))).expect("the head is valid"))
+}
+
+async fn obey(orders: &Orders<ProcessCluster>, request: Request<Incoming>) -> Result<Value, Refusal> {
+    let (head, body) = request.into_parts();
+    // Any page in a browser on this machine can reach loopback.
+    if head.headers.contains_key("origin") {
+        return Err((403, "a web page cannot order faults".into()));
+    }
+    let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    let body = body.map_err(|error| (400, format!("the body, of at most {BODY_BYTES_MAX} bytes: {error}")))?.to_bytes();
+    let path = head.uri.path();
+    if head.uri.query().is_some() || path != "/fault" && !body.is_empty() {
+        return Err((400, "only /fault takes arguments, in its body".into()));
+    }
+    match (head.method.as_str(), path) {
+        ("POST", "/fault") => match orders.inject(read_fault(&body).map_err(|why| (400, why))?).await {
+            Ok(true) => Ok(json!({ "injected": true })),
+            Ok(false) => Err((409, "the fault has found nothing to harm, or real processes cannot have it".into())),
+            Err(why) => Err((400, why)),
+        },
+        ("POST", "/heal") => orders.heal().await.map(|()| json!({ "healed": true })).map_err(|why| (500, why)),
+        ("GET", "/plan") => Ok(json!({ "over": orders.is_plan_over() })),
+        _ => Err((404, "the routes are POST /fault, POST /heal and GET /plan".into())),
+    }
+}
+
+/// The fields of a fault, from JSON or from its name.
+fn read_fault(body: &[u8]) -> Result<toml::Table, String> {
+    let text = matrixkv::text::decode(body).map_err(|error| error.to_string())?;
+    if text.trim_start().starts_with('{') {
+        return serde_json::from_str(&text).map_err(|error| error.to_string());
+    }
+    Orders::<ProcessCluster>::parse(&text)
+}

@@ -1,0 +1,138 @@
+//! The faults around a user's program: those of a plan, and those that the program orders. One task injects and heals
+//! them all, so a program that crashes or hangs up leaves nothing half done.
+
+use std::{
+    future::pending,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{Either, select};
+use tokio::sync::{mpsc, oneshot};
+use toml::Table;
+
+use crate::{
+    cluster::{Cluster, probe},
+    nemesis::Nemesis,
+    plan::{Plan, Timed},
+    show,
+};
+
+/// The time in which a cluster without faults has to become whole.
+const HEALING_MAX: Duration = Duration::from_secs(120);
+/// An order returns after this time if its fault still waits for its moment.
+const BEGINNING_MAX: Duration = Duration::from_secs(2);
+/// The pause between two looks at a fault that has not begun, and at a plan that is not over.
+const GLANCE: Duration = Duration::from_millis(1);
+const PLAN_GLANCE: Duration = Duration::from_millis(50);
+
+enum Order {
+    Inject(Timed),
+    Heal(oneshot::Sender<()>),
+}
+
+/// Orders faults and their end. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Orders<C> {
+    cluster: C,
+    sender: mpsc::UnboundedSender<Order>,
+    is_plan_over: Arc<AtomicBool>,
+}
+
+impl<C: Cluster> Orders<C> {
+    /// The orders, and the task that obeys them and `plan`, whose times count from now. The task never ends.
+    pub fn start<N: Nemesis<Cluster = C>>(cluster: &C, plan: &Plan) -> (Self, impl Future<Output = ()> + use<C, N>) {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let orders = Orders { cluster: cluster.clone(), sender, is_plan_over: Arc::default() };
+        let mut nemesis = N::start(cluster, plan.faults.iter().enumerate(), cluster.now());
+        let (mut heal_at, mut faults) = (Some(cluster.now() + plan.heal_at), plan.faults.len());
+        let (own, has_faults) = (orders.clone(), faults > 0);
+        let obey = async move {
+            let Orders { cluster, is_plan_over, .. } = &own;
+            loop {
+                let end_of_plan = async move {
+                    match heal_at {
+                        Some(at) => cluster.sleep(at.saturating_sub(cluster.now())).await,
+                        None => pending().await,
+                    }
+                };
+                let order = match select(pin!(receiver.recv()), pin!(end_of_plan)).await {
+                    Either::Left((order, _)) => order,
+                    Either::Right(_) => None,
+                };
+                if let Some(Order::Inject(timed)) = order {
+                    nemesis.add(cluster, faults, timed.later(cluster.now()));
+                    faults += 1;
+                    continue;
+                }
+                // The end of an empty plan must not cut short what the program has ordered.
+                if has_faults || order.is_some() {
+                    std::mem::take(&mut nemesis).heal(cluster).await;
+                }
+                heal_at = None;
+                is_plan_over.store(true, Ordering::Relaxed);
+                if let Some(Order::Heal(healed)) = order {
+                    // The program may have crashed meanwhile.
+                    let _ = healed.send(());
+                }
+            }
+        };
+        (orders, obey)
+    }
+
+    /// Whether the plan's time is over, or was ended early.
+    pub fn is_plan_over(&self) -> bool {
+        self.is_plan_over.load(Ordering::Relaxed)
+    }
+
+    /// Reads a fault: its name, or its fields as in a plan, with commas or line ends between them.
+    pub fn parse(text: &str) -> Result<Table, String> {
+        let text = text.trim();
+        if !text.contains('=') {
+            return Ok(Table::from_iter([("fault".to_owned(), text.into())]));
+        }
+        let inline = || toml::from_str::<Table>(&format!("all = {{ {text} }}")).ok()?.remove("all")?.try_into().ok();
+        toml::from_str(text).or_else(|error| inline().ok_or_else(|| error.to_string()))
+    }
+
+    /// Injects a fault now, and waits until it has begun. False if it has found nothing to harm.
+    pub async fn inject(&self, fields: Table) -> Result<bool, String> {
+        let timed = Timed::read_fault(fields, self.cluster.knobs())?;
+        let (record, name) = (self.cluster.record(), timed.fault.name());
+        let (faults, skips, until) = (record.faults(name), record.skips(name), self.cluster.now() + BEGINNING_MAX);
+        self.sender.send(Order::Inject(timed)).map_err(|_| "the run is over")?;
+        while record.faults(name) == faults && self.cluster.now() < until {
+            if record.skips(name) > skips {
+                return Ok(false);
+            }
+            self.cluster.sleep(GLANCE).await;
+        }
+        Ok(true)
+    }
+
+    /// Ends all faults and the plan, and waits until the cluster is whole.
+    pub async fn heal(&self) -> Result<(), String> {
+        let (healed, is_healed) = oneshot::channel();
+        self.sender.send(Order::Heal(healed)).map_err(|_| "the run is over")?;
+        is_healed.await.map_err(|_| "the run is over")?;
+        wait_until_whole(&self.cluster).await
+    }
+
+    /// As [`Self::heal`], when the plan's time is over.
+    pub async fn heal_after_plan(&self) -> Result<(), String> {
+        while !self.is_plan_over() {
+            self.cluster.sleep(PLAN_GLANCE).await;
+        }
+        self.heal().await
+    }
+}
+
+/// Waits until each shard has its replicas and a leader.
+pub(crate) async fn wait_until_whole(cluster: &impl Cluster) -> Result<(), String> {
+    let whole = probe::wait_until_fully_replicated(cluster, cluster.now() + HEALING_MAX).await;
+    whole.map(drop).map_err(|why| format!("the cluster is not whole within {}: {why}", show::time(HEALING_MAX)))
+}

@@ -1,0 +1,40 @@
+//! The names by which plans know the faults, with the defaults of their fields.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use serde::Deserialize;
+use toml::Table;
+
+use crate::fault::Fault;
+
+static KINDS: LazyLock<BTreeMap<String, Described>> =
+    LazyLock::new(|| toml::from_str(include_str!("kinds.toml")).expect("the built-in kinds are valid"));
+
+/// A kind of fault, as `kinds.toml` has it.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Described {
+    /// A sentence for the reference.
+    pub about: String,
+    /// The tag of its variant of [`Fault`], if that is not its own name.
+    #[serde(rename = "type")]
+    pub variant: Option<String>,
+    /// The values of the fields that a plan leaves out.
+    pub defaults: Table,
+}
+
+/// The kind with this name. For the tag of a variant, which `plan --seed` prints, it is the first kind of that variant.
+pub fn find(name: &str) -> Result<&'static Described, String> {
+    let tag = if name == "links" { "bad-links" } else { name };
+    let in_order = || Fault::kinds().into_iter().filter_map(|kind| KINDS.get(kind.name));
+    let found = KINDS.get(name).or_else(|| in_order().find(|kind| kind.variant.as_deref() == Some(tag)));
+    found.ok_or_else(|| {
+        let names: Vec<_> = KINDS.keys().map(String::as_str).collect();
+        format!("fault: there is no {name:?}; the kinds are {}", names.join(", "))
+    })
+}
+
+/// Whether `name` is that of a kind whose variant has other kinds too.
+pub(super) fn is_narrow(name: &str) -> bool {
+    KINDS.get(name).is_some_and(|kind| kind.variant.is_some())
+}

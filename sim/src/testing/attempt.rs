@@ -1,0 +1,104 @@
+//! One run of a user's test.
+
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::{LocalBoxFuture, select};
+use madsim::time::timeout;
+use tokio::sync::Notify;
+
+use super::{
+    env::{Exchanges, Shared},
+    sim::{Sim, start_machine},
+};
+use crate::{
+    check::{Invariant, Violation},
+    nemesis::Tasks,
+    orders::{Orders, wait_until_whole},
+    plan::Plan,
+    run::{End, Options, Report, run_course, start_nodes},
+    show,
+    shrink::Case,
+    world::World,
+};
+
+/// The closure of a test.
+pub(super) type Program = Arc<dyn Fn(Sim) -> LocalBoxFuture<'static, ()> + Send + Sync>;
+
+/// The invariants that judge such a run. The others count on the simulator's own clients and administrators.
+const JUDGED: [Invariant; 3] = [Invariant::Panic, Invariant::Stopped, Invariant::Program];
+
+/// Runs `program` in `case`. With `recording` the report has the material for a page.
+pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, recording: bool) -> Report {
+    let (exchanges, machines) = (Arc::<Mutex<Exchanges>>::default(), Arc::<Mutex<Vec<String>>>::default());
+    let given = (program.clone(), case.plan.clone(), exchanges.clone(), machines.clone());
+    let course = move |world: World| -> LocalBoxFuture<'static, End> {
+        let (program, plan, exchanges, machines) = given;
+        Box::pin(async move {
+            let shared = Arc::new(Shared { world: world.clone(), exchanges, end: Notify::new() });
+            if let Err(why) = drive(shared, program, &plan, time_limit).await {
+                world.record().violation(Invariant::Program, world.now(), why);
+            }
+            let end = End { simulated: world.now(), reads_from: None };
+            *machines.lock().expect("no holder panics") = world.end_machines();
+            world.abandon().await;
+            end
+        })
+    };
+    let options = Options { recording, ..Options::of_plan(case.knobs.clone(), case.plan.clone()) };
+    let mut report = run_course(options, Some(Box::new(course)));
+    report.violations.retain(|violation| JUDGED.contains(&violation.invariant));
+    report.violations.iter_mut().for_each(explain);
+    if let Some(recorded) = &mut report.recorded {
+        // A page has bands for nodes only.
+        let nodes = case.knobs.nodes;
+        recorded.recording.states.retain(|(_, node, _)| *node < nodes);
+        recorded.recording.cuts.retain(|(_, (from, to), _)| *from.max(to) < nodes);
+        // A run that loops may hold the lock for ever.
+        recorded.exchanges = exchanges.try_lock().map(|mut own| std::mem::take(&mut own.kept)).unwrap_or_default();
+        recorded.machines = std::mem::take(&mut *machines.lock().expect("no holder panics"));
+        let asked = recorded.exchanges.iter().map(|exchange| exchange.machine + 1).max().unwrap_or(1);
+        recorded.machines.extend((recorded.machines.len()..asked).map(|number| format!("machine {number}")));
+    }
+    report
+}
+
+async fn drive(shared: Arc<Shared>, program: Program, plan: &Plan, time_limit: Duration) -> Result<(), String> {
+    let world = &shared.world;
+    start_nodes(world);
+    wait_until_whole(world).await?;
+    let (orders, obey) = Orders::start::<Tasks>(world, plan);
+    let ending = shared.clone();
+    let test = move |sim| {
+        let (test, shared) = (program(sim), ending.clone());
+        async move {
+            test.await;
+            shared.end.notify_one();
+        }
+    };
+    start_machine((shared.clone(), orders, world.now()), "test", test);
+    let limit = plan.heal_at + time_limit;
+    timeout(limit, select(pin!(shared.end.notified()), pin!(obey))).await.map(drop).map_err(|_| {
+        let after = show::time(time_limit);
+        format!("the test still runs {after} after the time of its faults; if it needs longer, set `time_limit`")
+    })
+}
+
+/// Adds the remedy to the message of a panic that the simulator has caused.
+fn explain(violation: &mut Violation) {
+    let has = |words: &str| violation.message.contains(words);
+    let remedy = if has("Tokio 1.x") {
+        "tokio's timers, tasks and sockets do not exist in a simulation: take the client from `sim.client()`, and use \
+         `sim.sleep`, `sim.machine`, or `sleep` and `spawn` of `sim.env()`"
+    } else if has("failed to spawn thread") {
+        "a thread is not deterministic: use `sim.machine`, or `spawn` of `sim.env()`"
+    } else if has("loops without waiting") {
+        "simulated time passes only while all tasks wait: put `sim.sleep` into the loop, and hold no lock across `await`"
+    } else {
+        return;
+    };
+    violation.message = format!("{}\n{remedy}", violation.message);
+}

@@ -1,0 +1,250 @@
+//! The world of a user's program: that of the simulator, with connections that note their requests and lose answers.
+
+use std::{
+    io,
+    panic::AssertUnwindSafe,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use matrixkv::{
+    env::{Env, Listener, NetworkEvent, NetworkSetup},
+    text::printable,
+    types::{Instant, Rng},
+};
+use percent_encoding::percent_decode_str;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::{Notify, mpsc},
+};
+
+use crate::{
+    env::{SimDisk, SimEnv, SimListener, SimStream, TappedNetwork},
+    record::Exchange,
+    world::World,
+};
+
+/// Requests that are kept for the page and the report. Later ones replace the older half.
+const EXCHANGES_MAX: usize = 100_000;
+/// Bytes of a body that are shown.
+const BODY_BYTES_MAX: usize = 120;
+
+/// The requests of a run.
+#[derive(Default)]
+pub(super) struct Exchanges {
+    /// How many are forgotten.
+    first: usize,
+    pub kept: Vec<Exchange>,
+}
+
+/// The state that all machines of a run share.
+pub(super) struct Shared {
+    pub world: World,
+    pub exchanges: Arc<Mutex<Exchanges>>,
+    /// Ends the run.
+    pub end: Notify,
+}
+
+impl Shared {
+    fn exchanges(&self) -> MutexGuard<'_, Exchanges> {
+        self.exchanges.lock().expect("no holder panics")
+    }
+
+    /// Runs code of the user. Its panic ends the run in order, and the panic hook keeps the message.
+    pub async fn guard(&self, work: impl Future<Output = ()>) {
+        if AssertUnwindSafe(work).catch_unwind().await.is_err() {
+            self.end.notify_one();
+        }
+    }
+}
+
+/// The clock, tasks, random numbers and network of one simulated machine. It takes the place of `RealEnv`, so code that
+/// is generic over [`Env`] runs with both.
+#[derive(Clone)]
+pub struct TestEnv {
+    inner: SimEnv,
+    shared: Arc<Shared>,
+    machine: usize,
+}
+
+impl TestEnv {
+    pub(super) fn new(inner: SimEnv, shared: Arc<Shared>, machine: usize) -> Self {
+        TestEnv { inner, shared, machine }
+    }
+}
+
+impl Env for TestEnv {
+    type Network = TappedNetwork;
+    type Disk = SimDisk;
+    type Stream = TestStream;
+    type Listener = TestListener;
+
+    fn now(&self) -> Instant {
+        self.inner.now()
+    }
+
+    fn unix_time(&self) -> Duration {
+        // The monotonic clocks of two machines lie years apart, and their wall clocks must not.
+        Duration::from_secs(1_780_000_000) + self.shared.world.now()
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
+        self.inner.sleep(duration)
+    }
+
+    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let shared = self.shared.clone();
+        self.inner.spawn(name, async move { shared.guard(task).await });
+    }
+
+    fn rng(&self) -> Rng {
+        self.inner.rng()
+    }
+
+    fn disk(&self) -> &SimDisk {
+        self.inner.disk()
+    }
+
+    async fn listen(&self, address: &str) -> io::Result<TestListener> {
+        self.inner.listen(address).await.map(TestListener)
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<TestStream> {
+        let inner = self.inner.connect(address).await?;
+        let node = address.strip_prefix("node").and_then(|rest| rest.split(':').next()?.parse().ok());
+        let tap = Tap { env: self.clone(), node, rng: self.rng(), is_asked: false, open: None, is_broken: false };
+        Ok(TestStream { inner, tap: Some(tap) })
+    }
+
+    async fn network(&self, setup: NetworkSetup) -> io::Result<(TappedNetwork, mpsc::Receiver<NetworkEvent>)> {
+        self.inner.network(setup).await
+    }
+}
+
+/// The listener of a [`TestEnv`].
+#[doc(hidden)]
+pub struct TestListener(SimListener);
+
+impl Listener for TestListener {
+    type Stream = TestStream;
+
+    async fn accept(&mut self) -> io::Result<(TestStream, String)> {
+        self.0.accept().await.map(|(inner, from)| (TestStream { inner, tap: None }, from))
+    }
+}
+
+/// A connection of a [`TestEnv`].
+#[doc(hidden)]
+pub struct TestStream {
+    inner: SimStream,
+    tap: Option<Tap>,
+}
+
+/// The view of a connection that the program has opened.
+struct Tap {
+    env: TestEnv,
+    node: Option<usize>,
+    rng: Rng,
+    /// Whether the next bytes that arrive begin an answer.
+    is_asked: bool,
+    /// The number of the request that waits for it.
+    open: Option<usize>,
+    is_broken: bool,
+}
+
+impl Tap {
+    fn note_request(&mut self, bytes: &[u8]) {
+        if std::mem::replace(&mut self.is_asked, true) {
+            return;
+        }
+        let Some(request) = request_in_words(bytes) else { return };
+        let (shared, machine, node) = (&self.env.shared, self.env.machine, self.node);
+        let exchanges = &mut *shared.exchanges();
+        if exchanges.kept.len() == EXCHANGES_MAX {
+            exchanges.first += exchanges.kept.drain(..EXCHANGES_MAX / 2).len();
+        }
+        self.open = Some(exchanges.first + exchanges.kept.len());
+        let began = shared.world.now();
+        exchanges.kept.push(Exchange { machine, node, request, began, ended: None, status: None, is_lost: false });
+    }
+
+    /// These bytes have arrived. Decides whether the connection breaks instead.
+    fn note_answer(&mut self, bytes: &[u8]) {
+        if !std::mem::take(&mut self.is_asked) {
+            return;
+        }
+        self.is_broken = !bytes.is_empty() && self.rng.chance(self.env.shared.world.answer_loss());
+        let status =
+            bytes.strip_prefix(b"HTTP/1.1 ").and_then(|rest| str::from_utf8(rest.get(..3)?).ok()?.parse().ok());
+        self.end_request(status);
+    }
+
+    fn end_request(&mut self, status: Option<u16>) {
+        // A stream may be dropped after the run, when there is no time any more.
+        let Some(number) = self.open.take().filter(|_| crate::env::now().is_some()) else { return };
+        let exchanges = &mut *self.env.shared.exchanges();
+        if let Some(exchange) = number.checked_sub(exchanges.first).map(|place| &mut exchanges.kept[place]) {
+            (exchange.ended, exchange.status) = (Some(self.env.shared.world.now()), status);
+            exchange.is_lost = self.is_broken;
+        }
+    }
+}
+
+impl Drop for Tap {
+    fn drop(&mut self) {
+        self.end_request(None);
+    }
+}
+
+/// The method, the path and the start of the body, if `bytes` begin a request over HTTP.
+fn request_in_words(bytes: &[u8]) -> Option<String> {
+    let head_bytes = bytes.windows(4).position(|four| four == b"\r\n\r\n")?;
+    let line = str::from_utf8(&bytes[..head_bytes]).ok()?.lines().next()?.strip_suffix(" HTTP/1.1")?;
+    let body = &bytes[head_bytes + 4..];
+    let (shown, more) = if body.len() > BODY_BYTES_MAX { (&body[..BODY_BYTES_MAX], "...") } else { (body, "") };
+    let words = format!("{} {}{more}", percent_decode_str(line).decode_utf8_lossy(), String::from_utf8_lossy(shown));
+    Some(printable(words.trim_end()))
+}
+
+impl TestStream {
+    fn check(&self) -> io::Result<()> {
+        match &self.tap {
+            Some(tap) if tap.is_broken => Err(io::ErrorKind::ConnectionReset.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl AsyncRead for TestStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check()?;
+        let before = out.filled().len();
+        ready!(Pin::new(&mut self.inner).poll_read(cx, out))?;
+        if let Some(tap) = &mut self.tap {
+            tap.note_answer(&out.filled()[before..]);
+        }
+        Poll::Ready(self.check().inspect_err(|_| out.set_filled(before)))
+    }
+}
+
+impl AsyncWrite for TestStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check()?;
+        let written = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes))?;
+        if let Some(tap) = &mut self.tap {
+            tap.note_request(bytes);
+        }
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,156 @@
+//! Runs the seeds of a test, and shrinks the faults of the first one that fails.
+
+use std::{
+    ops::Range,
+    panic::Location,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use super::{
+    attempt::{Program, attempt},
+    failure::TestFailure,
+};
+use crate::{
+    check::{Invariant, Violation},
+    fault::Fault,
+    knobs::Knobs,
+    plan::Plan,
+    run::Report,
+    shrink::{Case, Failing, subsets::minimise},
+};
+
+/// Removing a fault shifts all later random choices, so a smaller plan is tried with so many seeds.
+const TRIES: u64 = 4;
+/// The most runs of a shrinking.
+const RUNS_MAX: u64 = 200;
+
+pub(super) struct Search<'a> {
+    pub program: Program,
+    pub time_limit: Duration,
+    /// Whether a variable has chosen the runs.
+    pub is_replay: bool,
+    pub caller: &'a Location<'a>,
+}
+
+impl Search<'_> {
+    /// The failure of the lowest seed that fails. An error says why there is no verdict.
+    pub fn run(
+        &self,
+        seeds: &Range<u64>,
+        case: &(dyn Fn(u64) -> Result<Case, String> + Sync),
+    ) -> Result<Option<TestFailure>, String> {
+        let first = case(seeds.start)?;
+        let report = self.attempt(&first);
+        if !report.violations.is_empty() {
+            return self.examine(Failing { case: first, report }).map(Some);
+        }
+        self.repeat(&first, &report, false)?;
+        let (met_a_fault, has_faults) = (AtomicBool::new(has_met_a_fault(&report)), AtomicBool::default());
+        let run = |seed| {
+            let case = case(seed).expect("another seed has read the same plan");
+            let report = self.attempt(&case);
+            met_a_fault.fetch_or(has_met_a_fault(&report), Relaxed);
+            has_faults.fetch_or(!case.plan.faults.is_empty(), Relaxed);
+            Some(Failing { case, report }).filter(|run| !run.report.violations.is_empty())
+        };
+        if let Some(failing) = lowest(seeds.start + 1..seeds.end, run) {
+            return self.examine(failing).map(Some);
+        }
+        if !self.is_replay && !met_a_fault.into_inner() && (has_faults.into_inner() || !first.plan.faults.is_empty()) {
+            return Err("the test has ended before its first fault with each seed, so it shows nothing: let it work \
+                        until `sim.is_healed()`, or ask for no faults with `faults_for(Duration::ZERO)`"
+                .into());
+        }
+        Ok(None)
+    }
+
+    fn attempt(&self, case: &Case) -> Report {
+        attempt(&self.program, case, self.time_limit, false)
+    }
+
+    /// Runs `case` again, and demands the same as in `before`.
+    fn repeat(&self, case: &Case, before: &Report, recording: bool) -> Result<Report, String> {
+        let again = attempt(&self.program, case, self.time_limit, recording);
+        let first = |report: &Report| report.violations.first().map(Violation::to_string);
+        if again.trace_hash == before.trace_hash && again.violations.is_empty() == before.violations.is_empty() {
+            return Ok(again);
+        }
+        let failed = first(before).or(first(&again)).map_or(String::new(), |why| format!("\nOne run failed: {why}"));
+        Err(format!(
+            "the test is not deterministic: seed {} ran twice, and differently, so no failure could be replayed. Keep \
+             all state inside the closure, since statics and captured values are shared by all runs. Use no real \
+             files, sockets or threads, and take random numbers from `sim.random`.{failed}",
+            case.knobs.seed
+        ))
+    }
+
+    fn examine(&self, found: Failing) -> Result<TestFailure, String> {
+        let (seed, faults) = (found.case.knobs.seed, found.case.plan.faults.len());
+        // The thread of a run that loops cannot be ended, so each further run would take a core for good.
+        if found.report.violations[0].invariant == Invariant::Stopped {
+            return Ok(TestFailure::save(seed, faults, &found.report, self.caller));
+        }
+        let recorded = self.repeat(&found.case, &found.report, true)?;
+        if self.is_replay {
+            return Ok(TestFailure::save(seed, faults, &recorded, self.caller));
+        }
+        let smallest = self.shrink(found);
+        Ok(TestFailure::save(seed, faults, &self.repeat(&smallest.case, &smallest.report, true)?, self.caller))
+    }
+
+    /// Removes faults while the test still fails at the same place.
+    fn shrink(&self, mut best: Failing) -> Failing {
+        let (wanted, mut runs) = (place(&best.report.violations[0]), 0);
+        minimise(best.case.plan.faults.clone(), |lists| {
+            let run = |number: u64| {
+                let plan = Plan { faults: lists[(number / TRIES) as usize].clone(), ..best.case.plan.clone() };
+                let knobs =
+                    Knobs { seed: best.case.knobs.seed.wrapping_add(number % TRIES), ..best.case.knobs.clone() };
+                let case = Case { knobs, plan };
+                let report = self.attempt(&case);
+                (report.violations.first().map(place)? == wanted).then_some((number, Failing { case, report }))
+            };
+            let count = (lists.len() as u64 * TRIES).min(RUNS_MAX - runs);
+            let found = lowest(0..count, run);
+            runs += found.as_ref().map_or(count, |(number, _)| number + 1);
+            let (number, smaller) = found?;
+            best = smaller;
+            Some((number / TRIES) as usize)
+        });
+        best
+    }
+}
+
+fn has_met_a_fault(report: &Report) -> bool {
+    Fault::kinds().iter().any(|kind| report.counters.faults(kind.name) > 0)
+}
+
+/// The invariant, and for a panic its file and line. Its message may have values that differ from run to run.
+fn place(violation: &Violation) -> (Invariant, String) {
+    let place = violation.message.rsplit_once(" (").filter(|_| violation.invariant == Invariant::Panic);
+    (violation.invariant, place.map(|(_, place)| place.to_owned()).unwrap_or_default())
+}
+
+/// The result for the lowest of `numbers` that has one. It uses all cores, and does not depend on how many there are.
+fn lowest<T: Send>(numbers: Range<u64>, work: impl Fn(u64) -> Option<T> + Sync) -> Option<T> {
+    let (next, end) = (AtomicU64::new(numbers.start), AtomicU64::new(numbers.end));
+    let found = Mutex::new(std::collections::BTreeMap::new());
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, |cores| cores.get()) {
+            scope.spawn(|| {
+                let take = |number: u64| (number < end.load(Relaxed)).then(|| number + 1);
+                while let Ok(number) = next.fetch_update(Relaxed, Relaxed, take) {
+                    if let Some(result) = work(number) {
+                        end.fetch_min(number, Relaxed);
+                        found.lock().expect("no holder panics").insert(number, result);
+                    }
+                }
+            });
+        }
+    });
+    found.into_inner().expect("no holder panics").into_values().next()
+}

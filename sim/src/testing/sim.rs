@@ -1,0 +1,161 @@
+//! The handle through which a test uses its cluster, its time and its machines.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use matrixkv::{client::Client, env::Env};
+
+use super::env::{Shared, TestEnv};
+use crate::{orders::Orders, world::World};
+
+/// The pause between two looks at a machine whose end is awaited.
+const GLANCE: Duration = Duration::from_millis(20);
+
+/// One run of a test, as one of its machines sees it. Cheap to clone.
+#[derive(Clone)]
+pub struct Sim {
+    env: TestEnv,
+    shared: Arc<Shared>,
+    orders: Orders<World>,
+    began: Duration,
+}
+
+/// A simulated machine with a program of the test. Cheap to clone.
+#[derive(Clone)]
+pub struct Machine {
+    world: World,
+    number: usize,
+}
+
+/// Starts a machine with `program`, in a test that `began` then.
+pub(super) fn start_machine<F: Future<Output = ()> + 'static>(
+    (shared, orders, began): (Arc<Shared>, Orders<World>, Duration),
+    name: &str,
+    program: impl Fn(Sim) -> F + Send + Sync + 'static,
+) -> Machine {
+    let (world, program) = (shared.world.clone(), Arc::new(program));
+    let number = world.start_machine(name, move |number, env| {
+        let (shared, program) = (shared.clone(), program.clone());
+        let env = TestEnv::new(env, shared.clone(), number);
+        let sim = Sim { env, shared: shared.clone(), orders: orders.clone(), began };
+        // The call is inside, since a closure can panic before it has a future.
+        async move { shared.guard(async { program(sim).await }).await }
+    });
+    Machine { world, number }
+}
+
+impl Sim {
+    /// A new client on this machine. It is the client of production, without retries until you ask for them.
+    pub fn client(&self) -> Client<TestEnv> {
+        Client::with_env(self.env(), self.nodes())
+    }
+
+    /// The clock, tasks and network of this machine, for code that is generic over [`Env`].
+    pub fn env(&self) -> TestEnv {
+        self.env.clone()
+    }
+
+    /// The HTTP addresses of the nodes, for [`Client::with_env`].
+    pub fn nodes(&self) -> Vec<String> {
+        let world = &self.shared.world;
+        (0..world.knobs().nodes).map(|node| world.http_address(node)).collect()
+    }
+
+    /// The seed of this run.
+    pub fn seed(&self) -> u64 {
+        self.shared.world.knobs().seed
+    }
+
+    /// The simulated time since the test's closure began.
+    pub fn now(&self) -> Duration {
+        self.shared.world.now() - self.began
+    }
+
+    /// Waits for simulated time, which costs no real time.
+    pub async fn sleep(&self, duration: Duration) {
+        self.env.sleep(duration).await;
+    }
+
+    /// A number in `range` that the seed decides.
+    ///
+    /// # Panics
+    /// If the range is empty.
+    #[track_caller]
+    pub fn random(&self, range: Range<u64>) -> u64 {
+        assert!(!range.is_empty(), "{range:?} has no number in it");
+        self.env.rng().between(range.start, range.end - 1)
+    }
+
+    /// Starts `program` on a new machine, which faults may crash and pause. After a crash it runs again from the start,
+    /// with nothing but what the closure has captured. A panic on any machine fails the test.
+    pub fn machine<F: Future<Output = ()> + 'static>(
+        &self,
+        name: &str,
+        program: impl Fn(Sim) -> F + Send + Sync + 'static,
+    ) -> Machine {
+        start_machine((self.shared.clone(), self.orders.clone(), self.began), name, program)
+    }
+
+    /// Injects a fault, and returns when it has begun. It is a name such as `"kill-leader"`, or the fields of a plan's
+    /// fault without `at`, such as `"fault = 'pause', node = 'leader of key lock', lasts = '8s'"`. False if the fault
+    /// has found nothing to harm, for example since its node is down.
+    ///
+    /// # Panics
+    /// If there is no such fault.
+    pub async fn inject(&self, fault: &str) -> bool {
+        let injected = async { self.orders.inject(Orders::<World>::parse(fault)?).await };
+        injected.await.unwrap_or_else(|why| panic!("cannot inject `{fault}`: {why}"))
+    }
+
+    /// Whether the time of the drawn or planned faults is over. The cluster may still be electing and catching up.
+    pub fn is_healed(&self) -> bool {
+        self.orders.is_plan_over()
+    }
+
+    /// Waits until the time of the drawn or planned faults is over, and then does [`Self::heal`].
+    pub async fn healed(&self) {
+        self.orders.heal_after_plan().await.unwrap_or_else(|why| panic!("{why}"));
+    }
+
+    /// Ends all faults now, those of machines too, and drops the rest of the plan. Returns when every shard has its
+    /// replicas and a leader.
+    pub async fn heal(&self) {
+        self.orders.heal().await.unwrap_or_else(|why| panic!("{why}"));
+    }
+}
+
+impl Machine {
+    /// Kills its program, unless that has returned.
+    pub fn crash(&self) {
+        if self.world.crash_machine(self.number) {
+            self.report("crash-machine");
+        }
+    }
+
+    /// Runs its program again from the start, if it has crashed.
+    pub fn restart(&self) {
+        self.world.restart_machine(self.number);
+    }
+
+    /// Has its program stand still while all clocks go on, as in a long pause for garbage collection.
+    pub fn pause(&self) {
+        if self.world.pause_machine(self.number) {
+            self.report("pause-machine");
+        }
+    }
+
+    /// Lets it go on after a pause.
+    pub fn resume(&self) {
+        self.world.resume_machine(self.number);
+    }
+
+    /// Waits until its program has returned.
+    pub async fn join(&self) {
+        while !self.world.is_machine_done(self.number) {
+            madsim::time::sleep(GLANCE).await;
+        }
+    }
+
+    fn report(&self, kind: &str) {
+        self.world.record().fault(kind, self.world.now(), Duration::ZERO, &self.world.machine_name(self.number));
+    }
+}
