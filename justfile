@@ -98,6 +98,10 @@ slow-nodes:
     cargo build --release
     bash tests/bench/record.sh slow-nodes "just slow-nodes" etcd
 
+# The seeds of a small test of a user's program in a CPU minute
+own-program:
+    bash tests/bench/record.sh own-program "just own-program"
+
 # How soon a new node is filled and one that was away has caught up, and what clients notice
 fill:
     cargo build --release

@@ -54,3 +54,24 @@ fn profiles_and_histories_are_read_in_each_form() {
         assert_eq!(History::open(&path).unwrap().operations.len(), 1, "{}", path.display());
     }
 }
+
+#[test]
+fn a_plan_is_swept_over_seeds_and_shrunk_within_its_runs() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("outside-of-a-checkout");
+    fs::create_dir_all(&folder).unwrap();
+    let simulate = |plan: &str, arguments: &[&str]| {
+        fs::write(folder.join("plan.toml"), format!("knobs.clients = 1\nend-at = '12s'\n{plan}")).unwrap();
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+        let output = command.current_dir(&folder).args(arguments).args(["--plan", "plan.toml"]).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let cut = "fault = [{ at = '5s', fault = 'cut-pair', a = 'leader of key k003', b = 'node4' }]";
+    let swept = simulate(cut, &["sweep", "--seeds", "3..5"]);
+    assert!(swept.contains("\n2 seeds in") && swept.contains("fault cut-pair"), "{swept}");
+
+    let outage = "fault = [{ at = '3s', fault = 'cut-all' }]\nserving = [{ from = '5s', until = '7s' }]";
+    let shrunk = simulate(outage, &["shrink", "--runs", "5", "--tries", "3"]);
+    assert!(shrunk.contains("after 4 runs (the limit)"), "{shrunk}");
+    assert!(folder.join("seed-1.toml").is_file() && !folder.join("sim").exists());
+}

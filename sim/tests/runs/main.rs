@@ -26,6 +26,7 @@ mod probes;
 mod prophet;
 mod prophet_alone;
 mod quarantine;
+mod reference;
 mod regressions;
 mod releases;
 mod seeds;

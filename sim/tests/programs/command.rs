@@ -1,0 +1,89 @@
+//! `matrixkv-sim chaos -- COMMAND`. The command is this test program again, which sees by the variables that it is one.
+
+use std::{
+    collections::BTreeSet,
+    io::{Read, Write},
+    net::TcpStream,
+    path::Path,
+    process::{Command, Output},
+    time::{Duration, Instant},
+};
+
+fn chaos(arguments: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
+    // Without this variable it takes the server that lies beside it, and builds none.
+    command.env_remove("CARGO").arg("chaos").args(arguments).output().unwrap()
+}
+
+/// Runs the test `name` as the command, unless this is that command.
+fn is_command(name: &str, seconds: &str) -> bool {
+    if std::env::var_os("MATRIXKV_CHAOS").is_some() {
+        return true;
+    }
+    let own = std::env::current_exe().unwrap();
+    let output = chaos(&["--seed", "1", "--seconds", seconds, "--", own.to_str().unwrap(), name]);
+    let (printed, progress) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && printed.contains("1 passed"), "{printed}{progress}");
+    false
+}
+
+/// The whole answer of the first address in `variable`; empty if the connection breaks.
+fn exchange(variable: &str, request: &str) -> String {
+    let mut stream = TcpStream::connect(std::env::var(variable).unwrap().split(',').next().unwrap()).unwrap();
+    let mut answer = String::new();
+    let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer));
+    answer
+}
+
+/// The status and the body.
+fn ask(variable: &str, line: &str, body: &str) -> Option<(u16, String)> {
+    let head = format!("{line} HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\ncontent-length: {}", body.len());
+    let answer = exchange(variable, &format!("{head}\r\n\r\n{body}"));
+    Some((answer.get(9..12)?.parse().unwrap(), answer.split_once("\r\n\r\n")?.1.to_owned()))
+}
+
+#[test]
+fn a_loop_of_writes_meets_each_outcome() {
+    if !is_command("a_loop_of_writes_meets_each_outcome", "60") {
+        return;
+    }
+    let (began, mut seen) = (Instant::now(), BTreeSet::new());
+    while seen != BTreeSet::from([None, Some(200), Some(503), Some(504)]) {
+        assert!(began.elapsed() < Duration::from_secs(60), "only {seen:?}");
+        seen.insert(ask("MATRIXKV_NODES", "PUT /kv/key", "value").map(|(status, _)| status));
+    }
+}
+
+#[test]
+fn a_command_orders_faults_and_healing() {
+    if !is_command("a_command_orders_faults_and_healing", "0") {
+        return;
+    }
+    let order = |line, body| ask("MATRIXKV_CHAOS", line, body).unwrap();
+    assert_eq!(order("POST /fault", r#"{"fault": "lost-answers", "lasts": "10m"}"#).0, 200);
+    assert_eq!(ask("MATRIXKV_NODES", "PUT /kv/a", "1"), None);
+    assert_eq!(exchange("MATRIXKV_REDIS", "SET b 2\r\n"), "");
+    assert_eq!(order("POST /heal", "").0, 200);
+    assert_eq!(ask("MATRIXKV_NODES", "GET /kv/a", ""), Some((200, "1".into())));
+    assert_eq!(exchange("MATRIXKV_REDIS", "GET b\r\nQUIT\r\n"), "$1\r\n2\r\n+OK\r\n");
+
+    assert_eq!(order("POST /fault", r#"{"fault": "kill", "node": "leader of key a"}"#).0, 200);
+    assert_eq!(order("POST /fault", "clock-jump").0, 409);
+    let (status, why) = order("POST /fault", r#"{"fault": "kill", "down": 2}"#);
+    assert!(status == 400 && why.contains("down: "), "{why}");
+}
+
+#[test]
+fn the_run_fails_with_its_command_and_leaves_no_process() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("failing-command");
+    let script = "sleep 600 >/dev/null 2>&1 & echo $!; exit 7";
+    let output = chaos(&["--dir", folder.to_str().unwrap(), "--", "sh", "-c", script]);
+    let progress = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && progress.contains("sh ended with exit status: 7"), "{progress}");
+    let left: u32 = String::from_utf8_lossy(&output.stdout).trim().parse().expect("the output is the command's alone");
+    // A process that waits for its parent has no command line any more.
+    let command_line = |process: &Path| std::fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+    assert_eq!(command_line(&Path::new("/proc").join(left.to_string())), "");
+    let mut processes = std::fs::read_dir("/proc").unwrap().flatten();
+    assert!(!processes.any(|process| command_line(&process.path()).contains(folder.to_str().unwrap())));
+}

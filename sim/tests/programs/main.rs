@@ -1,0 +1,24 @@
+//! Programs under a failing cluster, written with nothing but the promised API. Each example has a wrong and a right
+//! form. `api` tests the API itself, and `command` tests `matrixkv-sim chaos -- COMMAND`.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
+
+mod api;
+mod cache;
+mod command;
+mod lock;
+mod payment;
+mod visits;
+
+use matrixkv_sim::testing::{Sim, Test};
+
+/// The seeds that a right form has to pass. The variable `MATRIXKV_SEED` asks for more.
+const SEEDS: std::ops::Range<u64> = 0..20;
+
+/// Demands that `test` fails with `message` within 20 seeds, and needs at most three faults for that.
+#[track_caller]
+fn must_fail<F: Future<Output = ()> + 'static>(message: &str, test: impl Fn(Sim) -> F + Send + Sync + 'static) {
+    let failure = Test::new().seeds(0..20).try_run(test).expect_err("no seed finds the mistake");
+    println!("{failure}");
+    assert!(failure.message().contains(message) && (1..=3).contains(&failure.faults().len()));
+}

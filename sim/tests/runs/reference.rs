@@ -1,0 +1,138 @@
+//! docs/testing/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the sources.
+//! `BLESS=1 cargo test --test runs reference` writes them.
+
+use std::{fs, path::Path};
+
+use matrixkv_sim::{
+    fault::Fault,
+    knobs::Knobs,
+    plan::{file::PlanFile, kinds},
+    run::{Options, run},
+};
+use toml::{Table, Value};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+const MADE: &str = "<!-- `BLESS=1 cargo test --test runs reference` writes this page from the sources. -->";
+
+/// The sources that declare the types of plans.
+fn sources() -> String {
+    let folders = ["sim/src/fault", "sim/src/fault/disaster", "sim/src/knobs", "sim/src/world", "sim/story/src/check"];
+    let files = folders.iter().flat_map(|folder| fs::read_dir(Path::new(ROOT).join(folder)).unwrap());
+    let files = files.map(|entry| entry.unwrap().path()).chain([Path::new(ROOT).join("sim/src/knobs.rs")]);
+    files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect()
+}
+
+/// The fields or variants of an item such as `struct Kill`, each as its line and its comment.
+fn members(sources: &str, item: &str) -> Option<Vec<(String, String)>> {
+    let body = sources.split_once(&format!("\npub {item} {{\n"))?.1.split_once("\n}")?.0;
+    let (mut members, mut comment) = (Vec::new(), Vec::new());
+    for line in body.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
+        match line.strip_prefix("/// ") {
+            Some(words) => comment.push(words),
+            None => members.push((line.trim_end_matches(',').to_owned(), std::mem::take(&mut comment).join(" "))),
+        }
+    }
+    Some(members)
+}
+
+fn kebab(name: &str) -> String {
+    let parts = name.chars().flat_map(|letter| [letter.is_uppercase().then_some('-'), Some(letter)]).flatten();
+    parts.collect::<String>().to_lowercase().replace('_', "-").trim_start_matches('-').to_owned()
+}
+
+/// A comment without the links of rustdoc, which name a field as the plan does.
+fn plain(comment: &str) -> String {
+    let mut text = comment.replace("[thresholds](matrixkv::threshold)", "thresholds").replace('|', "\\|");
+    while let Some((before, rest)) = text.split_once("[`") {
+        let (link, after) = rest.split_once("`]").unwrap();
+        text = format!("{before}`{}`{after}", kebab(link.rsplit("::").next().unwrap()));
+    }
+    text
+}
+
+/// A table of the fields of the struct `name`.
+fn fields(sources: &str, name: &str, defaults: &Table) -> String {
+    let mut table = "| field | default | meaning |\n|---|---|---|\n".to_owned();
+    for (line, comment) in members(sources, &format!("struct {name}")).unwrap_or_else(|| panic!("no {name}")) {
+        let (field, kind) = line.strip_prefix("pub ").and_then(|rest| rest.split_once(": ")).unwrap();
+        let field = kebab(field);
+        let default = defaults.get(&field).map_or("none".into(), |value| format!("`{value}`"));
+        let kind = kind.trim_end_matches('>').rsplit('<').next().unwrap();
+        let variants = members(sources, &format!("enum {kind}")).filter(|_| kind != "LastingFault").unwrap_or_default();
+        let variant = |(line, _): &(String, String)| match line.split_once('(') {
+            Some((name, _)) => format!("`{{ {} = N }}`", kebab(name)),
+            None => format!("`{}`", kebab(line)),
+        };
+        let variants: Vec<_> = variants.iter().map(variant).collect();
+        let values = if variants.is_empty() { String::new() } else { format!(" Values: {}.", variants.join(", ")) };
+        table += &format!("| `{field}` | {default} | {}{values} |\n", plain(&comment));
+    }
+    table
+}
+
+fn compare(name: &str, made: &str) {
+    let path = Path::new(ROOT).join("docs/testing").join(name);
+    if std::env::var_os("BLESS").is_some() {
+        fs::write(&path, made).unwrap();
+    }
+    assert!(fs::read_to_string(path).unwrap() == made, "{name} is out of date: {MADE}");
+}
+
+fn plan_of(kind: &str) -> PlanFile {
+    PlanFile::parse(&format!("heal-at = '9s'\nend-at = '11s'\n[[fault]]\nat = '5s'\nfault = '{kind}'")).unwrap()
+}
+
+#[test]
+fn the_reference_of_faults_is_up_to_date() {
+    let sources = sources();
+    let mut page = format!(
+        "# Reference of faults\n\n{MADE}\n\nA `[[fault]]` of a [plan](simulation.md#write-a-plan) has a time `at`, one of \
+         these kinds as `fault`, and any of that\nkind's fields. A field `links` has those of [the knobs](knobs.md#links).\n"
+    );
+    for kind in Fault::kinds() {
+        let (described, fault) = (kinds::find(kind.name).unwrap(), plan_of(kind.name).plan.faults.remove(0).fault);
+        let mut defaults = Table::try_from(&fault).unwrap();
+        defaults.extend(described.defaults.clone());
+        if let Some(node @ Value::Integer(_)) = defaults.get_mut("node") {
+            *node = format!("node{node}").into();
+        }
+        let variant = format!("{fault:?}");
+        let table = fields(&sources, variant.split('(').next().unwrap(), &defaults);
+        page += &format!("\n## {}\n\n{}\n\n{table}", kind.name, described.about);
+    }
+    compare("fault-reference.md", &page);
+}
+
+#[test]
+fn the_reference_of_knobs_is_up_to_date() {
+    let (sources, mut defaults) = (sources(), Table::try_from(Knobs::usual()).unwrap());
+    let links = defaults.remove("links").unwrap();
+    let page = format!(
+        "# Reference of knobs\n\n{MADE}\n\nThese are the keys of `[knobs]` in a [plan](simulation.md#write-a-plan). A name in \
+         brackets is a key of the\n[configuration](../reference/configuration.md). [Your own program](your-program.md) has \
+         other defaults, and no use for the knobs\nof the simulator's clients.\n\n{}\n## Links\n\n{}",
+        fields(&sources, "Knobs", &defaults),
+        fields(&sources, "Links", links.as_table().unwrap()),
+    );
+    compare("knobs.md", &page);
+}
+
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn each_kind_passes_with_its_defaults() {
+    for kind in Fault::kinds() {
+        let PlanFile { knobs, plan, .. } = plan_of(kind.name);
+        let report = run(Options::of_plan(Knobs { clients: 2, ..knobs }, plan));
+        assert!(report.violations.is_empty(), "{report}");
+    }
+}
+
+#[test]
+fn a_passing_report_is_brief_and_names_what_did_not_happen() {
+    let faults = "fault = [{ at = '6s', fault = 'kill-leader' }, { at = '12s', fault = 'pause' }]";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(&format!("heal-at = '9s'\nend-at = '13s'\n{faults}")).unwrap();
+    let brief = run(Options::of_plan(Knobs { clients: 1, ..knobs }, plan)).brief().to_string();
+    assert!(brief.lines().count() <= 10 && brief.contains("faults   kill-leader 1\n"), "{brief}");
+    assert!(brief.contains("the pause at 12 s is skipped, since heal-at is 9 s"), "{brief}");
+}
