@@ -98,6 +98,11 @@ slow-nodes:
     cargo build --release
     bash tests/bench/record.sh slow-nodes "just slow-nodes" etcd
 
+# What a scrub adds to the p99 of requests
+scrub:
+    cargo build --release
+    bash tests/bench/record.sh scrub "just scrub"
+
 # The seeds of a small test of a user's program in a CPU minute
 own-program:
     bash tests/bench/record.sh own-program "just own-program"
