@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Send, Store, Ticket};
+use super::{Damaged, Send, Store, Ticket};
 use crate::{
     engine::EngineError,
     env::DAMAGED,
@@ -29,15 +29,6 @@ pub(super) fn blame(error: EngineError, shard: ShardId) -> EngineError {
         EngineError::Disk(why) if why.contains(DAMAGED) => EngineError::Disk(format!("{why}{BLAME}{}", shard.0)),
         other => other,
     }
-}
-
-/// A damaged value, as the node knows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Damaged {
-    /// Its prospect.
-    pub fate: Fate,
-    /// See [`crate::shard::readable_version`].
-    pub can_overwrite: bool,
 }
 
 /// The known damage.

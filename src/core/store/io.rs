@@ -4,13 +4,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::Damaged;
 use crate::{
     config::{ClusterSettings, Config},
     raft::GroupConfig,
     types::{Fact, Instant, KeyRange, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Frozen,
+        Activity, BorderOrder, Confirmation, CutId, CutReply, CutStep, DataReply, DataRequest, DiskReply, Fate, Frozen,
         Holder, Leaderless, LongHold, MembershipAsk, Poll, Polled, RaftMessage, RangeAnswer, Removal, ShardHeartbeat,
         ShardOrder, SnapshotAck, SnapshotChunk, SnapshotId, StoreCheckup, StoreOrders,
     },
@@ -20,6 +19,15 @@ use crate::{
 /// `store::requests::waiting` finds the ticket for it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct Ticket(pub u64);
+
+/// A damaged value, as the node knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Damaged {
+    /// Its prospect.
+    pub fate: Fate,
+    /// See [`crate::shard::readable_version`].
+    pub can_overwrite: bool,
+}
 
 /// An input.
 #[derive(Debug)]

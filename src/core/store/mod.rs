@@ -42,13 +42,12 @@ mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use damage::Damaged;
 pub use inspect::{
     Inspection, inspect,
     rehearse::rehearse,
     rescue::{Rescued, rescue, rescue_with},
 };
-pub use io::{Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
+pub use io::{Damaged, Input, Overdue, Send, StatusChange, StoreConfig, StoreReady, StoreStats, StoreStatus, Ticket};
 pub use rows_needed::{has_values_cached, may_bring_writes, read_range, read_rows_of};
 pub use scrub::{Scrub, Scrubbed, StoredReplica, stored_replicas};
 
