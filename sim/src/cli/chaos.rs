@@ -39,8 +39,8 @@ pub struct Chaos {
     /// cfg/targets/
     #[arg(long, conflicts_with_all = ["plan", "bug", "server", "old_server"])]
     target: Option<String>,
-    /// Seconds of faults and requests, at least 10; the final checks take extra time. With a COMMAND: seconds of faults,
-    /// and 0 for only those that it orders [default: 60]
+    /// Seconds of faults and requests, at least 10; the final checks take extra time. With a COMMAND: seconds of
+    /// faults, and 0 for only those that it orders [default: 60]
     #[arg(long, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     seconds: Option<u64>,
     /// Which faults: chaos, target, program, all, calm, storm, disk, membership, or a file like those in cfg/profiles/.

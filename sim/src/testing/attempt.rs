@@ -93,7 +93,7 @@ fn explain(violation: &mut Violation) {
     let remedy = if has("Tokio 1.x") {
         "tokio's timers, tasks and sockets do not exist in a simulation: take the client from `sim.client()`, and use \
          `sim.sleep`, `sim.machine`, or `sleep` and `spawn` of `sim.env()`"
-    } else if has("failed to spawn thread") {
+    } else if has("failed to spawn thread") || has("/sys/thread/") {
         "a thread is not deterministic: use `sim.machine`, or `spawn` of `sim.env()`"
     } else if has("loops without waiting") {
         "simulated time passes only while all tasks wait: put `sim.sleep` into the loop, and hold no lock across `await`"

@@ -1,5 +1,5 @@
-//! The machines on which a user's program runs, and their links to the nodes. Machine 0 has the test itself, so no fault
-//! picks it.
+//! The machines on which a user's program runs, and their links to the nodes. Machine 0 has the test itself, so no
+//! fault picks it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -96,7 +96,7 @@ impl World {
         self.machines().all[machine].is_done
     }
 
-    /// Gives `machine` a new state if it has the state `from`. The lock is free afterwards, since madsim may drop tasks.
+    /// Gives `machine` a new state if it has the state `from`. It frees the lock, since madsim may drop tasks.
     fn change_machine(&self, machine: usize, from: MachineState, to: MachineState) -> Option<NodeId> {
         let machine = &mut self.machines().all[machine];
         if machine.state != from {
