@@ -40,8 +40,7 @@ impl Drop for Mounted {
 #[ignore = "long: run by `.ci/run`"]
 fn a_full_disk_takes_writes_after_deletes_and_a_start() {
     let folder = Folder::new();
-    let plan =
-        Plan::member(&folder.0, &next_host(), "", "[limits]\ndisk-reserve = \"64MB\"\njournal-bytes-max = \"2MB\"\n");
+    let plan = Plan::member(&folder.0, &next_host(), "", "[limits]\ndisk-reserve = \"64MB\"\n");
     let Some(disk) = Mounted::new(plan.data(), 192 * MB) else {
         return skipped("this user may not mount a disk");
     };

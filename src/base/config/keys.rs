@@ -254,7 +254,7 @@ pub const KEYS: &[KeyInfo] = &[
     key("limits.reads-pending-max", "16384", Count(1, MANY),
         "reads of one shard that wait for their read index"),
     key("limits.journal-bytes-max", r#""16MB""#, Size(1, 64 * MB),
-        "size of each of the two segments of the journal (write-ahead log), limited to 1/32 of memory-max. The rows of a full segment are flushed to the data file in the background, and stay in memory until then. A higher value applies to new data folders only"),
+        "size of each of the two segments of the journal (write-ahead log), limited to 1/32 of memory-max and of disk-reserve. The rows of a full segment are flushed to the data file in the background, and stay in memory until then. A higher value applies to new data folders only"),
     key("limits.file-slack-max", r#""64MB""#, Size(1, TB),
         "unused bytes in the data files over which a node gives their space back to the disk"),
     key("limits.scrub-interval", r#""7d""#, Duration(0, 366 * DAY),
@@ -264,5 +264,5 @@ pub const KEYS: &[KeyInfo] = &[
     key("limits.disk-stall-max", r#""60s""#, Duration(SECOND, DAY),
         "a read or a commit that takes longer ends the node, so that others lead what it led"),
     key("limits.disk-reserve", r#""512MB""#, Size(0, 1024 * TB),
-        "free space on the disk of dir-data below which the node refuses writes; 0 turns this off. Below half of it the node also refuses deletions, and entries from leaders. The file `ballast` takes up to a quarter of this size, 128MB at most, so that the node can start on a full disk. Keep it at 32 times journal-bytes-max or more, since rows take their space only when they are flushed"),
+        "free space on the disk of dir-data below which the node refuses writes; 0 turns this off. Below half of it the node also refuses deletions, and entries from leaders. The file `ballast` takes up to a quarter of this size, 128MB at most, so that the node can start on a full disk. Keep it at 32MB or more, since rows take their space only when they are flushed"),
 ];

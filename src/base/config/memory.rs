@@ -7,6 +7,8 @@ use super::Limits;
 const DEFAULT: u64 = 256 << 20;
 /// redb needs some memory.
 const CACHE_MIN: u64 = 4 << 20;
+/// No reserve makes a segment of the journal shorter than this.
+const SEGMENT_MIN: u64 = 1 << 20;
 /// A view keeps the data file from reusing pages, so their number is limited however much memory there is.
 const SNAPSHOTS_MAX: usize = 64;
 
@@ -47,7 +49,9 @@ impl Limits {
 
     /// Bytes of a segment of the journal of `store.redb`. Two segments are in memory at most.
     pub fn segment_bytes(&self) -> usize {
-        self.journal_bytes_max.min(usize::try_from(self.memory() / 32).unwrap_or(usize::MAX))
+        // The rows of both segments take their space only when they are flushed, out of the reserve or the ballast.
+        let by_reserve = if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(SEGMENT_MIN) };
+        self.journal_bytes_max.min(usize::try_from(by_reserve.min(self.memory() / 32)).unwrap_or(usize::MAX))
     }
 
     /// Snapshots that a store sends at once; more wait until raft asks for them again. Each holds a view, and so the
