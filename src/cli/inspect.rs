@@ -12,13 +12,14 @@ use indicatif::BinaryBytes;
 
 use super::out::escape;
 use crate::{
-    engine::{Engine, EngineError, View},
+    engine::{Engine, EngineError, Salvage, View},
     env::{
-        Disk, Env,
+        DAMAGED, Disk, Env,
         real::{ReadOnlyDisk, RealEnv},
     },
     http::rows::FIRST_LINE,
     store::{self, Inspection, Rescued},
+    types::KeyRange,
 };
 
 /// The options of `inspect`.
@@ -85,7 +86,15 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
         _ => error.to_string(),
     })?;
     let path = std::path::absolute(&path).ok().filter(|_| dir.as_os_str().is_empty()).unwrap_or(path.clone());
-    let mut engine = Engine::open(&disk, &path).map_err(|error| error.to_string())?;
+    let mut engine = match Engine::open(&disk, &path) {
+        Err(EngineError::Disk(why)) if why.contains(DAMAGED) && prints_rows => {
+            return print_salvage(given, || Salvage::open(new_disk, &path)).map(|()| None);
+        }
+        Err(EngineError::Disk(why)) if why.contains(DAMAGED) => {
+            return Err(format!("{} cannot be opened: {why}; --rows prints what can be read", path.display()));
+        }
+        opened => opened.map_err(|error| error.to_string())?,
+    };
     if prints_rows {
         let open = || {
             if engine.check().is_err() {
@@ -93,7 +102,7 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
             }
             Ok(engine.view())
         };
-        return print_rows(given, open).map(|()| None);
+        return print_rows(given, None, open).map(|()| None);
     }
     print_size(&path, &engine)?;
     if engine.is_format_raised() {
@@ -108,11 +117,30 @@ fn look(given: &Path, prints_rows: bool) -> Result<Option<Inspection>, String> {
     store::inspect(&view).map(Some).map_err(|error| error.to_string())
 }
 
+/// Prints the rows of files that no node could open.
+fn print_salvage(dir: &Path, open: impl Fn() -> Result<Salvage, EngineError>) -> Result<(), String> {
+    let mut salvage = open().map_err(|error| format!("no row of {} can be read: {error}", dir.display()))?;
+    let outdated = salvage.outdated.take();
+    print_rows(dir, outdated, || match salvage.view() {
+        Some(view) => Ok(view),
+        None => open().map(|new| salvage = new).map(|()| salvage.view().expect("it has opened without an error")),
+    })
+}
+
 /// Prints what can be read. After an error the rows before it have been printed.
-fn print_rows(dir: &Path, open: impl FnMut() -> Result<View, EngineError>) -> Result<(), String> {
+fn print_rows(
+    dir: &Path,
+    outdated: Option<KeyRange>,
+    open: impl FnMut() -> Result<View, EngineError>,
+) -> Result<(), String> {
     let mut out = BufWriter::new(stdout().lock());
     let mut written = writeln!(out, "{FIRST_LINE} of {}", dir.display());
-    let mut lacks = 0;
+    let mut lacks = usize::from(outdated.is_some());
+    if let Some(KeyRange { start, end }) = outdated {
+        let (start, end) = (escape(&start), escape(&end));
+        written =
+            written.and_then(|()| writeln!(out, "# damaged, so writes may be missing from, and up to: {start}\t{end}"));
+    }
     let read = store::rescue_with(open, |row| {
         lacks += usize::from(matches!(row, Rescued::Damaged(_) | Rescued::Gap(..)));
         let line = match &row {

@@ -41,6 +41,11 @@ impl<'a> Row<'a> {
         let value = if value == REMOVED { None } else { Some(bytes.split_off(..value as usize)?) };
         Some(Row { key, value, flush })
     }
+
+    /// The bytes that [`Self::take`] has read.
+    pub fn bytes(&self) -> usize {
+        size_of::<u64>() + 2 * size_of::<u32>() + self.key.len() + self.value.map_or(0, <[u8]>::len)
+    }
 }
 
 /// Rows in the order of their keys.

@@ -146,6 +146,14 @@ impl Journal {
     /// Opens the journal at `path` of a redb file with the batches up to `held`. Gives the later ones. A checkpoint
     /// with them, or [`Self::resume`], must come before anything is appended.
     pub fn open<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>), EngineError> {
+        match Self::read(disk, path, held)? {
+            (journal, found, true) => Ok((journal, found)),
+            (.., false) => Err(lacks_batches(path)),
+        }
+    }
+
+    /// As [`Self::open`], up to the first damage. Also says whether it has found all batches that were synced.
+    pub fn read<D: Disk>(disk: &D, path: &Path, held: Mark) -> Result<(Journal, Vec<Found>, bool), EngineError> {
         let error = |what: &str| EngineError::Disk(format!("{}: {what}", path.display()));
         let file = disk.open(path).map_err(|found| match found.kind() {
             io::ErrorKind::NotFound => error("it is missing, and the latest commits with it"),
@@ -154,11 +162,11 @@ impl Journal {
         file.expect_scattered_use();
         let mut bytes = vec![0; file.len().map_err(EngineError::disk)? as usize];
         file.read_at(0, &mut bytes).map_err(EngineError::disk)?;
-        let lacks = || error(&format!("it lacks batches that were synced: {DAMAGED}"));
+        let lacks = || lacks_batches(path);
         let (head, segments) =
             bytes.split_at_checked(HEAD_BYTES).filter(|(_, segments)| !segments.is_empty()).ok_or_else(lacks)?;
         let segment_bytes = segments.len() / 2;
-        let durable = durable(head).ok_or_else(lacks)?;
+        let durable = durable(head).unwrap_or(u64::MAX);
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
         let (file, at, limit) = (Arc::new(file), segment_bytes, segment_bytes);
         let (unwritten, spare) = Default::default();
@@ -183,10 +191,8 @@ impl Journal {
             let unsynced = (journal.position(synced), segments[segment][synced..journal.at].to_vec());
             found.push(Found { rows: layers::aged(rows), mark: journal.last, unsynced });
         }
-        if journal.last.number < durable {
-            return Err(lacks());
-        }
-        Ok((journal, found))
+        let is_whole = journal.last.number >= durable;
+        Ok((journal, found, is_whole))
     }
 
     /// Goes on behind the records that were `found`, with `first`, which no earlier start has written. All records are
@@ -292,6 +298,10 @@ impl Journal {
         self.unwritten.clear();
         self.file.write_at(0, &head(checkpoint.number))
     }
+}
+
+fn lacks_batches(path: &Path) -> EngineError {
+    EngineError::Disk(format!("{}: it lacks batches that were synced: {DAMAGED}", path.display()))
 }
 
 /// The segment that begins with the batch after `last`, and its valid records.

@@ -26,7 +26,7 @@ type Keys = (&'static [u8], &'static [u8]);
 /// Bytes of a piece of a run. redb rounds a page up to a power of two.
 const PIECE_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
 /// The number of an empty piece, which says that the flush has saved its slice.
-const LAST_PIECE: u32 = u32::MAX;
+pub(super) const LAST_PIECE: u32 = u32::MAX;
 
 /// The deferred rows of a file, and the number of its last run.
 pub(super) fn open(transaction: &ReadTransaction) -> Result<(Deferred, u64), redb::Error> {
@@ -46,14 +46,23 @@ pub(super) fn open(transaction: &ReadTransaction) -> Result<(Deferred, u64), red
     while !rest.is_empty() {
         rows.push(Row::take(&mut rest).ok_or_else(|| redb::Error::Corrupted("a run ends inside a row".into()))?);
     }
+    Ok((waiting(transaction, rows, &sliced)?, last))
+}
+
+/// Those `rows` of the runs that no later run has replaced, and no slice of these flushes has moved.
+pub(super) fn waiting(
+    transaction: &ReadTransaction,
+    mut rows: Vec<Row>,
+    sliced: &[u64],
+) -> Result<Deferred, redb::Error> {
     rows.sort_by_key(|row| (row.key, std::cmp::Reverse(row.flush)));
     rows.dedup_by_key(|row| row.key);
-    let (are_moved, round) = moved(transaction, &rows, &sliced)?;
+    let (are_moved, round) = moved(transaction, &rows, sliced)?;
     probe!(are_moved.contains(&true), "a start goes on with the round of the slices");
     let mut deferred = Deferred::default();
     deferred.round = round;
     deferred.extend(rows.into_iter().zip(are_moved).filter_map(|(row, is_moved)| (!is_moved).then_some(row)));
-    Ok((deferred, last))
+    Ok(deferred)
 }
 
 /// For each row: whether the slice of one of these flushes has taken it into the tree. And the last round.
