@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     Front,
-    measure::{Subject, answer_bytes},
+    subject::{Subject, answer_bytes},
 };
 use crate::{
     client::Failure,

@@ -1,43 +1,10 @@
 //! Measures each request: for the metrics, for `ctl top`, and for the list of slow ones.
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Caller, Front};
-use crate::{
-    client::Failure,
-    env::Env,
-    router::Origin,
-    types::Instant,
-    wire::{Answer, Exported, Op, SlowRequest},
-};
-
-/// The first key of a request, and the bytes of its keys and values.
-#[derive(Default)]
-pub(super) struct Subject(pub Bytes, pub usize);
-
-impl Subject {
-    pub fn of(op: &Op) -> Subject {
-        let key = match op {
-            Op::Read(read) => read.key.clone(),
-            Op::Write(write) => write.key.clone(),
-            _ => Bytes::copy_from_slice(op.key()),
-        };
-        Subject(key, op.bytes())
-    }
-}
-
-/// The bytes of keys and values in `answer`.
-pub(super) fn answer_bytes(answer: &Answer) -> usize {
-    match answer {
-        Answer::Found(Some(found), _) => found.value.len(),
-        Answer::Rows { rows, .. } | Answer::Exported(Exported { rows, .. }) => {
-            rows.iter().map(|(key, value)| key.len() + value.len()).sum()
-        }
-        _ => 0,
-    }
-}
+use super::{Caller, Front, subject::Subject};
+use crate::{client::Failure, env::Env, router::Origin, types::Instant, wire::SlowRequest};
 
 /// Measures a request until it is dropped: that may happen early, because the client has gone.
 struct Timed<'a, E: Env> {

@@ -11,6 +11,7 @@ mod gather;
 mod measure;
 mod memory;
 mod requests;
+mod subject;
 mod txn;
 mod watch;
 

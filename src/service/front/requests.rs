@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use super::{
     Access, BodyMemory, Caller, Token,
     clients::{Client, Clients, LOGIN_PERIOD},
-    measure::{Subject, answer_bytes},
+    subject::{Subject, answer_bytes},
     watch::Watches,
 };
 use crate::{

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{
     Front,
     gather::{Taken, Wanted, did_not_happen},
-    measure::Subject,
+    subject::Subject,
 };
 use crate::{
     client::Failure,

@@ -1,21 +1,10 @@
-//! The state of a node's disk, as its repairs and scrubs report it, and the answers to other nodes' questions about it.
+//! The state of a node's disk, as its repairs and scrubs report it.
 
-use std::sync::{
-    Arc, Mutex, MutexGuard,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::{Mutex, MutexGuard, atomic::AtomicBool};
 
-use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::{parts::Parts, tickets::ReplyTo};
-use crate::{
-    engine::{Engine, EngineError, Table},
-    env::{Disk, Env},
-    store::{self, StoredReplica},
-    types::ShardId,
-    wire::{DiskReply, DiskReport, DiskRequest, Response, Verification},
-};
+use crate::wire::DiskReport;
 
 /// The state that these tasks share.
 #[derive(Default)]
@@ -34,73 +23,4 @@ impl DiskState {
     pub fn report(&self) -> MutexGuard<'_, DiskReport> {
         self.report.lock().expect("no holder panics")
     }
-}
-
-/// Answers the question of a node.
-pub(super) fn ask<E: Env>(parts: &Arc<Parts<E>>, reply_to: ReplyTo, request: DiskRequest) {
-    let (state, ticket) = (&parts.disk_state, parts.store_tickets.issue(reply_to));
-    let wants_hashes = request == DiskRequest::Hashes;
-    match request {
-        DiskRequest::Copy { shard, key, hash, start } => {
-            return send_copy(parts.clone(), ticket, shard, key, hash, start);
-        }
-        DiskRequest::Verify => {
-            let mut report = state.report();
-            report.verification = Some(Verification::default());
-            state.must_verify.store(true, Ordering::Release);
-            state.wake_scrub.notify_one();
-        }
-        DiskRequest::Discard => {
-            state.must_discard.store(true, Ordering::Release);
-            state.wake_repair.notify_one();
-        }
-        DiskRequest::Report | DiskRequest::Hashes => {}
-    }
-    if !parts.inboxes.to_store(store::Input::Examine(store::Ticket(ticket), wants_hashes)) {
-        let report = DiskReport { store: parts.identity.get().store, ..DiskReport::default() };
-        answer(parts, ticket, DiskReply::Report(Box::new(report)));
-    }
-}
-
-/// Adds the node's own part to the store's `reply`.
-pub(super) fn answer<E: Env>(parts: &Parts<E>, ticket: u64, mut reply: DiskReply) {
-    if let DiskReply::Report(report) = &mut reply {
-        let DiskReport { store, drops_entries, stalls, .. } = std::mem::take(&mut **report);
-        let own = parts.disk_state.report().clone();
-        // The repair may not have seen the last ones yet.
-        let damaged = own.damaged.max(parts.engine.damaged_count() as u64);
-        **report = DiskReport { store, drops_entries, stalls, damaged, ..own };
-    }
-    parts.store_tickets.answer(&parts.network, ticket, Response::Disk(reply));
-}
-
-fn send_copy<E: Env>(parts: Arc<Parts<E>>, ticket: u64, shard: ShardId, key: Bytes, hash: u64, start: Bytes) {
-    parts.env.clone().spawn("send a copy", async move {
-        let engine = parts.engine.clone();
-        let found = parts.env.disk().offload_read(move || find_copy(&engine, shard, &key, hash, &start)).await;
-        // A failed engine cannot tell whether it has a copy, and neither does a report.
-        answer(&parts, ticket, found.unwrap_or_else(|_| DiskReply::Report(Box::default())));
-    });
-}
-
-fn find_copy(engine: &Engine, shard: ShardId, key: &[u8], hash: u64, start: &[u8]) -> Result<DiskReply, EngineError> {
-    let is_also_damaged = match engine.find_copy(key, hash) {
-        Ok(Some(copy)) => return Ok(DiskReply::Copy(copy)),
-        Ok(None) => false,
-        Err(EngineError::DamagedValue(_)) => true,
-        Err(error) => return Err(error),
-    };
-    // The view follows the search, so its index shows each replacement that has hidden the row from it.
-    let view = engine.view();
-    if let Some(copy) = store::rehearse(&view, shard, key, hash, start)? {
-        return Ok(DiskReply::Copy(copy));
-    }
-    let has_other = match view.get(Table::Data, key) {
-        // Otherwise a later entry has replaced the damaged copy.
-        Err(EngineError::DamagedValue(_)) if is_also_damaged => return Ok(DiskReply::AlsoDamaged),
-        Err(EngineError::DamagedValue(_)) => false,
-        row => row?.is_some(),
-    };
-    let applied = StoredReplica::read(&view, shard)?.map_or(0, |replica| replica.applied);
-    Ok(DiskReply::NoCopy { applied, has_other })
 }

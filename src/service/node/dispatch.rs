@@ -8,7 +8,7 @@ use super::{
     addresses,
     cold::Cold,
     dedup::{Dedup, Origin},
-    disk_state,
+    disk_requests,
     forward::Forwarder,
     parts::Parts,
     ranges,
@@ -244,7 +244,7 @@ impl<E: Env> Dispatcher<E> {
             (Channel::Client, Request::KnowsIssuer(issuer)) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.knows_issuer(issuer) });
             }
-            (Channel::Client, Request::Disk(request)) => disk_state::ask(&self.parts, reply_to, request),
+            (Channel::Client, Request::Disk(request)) => disk_requests::ask(&self.parts, reply_to, request),
             (Channel::Client, Request::Checkup) => self.parts.check_up(reply_to),
             (Channel::Client, Request::Inventory) => {
                 self.parts.network.reply(&via, Body::Response { call, response: self.inventory() });
@@ -354,7 +354,7 @@ impl<E: Env> Dispatcher<E> {
             Request::Poll(poll) => ranges::poll(&self.parts, ReplyTo::Local(reply), poll),
             Request::KnowsIssuer(issuer) => drop(reply.send(self.knows_issuer(issuer))),
             Request::Routes => drop(reply.send(self.routes())),
-            Request::Disk(request) => disk_state::ask(&self.parts, ReplyTo::Local(reply), request),
+            Request::Disk(request) => disk_requests::ask(&self.parts, ReplyTo::Local(reply), request),
             Request::Checkup => self.parts.check_up(ReplyTo::Local(reply)),
             Request::Prophet(_) | Request::ProphetFor { .. } | Request::Join(_) => {
                 unreachable!("requests for Prophet go to Prophet's addresses")

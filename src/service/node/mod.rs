@@ -14,6 +14,7 @@ mod copies;
 mod damaged_files;
 mod dedup;
 mod discovery;
+mod disk_requests;
 mod disk_state;
 mod dispatch;
 mod drive;

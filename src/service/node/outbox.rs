@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::mpsc;
 
-use super::{cold, disk_state, elections::Elections, heartbeat::Ask, parts::Parts, ranges, transactions};
+use super::{cold, disk_requests, elections::Elections, heartbeat::Ask, parts::Parts, ranges, transactions};
 use crate::{
     env::{Channel, Env, Network},
     log,
@@ -101,7 +101,7 @@ impl<E: Env> Outbox<E> {
             Send::Polled { ticket, polled } => {
                 self.parts.store_tickets.answer(&self.parts.network, ticket.0, Response::Polled(polled));
             }
-            Send::Examined { ticket, reply } => disk_state::answer(&self.parts, ticket.0, reply),
+            Send::Examined { ticket, reply } => disk_requests::answer(&self.parts, ticket.0, reply),
             Send::Activity(activity) => drop(self.asks.try_send(Ask::Borders(activity))),
             Send::Absorb { shard, start, right, only_asks } => {
                 ranges::absorb(&self.parts, shard, &start, *right, only_asks)
