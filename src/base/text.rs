@@ -107,7 +107,11 @@ pub fn expand_home(path: &Path) -> PathBuf {
 
 /// `text` with an escape for each control character, so that a terminal shows it and does not obey it.
 pub fn printable(text: &str) -> String {
-    replace_controls(text, |control| control.escape_debug().to_string())
+    let text = replace_controls(text, |control| control.escape_debug().to_string());
+    // These reverse the order in which the rest of a line is shown.
+    let is_direction = |letter: char| matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let escape = |letter: char| if is_direction(letter) { letter.escape_unicode().to_string() } else { letter.into() };
+    if text.contains(is_direction) { text.chars().map(escape).collect() } else { text }
 }
 
 /// `text` with the result of `escape` in place of each control character.
@@ -125,6 +129,11 @@ mod tests {
 
     fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(order).collect()
+    }
+
+    #[test]
+    fn no_text_steers_a_terminal() {
+        assert_eq!(printable("ä\x1b\u{202e}b"), r"ä\u{1b}\u{202e}b");
     }
 
     #[test]

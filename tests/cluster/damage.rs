@@ -3,6 +3,7 @@
 use std::{
     fs,
     os::unix::fs::FileExt,
+    process::Command,
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
@@ -70,6 +71,8 @@ fn a_value_without_a_sound_copy_fails_by_name_and_can_be_replaced() {
 
     let (code, said, _) = ctl(&node, &["verify"]);
     assert!(code == 1 && (1..4).all(|number| said.contains(&key(number))), "{said}");
+    let (code, _, said) = ctl(&node, &["backup", folder.0.join("backup").to_str().unwrap()]);
+    assert!(code == 1 && said.contains("key-0001") && !said.contains("--per-shard"), "{said}");
     node = node.stop().start();
     node.wait_until_ready();
     within("the damage is remembered", || ctl(&node, &["status"]).1.contains("key-0003"));
@@ -77,6 +80,41 @@ fn a_value_without_a_sound_copy_fails_by_name_and_can_be_replaced() {
     done(&node, &["verify", "--delete-lost"]);
     assert!((1..4).all(|number| node.has_nothing_at(&key(number))) && node.reads(&key(0), "new"));
     within("the status forgets the damage", || !ctl(&node, &["status"]).1.contains("damaged"));
+}
+
+/// A start reads all deferred rows and the whole journal, so no node opens these files.
+#[test]
+fn inspect_prints_the_rows_around_damage_that_keeps_a_folder_from_opening() {
+    let folder = Folder::new();
+    let node = single(&folder, "[limits]\njournal-bytes-max = \"512KB\"\n");
+    fill(&node, 0);
+    let (count, value) = (3000, |number| format!("<short {number}>{}", ".".repeat(150)));
+    let rows: String = (0..count).map(|number| format!("{}\t{}\n", key(number), value(number))).collect();
+    fs::write(folder.0.join("rows"), rows).unwrap();
+    done(&node, &["load", folder.0.join("rows").to_str().unwrap()]);
+    assert!(node.writes("last", "<the last value>") && node.writes("later", "v"));
+    let data = node.stop().data();
+    let inspect = |arguments: &[&str]| {
+        Command::new(env!("CARGO_BIN_EXE_matrixkv")).arg("inspect").arg(&data).args(arguments).output().unwrap()
+    };
+
+    for (file, markers) in
+        [("store.redb", &["<short 700>", "<short 1200>"][..]), ("store.journal", &["<the last value>"])]
+    {
+        let sound = fs::read(data.join(file)).unwrap();
+        let mut bytes = sound.clone();
+        let places = (0..sound.len()).filter(|at| markers.iter().any(|one| sound[*at..].starts_with(one.as_bytes())));
+        places.for_each(|at| bytes[at] ^= 4);
+        fs::write(data.join(file), bytes).unwrap();
+        assert!(String::from_utf8_lossy(&inspect(&[]).stderr).contains("--rows prints what can be read"), "{file}");
+        let output = inspect(&["--rows"]);
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(output.status.code() == Some(1) && text.contains("# damaged, so writes may be missing"), "{file}");
+        let printed = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("key-")?.split_once('\t')));
+        assert!(printed.iter().all(|(number, found)| *found == value(number.parse().unwrap())));
+        assert!(printed.len() > count / 2, "{file}: {} rows", printed.len());
+        fs::write(data.join(file), sound).unwrap();
+    }
 }
 
 #[test]

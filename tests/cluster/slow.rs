@@ -29,6 +29,14 @@ fn an_administrator_keeps_leaders_off_nodes() {
         );
         within("only the third node leads", || leaders(&nodes[0]) == [names[left].as_str().unwrap()]);
     }
+    for key in ["a", "b", "c", "d", "e"] {
+        done(&nodes[0], &["split", key]);
+    }
+    done(&nodes[0], &["settled", "--calm", "1", "--wait", "60"]);
+    assert_eq!(leaders(&nodes[0]).len(), 1);
+    done(&nodes[0], &["config", "set", "location-labels", r#"["zone"]"#]);
+    let can_stop = || ctl(&nodes[0], &["status", "--can-stop", names[0].as_str().unwrap()]).1;
+    within("the missing label is named", || can_stop().contains("\"zone\", which is not set on"));
     done(&nodes[0], &["config", "set", "avoid-leaders", r#"["misspelt"]"#]);
     let (code, said, _) = ctl(&nodes[0], &["status"]);
     assert!(code == 0 && said.contains("\"misspelt\", which is no node"), "{said}");

@@ -243,6 +243,9 @@ pub enum Refusal {
 const DISK_FULL: &str = "the disk of ";
 
 impl Refusal {
+    /// The words in each [`Refusal::Lost`], by which a client of HTTP knows that a retry is in vain.
+    pub const LOST: &str = "is damaged on all its replicas";
+
     /// The disk of `store` has only so many bytes `available`.
     pub fn disk_full(store: StoreId, available: u64, reserve: u64) -> Refusal {
         Refusal::Overloaded(format!("{DISK_FULL}{store} has {available} bytes free; limits.disk-reserve is {reserve}"))

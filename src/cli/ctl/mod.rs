@@ -191,7 +191,11 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         }
         CtlCommand::Drain { store, wait } => {
             let order = |store: Store| (Admin::Drain { store: store.id }, Goal::Empty { store });
-            wait.asker(env, nodes).about_store(&store, order).await
+            let end = wait.asker(env, nodes).about_store(&store, order).await;
+            if let (End::Done, Ok(status)) = (&end, settled::get(env, nodes, "/status").await) {
+                show::zones(&status).for_each(|notice| eprintln!("{notice}"));
+            }
+            end
         }
         CtlCommand::Undrain { store, wait } => {
             let state = StoreState::Up;

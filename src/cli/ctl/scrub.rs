@@ -6,7 +6,10 @@ use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 
 use super::{End, accepted, decode, operate::refused};
 use crate::{
-    api::verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
+    api::{
+        status::Status,
+        verify::{Compared, ScrubState, Verified, VerifiedStore, Verify},
+    },
     cli::out::{self, print_line},
     client::Client,
     env::Env,
@@ -17,10 +20,22 @@ const POLL_EVERY: Duration = Duration::from_millis(300);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn verify<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> End {
-    match run(env, client, delete_lost).await {
-        Ok(verified) => report(&verified),
-        Err(end) => end,
+    match run(env, client, delete_lost).await.map(|verified| report(&verified)) {
+        Ok(End::Done) => has_all_replicas(client).await.unwrap_or_else(|end| end),
+        Ok(end) | Err(end) => end,
     }
+}
+
+/// A node that is being refilled has nothing to read, and so nothing that is damaged.
+async fn has_all_replicas<E: Env>(client: &Client<E>) -> Result<End, End> {
+    let answer = accepted(client.request("GET", "/status", None, &[]).await)?;
+    let status: Status = decode(&answer.body).map_err(|why| refused(&why))?;
+    let lacking = status.shards_unavailable + if status.stores >= status.replicas { status.shards_short } else { 0 };
+    if lacking == 0 {
+        return Ok(End::Done);
+    }
+    eprintln!("matrixkv: {lacking} shards lack replicas in service, so not all copies were compared; see `ctl status`");
+    Ok(End::NotDone)
 }
 
 async fn run<E: Env>(env: &E, client: &Client<E>, delete_lost: bool) -> Result<Verified, End> {

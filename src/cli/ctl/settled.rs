@@ -11,8 +11,9 @@ use serde::de::DeserializeOwned;
 use super::{End, ask};
 use crate::{
     api::{
-        cluster::{ReplicaRole, Shard, Shards, StoreState, Stores},
+        cluster::{ReplicaRole, Shard, Shards, Store, StoreState, Stores},
         operators::Operators,
+        settings::Settings,
         status::{Severity, Status},
     },
     cli::out::print_line,
@@ -102,7 +103,10 @@ async fn look<E: Env>(env: &E, nodes: &[String], demand: Demand) -> Result<Look,
     let others = others.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     // The diagnosis names the cause of most other findings, so it comes before them.
     let wrong = others.or_else(|| judge_health(health, replicas)).or(replicated).or(busy);
-    let wrong = wrong.or_else(|| judge_shares(&shards, &up, demand.even));
+    // An older build has no such route, and no wishes for leaders either.
+    let wishes = get(env, nodes, "/config").await.map(|settings| Wishes::of(&settings)).unwrap_or_default();
+    let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
+    let wrong = wrong.or_else(|| judge_shares(&shards, &in_use, &wishes, demand.even));
     Ok(Look { shards: shards.len(), stores: up.len(), begun: operators.total, wrong })
 }
 
@@ -111,7 +115,7 @@ fn attainable(wanted: usize, stores: usize) -> usize {
     wanted.min(stores.max(REDUNDANT))
 }
 
-async fn get<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], path: &str) -> Result<T, String> {
+pub(super) async fn get<E: Env, T: DeserializeOwned>(env: &E, nodes: &[String], path: &str) -> Result<T, String> {
     match ask(env, nodes, "GET", path, &[]).await {
         Ok(Answer { status: 200, body, .. }) => {
             serde_json::from_slice(&body).map_err(|error| format!("{path}: {error}"))
@@ -147,26 +151,64 @@ fn judge_shard(shard: &Shard, up: &BTreeSet<u64>, replicas: usize) -> Option<Str
     (leaders != 1).then(|| format!("shard {id} has {leaders} leaders"))
 }
 
-fn judge_shares(shards: &[Shard], up: &BTreeSet<u64>, even: f64) -> Option<String> {
-    let mut counts: BTreeMap<u64, (f64, f64)> = up.iter().map(|store| (*store, (0.0, 0.0))).collect();
-    for replica in shards.iter().flat_map(|shard| &shard.replicas) {
-        let (held, led) = counts.get_mut(&replica.store_id)?;
-        *held += 1.0;
-        *led += f64::from(u8::from(replica.role == ReplicaRole::Leader));
+/// The settings that make shares uneven on purpose.
+#[derive(Default)]
+struct Wishes {
+    location_labels: Vec<String>,
+    avoid_leaders: Vec<String>,
+    prefer_leaders: Vec<(String, String)>,
+}
+
+impl Wishes {
+    fn of(settings: &Settings) -> Wishes {
+        fn list<T: DeserializeOwned>(settings: &Settings, name: &str) -> Vec<T> {
+            let setting = settings.settings.iter().find(|setting| setting.key.ends_with(name));
+            setting.and_then(|setting| serde_json::from_str(&setting.value).ok()).unwrap_or_default()
+        }
+        Wishes {
+            location_labels: list(settings, "location-labels"),
+            avoid_leaders: list(settings, "avoid-leaders"),
+            prefer_leaders: list(settings, "prefer-leaders"),
+        }
     }
-    let stores = counts.len().max(1) as f64;
-    let (held, led) = counts.values().fold((0.0, 0.0), |sum, count| (sum.0 + count.0, sum.1 + count.1));
-    // A difference of one counts as even.
-    let is_off = |count: f64, all: f64| (count - all / stores).abs() > (all / stores * even / 100.0).max(1.0);
-    let off = counts.iter().find(|(_, count)| is_off(count.0, held) || is_off(count.1, led))?;
-    Some(format!(
-        "store {} has {} replicas and leads {}; the averages are {:.0} and {:.0}",
-        off.0,
-        off.1.0,
-        off.1.1,
-        held / stores,
-        led / stores
-    ))
+
+    /// The groups of stores that should hold equal shares. Each zone gets its replicas, however few stores it has.
+    fn holders<'a>(&self, stores: &[&'a Store]) -> Vec<Vec<&'a Store>> {
+        let mut zones: BTreeMap<_, Vec<&Store>> = BTreeMap::new();
+        for store in stores {
+            let zone = store.labels.iter().find(|(name, _)| self.location_labels.first() == Some(name));
+            zones.entry(zone).or_default().push(store);
+        }
+        let sizes: BTreeSet<usize> = zones.values().map(Vec::len).collect();
+        if sizes.len() > 1 { zones.into_values().collect() } else { vec![stores.to_vec()] }
+    }
+
+    /// The stores that should lead equal shares: the most welcome ones.
+    fn leaders<'a>(&self, stores: &[&'a Store]) -> Vec<&'a Store> {
+        let dislike = |store: &Store| {
+            let is_preferred = self.prefer_leaders.iter().all(|label| store.labels.contains(label));
+            (self.avoid_leaders.contains(&store.name), !is_preferred)
+        };
+        let least = stores.iter().map(|store| dislike(store)).min();
+        stores.iter().copied().filter(|store| Some(dislike(store)) == least).collect()
+    }
+}
+
+fn judge_shares(shards: &[Shard], stores: &[&Store], wishes: &Wishes, even: f64) -> Option<String> {
+    let (mut held, mut led) = (BTreeMap::new(), BTreeMap::new());
+    for replica in shards.iter().flat_map(|shard| &shard.replicas) {
+        *held.entry(replica.store_id).or_default() += 1.0;
+        *led.entry(replica.store_id).or_default() += f64::from(u8::from(replica.role == ReplicaRole::Leader));
+    }
+    let judge = |group: &[&Store], counts: &BTreeMap<u64, f64>, what: &str| {
+        let count = |store: &&Store| counts.get(&store.store_id).copied().unwrap_or_default();
+        let average = group.iter().map(count).sum::<f64>() / group.len() as f64;
+        // A difference of one counts as even.
+        let off = group.iter().find(|store| (count(store) - average).abs() > (average * even / 100.0).max(1.0))?;
+        Some(format!("store {} has {} {what}; the average of its peers is {average:.0}", off.store_id, count(off)))
+    };
+    let replicas = wishes.holders(stores).iter().find_map(|group| judge(group, &held, "replicas"));
+    replicas.or_else(|| judge(&wishes.leaders(stores), &led, "leaders"))
 }
 
 #[cfg(test)]
@@ -186,6 +228,32 @@ mod tests {
         };
         let short = "1 of 1 shards have fewer than 5 replicas in service";
         assert_eq!([judge(short, 3), judge(short, 5), judge("node2 does not answer", 3)], [false, true, true]);
+    }
+
+    #[test]
+    fn shares_are_even_only_among_equals() {
+        let stores = [(1, "a"), (2, "b"), (3, "c"), (4, "c")].map(|(id, zone)| {
+            let store = serde_json::json!({
+                "store-id": id, "name": format!("node{id}"), "raft-address": "", "client-address": "",
+                "labels": [["zone", zone]], "capacity": 1, "available": 1, "shard-count": 0, "leader-count": 0,
+                "state": "up", "last-heartbeat-ms-ago": 0,
+            });
+            serde_json::from_value::<Store>(store).unwrap()
+        });
+        let shards = Vec::from_iter((0..12).map(|nth| {
+            let role = |store| if store == 1 + nth % 2 { ReplicaRole::Leader } else { ReplicaRole::Follower };
+            let replica = |store_id| Replica { store_id, role: role(store_id), ..Replica::default() };
+            Shard { replicas: [1, 2, 3 + nth % 2].map(replica).into(), ..Shard::default() }
+        }));
+        let judge = |wishes: &Wishes| judge_shares(&shards, &stores.each_ref(), wishes, 10.0).unwrap_or_default();
+        let mut wishes = Wishes::default();
+        assert!(judge(&wishes).starts_with("store 1 has 12 replicas"));
+        wishes.location_labels = vec!["zone".into()];
+        assert!(judge(&wishes).starts_with("store 1 has 6 leaders"));
+        wishes.avoid_leaders = vec!["node3".into(), "node4".into()];
+        assert_eq!(judge(&wishes), "");
+        (wishes.avoid_leaders, wishes.prefer_leaders) = (Vec::new(), vec![("zone".into(), "a".into())]);
+        assert_eq!(judge(&wishes), "");
     }
 
     #[test]

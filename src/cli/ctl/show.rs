@@ -90,14 +90,21 @@ pub(super) fn status(Status { healthy, stores, shards, replicas, problems, .. }:
 }
 
 /// `/status?can-stop=NODE`.
-pub(super) fn can_stop(Status { can_stop, .. }: Status, node: &str) -> Shown {
+pub(super) fn can_stop(status: Status, node: &str) -> Shown {
+    let can_stop = &status.can_stop;
     let (verdict, end) = match can_stop {
         Some(CanStop { yes: true, .. }) => (format!("{node} can stop now"), End::Done),
         Some(CanStop { yes: false, .. }) => (format!("{node} must NOT stop now:"), End::Unhealthy),
         None => ("the node that was asked runs an older build, which cannot say; ask another one".into(), End::NotDone),
     };
     let obstacles = can_stop.iter().flat_map(|answer| &answer.obstacles).map(|why| format!("  {}", printable(why)));
-    Shown { lines: std::iter::once(verdict).chain(obstacles).collect(), end, shard: None }
+    Shown { lines: std::iter::once(verdict).chain(obstacles).chain(zones(&status)).collect(), end, shard: None }
+}
+
+/// The notices about zones. They forbid nothing, but matter to one who takes nodes away.
+pub(super) fn zones(status: &Status) -> impl Iterator<Item = String> {
+    let notices = status.problems.iter().filter(|problem| problem.remedy.ends_with(crate::health::ZONES_HELP));
+    notices.map(|problem| format!("NOTICE: {}", printable(&problem.what)))
 }
 
 /// `/shards`.

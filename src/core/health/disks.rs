@@ -28,7 +28,7 @@ impl RollCall {
 
     pub(super) fn damage(&self) -> Vec<Problem> {
         let named = self.disks.values().filter_map(|disk| Some((self.stores.get(&disk.store)?.0.full_name(), disk)));
-        let of_stores = named.flat_map(|(name, disk)| [values(&name, disk), file(&name, disk), past(&name, disk)]);
+        let of_stores = named.flat_map(|(name, disk)| [values, file, starved, past].map(|judge| judge(&name, disk)));
         self.lost().into_iter().chain(of_stores.flatten()).collect()
     }
 
@@ -70,6 +70,15 @@ fn file(name: &str, disk: &DiskReport) -> Option<Problem> {
     let remedy = "bring all other nodes into service, and delete lost keys; docs/disasters.md has what to do if several \
                   nodes have damaged files";
     Some(problem(Severity::Risk, what, under_way, remedy.into()))
+}
+
+fn starved(name: &str, disk: &DiskReport) -> Option<Problem> {
+    let under_way = "it takes a snapshot of each shard that has become smaller, if a quarter of its reserve is free";
+    let remedy = "give its disk more space; deleting keys does not help if other programs have taken that quarter";
+    disk.drops_entries.then(|| {
+        let what = format!("{name} drops the entries of its leaders: less than half of its disk-reserve is free");
+        problem(Severity::Risk, what, under_way, remedy.into())
+    })
 }
 
 /// Damage that is repaired. More of it shows a failing disk.

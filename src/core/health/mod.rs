@@ -31,6 +31,12 @@ const NAMES_MAX: usize = 5;
 /// A group with fewer voters cannot lose one.
 pub const REDUNDANT: usize = 3;
 
+/// The words for a node that answers at the address of another one, and is no store yet.
+pub const NEW_FOLDER: &str = "one with a new data folder";
+
+/// Ends the remedy of each notice about zones, which `ctl drain` and `--can-stop` show too.
+pub const ZONES_HELP: &str = "see location-labels in docs/reference/scheduling.md";
+
 /// The state of a repair without a leader of Prophet that could begin it.
 const UNREPAIRED: &str = "nothing is repaired until Prophet has a leader that knows the cluster";
 
@@ -167,11 +173,11 @@ impl Observed {
     }
 
     fn health_with(&self, Findings { causes, prophet_cause, problems: more }: Findings) -> Health {
-        let shards = [self.unavailable(), self.leaderless(), self.prophet(prophet_cause), self.short()];
+        let shards = [self.unavailable(&causes), self.leaderless(), self.prophet(prophet_cause), self.short()];
         let shards = shards.into_iter().flatten();
         let members = self.members.iter().filter_map(|(name, contact)| self.member(name, *contact));
         let stores = self.stores.values().flat_map(|store| {
-            [self.silent(store, causes.get(&store.info.id)), full(store), quarantined(store), draining(store)]
+            [self.silent(store, causes.get(&store.info.id)), self.full(store), quarantined(store), draining(store)]
                 .into_iter()
                 .flatten()
         });
@@ -201,7 +207,7 @@ impl Observed {
         self.usable().find(|new| new.info.seat() == old.info.seat())
     }
 
-    fn unavailable(&self) -> Option<Problem> {
+    fn unavailable(&self, causes: &BTreeMap<StoreId, String>) -> Option<Problem> {
         let Troubled { count, missing, .. } = &self.shards.unavailable;
         let what = format!(
             "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
@@ -211,6 +217,10 @@ impl Observed {
         );
         // Without Prophet a node may not have heard of a store that is new.
         let is_given_up = |store| !matches!(self.leader, Leader::Silent(_)) && !self.stores.contains_key(store);
+        // Without Prophet a node with a new folder cannot become a store.
+        let has_new_folder = |store: &StoreId| {
+            self.successor(*store).is_some() || causes.get(store).is_some_and(|why| why.ends_with(NEW_FOLDER))
+        };
         let recover;
         let (under_way, remedy) = if missing.iter().any(is_given_up) {
             (
@@ -218,11 +228,11 @@ impl Observed {
                 "never start a store that was given up; start each other node, and if it lasts, `matrixkv ctl operators` \
                  names the shards that wait",
             )
-        } else if missing.iter().all(|store| self.successor(*store).is_some()) {
+        } else if missing.iter().all(has_new_folder) {
             let numbers = missing.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
             recover = format!(
-                "start these nodes with their old data folders; if those are lost, `matrixkv ctl recover {numbers}`, \
-                 as in docs/disasters.md"
+                "start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
+                 `matrixkv ctl recover {numbers}`, as in docs/disasters.md"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {
@@ -389,6 +399,23 @@ impl Observed {
         })
     }
 
+    fn full(&self, ObservedStore { info, contact, .. }: &ObservedStore) -> Option<Problem> {
+        let is_full = |info: &StoreInfo| info.capacity > 0 && info.available == 0;
+        (*contact == Contact::Answers && is_full(info)).then(|| {
+            let (leaders, drain) = match self.usable().all(|store| is_full(&store.info)) {
+                true => ("no store has space, so all writes are refused", "add nodes".to_owned()),
+                false => ("stores with free space lead its shards", format!("`matrixkv ctl drain {}`", info.id.0)),
+            };
+            Problem {
+                severity: Severity::Risk,
+                what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
+                since_ms: None,
+                under_way: format!("{leaders}; it serves reads, and keys can be deleted"),
+                remedy: format!("give its disk more space, delete keys, or {drain}"),
+            }
+        })
+    }
+
     /// Nodes with an older build than the others.
     fn mixed(&self) -> Option<Problem> {
         let newest = self.stores.values().map(|store| store.info.build).max()?;
@@ -420,17 +447,6 @@ impl Observed {
             Contact::Answers => None,
         })
     }
-}
-
-fn full(ObservedStore { info, contact, .. }: &ObservedStore) -> Option<Problem> {
-    let is_full = *contact == Contact::Answers && info.capacity > 0 && info.available == 0;
-    is_full.then(|| Problem {
-        severity: Severity::Risk,
-        what: format!("{} takes no writes: only the reserve of its disk is left", info.full_name()),
-        since_ms: None,
-        under_way: "stores with free space lead its shards; it serves reads, and keys can be deleted".into(),
-        remedy: format!("give its disk more space, delete keys, or `matrixkv ctl drain {}`", info.id.0),
-    })
 }
 
 fn quarantined(ObservedStore { info, quarantined, .. }: &ObservedStore) -> Option<Problem> {
@@ -580,6 +596,22 @@ mod tests {
         let problems = cluster.health().problems;
         assert!(problems[0].remedy.contains("`matrixkv ctl recover 1 2`"), "{problems:?}");
         assert!(problems.iter().all(|problem| !problem.under_way.contains("being replaced")), "{problems:?}");
+    }
+
+    #[test]
+    fn new_folders_need_a_recovery_without_prophet_too() {
+        let cluster = observed([SILENT(9), SILENT(9), Contact::Answers, Contact::Answers], Leader::Silent(None));
+        let causes = [1, 2].map(|id| (StoreId(id), format!("another node answers there: {NEW_FOLDER}"))).into();
+        let problems = cluster.health_with(Findings { causes, ..Findings::default() }).problems;
+        assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
+    }
+
+    #[test]
+    fn no_drain_is_advised_while_all_disks_are_full() {
+        let mut cluster = observed([Contact::Answers; 4], acts());
+        cluster.stores.values_mut().for_each(|store| store.info.available = 0);
+        let Problem { under_way, remedy, .. } = &cluster.health().problems[0];
+        assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RollCall, list, shards::Seen};
+use super::{RollCall, ZONES_HELP, list, shards::Seen};
 use crate::{
     config::ClusterSettings,
     types::{ShardId, StoreId},
@@ -59,10 +59,18 @@ impl RollCall {
             let mut labels = self.stores.get(&store)?.0.labels.iter();
             labels.find(|(name, _)| name == label).map(|(_, value)| value.as_str())
         };
+        let relabel = format!("set `labels` in their files, in the same spelling, and restart them; {ZONES_HELP}");
         let unlabelled: Vec<_> = self.in_use().filter(|info| place(info.id).is_none()).map(|info| &info.name).collect();
         if !unlabelled.is_empty() {
             let what = format!("location-labels has the label {label:?}, which is not set on {}", list(&unlabelled));
-            return Some(notice(what, "set `labels` in their files, in the same spelling, and restart them".into()));
+            return Some(notice(what, relabel));
+        }
+        let mut spellings = BTreeMap::new();
+        for value in self.in_use().filter_map(|info| place(info.id)) {
+            let first = *spellings.entry(value.trim().to_lowercase()).or_insert(value);
+            if first != value {
+                return Some(notice(format!("{first:?} and {value:?} count as two values of {label:?}"), relabel));
+            }
         }
         let majority_in = |seen: &Seen| {
             let places: Vec<_> = seen.shard.voters().map(|peer| place(peer.store)).collect();
@@ -77,7 +85,7 @@ impl RollCall {
                 "{count} of {all} shards have half or more of their voters in one {label}, and stop without it: {}",
                 list(&places)
             );
-            notice(what, format!("keep stores in use with three or more values of the label {label:?}"))
+            notice(what, format!("keep stores in use with three or more values of the label {label:?}; {ZONES_HELP}"))
         })
     }
 }

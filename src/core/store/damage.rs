@@ -60,9 +60,12 @@ impl Damage {
             None => Refusal::Unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
             Some(Damaged { can_overwrite, .. }) => {
                 probe!("a request needs a value that no replica can read");
-                let remedy =
-                    if *can_overwrite { "overwrite or delete the key" } else { "`matrixkv ctl verify --delete-lost`" };
-                Refusal::Lost(format!("the value of the key \"{name}\" is damaged on all its replicas; {remedy}"))
+                let remedy = if *can_overwrite {
+                    "overwrite or delete it in a request of its own"
+                } else {
+                    "`matrixkv ctl verify --delete-lost`"
+                };
+                Refusal::Lost(format!("the value of the key \"{name}\" {}; {remedy}", Refusal::LOST))
             }
         }
     }

@@ -23,6 +23,7 @@ use crate::{
     http::{export, rows::unescape},
     probe::probe,
     types::{ClusterId, Instant},
+    wire::Refusal,
 };
 
 const MB: u64 = 1 << 20;
@@ -143,6 +144,8 @@ enum Trouble {
     Nodes(String),
     /// The nodes do not have the cut any more.
     CutIsOver(String),
+    /// No replica can read a value.
+    Lost(String),
     /// The folder takes no more: another try would fail as well.
     Disk(io::Error),
     /// The node is of this cluster, and the files are of another one.
@@ -211,6 +214,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         match trouble {
             Trouble::CutIsOver(why) => format!("{CUTS_MAX} cuts have ended before the backup did: {why}. {keeps}"),
             Trouble::Nodes(why) => format!("{why}. {keeps}"),
+            Trouble::Lost(why) => format!("{why}. The complete files stay in {folder}"),
             Trouble::Disk(error) => format!("{error}. {keeps}"),
             Trouble::Cluster(other) => format!(
                 "{folder} has the beginning of a backup of {}, and {} belongs to another cluster, {}; name another folder",
@@ -296,7 +300,8 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if answer.status == 400 && !cut.is_empty() {
             return Err(Trouble::CutIsOver(reason(answer.status, &answer.body)));
         }
-        let page: Page = parse(&answer).map_err(Trouble::Nodes)?;
+        let trouble = |why: String| if why.contains(Refusal::LOST) { Trouble::Lost(why) } else { Trouble::Nodes(why) };
+        let page: Page = parse(&answer).map_err(trouble)?;
         self.bytes += page.rows.len() as u64;
         if let Some(rate) = self.pace.rate {
             let now = self.nodes.env.now();

@@ -19,6 +19,10 @@ use crate::{
     wire::Op,
 };
 
+const TOO_EARLY: &str = "this node has not heard yet which users there are: its folder is new, and it waits for a \
+    majority of Prophet. If that lasts, ask another node; if its log says that it has set damaged files aside, see \
+    docs/disasters.md";
+
 /// The users that a node knows.
 pub struct Access {
     /// Whether a token is asked for at all.
@@ -194,7 +198,7 @@ impl Caller {
     fn user(&self) -> Result<Option<&User>, Failure> {
         match self {
             Caller::Anonymous => Ok(None),
-            Caller::TooEarly => Err(Failure::NotNow("this node has not heard yet which users there are".into())),
+            Caller::TooEarly => Err(Failure::NotNow(TOO_EARLY.into())),
             Caller::Stranger(why) => Err(Failure::Unauthenticated((*why).into())),
             Caller::User(user) => Ok(Some(user)),
         }

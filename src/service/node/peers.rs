@@ -85,6 +85,6 @@ fn judge(address_book: &AddressBook, channel: Channel, address: &str, node: Node
         return PeerVerdict::Expected;
     }
     let store = address_book.stores.values().find(|store| store.node == node);
-    let name = store.map_or_else(|| "one with a new data folder".to_owned(), |store| store.full_name());
+    let name = store.map_or_else(|| crate::health::NEW_FOLDER.to_owned(), |store| store.full_name());
     PeerVerdict::Wrong(format!("another node answers there: {name}"))
 }

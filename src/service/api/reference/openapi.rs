@@ -119,6 +119,10 @@ fn integers_as_int64(schema: &mut Schema) {
     if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
         schema.insert("format".into(), "int64".into());
     }
+    // Every generator reads a plain number as a double.
+    if schema.get("format").is_some_and(|format| format == "double") {
+        schema.remove("format");
+    }
 }
 
 impl Route<'_> {
