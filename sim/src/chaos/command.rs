@@ -2,11 +2,15 @@
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
-use std::{ffi::OsString, process::ExitStatus, time::Duration};
+use std::{ffi::OsString, pin::pin, process::ExitStatus, time::Duration};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
-use super::{Options, cluster::ProcessCluster, control, front, keeper::Keeper, nemesis::Tasks, report, with_cluster};
+use super::{
+    INTERRUPTED, Options, cluster::ProcessCluster, control, front, interruption, keeper::Keeper, nemesis::Tasks,
+    report, with_cluster,
+};
 use crate::{
     check::Invariant,
     cluster::Cluster,
@@ -23,6 +27,9 @@ const MARK: &str = "MATRIXKV_CHAOS_RUN";
 
 /// The time that the opening of the default profile takes.
 const OPENING: Duration = Duration::from_secs(10);
+
+/// The time in which an interrupted command may clean up.
+const GRACE: Duration = Duration::from_secs(5);
 
 /// The faults for a command, during `lasts`. Without a `profile` they open with lost answers and an outage, one after
 /// the other, so that even a short run meets each outcome of a write.
@@ -64,7 +71,12 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Report, St
 async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run: &str) -> Result<ExitStatus, String> {
     cluster.begin_plan();
     cluster.begin();
-    wait_until_whole(cluster).await?;
+    let mut interruption = pin!(interruption());
+    tokio::select! {
+        biased;
+        _ = &mut interruption => return Err(INTERRUPTED.into()),
+        whole = wait_until_whole(cluster) => whole?,
+    }
     *cluster.client_links() = Some(ClientLinks::default());
     let (mut nodes, mut redis) = (Vec::new(), Vec::new());
     for node in 0..cluster.knobs().nodes {
@@ -78,8 +90,16 @@ async fn course(cluster: &ProcessCluster, plan: &Plan, command: &[OsString], run
     process.env("MATRIXKV_CHAOS", control::open(cluster, orders).await?);
     let named = |error| format!("cannot run {}: {error}", command[0].display());
     let mut child = process.spawn().map_err(named)?;
-    tokio::select! {
-        status = child.wait() => status.map_err(named),
+    let signal = tokio::select! {
+        biased;
+        signal = interruption => signal,
+        status = child.wait() => return status.map_err(named),
         () = obey => unreachable!("the orders never end"),
+    };
+    // A terminal has sent its Ctrl-C to the command too, and a second one would cut its cleaning short.
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)).filter(|_| signal == Signal::TERM) {
+        let _ = kill_process(pid, signal);
     }
+    let _ = tokio::time::timeout(GRACE, child.wait()).await;
+    Err(INTERRUPTED.into())
 }

@@ -29,6 +29,9 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
+
 use self::{cluster::ProcessCluster, mirror::Mirror};
 pub use self::{
     command::{plan_for_command, run_command},
@@ -67,7 +70,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Runs it; what cannot be started at all is an error. It prints its progress.
 pub fn run(options: &Options) -> Result<Report, String> {
-    with_cluster(options, |line| println!("{line}"), async |cluster| course(cluster, options).await)
+    with_cluster(
+        options,
+        |line| println!("{line}"),
+        async |cluster| {
+            tokio::select! {
+                biased;
+                _ = interruption() => Err(INTERRUPTED.to_owned()),
+                report = course(cluster, options) => report,
+            }
+        },
+    )
 }
 
 /// Takes `course` with the processes of `options`, and kills all that are left when it ends or is interrupted.
@@ -80,15 +93,22 @@ fn with_cluster(
     let runtime = runtime.map_err(|error| format!("cannot start: {error}"))?;
     runtime.block_on(async {
         let cluster = ProcessCluster::new(options, print)?;
-        let interrupted = async { tokio::signal::ctrl_c().await.is_err() };
-        let report = tokio::select! {
-            biased;
-            _ = interrupted => Err("interrupted".to_owned()),
-            report = course(&cluster) => report,
-        };
+        let report = course(&cluster).await;
         cluster.kill_all().await;
         report
     })
+}
+
+const INTERRUPTED: &str = "interrupted";
+
+/// Waits for Ctrl-C or SIGTERM, and gives that signal. The first poll takes both over.
+async fn interruption() -> Signal {
+    let [mut interrupt, mut terminate] =
+        [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("both can be caught"));
+    tokio::select! {
+        _ = interrupt.recv() => Signal::INT,
+        _ = terminate.recv() => Signal::TERM,
+    }
 }
 
 async fn course(cluster: &ProcessCluster, options: &Options) -> Result<Report, String> {

@@ -10,6 +10,7 @@ use std::{
 use clap::Args;
 use matrixkv_sim::{
     chaos::{self, Options, Server, Software},
+    fault::Fault,
     foreign::{ForeignStore, TargetFile},
     knobs::{Knobs, Workload},
     linear::write_events,
@@ -151,6 +152,9 @@ impl Chaos {
             eprintln!("knobs:\n{}\nplan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters);
         }
         report.violations.iter().for_each(|violation| eprintln!("chaos: {violation}"));
+        for kind in Fault::kinds().into_iter().filter(|kind| report.counters.skips(kind.name) > 0) {
+            eprintln!("chaos: skipped {} {}", kind.name, report.counters.skips(kind.name));
+        }
         let faults = report.recorded.as_ref().map_or(0, |recorded| recorded.faults.len());
         eprintln!("chaos: {} after {faults} faults", if is_failed { "FAILED" } else { "ok" });
         if is_failed {

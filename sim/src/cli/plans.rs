@@ -14,7 +14,7 @@ use matrixkv_sim::{
     mutants::Mutant,
     plan::{Plan, Profile, file::PlanFile},
     replay,
-    run::{Options, Verdict, run},
+    run::{Options, Verdict, run, simulator},
     script::Script,
     show,
     shrink::{self, Case, Progress, Shrunk, shrink},
@@ -159,7 +159,7 @@ impl Chosen {
             (None, seed) => format!("--seed {} --seconds {seconds}{faults}", seed.unwrap_or_default()),
         };
         let bug = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
-        format!("cargo run --release -p matrixkv-sim{features} -- run {which}{bug}")
+        format!("{} run {which}{bug}", simulator(features))
     }
 }
 
@@ -178,9 +178,7 @@ pub fn print(arguments: &Print) -> Result<bool, String> {
 pub fn sweep(sweep: &Sweep, path: &Path, output: &Output) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = PlanFile::read(path)?;
     let bug = bug.map(|bug| super::bug(bug.name())).transpose()?;
-    if let Some(late) = plan.faults_after_healing().next() {
-        return Err(format!("{}: heal-at: it is before `{late}`", path.display()));
-    }
+    plan.warnings().for_each(|warning| println!("{warning}"));
     println!("seeds {}..{} of {}, {} at a time", sweep.seeds.start, sweep.seeds.end, path.display(), sweep.jobs);
     let sums =
         sweep.run_each(|seed| Options { bug, ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone()) });
@@ -218,7 +216,9 @@ pub fn replay(arguments: &Replay) -> Result<bool, String> {
 pub fn shrink_one(arguments: &Shrink) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(false)?;
     let seed = knobs.seed;
-    let out = arguments.out.clone().unwrap_or_else(|| default_out(seed, bug));
+    let (usual, given) = (default_out(seed, bug), arguments.chosen.plan_file());
+    let is_input = given.is_some_and(|given| given.canonicalize().ok() == usual.canonicalize().ok() && usual.exists());
+    let out = arguments.out.clone().unwrap_or(if is_input { usual.with_extension("shrunk.toml") } else { usual });
     let (bar, show_progress) = screen(arguments.runs);
     let options = shrink::Options { jobs: arguments.jobs, tries: arguments.tries, runs_max: arguments.runs };
     let shrunk = shrink(Case { knobs, plan }, bug, options, &show_progress);

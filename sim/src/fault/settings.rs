@@ -117,6 +117,14 @@ impl FaultType for Configure {
         Configure { key: key.to_owned(), value, is_invalid }
     }
 
+    fn check(&self, _: &Knobs) -> Result<(), String> {
+        let names = || SETTINGS.iter().map(|(path, ..)| path.rsplit('.').next().expect("a path has a last part"));
+        if self.is_invalid || names().any(|name| self.key.rsplit('.').next() == Some(name)) {
+            return Ok(());
+        }
+        Err(format!("key: there is no setting {:?}, only {}", self.key, Vec::from_iter(names()).join(", ")))
+    }
+
     fn words(&self) -> String {
         format!("{} = {}{}", self.key, self.value, if self.is_invalid { ", which is not valid" } else { "" })
     }

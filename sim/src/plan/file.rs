@@ -135,7 +135,8 @@ impl PlanFile {
             return Err("knobs.lasting-fault: it needs the simulator's own clients".into());
         }
         let file = Self::of_written(written, text)?;
-        let late = file.plan.faults_after_healing().next().map(|timed| format!("heal-at: it is before `{timed}`"));
+        let late = file.plan.faults_after_healing().next();
+        let late = late.map(|late| format!("heal-at: it is before the {} at {:?}", late.fault.name(), late.at));
         late.map_or(Ok(file), Err)
     }
 

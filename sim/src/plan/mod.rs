@@ -132,6 +132,14 @@ impl Plan {
         self.faults.iter().filter(|timed| timed.at > self.heal_at)
     }
 
+    /// A line for each of those faults.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.faults_after_healing().map(|timed| {
+            let (at, heal_at) = (crate::show::time(timed.at), crate::show::time(self.heal_at));
+            format!("warning: the {} at {at} is skipped, since heal-at is {heal_at}", timed.fault.name())
+        })
+    }
+
     /// How many requests it lists, if it lists them.
     pub fn requests(&self) -> Option<usize> {
         self.scripts.as_ref().map(|scripts| scripts.iter().map(|script| script.asks.len()).sum())

@@ -82,6 +82,7 @@ impl Timed {
         }
         name_by_numbers(&mut defaults);
         name_by_numbers(&mut written);
+        avoid_written_nodes(&mut defaults, &written);
         // serde names no field inside of a variant, so each one is tried alone.
         let alone = |field: &str, value: &Value| {
             let mut fields = defaults.clone();
@@ -139,6 +140,19 @@ fn name_by_numbers(fields: &mut Table) {
         Ok(())
     };
     for_nodes(fields, replace).expect("no visit fails");
+}
+
+/// Fits the default nodes to the written ones, since the two ends of a link must differ, and two orders must agree.
+fn avoid_written_nodes(defaults: &mut Table, written: &Table) {
+    for (one, other) in [("a", "b"), ("b", "a"), ("from", "to"), ("to", "from")] {
+        if written.get(one).is_some_and(|node| defaults.get(other) == Some(node)) {
+            let free = defaults.get(one).cloned();
+            defaults.extend(free.map(|free| (other.to_owned(), free)));
+        }
+    }
+    if let Some(order) = written.get("order").and_then(Value::as_array).filter(|_| defaults.contains_key("back")) {
+        defaults.insert("back".into(), Vec::from_iter(order.iter().rev().cloned()).into());
+    }
 }
 
 /// Replaces each leader that its field cannot hold by a node that the fault does not name otherwise.
@@ -217,6 +231,16 @@ mod tests {
         for kind in Fault::kinds() {
             assert_eq!(read(&format!("fault = '{}'", kind.name)).map(|timed| timed.fault.name()), Ok(kind.name));
         }
+    }
+
+    #[test]
+    fn defaults_fit_the_written_fields() {
+        for fields in
+            ["fault = 'cut-pair'; a = 1", "fault = 'cut-one-way'; to = 0", "fault = 'swizzle'; order = [2, 0]"]
+        {
+            read(fields).unwrap();
+        }
+        assert!(read("fault = 'configure'; key = 'max-replica'").unwrap_err().starts_with("key: there is no setting"));
     }
 
     #[test]

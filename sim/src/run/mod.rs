@@ -39,7 +39,7 @@ use matrixkv_story::panic;
 pub(crate) use course::{demand_full_replication, read_all, under_faults};
 pub(crate) use drive::{End, start_nodes};
 pub(crate) use liveness::FAULTY_MINORITIES;
-pub use report::{Report, Verdict};
+pub use report::{Report, Verdict, simulator};
 pub use results::{RunResult, json_lines, junit};
 
 use self::watchdog::Watchdog;

@@ -18,7 +18,6 @@ use crate::{
     plan::{Plan, Profile, file::PlanFile},
     record::{Counters, DONE, REFUSED, UNKNOWN},
     script::Asked,
-    show,
 };
 
 /// Kinds of faults in a line of a brief report.
@@ -148,7 +147,7 @@ impl Report {
             None => ("", String::new()),
         };
         let command = if self.trace_hash.is_some() { "run" } else { "chaos" };
-        format!("cargo run --release -p matrixkv-sim{features} -- {command} {which}{bug}")
+        format!("{} {command} {which}{bug}", simulator(features))
     }
 
     /// The command that does this run again, once its plan is a file if it needs one.
@@ -180,8 +179,9 @@ impl Report {
     fn write_brief(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write_head(f)?;
         let Report { knobs, counters, .. } = self;
-        let counted = |count: fn(&Counters, &str) -> u64| {
-            let kinds = Fault::kinds().into_iter().map(|kind| (kind.name, count(counters, kind.name)));
+        let late = |name: &str| self.plan.faults_after_healing().filter(|timed| timed.fault.name() == name).count();
+        let counted = |count: &dyn Fn(&str) -> u64| {
+            let kinds = Fault::kinds().into_iter().map(|kind| (kind.name, count(kind.name)));
             let kinds: Vec<_> = kinds.filter(|(_, n)| *n > 0).map(|(name, n)| format!("{name} {n}")).collect();
             let lines: Vec<_> = kinds.chunks(KINDS_IN_A_LINE).map(|line| line.join(", ")).collect();
             if lines.is_empty() { "none".into() } else { lines.join(",\n           ") }
@@ -189,8 +189,8 @@ impl Report {
         let [done, refused, unknown] = [DONE, REFUSED, UNKNOWN].map(|name| counters.get(name));
         writeln!(f, "  cluster  {} nodes, {} clients, {} keys", knobs.nodes, knobs.clients, knobs.keys)?;
         writeln!(f, "  requests {done} done, {refused} refused, {unknown} unknown")?;
-        writeln!(f, "  faults   {}", counted(Counters::faults))?;
-        writeln!(f, "  skipped  {}", counted(Counters::skips))?;
+        writeln!(f, "  faults   {}", counted(&|name| counters.faults(name)))?;
+        writeln!(f, "  skipped  {}", counted(&|name| counters.skips(name) + late(name) as u64))?;
         writeln!(f, "--verbose adds the knobs, the plan and all counters")?;
         match &self.foreign_command {
             Some(command) => write!(f, "again: {command}"),
@@ -200,11 +200,7 @@ impl Report {
 
     fn write_head(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.summary())?;
-        for timed in self.plan.faults_after_healing() {
-            let (at, heal_at) = (show::time(timed.at), show::time(self.plan.heal_at));
-            writeln!(f, "warning: the {} at {at} is skipped, since heal-at is {heal_at}", timed.fault.name())?;
-        }
-        Ok(())
+        self.plan.warnings().try_for_each(|warning| writeln!(f, "{warning}"))
     }
 
     fn write_failure(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -250,6 +246,13 @@ impl fmt::Display for Report {
         write!(f, "counters:\n{}", self.counters)?;
         self.write_again(f)
     }
+}
+
+/// The words that start the simulator again: cargo's with these `features`, unless this is an installed program.
+#[allow(clippy::disallowed_methods, reason = "only a report depends on it")]
+pub fn simulator(features: &str) -> String {
+    let is_in_checkout = std::env::var_os("CARGO").is_some() || Path::new(".cargo/rustc.sh").exists();
+    if is_in_checkout { format!("cargo run --release -p matrixkv-sim{features} --") } else { "matrixkv-sim".into() }
 }
 
 #[cfg(test)]

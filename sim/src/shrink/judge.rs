@@ -44,7 +44,8 @@ type Lowest = Option<(usize, Failing)>;
 
 impl<'a> Judge<'a> {
     pub fn new(bug: Option<Bug>, breaks: Invariant, options: Options, show_progress: &'a dyn Fn(Progress)) -> Self {
-        Judge { trial: Trial { bug, breaks, tries: options.tries.max(1) }, options, show_progress, runs: 1 }
+        let tries = options.tries.min(options.runs_max.saturating_sub(1)).max(1);
+        Judge { trial: Trial { bug, breaks, tries }, options, show_progress, runs: 1 }
     }
 
     /// Runs that the outcome needed. (Those that other jobs ran in vain do not count: the limit would depend on their

@@ -74,6 +74,13 @@ fn a_command_orders_faults_and_healing() {
 }
 
 #[test]
+fn an_interrupted_command_may_clean_up() {
+    let script = "trap 'sleep 0.2; echo clean; exit' TERM; kill -TERM $PPID; sleep 60 >/dev/null 2>&1 & wait";
+    let output = chaos(&["--seconds", "0", "--", "sh", "-c", script]);
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(2), &b"clean\n"[..]));
+}
+
+#[test]
 fn the_run_fails_with_its_command_and_leaves_no_process() {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("failing-command");
     let script = "sleep 600 >/dev/null 2>&1 & echo $!; exit 7";
