@@ -66,6 +66,9 @@ const ANY: &[Invariant] = &[
     Watch,
 ];
 
+/// The cluster does not cope with a fault that lasts.
+const NOT_COPING: &[Invariant] = &[Service, Recovery, Cost];
+
 /// After a crash rows are missing, or are back.
 const LOST_ROWS: &[Invariant] = &[Linearizable, Durable, Applied, LogMatching, Election, Quarantined, Stopped];
 
@@ -282,15 +285,15 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::CountSplitKey => (ANY, &[Explorer]),
         Bug::EndAtEmptyPage => (ANY, &[Scenario("splits::stale_routes_everywhere")]),
         Bug::KeepReservation => (ANY, &[Story("keys_of_an_abandoned_snapshot_are_free")]),
-        Bug::NeverRepair => (ANY, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
-        Bug::LeaveWithoutAsking => (ANY, &[Scenario("damage::files_are_damaged_on_two_nodes")]),
-        Bug::KeepHalfAnEntry => (ANY, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
-        Bug::IgnoreSlowStores => (ANY, &[Scenario("lasting::leaders_leave_a_distant_node")]),
+        Bug::NeverRepair => (NOT_COPING, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
+        Bug::LeaveWithoutAsking => (&[Service, Recovery, Durable, Converged], &[Scenario("damage::files_are_damaged_on_two_nodes")]),
+        Bug::KeepHalfAnEntry => (ANY, &[Scenario("damage::entries_of_many_commands_meet_damaged_values")]),
+        Bug::IgnoreSlowStores => (NOT_COPING, &[Scenario("lasting::leaders_leave_a_distant_node")]),
         Bug::EndLateReads => {
-            (ANY, &[Scenario("lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader")])
+            (NOT_COPING, &[Scenario("lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader")])
         }
-        Bug::AdmitAll => (ANY, &[Scenario("lasting::greedy_scans_starve_no_small_write")]),
-        Bug::SendAllAppends => (ANY, &[Scenario("lasting::a_node_catches_up_behind_a_narrow_link")]),
+        Bug::AdmitAll => (NOT_COPING, &[Scenario("lasting::greedy_scans_starve_no_small_write")]),
+        Bug::SendAllAppends => (NOT_COPING, &[Scenario("lasting::a_node_catches_up_behind_a_narrow_link")]),
         Bug::CheckSpaceOnce => (ANY, &[Scenario("machines::disks_are_full")]),
         Bug::ReplayEmptyAsRemoved => (ANY, &[EngineCrashes]),
         Bug::RefreshForEver => (ANY, &[Scenario("prophet::the_orders_of_an_old_prophet_come_late")]),

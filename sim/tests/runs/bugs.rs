@@ -38,6 +38,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     links::writes_that_time_out_commit_late,
     liveness::a_killed_leader_is_replaced_before_a_time_out,
     liveness::a_node_that_stops_hands_over,
+    damage::entries_of_many_commands_meet_damaged_values,
     damage::files_are_damaged_on_two_nodes,
     damage::values_are_damaged_on_all_nodes,
     lasting::a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader,

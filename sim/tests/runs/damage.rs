@@ -3,12 +3,12 @@
 use matrixkv_sim::{
     fault::{BitRot, Kill},
     knobs::{KeyShape, Knobs, LastingFault, Workload},
-    plan::Plan,
+    plan::{Plan, file::PlanFile},
     run::Report,
     target::Target,
 };
 
-use crate::support::{at_least, must_hold, secs};
+use crate::support::{at_least, busy, must_hold, secs};
 
 fn endure(fault: LastingFault, seed: u64) -> Report {
     let report = must_hold(Knobs { lasting_fault: Some(fault), ..Knobs::draw_lasting(seed) }, Plan::empty(secs(8)));
@@ -51,4 +51,15 @@ pub fn bits_rot_under_transactions() {
     let plan = Plan::empty(secs(32)).with(secs(8), BitRot { lasts: secs(14) });
     let plan = (0..3).fold(plan, |plan, node| plan.with(secs(10 + 4 * node as u64), away(node)));
     at_least(&must_hold(Knobs { key_shape: KeyShape::Short, ..knobs }, plan), "fault bit-rot", 1);
+}
+
+/// Beside a slow disk the commands of many clients share an entry. Aims at identical replicas.
+#[test]
+#[ignore = "long: run by `just soak`"]
+pub fn entries_of_many_commands_meet_damaged_values() {
+    let text = "heal-at = '12s'\nend-at = '13s'\nfault = [{ at = '6s', fault = 'bit-rot', lasts = '5s' }]\n[knobs]\n\
+        nodes = 3\nshards = 1\nkeys = 60\nvalue-bytes-max = 100\nthink-max = '30ms'\njournal-bytes-max = 8192\n\
+        disk-latency = ['2ms', '8ms']\nworkloads = ['transactions']";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(text).unwrap();
+    at_least(&must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan), "fault bit-rot", 1);
 }
