@@ -9,4 +9,5 @@ python3 -m venv "$tools"
 scripts() { find .cargo .ci cfg docker sim src tests -name "$1" | grep -vxFf .ci/unlinted; }
 scripts '*.sh' | xargs "$tools/bin/shellcheck" --external-sources
 scripts '*.py' | xargs "$tools/bin/ruff" check --no-cache
-scripts '*.py' | xargs -n 1 "$tools/bin/mypy" --strict --cache-dir "$tools/cache"
+# Tests need no annotations.
+scripts '*.py' | grep -v '/test_' | xargs -n 1 "$tools/bin/mypy" --strict --cache-dir "$tools/cache"

@@ -177,7 +177,7 @@ async def measure(kind: type[Cluster], binary: str, case: str) -> str:
 def main() -> None:
     print("| measurement | MatrixKV | etcd |\n|---|---:|---:|")
     for case in sys.argv[2:] or CASES:
-        ours, theirs = (asyncio.run(measure(*store, case)) for store in ((MatrixKV, sys.argv[1]), (Etcd, "etcd")))
+        ours, theirs = asyncio.run(measure(MatrixKV, sys.argv[1], case)), asyncio.run(measure(Etcd, "etcd", case))
         print(f"| {CASES[case][0]} | {ours} | {theirs} |", flush=True)
 
 
