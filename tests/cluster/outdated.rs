@@ -83,6 +83,11 @@ fn a_recovery_spares_a_shard_that_the_last_member_never_knew() {
     let (survivor, lost) = disaster([first, second], &away);
     within("the right half is served", || stores[0].reads("z", "new"));
 
+    // As the manual asks. The node's connection to the survivor may still be waiting for its next attempt.
+    within("the preview lists every surviving node", || {
+        let preview = ctl(&stores[0], &["recover", &lost[0], &lost[1]]).1;
+        preview.lines().any(|line| line.starts_with("the nodes that are left") && line.contains(&away.host))
+    });
     let out = done(&stores[0], &["recover", &lost[0], &lost[1], "--yes"]);
     within("the left half is back", || survivor.reads("k", "v"));
     let ranges: Vec<_> = shards(&survivor).iter().map(|shard| shard["range"].clone()).collect();

@@ -286,7 +286,9 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::EndAtEmptyPage => (ANY, &[Scenario("splits::stale_routes_everywhere")]),
         Bug::KeepReservation => (ANY, &[Story("keys_of_an_abandoned_snapshot_are_free")]),
         Bug::NeverRepair => (NOT_COPING, &[Scenario("damage::values_are_damaged_on_all_nodes")]),
-        Bug::LeaveWithoutAsking => (&[Service, Recovery, Durable, Converged], &[Scenario("damage::files_are_damaged_on_two_nodes")]),
+        Bug::LeaveWithoutAsking => {
+            (&[Service, Recovery, Durable, Converged], &[Scenario("damage::files_are_damaged_on_two_nodes")])
+        }
         Bug::KeepHalfAnEntry => (ANY, &[Scenario("damage::entries_of_many_commands_meet_damaged_values")]),
         Bug::IgnoreSlowStores => (NOT_COPING, &[Scenario("lasting::leaders_leave_a_distant_node")]),
         Bug::EndLateReads => {

@@ -36,10 +36,14 @@ pub fn the_last_member_has_missed_moves() {
     // The absent member is a voter of each new half, and has no replica of it. A drain moves some halves so that
     // their descriptors show a majority on the nodes that are left, while the shard before them keeps none.
     let usual = "heal-at = '1s'\nend-at = '1s'\n[knobs]\nnodes = 4\nclients = 2\nkeys = 24\nthink-max = '400ms'";
-    let knobs = patient(Knobs { seed, ..PlanFile::parse(usual).unwrap().knobs });
+    let knobs = patient(PlanFile::parse(usual).unwrap().knobs);
     let drained = plan.clone().with(millis(8300), Drain { node: 2, lasts: secs(6) });
     let split = |plan: Plan, key: usize| plan.with(millis(8600 + 100 * key as u64), SplitAt { key });
-    at_least(&must_hold(knobs, (1..24).step_by(2).fold(drained, split)), "majorities lost: forgotten", 1);
+    let drained = (1..24).step_by(2).fold(drained, split);
+    // About one seed in four makes such a half.
+    for seed in seed - 3..=seed {
+        at_least(&must_hold(Knobs { seed, ..knobs.clone() }, drained.clone()), "majorities lost: forgotten", 1);
+    }
 
     // With users, lossy links and the moves that Prophet makes by itself.
     let Options { knobs, .. } = Options::of_seed(116, LENGTH);
