@@ -207,6 +207,9 @@ async fn demand_everything_everywhere(world: &World) {
     }
 }
 
+/// A store keeps the view of an export for so many ticks after a client has asked for its first page only.
+const EXPORT_IDLE_TICKS: u32 = 100;
+
 /// V: no node has a request, a reservation or half a snapshot left that it will never finish, and no key is held.
 async fn demand_nothing_under_way(world: &World) {
     let observer = &world.record().observer;
@@ -218,6 +221,7 @@ async fn demand_nothing_under_way(world: &World) {
     let began = world.now();
     while let Some(leak) = observer.leak().or_else(|| observer.held_key()) {
         let bound = bound + if leak.contains("cuts: ") { CUT_LASTS } else { Duration::ZERO };
+        let bound = bound + world.knobs().tick * if leak.contains("exports: ") { EXPORT_IDLE_TICKS } else { 0 };
         if world.now() >= began + bound {
             let message = format!("{} after the last request {leak}", show::time(bound));
             return world.record().violation(Invariant::Converged, world.now(), message);
