@@ -20,12 +20,19 @@ TURNS = 3
 SECONDS = 10
 
 
-class Scrubbing(MatrixKV):
+class AllScrub(MatrixKV):
+    scrubbing: tuple[int, ...] = (0, 1, 2)
+
     def command(self, node: int) -> list[str]:
         command = super().command(node)
-        with (self.folder / f"node{node}.toml").open("a") as file:
-            file.write('limits.scrub-interval = "1s"\n')
+        if node in self.scrubbing:
+            with (self.folder / f"node{node}.toml").open("a") as file:
+                file.write('limits.scrub-interval = "1s"\n')
         return command
+
+
+class OneScrubs(AllScrub):
+    scrubbing = (0,)
 
 
 def key(number: int) -> str:
@@ -60,7 +67,7 @@ async def turn(kind: type[MatrixKV], tally: Tally) -> int:
 
 
 def main() -> None:
-    kinds = {"between scrubs": MatrixKV, "during a scrub": Scrubbing}
+    kinds: dict[str, type[MatrixKV]] = {"between scrubs": MatrixKV, "one node scrubs": OneScrubs, "all three scrub": AllScrub}
     tallies, read = {name: Tally() for name in kinds}, dict.fromkeys(kinds, 0)
     for name, kind in [*kinds.items()] * TURNS:
         read[name] += asyncio.run(turn(kind, tallies[name]))
