@@ -31,7 +31,7 @@ const UNGUARDED: [&str; 23] = [
     "store/change/last_copies.rs",
     "store/inspect/rehearse.rs",
     "store/scrub.rs",
-    "node/disk_state.rs",
+    "node/disk_requests.rs",
     "node/repair.rs",
     // They read a stopped store.
     "store/inspect/gaps.rs",
