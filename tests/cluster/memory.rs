@@ -42,17 +42,6 @@ fn bodies_that_never_end_take_bounded_memory() {
 /// take up to 36 MB. Without the limit 20 of them took 175 MB.
 #[test]
 fn unread_answers_take_bounded_memory() {
-    leave_answers_unread(false);
-}
-
-/// The values of reads that arrive together are in memory together, before their answers are counted.
-#[test]
-#[ignore = "depends on the timing: run by `just soak`"]
-fn a_burst_of_unread_answers_takes_bounded_memory() {
-    leave_answers_unread(true);
-}
-
-fn leave_answers_unread(is_burst: bool) {
     let folder = Folder::new();
     let node = single(&folder, "[limits]\nmemory-max = \"64MB\"\nrequest-deadline = \"50s\"\n");
     let value = "v".repeat(7 * MB);
@@ -62,9 +51,6 @@ fn leave_answers_unread(is_burst: bool) {
     let mut lines: Vec<Line> = (0..20).map(|_| Line::open(&node.plan.address())).collect();
     for line in &mut lines {
         std::io::Write::write_all(&mut line.0, request.as_bytes()).unwrap();
-        if !is_burst {
-            line.0.peek(&mut [0]).unwrap();
-        }
     }
     within("one more is refused", || node.get("long").body.contains("limits.memory-max"));
     let grown = peak(&node).saturating_sub(before);
