@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     EngineError, Glimpse, Table,
-    flushed::{Scanned, Scrubbed, Tables},
+    flushed::{Prefetched, Scanned, Scrubbed, Tables},
     heads,
     key::{Key, end_of},
     layers::{self, Layer, Merged, key_of},
@@ -84,6 +84,21 @@ impl View {
         let (key, State { tables, layers, .. }) = (Key::new(key), &*self.0);
         let place = || tables.place(table, &key).ok().flatten().zip(tables.values.as_ref());
         layers::find(layers, table, &key).is_some() || place().is_none_or(|(place, values)| values.is_cached(&place))
+    }
+
+    /// Brings the row at `key` into the caches without keeping it, and gives its length.
+    pub(crate) fn prefetch(&self, table: Table, key: &[u8]) -> Result<usize, EngineError> {
+        Ok(self.stored(table, key)?.map_or(0, |Prefetched(bytes)| bytes))
+    }
+
+    /// As [`Self::prefetch`], for the rows of [`Self::scan`]. Each length includes the key.
+    pub(crate) fn prefetch_range(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<impl Iterator<Item = Result<usize, EngineError>> + use<>, EngineError> {
+        Ok(self.scan_stored(table, start, end)?.map(|row| row.map(|(key, Prefetched(bytes))| key.len() + bytes)))
     }
 
     /// The rows with `start <= key < end` (an empty `end` is no end), ascending.

@@ -59,6 +59,26 @@ impl Scanned for Scrubbed {
     }
 }
 
+/// The length of a value that is in the system's cache now, see [`Values::prefetch`].
+pub(super) struct Prefetched(pub usize);
+
+impl From<Bytes> for Prefetched {
+    fn from(value: Bytes) -> Prefetched {
+        Prefetched(value.len())
+    }
+}
+
+impl Scanned for Prefetched {
+    fn read(tables: &Tables, table: Table, key: &[u8], row: Stored) -> Result<Prefetched, EngineError> {
+        match row {
+            Stored::Value(value) => Ok(Prefetched(value.len())),
+            Stored::Place(place) => {
+                tables.long_values().prefetch(table, key, &place).map(|()| Prefetched(place.bytes as usize))
+            }
+        }
+    }
+}
+
 impl Scanned for Glimpse {
     fn read(_: &Tables, _: Table, _: &[u8], row: Stored) -> Result<Glimpse, EngineError> {
         Ok(match row {

@@ -36,6 +36,9 @@ const ESCAPED: u8 = 0;
 /// Bytes of a record before its key.
 const HEAD_BYTES: usize = 1 + 4 + 4;
 
+/// Bytes of a value that [`Values::prefetch`] holds in memory at once.
+const PREFETCH_PIECE_BYTES: usize = 128 << 10;
+
 /// The hash of a row.
 pub(crate) fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
@@ -181,6 +184,23 @@ impl Values {
             return Err(self.damaged(table, key, place));
         }
         Ok(value.into())
+    }
+
+    /// Brings the value at `place` into the system's cache. Many threads do this at once, and no limit counts their
+    /// memory, so a long value passes through a short buffer.
+    pub fn prefetch(&self, table: Table, key: &[u8], place: &Place) -> Result<(), EngineError> {
+        let bytes = place.bytes as usize;
+        if bytes <= PREFETCH_PIECE_BYTES {
+            return self.read(table, key, place).map(drop);
+        }
+        let mut piece = vec![0; PREFETCH_PIECE_BYTES];
+        for start in (0..bytes).step_by(PREFETCH_PIECE_BYTES) {
+            let piece = &mut piece[..PREFETCH_PIECE_BYTES.min(bytes - start)];
+            if !self.read_at(place.offset + start as u64, piece)? {
+                return Err(self.damaged(table, key, place));
+            }
+        }
+        Ok(())
     }
 
     /// As [`Self::read`], and lists the value as damaged if the bytes before it are. No client needs these, but a

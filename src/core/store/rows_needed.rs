@@ -38,7 +38,7 @@ pub fn may_bring_writes(message: &RaftMessage) -> bool {
 pub fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError> {
     match input {
         Input::Request { request, .. } => match &request.op {
-            Op::Read(read) => view.get(Table::Data, &read.key).map(drop),
+            Op::Read(read) => view.prefetch(Table::Data, &read.key).map(drop),
             Op::Write(write) => read_old_row(view, write),
             Op::Txn(op) => read_keys(view, op),
             Op::Scan { range, rows_max, bytes_max } if range.end.is_empty() || range.start < range.end => {
@@ -68,9 +68,8 @@ pub fn read_rows_of(view: &View, input: &Input) -> Result<(), EngineError> {
 
 /// Reads the first rows of `range`: one more than `rows_max` rows, or than `bytes` bytes.
 pub fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usize) -> Result<(), EngineError> {
-    for row in view.scan(Table::Data, &range.start, &range.end)?.take(rows_max.saturating_add(1)) {
-        let (key, value) = row?;
-        let Some(left) = bytes.checked_sub(key.len() + value.len()) else { break };
+    for length in view.prefetch_range(Table::Data, &range.start, &range.end)?.take(rows_max.saturating_add(1)) {
+        let Some(left) = bytes.checked_sub(length?) else { break };
         bytes = left;
     }
     Ok(())
@@ -78,7 +77,7 @@ pub fn read_range(view: &View, range: &KeyRange, rows_max: usize, mut bytes: usi
 
 fn read_old_row(view: &View, write: &Write) -> Result<(), EngineError> {
     match needs_old_value(write) {
-        true => view.get(Table::Data, &write.key).map(drop),
+        true => view.prefetch(Table::Data, &write.key).map(drop),
         false => Head::read(view, &write.key).map(drop),
     }
 }
@@ -87,7 +86,7 @@ fn read_old_row(view: &View, write: &Write) -> Result<(), EngineError> {
 fn read_keys(view: &View, op: &TxnOp) -> Result<(), EngineError> {
     let mut bytes = 0;
     for key in op.keys() {
-        bytes += view.get(Table::Data, key)?.map_or(0, |row| row.len());
+        bytes += view.prefetch(Table::Data, key)?;
         if bytes > SCAN_BYTES_MAX {
             break;
         }
