@@ -17,7 +17,7 @@ use crate::{
     config::{Config, SecurityConfig},
     env::{
         Raise,
-        real::{RealEnv, Tls, TlsFiles, links::Links},
+        real::{RealEnv, Tls, TlsFiles, links::Links, os},
     },
     node::{NodeError, NodeOptions},
     types::ClusterVersion,
@@ -33,7 +33,7 @@ const ENDING_MAX: Duration = Duration::from_millis(500);
 pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     std::panic::set_hook(Box::new(log_panic));
     if args.die_with_parent
-        && let Err(error) = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
+        && let Err(error) = os::terminate_with_parent()
     {
         eprintln!("matrixkv: cannot ask for a signal when the parent process ends: {error}");
     }

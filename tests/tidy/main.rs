@@ -404,6 +404,14 @@ fn each_public_item_is_used() {
     assert!(dead.is_empty(), "nothing uses {dead:?}");
 }
 
+#[test]
+fn the_calls_that_only_linux_has_are_in_one_file() {
+    let marks = ["target_os", "os::linux", "preadv2", "fallocate(", "fadvise(", "tcp_user_timeout", "death_signal"];
+    let mut wrong = wrong_lines(&["src", "sim"], |line| marks.iter().any(|mark| line.contains(mark)));
+    wrong.retain(|line| !line.starts_with("src/service/env/real/os.rs:"));
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
 /// A reader follows a write by that table.
 #[test]
 fn the_functions_that_the_architecture_names_exist() {

@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::cache_guess::CacheGuess;
+use super::{cache_guess::CacheGuess, os};
 use crate::{
     env::{DAMAGED, Disk, File, Lock, Space},
     log,
@@ -204,11 +204,9 @@ impl File for RealFile {
         })
     }
 
-    #[cfg(target_os = "linux")]
     fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> io::Result<bool> {
-        use rustix::io::{ReadWriteFlags, preadv2};
         if !self.cache.is_needed() {
-            match preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT) {
+            match os::read_cached(&self.file, offset, out) {
                 Ok(read) => return Ok(read == out.len()),
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.cache.set_needed(),
                 // The read that waits meets any other error again.
@@ -219,16 +217,13 @@ impl File for RealFile {
     }
 
     /// Linux caches what it reads ahead in large units, with the cost that [`WRITE_BYTES_MAX`] avoids.
-    #[cfg(target_os = "linux")]
     fn expect_scattered_use(&self) {
         // It is only advice.
-        let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
+        let _ = os::advise_random_reads(&self.file);
     }
 
-    #[cfg(target_os = "linux")]
     fn discard(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        use rustix::fs::{FallocateFlags, fallocate};
-        match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes) {
+        match os::punch_hole(&self.file, offset, bytes) {
             // A hole needs space for its record, and not all file systems have holes.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::INTR) => Ok(()),
             Err(error) => Err(named("free a part of", &self.path, error.into())),

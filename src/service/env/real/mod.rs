@@ -6,6 +6,8 @@
 mod cache_guess;
 mod disk;
 pub mod links;
+#[doc(hidden)]
+pub mod os;
 mod protected;
 mod read_only;
 mod resolve;

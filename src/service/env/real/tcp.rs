@@ -2,7 +2,7 @@
 //! machine, a dropped container). Otherwise a connection could outlive a long partition, and carry its next heartbeat
 //! minutes after the network healed.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{os::fd::AsFd, io, net::SocketAddr, time::Duration};
 
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
@@ -111,8 +111,7 @@ fn prepare(stream: &TcpStream, callers: Callers) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     sockopt::set_tcp_keepcnt(stream, PROBES)?;
     let silence_max = if matches!(callers, Callers::Clients) { CLIENT_PAUSE_MAX } else { UNACKNOWLEDGED_MAX };
-    #[cfg(target_os = "linux")]
-    sockopt::set_tcp_user_timeout(stream, silence_max.as_millis() as u32)?;
+    super::os::limit_unacknowledged(stream.as_fd(), silence_max)?;
     Ok(())
 }
 

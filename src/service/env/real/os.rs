@@ -1,0 +1,91 @@
+//! The system calls that only Linux has. On another Unix each has a substitute that is correct, and slower or less
+//! exact. `tests/tidy` keeps `target_os` out of all other files.
+
+#[cfg(target_os = "linux")]
+pub use linux::*;
+#[cfg(not(target_os = "linux"))]
+pub use portable::*;
+
+#[cfg(target_os = "linux")]
+mod linux {
+    use std::{fs::File, io::IoSliceMut, os::fd::BorrowedFd, time::Duration};
+
+    use rustix::{
+        fs::{Advice, FallocateFlags, fadvise, fallocate},
+        io::{ReadWriteFlags, Result, preadv2},
+        net::sockopt::set_tcp_user_timeout,
+        process::{Signal, set_parent_process_death_signal},
+    };
+
+    /// Reads the bytes that are in the system's cache, and never waits for the disk.
+    pub fn read_cached(file: &File, offset: u64, out: &mut [u8]) -> Result<usize> {
+        preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT)
+    }
+
+    /// Turns the system's read-ahead off for this file.
+    pub fn advise_random_reads(file: &File) -> Result<()> {
+        fadvise(file, 0, None, Advice::Random)
+    }
+
+    /// Gives the space of these bytes back to the file system.
+    pub fn punch_hole(file: &File, offset: u64, bytes: u64) -> Result<()> {
+        fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)
+    }
+
+    /// Breaks a connection whose sent bytes stay unacknowledged for this time.
+    pub fn limit_unacknowledged(socket: BorrowedFd<'_>, time: Duration) -> Result<()> {
+        set_tcp_user_timeout(socket, time.as_millis() as u32)
+    }
+
+    /// This process gets SIGTERM when its parent exits.
+    pub fn terminate_with_parent() -> Result<()> {
+        set_parent_process_death_signal(Some(Signal::TERM))
+    }
+}
+
+/// Tests compile it on Linux too.
+#[cfg(any(test, not(target_os = "linux")))]
+mod portable {
+    use std::{fs::File, os::fd::BorrowedFd, time::Duration};
+
+    use rustix::io::{Errno, Result};
+
+    /// The caller guesses by the times of its reads instead.
+    pub fn read_cached(_: &File, _offset: u64, _out: &mut [u8]) -> Result<usize> {
+        Err(Errno::NOSYS)
+    }
+
+    /// The system reads ahead as it likes.
+    pub fn advise_random_reads(_: &File) -> Result<()> {
+        Ok(())
+    }
+
+    /// As on a file system without holes, where the engine moves values to shorten the file.
+    pub fn punch_hole(_: &File, _offset: u64, _bytes: u64) -> Result<()> {
+        Err(Errno::NOSYS)
+    }
+
+    /// Keep-alive probes and the deadlines of requests remain.
+    pub fn limit_unacknowledged(_: BorrowedFd<'_>, _: Duration) -> Result<()> {
+        Ok(())
+    }
+
+    /// A parent that exits normally still stops its nodes.
+    pub fn terminate_with_parent() -> Result<()> {
+        Err(Errno::NOSYS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn each_substitute_has_the_type_of_its_call() {
+        macro_rules! same {
+            ($($call:ident),+) => { [$([super::$call, super::portable::$call].len()),+] };
+        }
+        // An array compiles only if both functions have one signature.
+        let pairs = same!(read_cached, advise_random_reads, punch_hole, limit_unacknowledged, terminate_with_parent);
+        let calls = include_str!("os.rs").lines().filter(|line| line.starts_with("    pub fn ")).count();
+        assert_eq!(pairs.iter().sum::<usize>(), calls);
+    }
+}
