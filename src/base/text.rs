@@ -105,6 +105,31 @@ pub fn expand_home(path: &Path) -> PathBuf {
     expanded.unwrap_or_else(|| path.to_owned())
 }
 
+/// A sentence about the first character of `line` that looks like ASCII and is none. Word processors and web pages
+/// leave them in copied text, and a parser's error then points at something that seems right.
+pub fn lookalike(line: &str) -> Option<String> {
+    line.chars().filter(|letter| !letter.is_ascii()).find_map(|letter| {
+        let (name, remedy) = match letter {
+            '\u{a0}' | '\u{202f}' | '\u{2007}' => ("a no-break space", "type a plain space instead"),
+            '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{ad}' | MARK => ("an invisible character", "remove it"),
+            '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ("a typographic quote", "type \" instead"),
+            '\u{2010}'..='\u{2015}' | '\u{2212}' => ("a typographic dash", "type - instead"),
+            '\u{ff01}'..='\u{ff5e}' => ("a full-width character", "type the plain one instead"),
+            _ if letter.is_whitespace() => ("an unusual space", "type a plain space instead"),
+            _ => return None,
+        };
+        Some(format!("it has {name} (U+{:04X}); {remedy}", u32::from(letter)))
+    })
+}
+
+/// The message of an `error` in the TOML `text`, with a [`lookalike`] of its line.
+pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());
+    let cause = line.and_then(lookalike).map_or_else(String::new, |cause| format!("\n{cause}"));
+    format!("{}{cause}", error.to_string().trim_end())
+}
+
 /// `text` with an escape for each control character, so that a terminal shows it and does not obey it.
 pub fn printable(text: &str) -> String {
     let text = replace_controls(text, |control| control.escape_debug().to_string());
@@ -129,6 +154,15 @@ mod tests {
 
     fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(order).collect()
+    }
+
+    #[test]
+    fn a_character_that_looks_right_is_named() {
+        let error = |text: &str| toml_error(text, &text.parse::<toml::Table>().unwrap_err());
+        assert!(error("a = 1\nb =\u{a0} 2\n").contains("a no-break space (U+00A0)"));
+        assert!(error("a = \u{201c}x\u{201d}").contains("a typographic quote"));
+        assert!(error("dir\u{2011}data = 1").contains("a typographic dash"));
+        assert!(!error("# a\u{a0}b\na = ").contains("it has"), "another line is not the cause");
     }
 
     #[test]

@@ -137,8 +137,8 @@ pub(super) fn exposure_warning(config: &Config, http_address: &str) -> Result<Op
     }
     Ok(Some(format!(
         "this node is in protected mode: it takes connections from loopback and private addresses only. From there, \
-         {exposure}. Give it certificates (`matrixkv cert` makes them, docs/security.md has the steps), or set \
-         insecure = true in [security] to admit all addresses"
+         {exposure}. Unless you trust that network, give it certificates (`matrixkv cert` makes them, docs/security.md \
+         has the steps)"
     )))
 }
 

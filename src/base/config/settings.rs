@@ -23,7 +23,7 @@ impl Settings {
     pub(super) fn read(text: &str, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let table = text.parse::<Table>().map_err(|error| ConfigError::Syntax {
             file: file.to_owned(),
-            message: error.to_string().trim_end().to_owned(),
+            message: crate::text::toml_error(text, &error),
         })?;
         let mut walk = Walk { file, settings: Self::default(), warnings: Vec::new() };
         walk.table("", &table)?;

@@ -26,6 +26,8 @@ const COLUMN_NAMES: [&str; 8] = ["key", "keys", "id", "name", "value", "values",
 const HEADER_LINE_MAX: usize = 10;
 
 const TITLE: &str = "this looks like a header row below a title; it and the rows above it count as keys";
+const LONE_TITLE: &str =
+    "this first row has no value and looks like a title, and counts as a key; --header skips it, --no-header keeps it";
 const HEADER_LOADED: &str =
     "this looks like a header row, and counts as a key; --header skips it, --no-header keeps it";
 const HEADER_SKIPPED: &str = "the header row is skipped; --no-header makes a key of it";
@@ -122,12 +124,24 @@ struct Rows<'a> {
     /// The line in which the current row begins.
     row_line: usize,
     has_rows: bool,
+    /// The line of the first row, if it has no value and is the only row so far.
+    bare_first_row: Option<usize>,
 }
 
 impl<'a> Rows<'a> {
     fn new(options: &'a RowsFile) -> Self {
         let (reader, record, doubts) = Default::default();
-        Rows { options, layout: None, reader, record, doubts, line: 0, row_line: 0, has_rows: false }
+        Rows {
+            options,
+            layout: None,
+            reader,
+            record,
+            doubts,
+            line: 0,
+            row_line: 0,
+            has_rows: false,
+            bare_first_row: None,
+        }
     }
 
     /// Takes the text up to an LF. A CR ends a line in CSV and in a file without any LF; elsewhere it is data.
@@ -229,6 +243,13 @@ impl<'a> Rows<'a> {
         let is_header = names.iter().all(|name| COLUMN_NAMES.contains(&name.as_str()));
         self.doubt(is_header && is_first, if is_skipped { HEADER_SKIPPED } else { HEADER_LOADED });
         self.doubt(is_header && !is_first, TITLE);
+        // A spreadsheet saves a title with empty cells beside it. In a list of bare keys the next row has no value too.
+        if let Some(line) = self.bare_first_row.take().filter(|_| !value.is_empty() && !is_header) {
+            self.doubts.insert(LONE_TITLE, line);
+        }
+        if is_first && value.trim_matches('\t').is_empty() {
+            self.bare_first_row = Some(self.row_line);
+        }
         is_skipped
     }
 
@@ -310,6 +331,8 @@ mod tests {
             ("#a\tC:\\new,1;2\n \t \n", " = |#a=C:\\new,1;2", &[][..]),
             ("key\tvalue\na\t1\n", "a=1|key=value", &[HEADER_LOADED]),
             ("a\t\"[\"\"x\"\"]\"\n", "a=\"[\"\"x\"\"]\"", &[QUOTES]),
+            ("Report\t\n\t\na\t1\n", "Report=|a=1", &[LONE_TITLE]),
+            ("a\t\nb\t\n", "a=|b=", &[]),
             ("a\t1\t2\n", "a=1\t2", &[MORE_COLUMNS]),
             ("a\r1\t2\nb\t3\r4\n", "a\r1=2|b=3\r4", &[LONE_CR]),
             ("a\t1\r2", "a=1\r2", &[LONE_CR]),

@@ -140,6 +140,6 @@ fn protected(nodes: &[&Checkup]) -> Option<Problem> {
         nodes.iter().filter(|node| node.unreachable.contains(&entry)).map(|node| &node.name).collect();
     let what =
         format!("protected mode on {}: only loopback and private addresses may connect", list(&Vec::from_iter(&names)));
-    let remedy = "add certificates, or set insecure = true in [security], see docs/security.md";
+    let remedy = "nothing on a network that you trust; otherwise add certificates, see docs/security.md";
     (!names.is_empty()).then(|| problem(Severity::Notice, what, remedy))
 }

@@ -164,7 +164,7 @@ fn describe(step: &ShardStep) -> String {
         }
         ShardStep::Put(peer) => format!("promote {} on {}", peer.replica, peer.store),
         ShardStep::Remove(peer) => format!("remove {} from {}", peer.replica, peer.store),
-        ShardStep::Lead(peer) => format!("lead from {}", peer.store),
+        ShardStep::Lead(peer) => format!("transfer the leadership to {}", peer.store),
     }
 }
 

@@ -60,7 +60,9 @@ impl<T: Clone + Send + 'static> Names<T> {
             looked_up.raised().await;
         }
         let answer = self.answer(host).unwrap_or_else(|| Err("the look-up was given up".into()));
-        answer.map_err(|why| io::Error::new(io::ErrorKind::NotFound, format!("the name does not resolve: {why}")))
+        // Docker and Kubernetes take the name of a stopped node away, so the name is more often right than wrong.
+        let cause = |why| format!("the name does not resolve: {why} (its container may be stopped)");
+        answer.map_err(|why| io::Error::new(io::ErrorKind::NotFound, cause(why)))
     }
 
     /// Whether the host of `address` (`host:port`) is being looked up, and has no answer yet.

@@ -15,6 +15,7 @@ use super::{
     bodies::{read_body, read_command},
     escaped::{Escaped, Form},
     parse::{self, ApiError},
+    request::json::cause,
 };
 use crate::{
     api::{
@@ -189,7 +190,9 @@ pub(super) async fn admin<E: Env>(Authorized(front): Authorized<E>, body: Body) 
     };
     let admin: Admin = match serde_json::from_slice(&body) {
         Ok(admin) => admin,
-        Err(error) => return plain_error(&ApiError::bad("", format!("the body is not a command: {error}"))),
+        Err(error) => {
+            return plain_error(&ApiError::bad("", format!("the body is not a command: {}", cause(&body, &error))));
+        }
     };
     let request = AdminRequest::from(admin);
     front.audit(&request);
@@ -212,7 +215,9 @@ pub(super) async fn recover_prophet<E: Env>(Authorized(front): Authorized<E>, bo
     };
     let Lost { lost, stores } = match serde_json::from_slice(&body) {
         Ok(lost) => lost,
-        Err(error) => return plain_error(&ApiError::bad("", format!("the body names no nodes: {error}"))),
+        Err(error) => {
+            return plain_error(&ApiError::bad("", format!("the body names no nodes: {}", cause(&body, &error))));
+        }
     };
     front.audit(&format!("recover Prophet without {lost:?}"));
     let recovered = match stores {

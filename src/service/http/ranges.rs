@@ -91,7 +91,7 @@ pub(super) async fn read<E: Env, T: DeserializeOwned>(front: &Front<E>, body: Bo
         return Err(ApiError::bad("", "the body is not a JSON object"));
     }
     serde_json::from_slice(text).map_err(|error| {
-        let cause: String = error.to_string().chars().take(400).collect();
+        let cause: String = super::request::json::cause(text, &error).chars().take(400).collect();
         ApiError::bad("", format!("the body is not valid: {cause}"))
     })
 }

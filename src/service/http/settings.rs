@@ -7,6 +7,7 @@ use super::{
     authorized::Authorized,
     bodies::read_command,
     parse::ApiError,
+    request::json::cause,
 };
 use crate::{
     api::{
@@ -44,7 +45,12 @@ pub(super) async fn set<E: Env>(Authorized(front): Authorized<E>, body: Body) ->
     };
     let Change { key, value } = match serde_json::from_slice(&body) {
         Ok(change) => change,
-        Err(error) => return plain_error(&ApiError::bad("", format!("the body is not a key with its value: {error}"))),
+        Err(error) => {
+            return plain_error(&ApiError::bad(
+                "",
+                format!("the body is not a key with its value: {}", cause(&body, &error)),
+            ));
+        }
     };
     front.audit(&format!("set {key} to {value}"));
     match front.router.ask_prophet_for(ProphetRequest::SetSetting { key: key.clone(), value }).await {

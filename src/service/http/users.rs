@@ -10,6 +10,7 @@ use super::{
     authorized::Authorized,
     bodies::read_command,
     parse::ApiError,
+    request::json::cause,
 };
 use crate::{
     api::{
@@ -58,7 +59,8 @@ pub(super) async fn change<E: Env>(Authorized(front): Authorized<E>, body: Body)
         Ok(body) => body,
         Err(error) => return plain_error(&error),
     };
-    let change = serde_json::from_slice(&body).map_err(|error| format!("the body is not a command: {error}"));
+    let change =
+        serde_json::from_slice(&body).map_err(|error| format!("the body is not a command: {}", cause(&body, &error)));
     let (command, (name, user)) = match change.and_then(|change: Change| Ok((<&str>::from(&change), asked(change)?))) {
         Ok(change) => change,
         Err(why) => return plain_error(&ApiError::bad("", why)),

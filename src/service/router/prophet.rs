@@ -106,7 +106,21 @@ impl<E: Env> ProphetClient<E> {
         self.remember(None);
         // Members may have moved since the address book was written.
         let _ = self.discover().await;
-        Err(why)
+        Err(self.lost_majority().map_or(why.clone(), |cause| format!("{cause}: {why}")))
+    }
+
+    /// A sentence about Prophet if most of its members cannot be reached. The error of the last one that was tried
+    /// would hide that.
+    fn lost_majority(&self) -> Option<String> {
+        let mut voters = self.address_book.lock().expect("no holder panics").members.clone();
+        voters.retain(|member| member.voter);
+        let is_unreachable =
+            |member: &&MemberInfo| self.rpc.why_unreachable(Channel::Prophet, &member.rpc_address).is_some();
+        let names: Vec<_> = voters.iter().filter(is_unreachable).map(|member| member.name.as_str()).collect();
+        (voters.len() > 1 && 2 * names.len() >= voters.len()).then(|| {
+            let (count, all, names) = (names.len(), voters.len(), names.join(", "));
+            format!("Prophet lacks a majority, since {count} of its {all} members cannot be reached from this node ({names})")
+        })
     }
 
     fn remember(&self, leader: Option<String>) {

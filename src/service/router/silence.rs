@@ -7,7 +7,7 @@ use super::{Router, State, lock};
 use crate::{
     env::{Channel, Env},
     probe::probe,
-    types::{ClusterVersion, Instant, ShardRoute, StoreId},
+    types::{ClusterVersion, Instant, PeerRole, ShardRoute, StoreId},
     wire::{Forwarded, Op},
 };
 
@@ -79,21 +79,33 @@ impl<E: Env> Router<E> {
 
     /// The end of a request whose time is over. It names the replicas that cannot be reached, each with the cause.
     pub(super) fn too_late(&self, op: &Op, why: &str) -> String {
-        let peers = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.peers.clone());
+        let shard = lock(&self.state).cache.find_before(op.key()).map(|route| route.shard.clone());
+        let Some(shard) = shard else { return format!("not done in time: {why}") };
         let address_book = lock(&self.address_book);
-        let stores = peers.iter().flatten().filter_map(|peer| address_book.stores.get(&peer.store));
-        let causes = stores.filter_map(|store| {
-            let cause = self.rpc.why_unreachable(Channel::Client, &store.client_address)?;
-            Some(format!("; {} at {}: {cause}", store.full_name(), store.client_address))
-        });
-        format!("not done in time: {why}{}", causes.collect::<String>())
+        let (mut causes, mut unreachable_voters) = (String::new(), 0);
+        for peer in &shard.peers {
+            let Some(store) = address_book.stores.get(&peer.store) else { continue };
+            if let Some(cause) = self.rpc.why_unreachable(Channel::Client, &store.client_address) {
+                causes += &format!("; {} at {}: {cause}", store.full_name(), store.client_address);
+                unreachable_voters += usize::from(peer.role == PeerRole::Voter);
+            }
+        }
+        let voters = shard.voters().count();
+        if 2 * unreachable_voters < voters {
+            return format!("not done in time: {why}{causes}");
+        }
+        format!(
+            "not done in time: {} lacks a majority, since {unreachable_voters} of its {voters} replicas cannot be \
+             reached from this node (see `matrixkv ctl status`): {why}{causes}",
+            shard.id
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId};
+    use crate::types::{Epoch, KeyRange, Peer, ReplicaId, Shard, ShardId};
 
     #[test]
     fn a_try_that_fails_late_leaves_the_new_leader_known() {

@@ -180,7 +180,7 @@ fn a_failure_is_listed_with_its_cause_until_the_link_works() {
         };
         fails_with("connection refused").await;
         world.net.harm_names(0, NameTrouble::Fail, vec![0]);
-        fails_with("the name does not resolve: no name server answers").await;
+        fails_with("the name does not resolve: no name server answers (its container may be stopped)").await;
         world.net.harm_names(0, NameTrouble::Slow, vec![0]);
         fails_with(failures::SLOW_NAME).await;
         world.net.harm_names(0, NameTrouble::Lag, vec![1]);

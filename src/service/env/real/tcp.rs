@@ -2,7 +2,7 @@
 //! machine, a dropped container). Otherwise a connection could outlive a long partition, and carry its next heartbeat
 //! minutes after the network healed.
 
-use std::{os::fd::AsFd, io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, os::fd::AsFd, time::Duration};
 
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};

@@ -6,6 +6,8 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
+use crate::text::lookalike;
+
 /// Characters of an unknown name that an error shows.
 const NAME_CHARS_MAX: usize = 100;
 
@@ -21,14 +23,56 @@ pub fn fields(body: &[u8], known: &[&str]) -> Result<Map<String, Value>, String>
     let mut reader = serde_json::Deserializer::from_str(text);
     let value = Shallow(known).deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
     let value = value.map_err(|error| {
-        let cause = if text.trim().is_empty() { "the body is empty".to_owned() } else { error.to_string() };
+        let cause =
+            if text.trim().is_empty() { "the body is empty".to_owned() } else { cause(text.as_bytes(), &error) };
         format!("{cause}; {}", expected())
     })?;
     let Value::Object(fields) = value else { return Err(expected()) };
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(other) => Err(format!("unknown field {other:?}; {}", expected())),
+        Some(other) => Err(format!("unknown field {other:?}; {}{}", expected(), proper_place(other))),
         None => Ok(fields),
     }
+}
+
+/// The place of an option that clients write into the body of a write.
+fn proper_place(field: &str) -> &'static str {
+    match field.to_ascii_lowercase().replace(['_', '-'], "").as_str() {
+        name if name.starts_with("ttl") || name.starts_with("expir") || matches!(name, "ex" | "px" | "lease") => {
+            ". A TTL is a parameter with a unit, as in /set?ttl=30s"
+        }
+        "version" | "ifversion" | "ifmatch" | "ifabsent" | "ifnonematch" | "nx" | "xx" => {
+            ". A condition is the header If-Match or If-None-Match"
+        }
+        _ => "",
+    }
+}
+
+/// The cause of an `error` in the JSON `body`. serde names only the position of a value with the wrong type, and
+/// nothing special about a character that looks right.
+pub fn cause(body: &[u8], error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    let line = body.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
+    let (before, after) = line.split_at(error.column().saturating_sub(1).min(line.len()));
+    if error.is_syntax() {
+        let letter = String::from_utf8_lossy(&after[..after.len().min(4)]).chars().take(1).collect::<String>();
+        return lookalike(&letter).map_or(message.clone(), |cause| format!("{message}: {cause}"));
+    }
+    let Some(field) = last_field(before).filter(|_| message.starts_with("invalid type")) else { return message };
+    let example = match field {
+        "ttl" => r#"; a TTL has a unit, as in "ttl":"30s""#,
+        _ if message.contains("expected a string") => "; write it as a string, in quotes",
+        _ if message.starts_with("invalid type: string") => "; write it without quotes",
+        _ => "",
+    };
+    format!("{field}: {message}{example}")
+}
+
+/// The name of the field whose value begins at the end of `before`, or just before it.
+fn last_field(before: &[u8]) -> Option<&str> {
+    let near = &before[before.len().saturating_sub(2 * NAME_CHARS_MAX)..];
+    let colon = near.iter().rposition(|byte| *byte == b':')?;
+    let name = near[..colon].trim_ascii_end().strip_suffix(b"\"")?.rsplit(|byte| *byte == b'"').next()?;
+    str::from_utf8(name).ok().filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))
 }
 
 /// Reads a string, or an object with these fields and the name of the first other one. All else becomes null.
@@ -79,5 +123,28 @@ impl<'de> Visitor<'de> for Shallow<'_> {
         }
         fields.extend(unknown.map(|name| (name, Value::Null)));
         Ok(Value::Object(fields))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::txn::Transaction;
+
+    #[test]
+    fn an_error_names_the_field_and_its_right_form() {
+        for (body, part) in [
+            (r#"{"then":[{"op":"set","key":"k","value":"v","ttl":30}]}"#, r#"as in "ttl":"30s""#),
+            ("{\"then\": [\n{\"op\": \"set\", \"value\": 1.5}]}", "value: invalid type"),
+            (r#"{"if":[{"key":"k","version":7}]}"#, "version: invalid type: integer `7`"),
+            (r#"{"then":[{"op":"add","key":"k","by":"1"}]}"#, "without quotes"),
+            ("{\u{201c}then\u{201d}:[]}", "a typographic quote"),
+            ("{\"then\":\u{a0}[]}", "a no-break space"),
+        ] {
+            let found = cause(body.as_bytes(), &Transaction::parse(body.as_bytes()).unwrap_err());
+            assert!(found.contains(part), "{body}: {found}");
+        }
+        let found = fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err();
+        assert!(found.ends_with("/set?ttl=30s"), "{found}");
     }
 }

@@ -3,7 +3,7 @@
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 
-use super::json::BYTE_ORDER_MARK;
+use super::json::{BYTE_ORDER_MARK, cause};
 use crate::{
     api::txn::{self, Condition, StepKind, Transaction},
     config::Limits,
@@ -17,9 +17,9 @@ const ERROR_CHARS_MAX: usize = 400;
 /// The program in `body`. An error names the entry, or the line and the column.
 pub fn program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
     let read = || {
-        let parsed = Transaction::parse(body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body));
-        let Transaction { conditions, then, otherwise } =
-            parsed.map_err(|error| bad(format!("the body is not a transaction: {error}")))?;
+        let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
+        let Transaction { conditions, then, otherwise } = Transaction::parse(body)
+            .map_err(|error| bad(format!("the body is not a transaction: {}", cause(body, &error))))?;
         Ok(Program {
             conditions: each("if", conditions, |entry| condition(entry, limits))?,
             then: each("then", then, |entry| step(entry, limits))?,

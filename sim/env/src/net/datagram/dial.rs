@@ -148,7 +148,7 @@ impl Fabric {
                         endpoint,
                         number,
                         End::Broken,
-                        &format!("the name does not resolve: {error}"),
+                        &format!("the name does not resolve: {error} (its container may be stopped)"),
                     );
                 }
             }
