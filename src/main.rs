@@ -32,14 +32,17 @@ fn main() -> ExitCode {
     let status = match cli.command {
         None => serve::serve(cli.node, &log),
         Some(Command::Demo(args)) => demo::demo(args),
-        Some(Command::Ctl(args)) => ctl::ctl(args),
+        Some(Command::Ctl(mut args)) => {
+            matrixkv::cli::aim_at_own_node(&mut args);
+            ctl::ctl(args)
+        }
         Some(Command::Cert(args)) => cert::cert(args),
         Some(Command::Inspect(args)) => inspect::inspect(&args),
         Some(Command::Completions { shell }) => {
             clap_complete::generate(shell, &mut Cli::command(), "matrixkv", &mut std::io::stdout());
             ExitCode::SUCCESS
         }
-        Some(Command::Config { command: ConfigCommand::Check { file } }) => config::check(&file),
+        Some(Command::Config { command: ConfigCommand::Check { file, keys, all } }) => config::check(file, &keys, all),
         Some(Command::Config { command: ConfigCommand::Default }) => config::default(),
     };
     log.flush();

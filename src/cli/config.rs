@@ -1,16 +1,17 @@
 //! `matrixkv config`: checks or prints a configuration file without starting a node.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::preflight::preflight;
-use crate::config::{Config, Warning, default_toml};
+use super::{KeyFlags, preflight::preflight};
+use crate::config::{Loaded, SourcedValue, Warning, default_toml};
+use crate::text::printable;
 
-/// `config check FILE`: reports what would stop a start, and the warnings of a file. Of these only likely
-/// mistakes fail it.
-pub fn check(path: &Path) -> ExitCode {
-    let (config, warnings) = match Config::load(path) {
+/// `config check`: reports what would stop a start, and the warnings. Of these only likely mistakes fail it. It lists
+/// the sources of the values if they are not all in one file, or if `lists_all`.
+pub fn check(file: Option<PathBuf>, flags: &KeyFlags, lists_all: bool) -> ExitCode {
+    let Loaded { config, warnings, file, values } = match flags.sources(file).load() {
         Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("error: {error}");
@@ -21,7 +22,14 @@ pub fn check(path: &Path) -> ExitCode {
     let found = runtime.block_on(preflight(&config));
     // A thread may still wait for a name server.
     runtime.shutdown_background();
-    let file = path.display();
+    let file = file.map_or_else(|| "the configuration".into(), |path| path.display().to_string());
+    if lists_all || values.iter().any(|value| value.source.as_ref().is_some_and(|source| *source != file)) {
+        let listed = values.iter().filter(|value| lists_all || value.source.is_some());
+        let line = |SourcedValue { key, value, source }: &SourcedValue| {
+            format!("{:<71} # {}\n", printable(&format!("{key} = {value}")), source.as_deref().unwrap_or("default"))
+        };
+        print(&listed.map(line).collect::<String>());
+    }
     warnings.iter().for_each(|it| eprintln!("{}: {it}", if it.is_mistake() { "error" } else { "warning" }));
     found.warnings.iter().for_each(|warning| eprintln!("warning: {file}: {warning}"));
     found.errors.iter().for_each(|error| eprintln!("error: {file}: {error}"));

@@ -7,14 +7,17 @@
 )]
 
 pub mod cert;
+mod claim;
 pub mod config;
 pub mod ctl;
 pub mod demo;
 mod hook;
 pub mod inspect;
+mod key_flags;
 pub mod log;
 mod memory;
 mod out;
+mod own_node;
 mod preflight;
 mod run_as;
 pub mod serve;
@@ -25,6 +28,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+pub use self::key_flags::KeyFlags;
+use crate::config::{ConfigError, Loaded};
+
 /// A runtime with a thread for each core: more of them would only wake each other.
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Runtime::new().expect("the system has threads")
@@ -32,9 +38,10 @@ fn runtime() -> tokio::runtime::Runtime {
 
 /// A distributed, strongly consistent key-value store.
 ///
-/// Without a command this runs one node. `matrixkv demo` runs a whole cluster on this machine.
+/// Without a command this runs one node. Each key of its configuration has a variable, as
+/// MATRIXKV_LIMITS_MEMORY_MAX. `matrixkv demo` runs a whole cluster on this machine.
 #[derive(Debug, Parser)]
-#[command(name = "matrixkv", version, args_conflicts_with_subcommands = true)]
+#[command(name = "matrixkv", version = env!("MATRIXKV_VERSION"), args_conflicts_with_subcommands = true)]
 pub struct Cli {
     /// A command instead of running a node.
     #[command(subcommand)]
@@ -47,15 +54,18 @@ pub struct Cli {
 /// How to run a node.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
-    /// HTTP address of this node
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8080")]
-    pub addr: String,
-    /// Configuration file
-    #[arg(long, value_name = "FILE", default_value = "./cube.toml")]
-    pub cfg: PathBuf,
+    /// HTTP address of this node [default: port 8080 of --host, or of 127.0.0.1]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub addr: Option<String>,
+    /// Configuration file [default: ./cube.toml, if it is there]
+    #[arg(long, value_name = "FILE")]
+    pub cfg: Option<PathBuf>,
+    /// The flags that stand in for a file.
+    #[command(flatten)]
+    pub keys: KeyFlags,
     /// A shard splits once its keys and values exceed this size: 64MB unless the node that founds the cluster
     /// is told otherwise. In a cluster that is there, `ctl config set shard-capacity` changes it
-    #[arg(long, value_name = "SIZE", value_parser = values::shard_capacity)]
+    #[arg(long, env = "MATRIXKV_SHARD_CAPACITY", value_name = "SIZE", value_parser = values::shard_capacity)]
     pub shard_capacity: Option<u64>,
     /// Log text, or one JSON object a line
     #[arg(long, env = "MATRIXKV_LOG_FORMAT", value_enum, default_value_t)]
@@ -66,6 +76,31 @@ pub struct NodeArgs {
     /// Stop when the process that started this one is gone, however it went
     #[arg(long, hide = true)]
     pub die_with_parent: bool,
+}
+
+impl NodeArgs {
+    /// The configuration of the node, and the address of its HTTP API.
+    fn load(&self) -> Result<(Loaded, String), ConfigError> {
+        let loaded = self.keys.sources(self.cfg.clone()).load()?;
+        let address = self.addr.clone().or_else(|| loaded.config.http_address.clone());
+        Ok((loaded, address.unwrap_or_else(|| format!("127.0.0.1:{}", values::PORT))))
+    }
+}
+
+/// Lets a `ctl` in the image that names no node ask the one of its container, with that node's certificate.
+pub fn aim_at_own_node(args: &mut ctl::CtlArgs) {
+    if !args.node.is_empty() || std::env::var_os(crate::config::IN_IMAGE).is_none() {
+        return;
+    }
+    let lines = own_node::command_lines().into_iter().filter_map(|line| Cli::try_parse_from(line).ok());
+    // Standard input of this process is not that of the node.
+    let mut nodes = lines.filter(|cli| cli.command.is_none() && cli.node.cfg.as_deref() != Some("-".as_ref()));
+    let Some(Ok((loaded, bound))) = nodes.next().map(|cli| cli.node.load()) else { return };
+    let Some(own) = own_node::OwnNode::new(&loaded.config, &bound) else { return };
+    args.node = vec![own.address];
+    if let Some(tls) = own.tls.filter(|_| args.ca.is_none() && args.cert.is_none()) {
+        (args.ca, (args.cert, args.private_key)) = (Some(tls.ca), tls.own.unzip());
+    }
 }
 
 /// The other commands.
@@ -95,10 +130,16 @@ pub enum Command {
 /// Commands for configuration files.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Say whether a node would start with FILE, and what in it has no effect
+    /// Say whether a node would start with FILE, these flags and the environment, and where its values come from
     Check {
-        /// The file.
-        file: PathBuf,
+        /// The file; without it the one that a node would read, if there is one
+        file: Option<PathBuf>,
+        /// The flags of the node.
+        #[command(flatten)]
+        keys: KeyFlags,
+        /// List every key with its value and its source, also the defaults
+        #[arg(long)]
+        all: bool,
     },
     /// Print a configuration for one node, every key with its default
     Default,

@@ -41,7 +41,7 @@ pub async fn preflight(config: &Config) -> Findings {
     findings.security(config);
     findings.addresses(config).await;
     findings.folder(config);
-    findings.warnings.extend(volatile::warning(&config.dir_data));
+    findings.warnings.extend(volatile::cause_for(&config.dir_data).map(|why| volatile::warning(&config.dir_data, why)));
     findings
 }
 
@@ -50,9 +50,9 @@ impl Findings {
         self.warnings.push(format!("a start here and now would fail: {why}"));
     }
 
-    /// The file does not have `--addr`, so its default counts.
+    /// The configuration does not have `--addr`, so its default counts.
     fn security(&mut self, config: &Config) {
-        match serve::exposure_warning(config, "127.0.0.1:8080") {
+        match serve::exposure_warning(config, config.http_address.as_deref().unwrap_or("127.0.0.1:8080")) {
             Err(error) => self.errors.push(error),
             Ok(Some(warning)) => self.warnings.push(warning),
             Ok(None) => {

@@ -12,9 +12,15 @@ use futures_util::FutureExt;
 use rustix::process::{Resource, Rlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{NodeArgs, hook, log::Log, memory, run_as, volatile};
+use super::{
+    NodeArgs,
+    claim::{self, Claim},
+    hook,
+    log::Log,
+    memory, run_as, volatile,
+};
 use crate::{
-    config::{Config, SecurityConfig},
+    config::{Config, Loaded, SecurityConfig},
     env::{
         Raise,
         real::{RealEnv, Tls, TlsFiles, links::Links, os},
@@ -37,32 +43,40 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     {
         eprintln!("matrixkv: cannot ask for a signal when the parent process ends: {error}");
     }
-    let (mut config, warnings) = match Config::load(&args.cfg) {
+    let (Loaded { mut config, warnings, .. }, http_address) = match args.load() {
         Ok(loaded) => loaded,
         Err(error) => {
             eprintln!("matrixkv: {error}");
             return ExitCode::FAILURE;
         }
     };
-    if let Err(error) = run_as::switch_user(&config.dir_data) {
-        eprintln!("matrixkv: {error}");
-        return ExitCode::FAILURE;
+    let claimed = run_as::switch_user(claim::shared_folder(&config.dir_data).unwrap_or(&config.dir_data));
+    let claim = match claimed.and_then(|()| Claim::take(&config.dir_data)) {
+        Ok(claim) => claim,
+        Err(error) => {
+            eprintln!("matrixkv: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    if let Some(claim) = &claim {
+        config.dir_data.clone_from(&claim.folder);
     }
     log.name_node(&config.prophet.name);
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if let Err(error) = crate::config::host_port(&format!("http://{}", args.addr)) {
-        eprintln!("matrixkv: --addr = {:?}: {error}", args.addr);
+    if let Err(error) = crate::config::host_port(&format!("http://{http_address}")) {
+        eprintln!("matrixkv: --addr = {http_address:?}: {error}");
         return ExitCode::from(2);
     }
-    match exposure_warning(&config, &args.addr) {
+    match exposure_warning(&config, &http_address) {
         Ok(warning) => warning.iter().for_each(|warning| tracing::warn!("{warning}")),
         Err(error) => {
             eprintln!("matrixkv: {error}");
             return ExitCode::FAILURE;
         }
     }
-    if let Some(warning) = volatile::warning(&config.dir_data) {
-        tracing::warn!("{warning}");
+    config.volatile_data = volatile::cause_for(&config.dir_data);
+    if let Some(why) = config.volatile_data {
+        tracing::warn!("{}", volatile::warning(&config.dir_data, why));
     }
     if !config.security.token_auth {
         tracing::warn!("security.token-auth = false: this node checks no tokens, and every client has all rights");
@@ -83,7 +97,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     if let Some(bytes) = args.shard_capacity {
         config.set_shard_capacity(bytes);
     }
-    let options = NodeOptions { config, http_address: args.addr, build: ClusterVersion::BUILD };
+    let options = NodeOptions { config, http_address, build: ClusterVersion::BUILD };
     let runtime = super::runtime();
     let outcome = runtime.block_on(run(options, args.fault_hook));
     end(runtime);
@@ -92,6 +106,13 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         Err(Ended::Damaged(why)) => {
             tracing::error!("this node starts again: {why}");
             tracing::error!("this node ends, since it cannot start again: {}", start_again(log));
+            ExitCode::FAILURE
+        }
+        Err(Ended::Dismissed(why)) => {
+            if let Some(Err(error)) = claim.map(|claim| claim.retire()) {
+                tracing::error!("the data folder cannot be marked as removed: {error}");
+            }
+            tracing::error!("this node ends: {why}");
             ExitCode::FAILURE
         }
         Err(Ended::Failed(error)) => {
@@ -107,6 +128,8 @@ enum Ended {
     Failed(String),
     /// See [`NodeError::Damaged`].
     Damaged(String),
+    /// See [`NodeError::is_dismissal`].
+    Dismissed(String),
 }
 
 impl From<String> for Ended {
@@ -220,6 +243,7 @@ async fn run(options: NodeOptions, fault_hook: Option<SocketAddr>) -> Result<(),
             Ok(Err(error @ NodeError::Damaged { .. })) if !stopped.is_raised() => {
                 return Err(Ended::Damaged(error.to_string()));
             }
+            Ok(Err(error)) if error.is_dismissal() => return Err(Ended::Dismissed(error.to_string())),
             Ok(outcome) => return outcome.map_err(|error| error.to_string().into()),
             Err(_) => "node",
         },

@@ -16,12 +16,16 @@ struct Mount<'a> {
     kind: &'a str,
 }
 
-/// The warning for `dir-data`, if its files will not last. The folder need not exist yet.
-pub fn warning(dir_data: &Path) -> Option<String> {
+/// The reason why the files in `dir_data` will not last, if there is one. The folder need not exist yet.
+pub fn cause_for(dir_data: &Path) -> Option<&'static str> {
     let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
     let has_mark = CONTAINER_MARKS.iter().any(|mark| Path::new(mark).exists());
-    let why = cause(&resolved(dir_data)?, &String::from_utf8_lossy(&mounts), has_mark)?;
-    Some(format!("dir-data = {dir_data:?} {why}. To keep the data, name a folder on a disk or on a mounted volume"))
+    cause(&resolved(dir_data)?, &String::from_utf8_lossy(&mounts), has_mark)
+}
+
+/// The warning for a folder with this cause.
+pub fn warning(dir_data: &Path, why: &str) -> String {
+    format!("dir-data = {dir_data:?} {why}. To keep the data, name a folder on a disk or on a mounted volume")
 }
 
 /// The absolute path of `folder` without links, as far as it exists.

@@ -77,6 +77,9 @@ impl Server {
             .arg(format!("--fault-hook={}", places.address(node, HOOK)))
             .arg("--die-with-parent")
             .env_remove("MATRIXKV_PLANT");
+        for variable in matrixkv::config::variables() {
+            command.env_remove(variable);
+        }
         if let Some(bug) = self.bug {
             command.env("MATRIXKV_PLANT", bug.name());
         }

@@ -3,7 +3,7 @@
 
 use super::cluster::{ClusterSettings, SHARD_CAPACITY};
 use super::model::*;
-use super::settings::Settings;
+use super::settings::{Origin, Settings};
 use super::units::KB;
 
 /// Bytes of a body beside its key and value: the JSON around them, and some escapes.
@@ -12,7 +12,15 @@ const BODY_BYTES_OVER: usize = 64 * KB as usize;
 /// The configuration, with the default of each key that the file lacks.
 pub(super) fn build(settings: &Settings) -> Config {
     let cluster = cluster(settings);
+    let text_if_given = |key| settings.is_given(key).then(|| settings.text(key));
     Config {
+        host: text_if_given("host"),
+        peers: settings.list("peers"),
+        bind: text_if_given("bind"),
+        http_address: settings.http_address.clone(),
+        shutdown_delay: settings.duration("shutdown-delay"),
+        hold_upgrade: settings.flag("hold-upgrade"),
+        volatile_data: None,
         addr_raft: settings.text("addr-raft"),
         addr_advertise_raft: settings.text("addr-advertise-raft"),
         addr_client: settings.text("addr-client"),
@@ -20,7 +28,7 @@ pub(super) fn build(settings: &Settings) -> Config {
         dir_data: settings.text("dir-data").into(),
         labels: settings.pairs("labels"),
         capacity: settings.is_given("capacity").then(|| settings.number("capacity")),
-        redis_addr: settings.is_given("redis.addr").then(|| settings.text("redis.addr")),
+        redis_addr: text_if_given("redis.addr"),
         security: security(settings),
         raft: raft(settings),
         snapshot: snapshot(settings),
@@ -82,6 +90,7 @@ fn replication(settings: &Settings) -> ReplicationConfig {
 fn prophet(settings: &Settings) -> ProphetConfig {
     ProphetConfig {
         name: if settings.is_given("prophet.name") { settings.text("prophet.name") } else { name_of_host() },
+        is_name_chosen: settings.origin("prophet.name") != Some(&Origin::Machine),
         rpc_addr: settings.text("prophet.rpc-addr"),
         rpc_advertise_addr: settings.text("prophet.rpc-advertise-addr"),
         prophet_node: settings.flag("prophet.prophet-node"),
@@ -93,7 +102,7 @@ fn prophet(settings: &Settings) -> ProphetConfig {
 }
 
 fn name_of_host() -> String {
-    format!("prophet-{}", rustix::system::uname().nodename().to_string_lossy())
+    format!("prophet-{}", super::host::of_machine())
 }
 
 fn cluster(settings: &Settings) -> ClusterSettings {

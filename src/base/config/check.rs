@@ -4,6 +4,7 @@ use super::cluster::ClusterSettings;
 use super::error::{ConfigError, Warning};
 use super::model::Config;
 use super::units::{MB, bare_address, format_size, is_loopback, is_wildcard, split_address};
+use crate::text::lookalike;
 
 /// Bytes of a frame beside an entry or a chunk: epochs, headers, other messages.
 const FRAME_BYTES_OVER: u64 = MB;
@@ -24,6 +25,7 @@ impl Config {
     /// errors.
     pub fn validate(&self, file_name: &str) -> Result<(), ConfigError> {
         let checks = [
+            check_hosts,
             check_raft,
             |config: &Config| config.cluster.check(),
             check_frames,
@@ -48,7 +50,17 @@ impl Config {
             why: why.to_owned(),
         };
         let mut warnings = Vec::new();
-        if self.prophet.prophet_node && !self.prophet.external_etcd.is_empty() {
+        if self.bind.is_some() && self.host.is_none() {
+            warnings.push(ignored("bind", "host is not set"));
+        }
+        let host = self.host.as_deref().unwrap_or_default();
+        let is_alike = |peer: &&String| peer.starts_with(&format!("{host}.")) || host.starts_with(&format!("{peer}."));
+        if let Some(peer) = self.peers.iter().find(is_alike).filter(|_| !self.prophet.prophet_node) {
+            let why = format!("{host:?} is not among the peers, so this node is a store only; did you mean {peer:?}?");
+            warnings.push(Warning::ambiguous(file_name, "host", why));
+        }
+        // With `peers` a member asks the others at these URLs whether they have a cluster.
+        if self.prophet.prophet_node && !self.prophet.external_etcd.is_empty() && self.peers.is_empty() {
             warnings.push(ignored("prophet.external-etcd", "prophet.prophet-node is true"));
         }
         if !self.prophet.prophet_node && !self.prophet.embed_etcd.join.is_empty() {
@@ -125,6 +137,48 @@ fn service<'a>(bind_key: &'static str, bind: &'a str, advertise_key: &'static st
     Service { bind_key, bind, advertise_key, advertise }
 }
 
+fn check_hosts(config: &Config) -> Result<(), Fault> {
+    let hosts = config.host.iter().map(|host| ("host", host)).chain(config.peers.iter().map(|peer| ("peers", peer)));
+    for (key, host) in hosts.chain(config.bind.iter().map(|bind| ("bind", bind))) {
+        if split_address(&format!("{host}:1")).is_none() {
+            let cause = lookalike(host).map_or_else(String::new, |cause| format!(" ({cause})"));
+            let valid = format!("a name or an IP address without a scheme or a port, several with commas{cause}");
+            return Err((
+                key,
+                quoted(host),
+                if key == "peers" { valid } else { valid.replace(", several with commas", "") },
+            ));
+        }
+        if is_wildcard(host) && key != "bind" {
+            return Err((
+                key,
+                quoted(host),
+                format!("a host that others can dial; {host} is a value for the key bind"),
+            ));
+        }
+    }
+    if let Some([twice, _]) = config.peers.array_windows().find(|[one, next]| one == next) {
+        return Err(("peers", quoted(twice), "each host once".into()));
+    }
+    let is_listed = config.host.as_ref().is_some_and(|host| config.peers.contains(host));
+    if !config.peers.is_empty() && is_listed != config.prophet.prophet_node {
+        let valid = format!("{is_listed}, since peers {} this host", if is_listed { "names" } else { "does not name" });
+        return Err(("prophet.prophet-node", (!is_listed).to_string(), valid));
+    }
+    // A peer that is not asked could have a cluster.
+    let others = config.peers.len() - usize::from(is_listed);
+    let lists = [
+        ("prophet.external-etcd", &config.prophet.external_etcd),
+        ("prophet.embed-etcd.join", &config.prophet.embed_etcd.join),
+    ];
+    match lists.into_iter().find(|(_, urls)| is_listed && urls.len() != others) {
+        Some((key, urls)) => {
+            Err((key, format!("{urls:?}"), "a URL for each other host of peers; or leave it out".into()))
+        }
+        None => Ok(()),
+    }
+}
+
 /// One lost heartbeat must not cause an election.
 fn check_raft(config: &Config) -> Result<(), Fault> {
     let raft = &config.raft;
@@ -197,7 +251,8 @@ fn check_prophet(config: &Config) -> Result<(), Fault> {
     let own = bare_address(&prophet.embed_etcd.advertise_peer_urls);
     match prophet.embed_etcd.join.iter().find(|url| bare_address(url) == own) {
         Some(url) if prophet.prophet_node => {
-            let valid = "peer URLs of other members, not this node's own; \"\" on the first Prophet node";
+            let valid = "peer URLs of other members, not this node's own; \"\" on the first Prophet node. For \
+                         one list on all nodes, use the key peers instead";
             Err(("prophet.embed-etcd.join", quoted(url), valid.to_owned()))
         }
         _ => Ok(()),

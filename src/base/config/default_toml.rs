@@ -28,8 +28,8 @@ pub fn default_toml() -> String {
 /// How to get a configuration file.
 pub(super) fn how_to_get_one(file: &str) -> String {
     format!(
-        "A node needs one: `matrixkv config default > {file}` writes one that starts a single node; \
-         `matrixkv demo` runs a whole cluster without any"
+        "`matrixkv config default > {file}` writes one that starts a single node. With --host, --peers and --data a \
+         node needs no file, and `matrixkv demo` runs a whole cluster without any"
     )
 }
 

@@ -51,6 +51,11 @@ impl KeyInfo {
         self.path.rsplit_once('.').map_or(self.path, |(_, name)| name)
     }
 
+    /// The environment variable that sets it, as `MATRIXKV_RAFT_TICK_INTERVAL`.
+    pub fn variable(&self) -> String {
+        format!("MATRIXKV_{}", self.path.to_ascii_uppercase().replace(['.', '-'], "_"))
+    }
+
     /// The key of this path, if there is one.
     pub(super) fn find(path: &str) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.path == path)
@@ -83,6 +88,12 @@ const fn found(path: &'static str, words: &'static str, kind: Kind, meaning: &'s
 // One key in two lines reads as a table; the formatter would make six of them.
 #[rustfmt::skip]
 pub const KEYS: &[KeyInfo] = &[
+    found("host", "none, or with peers the machine's name", Name,
+        "the name or IP address at which others reach this node; it gives the defaults of all addresses and of prophet.name"),
+    key("peers", "[]", Names,
+        "the hosts of Prophet's members, the same list on every node; any other host is a store only"),
+    found("bind", "host, or 0.0.0.0 in the image", Name,
+        "the interface on which a node with host listens"),
     key("addr-raft", r#""127.0.0.1:20001""#, Address,
         "bound for raft messages and snapshots between stores"),
     same("addr-advertise-raft", "addr-raft", Address,
@@ -97,6 +108,10 @@ pub const KEYS: &[KeyInfo] = &[
         "what this store is labelled with, for placement"),
     found("capacity", "disk size", Size(1, 1024 * 1024 * TB),
         "what to report to Prophet instead of the disk's size"),
+    key("shutdown-delay", r#""0s""#, Duration(0, HOUR),
+        "how long the node goes on serving after SIGTERM while /ready fails, so that a load balancer stops sending first"),
+    key("hold-upgrade", "false", Flag,
+        "keeps the cluster at its version after an upgrade, so that every node can be rolled back until `ctl upgrade --finish`"),
 
     found("redis.addr", "none, and the Redis protocol is off", Address,
         "bound for clients of Redis"),

@@ -87,6 +87,40 @@ impl Kind {
         }
     }
 
+    /// Reads the text of a variable or a flag: TOML, or a string without quotes, or a list with commas.
+    pub(super) fn read_text(self, text: &str) -> Option<Setting> {
+        if let Some(setting) = text.parse::<Value>().ok().and_then(|value| self.read(&value)) {
+            return Some(setting);
+        }
+        // A file of variables may keep the quotes of a shell.
+        let unquoted = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+        let text = unquoted('"').or_else(|| unquoted('\'')).unwrap_or(text);
+        let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+        let value = match self {
+            // Its brackets and quotes would become parts of the names.
+            Self::Names | Self::Labels | Self::AscendingKeys if text.contains('"') => return None,
+            Self::Urls | Self::Names | Self::AscendingKeys => items.collect::<Vec<_>>().into(),
+            Self::Labels => {
+                let pairs = items.map(|item| item.split_once('=').map(|(name, value)| vec![name.trim(), value.trim()]));
+                // Kubernetes leaves the value empty where a machine has no zone.
+                let pairs = pairs.collect::<Option<Vec<_>>>()?.into_iter().filter(|pair| !pair[1].is_empty());
+                pairs.collect::<Vec<_>>().into()
+            }
+            Self::Flag | Self::Count(..) | Self::Ratio => text.to_ascii_lowercase().parse().ok()?,
+            _ => text.into(),
+        };
+        self.read(&value)
+    }
+
+    /// The valid texts for [`Self::read_text`].
+    pub(super) fn describe_text(self) -> String {
+        match self {
+            Self::Labels => "NAME=VALUE, several with commas, each name once".into(),
+            Self::Urls | Self::Names | Self::AscendingKeys => format!("{self}, with commas between them"),
+            _ => self.to_string(),
+        }
+    }
+
     /// The reason why `text` may mean two things as a value of this kind.
     pub(super) fn ambiguity(self, text: &str) -> Option<&'static str> {
         (matches!(self, Self::Duration(..)) && has_capital_m(text)).then_some(MONTH_OR_MINUTE)

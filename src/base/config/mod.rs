@@ -4,6 +4,7 @@
 //! it with the defaults, and [`check`] compares keys that must fit together. The node opens nothing before all three
 //! have passed.
 //!
+//! - [`Sources`] adds variables and flags to the file, or stands in for it.
 //! - [`KEYS`] is the only place with defaults and ranges. Tests compare `docs/reference/configuration.md` and
 //!   [`default_toml()`] with it.
 //! - [`ClusterSettings`] belong to the cluster. A node's file only has the values with which it would found one.
@@ -17,13 +18,16 @@ mod default_toml;
 mod doubts;
 mod encoding;
 mod error;
+mod host;
 mod keys;
 mod kind;
 mod memory;
 mod model;
 mod overruled;
 mod settings;
+mod sources;
 mod units;
+mod variables;
 
 use std::path::Path;
 
@@ -33,30 +37,41 @@ pub use error::{ConfigError, Overruled, Warning};
 pub use keys::{Fallback, KEYS, KeyInfo};
 pub use kind::Kind;
 pub use model::*;
+pub use sources::{Loaded, SourcedValue, Sources};
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, read_duration};
+pub use variables::{IN_IMAGE, variables};
 
 use crate::text;
-use settings::Settings;
+use settings::{Origin, Settings};
 
 impl Config {
     /// Parses a configuration. `file_name` is for errors and warnings.
     pub fn parse(text: &str, file_name: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
-        let (settings, mut warnings) = Settings::read(text, file_name)?;
-        let config = build::build(&settings);
-        config.validate(file_name).map_err(|error| error.with_mistakes(&warnings))?;
-        warnings.extend(config.ignored(file_name));
-        Ok((config, warnings))
+        let (mut settings, warnings) = Settings::read(text, file_name)?;
+        host::imply(&mut settings, host::Start::default());
+        Self::of(&settings, warnings, file_name)
     }
 
     /// Reads a configuration from a file, or from standard input where `path` is `-`.
     pub fn load(path: &Path) -> Result<(Self, Vec<Warning>), ConfigError> {
         let file = path.display().to_string();
-        let (mut config, mut warnings) = match text::read(path) {
-            Ok(text) => Self::parse(&text, &file)?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(ConfigError::Missing { file }),
-            Err(source) => return Err(ConfigError::Unreadable { file, source }),
-        };
+        let (mut config, mut warnings) = Self::parse(&read_file(path)?, &file)?;
         warnings.extend(config.expand_paths(&file));
+        Ok((config, warnings))
+    }
+
+    /// Builds and checks the configuration. An error names the source of the wrong value.
+    fn of(settings: &Settings, mut warnings: Vec<Warning>, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
+        let config = build::build(settings);
+        if let Err(mut error) = config.validate(file) {
+            if let ConfigError::Value { file, key, .. } = &mut error
+                && let Some(Origin::Given(source)) = settings.origin(key)
+            {
+                file.clone_from(source);
+            }
+            return Err(error.with_mistakes(&warnings));
+        }
+        warnings.extend(config.ignored(file));
         Ok((config, warnings))
     }
 
@@ -72,6 +87,14 @@ impl Config {
         });
         doubts.collect()
     }
+}
+
+fn read_file(path: &Path) -> Result<String, ConfigError> {
+    let file = path.display().to_string();
+    text::read(path).map_err(|source| match source.kind() {
+        std::io::ErrorKind::NotFound => ConfigError::Missing { file },
+        _ => ConfigError::Unreadable { file, source },
+    })
 }
 
 impl Default for Config {

@@ -12,6 +12,12 @@ use super::units::bare_address;
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each field is a key, and KEYS says what it means")]
 pub struct Config {
+    pub host: Option<String>,
+    /// In lower case, ascending.
+    pub peers: Vec<String>,
+    pub bind: Option<String>,
+    /// The default of `--addr` that follows from `host`.
+    pub http_address: Option<String>,
     pub addr_raft: String,
     pub addr_advertise_raft: String,
     pub addr_client: String,
@@ -19,6 +25,10 @@ pub struct Config {
     pub dir_data: PathBuf,
     pub labels: Vec<(String, String)>,
     pub capacity: Option<u64>,
+    pub shutdown_delay: Duration,
+    pub hold_upgrade: bool,
+    /// The reason why `dir_data` will not last, if the start has found one. No key sets it.
+    pub volatile_data: Option<&'static str>,
     /// `[redis] addr`.
     pub redis_addr: Option<String>,
     pub security: SecurityConfig,
@@ -93,6 +103,8 @@ pub struct ReplicationConfig {
 #[allow(missing_docs, reason = "each field is a key, and KEYS says what it means")]
 pub struct ProphetConfig {
     pub name: String,
+    /// False for the name of a machine, which a new container changes. The data folder is not tied to such a name.
+    pub is_name_chosen: bool,
     pub rpc_addr: String,
     pub rpc_advertise_addr: String,
     pub prophet_node: bool,

@@ -1,38 +1,77 @@
 //! Reads TOML by the list of keys. Unknown keys become warnings.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use toml::{Table, Value};
 
 use super::error::{ConfigError, Warning};
 use super::keys::{Fallback, KEYS, KeyInfo};
-use super::kind::Setting;
+use super::kind::{Kind, Setting};
+use crate::text::{lookalike, toml_error};
 
-/// The values of a file. A key that is not there has its default.
+/// The source of a value that is no default.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The name of a file, a variable or a flag.
+    Given(String),
+    /// It follows from this key, or from the place where the node runs.
+    Implied(&'static str),
+    /// It is the name of the machine.
+    Machine,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Origin::Given(name) => f.write_str(name),
+            Origin::Implied(cause) => write!(f, "follows from {cause}"),
+            Origin::Machine => f.write_str("the name of this machine"),
+        }
+    }
+}
+
+/// The values of a file, and those that override or complete it. A key that is not there has its default.
 ///
 /// A getter panics if the list of keys disagrees with the caller on a key's name or kind. No file can cause that, and
 /// `Config::default()` calls every getter.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
-    given: BTreeMap<&'static str, Setting>,
+    given: BTreeMap<&'static str, (Setting, Origin)>,
+    /// See [`super::Config::http_address`].
+    pub(super) http_address: Option<String>,
 }
 
 impl Settings {
     /// Parses the text of a file.
     pub(super) fn read(text: &str, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
-        let table = text.parse::<Table>().map_err(|error| ConfigError::Syntax {
-            file: file.to_owned(),
-            message: crate::text::toml_error(text, &error),
-        })?;
+        let table = text
+            .parse::<Table>()
+            .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
         let mut walk = Walk { file, settings: Self::default(), warnings: Vec::new() };
         walk.table("", &table)?;
         Ok((walk.settings, walk.warnings))
     }
 
+    /// Replaces the value of a key.
+    pub(super) fn set(&mut self, path: &'static str, setting: Setting, origin: Origin) {
+        self.given.insert(path, (setting, origin));
+    }
+
+    /// Gives a key this value, unless it has one.
+    pub(super) fn imply(&mut self, path: &'static str, setting: Setting, origin: Origin) {
+        self.given.entry(path).or_insert((setting, origin));
+    }
+
+    /// The source of a key's value; `None` if it has its default.
+    pub(super) fn origin(&self, path: &str) -> Option<&Origin> {
+        self.given.get(path).map(|(_, origin)| origin)
+    }
+
     /// The value of a key that has a default in the list.
-    fn get(&self, path: &str) -> Setting {
-        if let Some(setting) = self.given.get(path) {
+    pub(super) fn get(&self, path: &str) -> Setting {
+        if let Some((setting, _)) = self.given.get(path) {
             return setting.clone();
         }
         let key = KeyInfo::find(path).unwrap_or_else(|| panic!("no such key: {path}"));
@@ -96,7 +135,7 @@ impl Settings {
         }
     }
 
-    /// Whether the file has the key.
+    /// Whether the key has another source than its default.
     pub(super) fn is_given(&self, path: &str) -> bool {
         self.given.contains_key(path)
     }
@@ -139,13 +178,22 @@ impl Walk<'_> {
 
     fn key(&mut self, key: &'static KeyInfo, value: &Value) -> Result<(), ConfigError> {
         let ambiguity = value.as_str().and_then(|text| key.kind.ambiguity(text));
+        let unexpanded = value
+            .to_string()
+            .contains("${")
+            .then(|| format!("a file expands no variables; the environment sets this key by {}", key.variable()));
         let Some(setting) = key.kind.read(value) else {
-            let cause = ambiguity.map_or_else(String::new, |why| format!(" ({why})"));
+            let cause = ambiguity.map(String::from).or(unexpanded).or_else(|| value.as_str().and_then(lookalike));
+            let cause = cause.map_or_else(String::new, |why| format!(" ({why})"));
             return Err(self.refuse(key.path, value, format!("{}{cause}", key.kind)));
         };
         let doubt = |why| Warning::ambiguous(self.file, key.path, format!("{value} counts as months: {why}"));
         self.warnings.extend(ambiguity.map(doubt));
-        self.settings.given.insert(key.path, setting);
+        // A path that begins with a variable has a warning of its own, and keys of users may look like anything.
+        if let Some(why) = unexpanded.filter(|_| matches!(key.kind, Kind::Name | Kind::Names | Kind::Labels)) {
+            self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} counts as it stands: {why}")));
+        }
+        self.settings.set(key.path, setting, Origin::Given(self.file.to_owned()));
         Ok(())
     }
 

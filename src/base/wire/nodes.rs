@@ -91,6 +91,9 @@ pub enum StoreState {
 }
 
 impl StoreState {
+    /// The words with which Prophet refuses a store that is [`Self::Removed`].
+    pub const WAS_REMOVED: &str = "was removed from the cluster by an administrator";
+
     /// Whether the store may not return.
     pub fn is_gone(self) -> bool {
         matches!(self, StoreState::Lost | StoreState::Removed)

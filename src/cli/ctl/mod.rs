@@ -127,11 +127,13 @@ fn tls(ca: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Resu
 /// The address of the node on this machine. In a container the node may listen at the container's name only.
 async fn own_node<E: Env>(env: &E) -> String {
     let local = format!("127.0.0.1:{PORT}");
-    let named = std::env::var("HOSTNAME").ok().map(|name| format!("{name}:{PORT}"));
-    match (Connection::open(env, &local).await, named) {
-        (Err(_), Some(named)) if Connection::open(env, &named).await.is_ok() => named,
-        _ => local,
+    let names = ["MATRIXKV_HOST", "HOSTNAME"].into_iter().filter_map(|variable| std::env::var(variable).ok());
+    for address in std::iter::once(local.clone()).chain(names.map(|name| format!("{name}:{PORT}"))) {
+        if Connection::open(env, &address).await.is_ok() {
+            return address;
+        }
     }
+    local
 }
 
 async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {

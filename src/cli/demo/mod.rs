@@ -105,7 +105,11 @@ impl Node {
         let address = format!("127.0.0.1:{}", HTTP_PORT + number);
         let arguments =
             [format!("--addr={address}"), format!("--cfg={}", config.display()), "--shard-capacity=1024".to_owned()];
-        let child = Command::new(&program)
+        let mut command = Command::new(&program);
+        for variable in crate::config::variables() {
+            command.env_remove(variable);
+        }
+        let child = command
             .args(&arguments)
             .arg("--die-with-parent")
             .stdin(Stdio::null())

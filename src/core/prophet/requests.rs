@@ -169,7 +169,7 @@ impl Prophet {
         }
         match known.state {
             StoreState::Removed => {
-                return ProphetReply::Refused(format!("{} was removed from the cluster by an administrator", info.id));
+                return ProphetReply::Refused(format!("{} {}", info.id, StoreState::WAS_REMOVED));
             }
             StoreState::Lost => return ProphetReply::Refused(given_up(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}

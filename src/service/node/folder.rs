@@ -283,7 +283,8 @@ fn read(engine: &Engine) -> Result<Known, EngineError> {
 
 /// The record for this start, if the folder fits the configuration.
 fn admit<E: Env>(env: &E, config: &Config, build: ClusterVersion, found: Option<Record>) -> Result<Record, NodeError> {
-    let name = Some(config.prophet.name.clone()).filter(|name| *name != Config::default().prophet.name);
+    let is_chosen = |name: &String| config.prophet.is_name_chosen && *name != Config::default().prophet.name;
+    let name = Some(config.prophet.name.clone()).filter(is_chosen);
     let random = env.rng().id();
     let Some(mut record) = found else {
         // Exact as a JSON number, for readers that have only doubles.
@@ -314,7 +315,7 @@ fn admit<E: Env>(env: &E, config: &Config, build: ClusterVersion, found: Option<
         && ours != theirs
     {
         return Err(NodeError::Start(format!(
-            "dir-data = {:?} belongs to the node {theirs:?}, and prophet.name says {ours:?}; one of the two is wrong",
+            "dir-data = {:?} belongs to the node {theirs:?}, and prophet.name (or host) says {ours:?}; one of the two is wrong",
             config.dir_data.display().to_string()
         )));
     }

@@ -46,7 +46,7 @@ mod watchdog;
 pub use folder::{check_folder, is_own_file};
 pub use start::run;
 
-use crate::{config::Config, types::ClusterVersion};
+use crate::{config::Config, types::ClusterVersion, wire::StoreState};
 
 /// The options of a node.
 #[derive(Clone, Debug)]
@@ -84,7 +84,15 @@ pub enum NodeError {
     },
 }
 
+/// The words for a store that another node knows to be gone.
+const DISMISSED: &str = "an administrator removed or gave up as lost";
+
 impl NodeError {
+    /// Whether the store of this data folder was taken out of its cluster for good.
+    pub fn is_dismissal(&self) -> bool {
+        matches!(self, NodeError::Identity(why) if why.contains(DISMISSED) || why.contains(StoreState::WAS_REMOVED))
+    }
+
     fn disk(error: std::io::Error) -> NodeError {
         NodeError::Disk(error.to_string())
     }

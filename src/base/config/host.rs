@@ -1,0 +1,127 @@
+//! The keys that follow from `host` and `peers`: addresses on the tutorial's ports, and the node's role. A key that is
+//! given stays as it is.
+
+use super::{
+    kind::Setting,
+    settings::{Origin, Settings},
+    units::{bare_address, is_loopback, split_address},
+};
+
+const HTTP_PORT: u16 = 8080;
+const CLIENT_URL_PORT: u16 = 8084;
+const PEER_URL_PORT: u16 = 8085;
+const REDIS_PORT: u16 = 6379;
+
+/// The ports between nodes: the key that binds one, the key that advertises it, its number, and its scheme.
+const PORTS: [(&str, &str, u16, &str); 5] = [
+    ("addr-raft", "addr-advertise-raft", 8081, ""),
+    ("addr-client", "addr-advertise-client", 8082, ""),
+    ("prophet.rpc-addr", "prophet.rpc-advertise-addr", 8083, ""),
+    ("prophet.embed-etcd.client-urls", "prophet.embed-etcd.advertise-client-urls", CLIENT_URL_PORT, "http://"),
+    ("prophet.embed-etcd.peer-urls", "prophet.embed-etcd.advertise-peer-urls", PEER_URL_PORT, "http://"),
+];
+
+/// The volume of the image.
+const IMAGE_DATA: &str = "/data/matrixkv";
+const ALL_INTERFACES: &str = "0.0.0.0";
+
+/// The circumstances of a start.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Start {
+    pub lacks_file: bool,
+    pub is_in_image: bool,
+}
+
+/// The name of this machine.
+pub(super) fn of_machine() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Whether a source says what the node is, without `peers`.
+pub(super) fn has_role(settings: &Settings) -> bool {
+    settings.is_given("prophet.prophet-node") || settings.is_given("prophet.external-etcd")
+}
+
+/// Completes `settings`. A file that has neither `host` nor `peers` stays as it is.
+pub(super) fn imply(settings: &mut Settings, start: Start) {
+    if start.is_in_image && start.lacks_file {
+        settings.imply("dir-data", Setting::Text(IMAGE_DATA.into()), Origin::Implied("the image"));
+    }
+    normalize(settings);
+    let peers = settings.list("peers");
+    let is_chosen = settings.is_given("host");
+    if !is_chosen && peers.is_empty() && (!start.lacks_file || has_role(settings)) {
+        return;
+    }
+    let host = find_host(settings, &peers);
+    let is_local = is_loopback(&format!("{host}:1"));
+    let (for_nodes, for_clients) = match settings.is_given("bind") {
+        true => (settings.text("bind"), settings.text("bind")),
+        // A published port leads to the container's own address, which `host` need not name.
+        false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
+        false if start.is_in_image && !is_chosen => (host.clone(), ALL_INTERFACES.into()),
+        false => (host.clone(), host.clone()),
+    };
+    let by_host = || Origin::Implied("host");
+    for (bound, advertised, port, scheme) in PORTS {
+        settings.imply(bound, Setting::Text(format!("{scheme}{for_nodes}:{port}")), by_host());
+        let port = split_address(bare_address(&settings.text(bound))).map_or(port, |(_, port)| port);
+        settings.imply(advertised, Setting::Text(format!("{scheme}{host}:{port}")), by_host());
+    }
+    settings.imply("redis.addr", Setting::Text(format!("{for_clients}:{REDIS_PORT}")), by_host());
+    settings.http_address = Some(format!("{for_clients}:{HTTP_PORT}"));
+    imply_role(settings, &host, &peers);
+}
+
+/// Writes equal hosts alike, so that every node sorts the list of peers into one order.
+fn normalize(settings: &mut Settings) {
+    let plain = |host: &str| match host.parse::<std::net::Ipv6Addr>() {
+        Ok(address) => format!("[{address}]"),
+        Err(_) => host.trim_end_matches('.').to_ascii_lowercase(),
+    };
+    for key in ["host", "bind", "peers"] {
+        let Some(origin) = settings.origin(key).cloned() else { continue };
+        let setting = match settings.get(key) {
+            Setting::List(hosts) => {
+                let mut hosts: Vec<_> = hosts.iter().map(|host| plain(host)).collect();
+                hosts.sort();
+                Setting::List(hosts)
+            }
+            _ => Setting::Text(plain(&settings.text(key))),
+        };
+        settings.set(key, setting, origin);
+    }
+}
+
+/// Gives `host` and `prophet.name` their values, and returns the host.
+fn find_host(settings: &mut Settings, peers: &[String]) -> String {
+    if !settings.is_given("host") && peers.is_empty() {
+        settings.set("host", Setting::Text("127.0.0.1".into()), Origin::Implied("a start without peers"));
+        return settings.text("host");
+    }
+    let machine = of_machine().to_ascii_lowercase();
+    let own = peers.iter().find(|peer| **peer == machine || peer.split('.').next() == Some(&machine));
+    let is_steady = settings.is_given("host") || own.is_some();
+    settings.imply("host", Setting::Text(own.unwrap_or(&machine).clone()), Origin::Machine);
+    let origin = if is_steady { Origin::Implied("host") } else { Origin::Machine };
+    settings.imply("prophet.name", settings.get("host"), origin);
+    settings.text("host")
+}
+
+fn imply_role(settings: &mut Settings, host: &str, peers: &[String]) {
+    if peers.is_empty() {
+        if !has_role(settings) {
+            settings.imply("prophet.prophet-node", Setting::Flag(true), Origin::Implied("a start without peers"));
+        }
+        return;
+    }
+    let is_member = peers.iter().any(|peer| peer == host);
+    let others = peers.iter().filter(|peer| *peer != host);
+    let urls = |port| Setting::List(others.clone().map(|peer| format!("http://{peer}:{port}")).collect());
+    let by_peers = || Origin::Implied("peers");
+    settings.imply("prophet.prophet-node", Setting::Flag(is_member), by_peers());
+    settings.imply("prophet.external-etcd", urls(CLIENT_URL_PORT), by_peers());
+    if is_member {
+        settings.imply("prophet.embed-etcd.join", urls(PEER_URL_PORT), by_peers());
+    }
+}

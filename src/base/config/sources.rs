@@ -1,0 +1,142 @@
+//! A configuration from all its sources. A flag overrides a variable, a variable overrides the file, and the file
+//! overrides the keys that [follow from the host](super::host).
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use super::{
+    error::{ConfigError, Warning},
+    host::{self, Start},
+    keys::{Fallback, KEYS, KeyInfo},
+    kind::{Kind, Setting},
+    model::Config,
+    settings::{Origin, Settings},
+    variables::{self, DATA, IN_IMAGE},
+};
+
+/// The file of a node that is given none, and the further one of the image.
+const USUAL_FILE: &str = "./cube.toml";
+const IMAGE_FILE: &str = "/etc/cube.toml";
+
+/// The sources of a node's configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Sources {
+    /// The file that was named. Without one the usual file is read, if it is there.
+    pub file: Option<PathBuf>,
+    /// The environment.
+    pub variables: BTreeMap<String, String>,
+    /// The flags that were given: each with the path of its key, and its text.
+    pub flags: Vec<(&'static str, &'static str, String)>,
+}
+
+/// A configuration, and where it came from.
+#[derive(Clone, Debug)]
+pub struct Loaded {
+    /// The configuration.
+    pub config: Config,
+    /// The doubts about it.
+    pub warnings: Vec<Warning>,
+    /// The file that was read.
+    pub file: Option<PathBuf>,
+    /// All keys, in the order of the reference.
+    pub values: Vec<SourcedValue>,
+}
+
+/// The value of a key, and its source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SourcedValue {
+    /// The key with its section.
+    pub key: &'static str,
+    /// The value as TOML, or in words if it is found at the start.
+    pub value: String,
+    /// The source in words; `None` for a default.
+    pub source: Option<String>,
+}
+
+impl Sources {
+    /// Reads all sources.
+    pub fn load(&self) -> Result<Loaded, ConfigError> {
+        let is_in_image = self.variables.get(IN_IMAGE).is_some_and(|value| value == "true");
+        let usual = [USUAL_FILE].into_iter().chain(is_in_image.then_some(IMAGE_FILE)).map(PathBuf::from);
+        // A dangling link is a file that was meant to be read.
+        let file = self.file.clone().or_else(|| usual.into_iter().find(|path| path.symlink_metadata().is_ok()));
+        let name = file.as_ref().map_or_else(|| "the configuration".into(), |path| path.display().to_string());
+        let text = file.as_deref().map(super::read_file).transpose()?.unwrap_or_default();
+        let (mut settings, mut warnings) = Settings::read(&text, &name)?;
+        self.apply(&mut settings, &mut warnings)?;
+        let is_meant = ["host", "peers", "dir-data"].iter().any(|key| settings.is_given(key));
+        if file.is_none() && !is_in_image && !is_meant && !host::has_role(&settings) {
+            return Err(ConfigError::Missing { file: USUAL_FILE.into() });
+        }
+        host::imply(&mut settings, Start { lacks_file: file.is_none(), is_in_image });
+        let (mut config, mut warnings) = Config::of(&settings, warnings, &name)?;
+        warnings.extend(config.expand_paths(&name));
+        if self.file.is_none() && file.as_deref() == Some(IMAGE_FILE.as_ref()) {
+            // A port that is published leads to the container's address, and a file cannot say `--addr`.
+            config.http_address.get_or_insert_with(|| "0.0.0.0:8080".into());
+        }
+        let values = KEYS.iter().map(|key| sourced(key, &settings)).collect();
+        Ok(Loaded { config, warnings, file, values })
+    }
+
+    fn apply(&self, settings: &mut Settings, warnings: &mut Vec<Warning>) -> Result<(), ConfigError> {
+        let long = "MATRIXKV_DIR_DATA";
+        if let (Some(short), Some(other)) = (self.variables.get(DATA), self.variables.get(long))
+            && short != other
+        {
+            let (value, valid) = (format!("{short:?}"), format!("the value of {long}, {other:?}; set only one"));
+            return Err(ConfigError::Value { file: DATA.into(), key: "dir-data".into(), value, valid });
+        }
+        for (name, text) in &self.variables {
+            match variables::key_of(name) {
+                Some(key) => set(settings, key, text, name, warnings)?,
+                None => warnings.extend(variables::doubt(name, text)),
+            }
+        }
+        for (flag, path, text) in &self.flags {
+            set(settings, KeyInfo::find(path).expect("a flag sets a key"), text, flag, warnings)?;
+        }
+        Ok(())
+    }
+}
+
+/// Gives `key` the value `text` of the variable or flag `source`.
+fn set(
+    settings: &mut Settings,
+    key: &'static KeyInfo,
+    text: &str,
+    source: &str,
+    warnings: &mut Vec<Warning>,
+) -> Result<(), ConfigError> {
+    let refusal =
+        |valid| ConfigError::Value { file: source.into(), key: key.path.into(), value: format!("{text:?}"), valid };
+    // A file of variables may have the line ends of Windows.
+    let text = text.trim();
+    if text.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(refusal("text in UTF-8".into()));
+    }
+    if let Some(why) = key.kind.ambiguity(text) {
+        return Err(refusal(format!("{} ({why})", key.kind)));
+    }
+    let setting = key.kind.read_text(text).ok_or_else(|| refusal(key.kind.describe_text()))?;
+    // The variable of a script may be unset. Each node would then found a cluster of its own.
+    if key.path == "peers" && setting == Setting::List(Vec::new()) {
+        return Err(refusal("hosts with commas between them; leave it out for a single node".into()));
+    }
+    if key.kind == Kind::Labels {
+        for pair in text.split(',').filter(|pair| pair.trim_end().ends_with('=')) {
+            let why = format!("the label {:?} has no value", pair.trim().trim_end_matches('='));
+            warnings.push(Warning::Ignored { file: source.into(), key: key.path.into(), why });
+        }
+    }
+    settings.set(key.path, setting, Origin::Given(source.into()));
+    Ok(())
+}
+
+fn sourced(key: &'static KeyInfo, settings: &Settings) -> SourcedValue {
+    let source = settings.origin(key.path).map(Origin::to_string);
+    let value = match (key.default, &source) {
+        (Fallback::Found(words), None) => format!("({words})"),
+        _ => key.kind.write(&settings.get(key.path)),
+    };
+    SourcedValue { key: key.path, value, source }
+}

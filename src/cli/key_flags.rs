@@ -1,0 +1,40 @@
+//! The flags that set keys of the configuration.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::config::Sources;
+
+/// The flags that set keys. clap does not read their variables, so that `config check` can tell the two apart.
+#[derive(Debug, Clone, Default, Args)]
+pub struct KeyFlags {
+    /// The name or IP address at which others reach this node, on the ports 8080 to 8085 and 6379 [env: MATRIXKV_HOST]
+    #[arg(long)]
+    host: Option<String>,
+    /// The hosts of Prophet's members, the same on every node; any other host is a store [env: MATRIXKV_PEERS]
+    #[arg(long, value_name = "HOST,...")]
+    peers: Option<String>,
+    /// The data folder [env: MATRIXKV_DATA]
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
+    /// Keep an upgrade open for a rollback, until `ctl upgrade --finish` [env: MATRIXKV_HOLD_UPGRADE]
+    #[arg(long)]
+    hold_upgrade: bool,
+}
+
+impl KeyFlags {
+    /// These flags, the environment and `file`.
+    pub(super) fn sources(&self, file: Option<PathBuf>) -> Sources {
+        let flags = [
+            ("--host", "host", self.host.clone()),
+            ("--peers", "peers", self.peers.clone()),
+            ("--data", "dir-data", self.data.clone()),
+            ("--hold-upgrade", "hold-upgrade", self.hold_upgrade.then(|| "true".into())),
+        ];
+        let flags = flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
+        Sources { file, variables, flags }
+    }
+}

@@ -1,0 +1,39 @@
+//! The node of this container, for a `ctl` that names none. The image's health check cannot know the node's port or
+//! its certificates, so they are taken from the node's own command line and configuration.
+
+use std::{fs, path::Path};
+
+use crate::{config::Config, env::real::TlsFiles};
+
+/// The arguments of each process of this program in the container, the oldest first.
+pub fn command_lines() -> Vec<Vec<String>> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut pids: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    pids.sort_unstable();
+    let lines = pids.into_iter().filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok());
+    let lines = lines.map(|line| line.split_terminator('\0').map(String::from).collect::<Vec<_>>());
+    lines.filter(|line| line.first().is_some_and(|program| Path::new(program).ends_with("matrixkv"))).collect()
+}
+
+/// The way to a node.
+pub struct OwnNode {
+    pub address: String,
+    pub tls: Option<TlsFiles>,
+}
+
+impl OwnNode {
+    /// The way to the node with this configuration, whose HTTP API is bound to `bound`.
+    pub fn new(config: &Config, bound: &str) -> Option<OwnNode> {
+        let security = config.security.clone();
+        let tls = security.ca_path.map(|ca| TlsFiles { ca, own: security.cert_path.zip(security.key_path) });
+        let (host, port) = bound.rsplit_once(':')?;
+        let host = match host {
+            // The certificate has the name by which others reach the node.
+            "0.0.0.0" | "[::]" if tls.is_some() => config.addr_advertise_client.rsplit_once(':')?.0,
+            "0.0.0.0" => "127.0.0.1",
+            "[::]" => "[::1]",
+            host => host,
+        };
+        Some(OwnNode { address: format!("{host}:{port}"), tls })
+    }
+}
