@@ -2,14 +2,17 @@
 //!
 //! Docker creates the missing folder of a bind mount for root. Other images hand it over in a shell script, and ours
 //! may have no shell.
+//!
+//! Under `--cap-drop ALL` root can neither change owners nor become another user, and cannot read the user's files. A
+//! set-user-ID program of the image needs no capability for that.
 
 use std::{
-    env, fs,
+    env, fs, io,
     os::unix::{
         fs::{MetadataExt, chown, lchown},
         process::CommandExt,
     },
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -22,17 +25,41 @@ const VARIABLE: &str = "MATRIXKV_RUN_AS";
 /// The bit of a mode that marks a folder of all users, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
-/// Starts this program again as the user of the variable. Returns only if there is nothing to do, or with an error.
-pub fn switch_user(dir_data: &Path) -> Result<(), String> {
+/// The image's program that belongs to its user, and starts the node as that user. See `docker/as-user.c`.
+const AS_USER: &str = "/usr/local/libexec/matrixkv-as-user";
+
+/// Starts this program again as the user of the variable. Returns only if it goes on as it is, perhaps with a warning,
+/// or with an error.
+pub fn switch_user(dir_data: &Path) -> Result<Option<String>, String> {
     let Some((user, group)) = wanted()?.filter(|(user, _)| *user != 0 && rustix::process::geteuid().is_root()) else {
-        return Ok(());
+        return Ok(None);
     };
     // The folder may be usable all the same, as on a share without owners. If it is not, the node reports that.
     let _ = hand_over(dir_data, user, group);
     let program = env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     // A new program, since a change of the user would not reach the threads that run already.
     let error = Command::new(program).args(env::args_os().skip(1)).uid(user).gid(group).exec();
-    Err(format!("{VARIABLE}: cannot become the user {user}: {error}. Start the container with --user {user}:{group}"))
+    let cause = format!("{VARIABLE}: cannot become the user {user}: {error}");
+    let remedy = format!("Start the container with --user {user}:{group}");
+    if error.kind() != io::ErrorKind::PermissionDenied {
+        return Err(format!("{cause}. {remedy}"));
+    }
+    let owner = |path: PathBuf| fs::metadata(path).map(|found| found.uid());
+    // Files that root has made on an earlier start must stay usable.
+    let is_of_root = owner(dir_data.join("LOCK")).or_else(|_| owner(dir_data.into())).is_ok_and(|owner| owner == 0);
+    if !is_of_root && owner(AS_USER.into()).is_ok_and(|owner| owner == user) && may_gain_privileges() {
+        let error = Command::new(AS_USER).args(env::args_os().skip(1)).exec();
+        return Err(format!("{cause}, and {AS_USER}: {error}. {remedy}"));
+    }
+    match fs::read_dir(dir_data) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(format!("{cause}. {remedy}")),
+        _ => Ok(Some(format!("{cause}, so this node runs as root without capabilities"))),
+    }
+}
+
+/// False under `no-new-privileges`, where a set-user-ID program has no effect.
+fn may_gain_privileges() -> bool {
+    fs::read_to_string("/proc/self/status").is_ok_and(|status| !status.contains("NoNewPrivs:\t1"))
 }
 
 /// The user and the group that the variable names.

@@ -50,9 +50,9 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let claimed = run_as::switch_user(claim::shared_folder(&config.dir_data).unwrap_or(&config.dir_data));
-    let claim = match claimed.and_then(|()| Claim::take(&config.dir_data)) {
-        Ok(claim) => claim,
+    let switched = run_as::switch_user(claim::shared_folder(&config.dir_data).unwrap_or(&config.dir_data));
+    let (as_root, claim) = match switched.and_then(|warning| Ok((warning, Claim::take(&config.dir_data)?))) {
+        Ok(both) => both,
         Err(error) => {
             eprintln!("matrixkv: {error}");
             return ExitCode::FAILURE;
@@ -62,6 +62,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         config.dir_data.clone_from(&claim.folder);
     }
     log.name_node(&config.prophet.name);
+    as_root.iter().for_each(|warning| tracing::warn!("{warning}"));
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if let Err(error) = crate::config::host_port(&format!("http://{http_address}")) {
         eprintln!("matrixkv: --addr = {http_address:?}: {error}");
