@@ -56,6 +56,14 @@ bugs! {
     ProposeDuplicate = "propose-doubled-envelope",
     /// A node with an empty folder founds a cluster although a running one called it.
     FoundTwice = "found-second-cluster",
+    /// The first of the peers founds a cluster although another one has not answered.
+    FoundOnSilence = "found-on-silence",
+    /// A node with `peers` takes writes before its new cluster is replicated.
+    WriteUnreplicated = "write-before-replication",
+    /// A node with `hold-upgrade` reports its new build.
+    IgnoreHold = "ignore-held-upgrade",
+    /// An incremental backup does not record the keys that were deleted.
+    OmitDeletions = "increment-without-deletions",
     /// A node with an old copy of its data folder takes part.
     TrustCopies = "trust-old-copies",
     /// A member of Prophet that lost its data folder gets its old replica id again.

@@ -30,6 +30,37 @@ impl Checkup {
     pub fn protected_mode() -> (String, String) {
         ("public addresses".into(), "protected mode".into())
     }
+
+    /// The text of the node's note, if it has that one.
+    pub fn note(&self, note: Note) -> Option<&str> {
+        self.unreachable.iter().find(|(topic, _)| topic == note.topic()).map(|(_, text)| text.as_str())
+    }
+}
+
+/// A remark of a node on itself. It travels as [`Checkup::protected_mode`] does, under a topic that is no address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// Its data folder will not last, with the reason.
+    VolatileData,
+    /// It takes no writes yet, with the reason.
+    NoWritesYet,
+    /// It has got SIGTERM, and serves only for `shutdown-delay`.
+    ShuttingDown,
+}
+
+impl Note {
+    fn topic(self) -> &'static str {
+        match self {
+            Note::VolatileData => "a lasting folder",
+            Note::NoWritesYet => "a replicated cluster",
+            Note::ShuttingDown => "a shutdown",
+        }
+    }
+
+    /// The entry of [`Checkup::unreachable`].
+    pub fn entry(self, text: &str) -> (String, String) {
+        (self.topic().into(), text.into())
+    }
 }
 
 /// The state of a store at this moment.

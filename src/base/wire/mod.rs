@@ -37,7 +37,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use activity::{Activity, BorderOrder, HotKey};
-pub use checkup::{Checkup, StoreCheckup};
+pub use checkup::{Checkup, Note, StoreCheckup};
 pub use codec::{CodecError, VERSION, decode, encode, encode_into, encoded_bytes};
 pub use condition::{Condition, SlowCause, SlowStore};
 pub use confirm::{ConfirmStep, Confirmation};

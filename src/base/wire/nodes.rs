@@ -57,6 +57,24 @@ impl StoreInfo {
         (&self.name, &self.raft_address)
     }
 
+    /// The label of a node that holds an upgrade. Its value is the newest version that the build knows, while
+    /// [`Self::build`] has an older one. Labels pass through a Prophet of any build.
+    pub const HOLDS: &str = "matrixkv-holds-upgrade";
+
+    /// The label of a node that an administrator has asked to finish the upgrade to this version.
+    pub const FINISHES: &str = "matrixkv-finishes-upgrade";
+
+    /// The version in the label `name`.
+    pub fn labelled_version(&self, name: &str) -> Option<ClusterVersion> {
+        let (_, value) = self.labels.iter().find(|(label, _)| label == name)?;
+        value.parse().ok().map(ClusterVersion)
+    }
+
+    /// The newest version that its build knows, also if it holds an upgrade.
+    pub fn true_build(&self) -> ClusterVersion {
+        self.labelled_version(Self::HOLDS).unwrap_or(self.build)
+    }
+
     /// The time until its next heartbeat.
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.heartbeat_ms)

@@ -250,6 +250,15 @@ pub enum CtlCommand {
         #[arg(long)]
         once: bool,
     },
+    /// Show the versions of the cluster and its nodes, and whether an upgrade is held open (`hold-upgrade`)
+    Upgrade {
+        /// Make a held upgrade final, and wait for that. No node can be rolled back afterwards
+        #[arg(long)]
+        finish: bool,
+        /// The time limit.
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Users and their tokens
     User {
         /// The command.

@@ -25,6 +25,7 @@ mod settled;
 mod show;
 mod top;
 mod txn;
+mod upgrade;
 mod user;
 mod verify;
 mod watch;
@@ -232,6 +233,8 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         }
         CtlCommand::User { command } => user::run(env, nodes, command).await,
         CtlCommand::Top { once } => top::top(env, nodes, once).await,
+        CtlCommand::Upgrade { finish: false, .. } => upgrade::show(env, nodes).await,
+        CtlCommand::Upgrade { wait, .. } => upgrade::finish(env, nodes, Duration::from_secs(wait.seconds)).await,
         CtlCommand::Stores => print_answer(get("/stores").await, show::stores),
         CtlCommand::Prophet { change: Some(ProphetChange::Remove { member, wait }) } => {
             wait.asker(env, nodes).remove_member(&member).await

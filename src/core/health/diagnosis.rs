@@ -11,7 +11,7 @@ use super::{
 use crate::{
     config::ClusterSettings,
     types::{KeyRange, ShardId, StoreId, brief},
-    wire::{DiskReport, Health, HotKey, LongHold, Problem, Severity, StoreInfo},
+    wire::{DiskReport, Health, HotKey, LongHold, Note, Problem, Severity, StoreInfo},
 };
 
 /// Of a longer key only the ends are shown.
@@ -154,6 +154,10 @@ impl Diagnosis {
         if is_member && 2 * left <= all {
             obstacles.push(format!("without {name}, Prophet has {left} of its {all} members, and needs most of them"));
         }
+        // Such a node still answers, so all counts above have it.
+        let leaving = self.call.nodes().into_iter().filter(|other| other.note(Note::ShuttingDown).is_some());
+        obstacles
+            .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
         let by_heartbeats = self.by_heartbeats.iter().filter(|health| !health.is_healthy());
         obstacles.extend(by_heartbeats.map(|health| health.problems[0].what.clone()));
         Some(obstacles)

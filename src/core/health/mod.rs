@@ -10,6 +10,7 @@ mod nodes;
 mod places;
 mod roll_call;
 mod shards;
+mod upgrade;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -181,7 +182,8 @@ impl Observed {
                 .into_iter()
                 .flatten()
         });
-        let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(more).chain(self.mixed()).collect();
+        let upgrade = self.mixed().into_iter().chain(self.held());
+        let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(more).chain(upgrade).collect();
         problems.sort_by_key(|problem| problem.severity);
         let ShardCounts { wanted, all, unavailable, leaderless, short } = &self.shards;
         Health {
@@ -413,26 +415,6 @@ impl Observed {
                 under_way: format!("{leaders}; it serves reads, and keys can be deleted"),
                 remedy: format!("give its disk more space, delete keys, or {drain}"),
             }
-        })
-    }
-
-    /// Nodes with an older build than the others.
-    fn mixed(&self) -> Option<Problem> {
-        let newest = self.stores.values().map(|store| store.info.build).max()?;
-        // A node that fell silent right after its upgrade has not written the new version down.
-        let is_behind = |store: &&ObservedStore| {
-            // A store reports its folder's version with its first heartbeat, and not when it registers.
-            let has_old_folder = store.info.folder < newest && store.info.capacity > 0;
-            store.info.build < newest || store.contact != Contact::Answers && has_old_folder
-        };
-        let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
-        let behind = self.names(&older);
-        (!older.is_empty()).then(|| Problem {
-            severity: Severity::Notice,
-            what: format!("the upgrade to a newer build waits for {behind}"),
-            since_ms: None,
-            under_way: "all requests are served, but the newer build's features are off".into(),
-            remedy: "start these nodes with the newer build, or `matrixkv ctl remove-store` those that are gone".into(),
         })
     }
 

@@ -8,7 +8,7 @@ use std::{
 use super::{Answer, Findings, Leader, MemberAnswer, NEW_FOLDER, REDUNDANT, RollCall, list, shards::Seen};
 use crate::{
     types::{ShardId, StoreId},
-    wire::{Checkup, Problem, Severity},
+    wire::{Checkup, Note, Problem, Severity},
 };
 
 /// A certificate is named so long before it expires.
@@ -29,6 +29,7 @@ impl RollCall {
         problems.extend(nodes.iter().filter_map(|node| certificate(node)));
         problems.extend(self.damage());
         problems.extend(self.single_points());
+        problems.extend(noted(&nodes));
         problems.extend(protected(&nodes));
         problems.extend(self.places(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
@@ -39,7 +40,7 @@ impl RollCall {
     }
 
     /// Each node that has answered, once: an old store has the address of its successor.
-    fn nodes(&self) -> Vec<&Checkup> {
+    pub(super) fn nodes(&self) -> Vec<&Checkup> {
         let checkups = self.stores.values().filter_map(|(_, answer)| match answer {
             Answer::Checkup(checkup) => Some((checkup.node, &**checkup)),
             Answer::Present | Answer::Missing => None,
@@ -132,6 +133,36 @@ fn certificate(Checkup { name, certificate_left, .. }: &Checkup) -> Option<Probl
         left => (Severity::Notice, format!("expires in {} days", left / 86_400)),
     };
     Some(problem(severity, format!("the certificate of {name} {end}"), "renew it, see docs/security.md"))
+}
+
+/// The remarks of nodes on themselves. Nodes with the same one share a problem.
+fn noted(nodes: &[&Checkup]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for note in [Note::NoWritesYet, Note::ShuttingDown, Note::VolatileData] {
+        let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for node in nodes {
+            if let Some(text) = node.note(note) {
+                by_text.entry(text).or_default().insert(&node.name);
+            }
+        }
+        for (text, names) in by_text {
+            let names = list(&Vec::from_iter(names));
+            problems.push(match note {
+                Note::NoWritesYet => problem(
+                    Severity::Risk,
+                    format!("writes through {names} are refused: {text}"),
+                    "if it lasts, start all peers, and see the other problems",
+                ),
+                Note::ShuttingDown => problem(Severity::Risk, format!("a shutdown has begun on {names}"), ""),
+                Note::VolatileData => problem(
+                    Severity::Notice,
+                    format!("the data folder of {names} {text}"),
+                    "to keep the data, give dir-data a disk or a named volume, one node after the other",
+                ),
+            });
+        }
+    }
+    problems
 }
 
 fn protected(nodes: &[&Checkup]) -> Option<Problem> {

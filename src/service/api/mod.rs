@@ -17,6 +17,7 @@ pub mod settings;
 pub mod status;
 pub mod top;
 pub mod txn;
+pub mod upgrade;
 pub mod users;
 pub mod verify;
 pub mod watch;

@@ -19,8 +19,7 @@ use crate::{
     wire::Op,
 };
 
-const TOO_EARLY: &str = "this node has not heard yet which users there are: its folder is new, and it waits for a \
-    majority of Prophet. If that lasts, ask another node; if its log says that it has set damaged files aside, see \
+const IF_IT_LASTS: &str = "If this lasts, ask another node; if its log says that it has set damaged files aside, see \
     docs/disasters.md";
 
 /// The users that a node knows.
@@ -30,6 +29,8 @@ pub struct Access {
     /// Whether every client has access while there are no users.
     is_open: bool,
     known: RwLock<Option<Arc<Users>>>,
+    /// The reason why the users are not known yet.
+    wait: RwLock<Arc<str>>,
     /// The list may have changed.
     pub stale: Notify,
 }
@@ -43,8 +44,8 @@ struct Users(BTreeMap<[u8; 32], Arc<User>>);
 pub enum Caller {
     /// Any client, on a node that asks for no tokens.
     Anonymous,
-    /// The node has not heard yet which users there are.
-    TooEarly,
+    /// The node has not joined its cluster yet, so it does not know the users; the reason.
+    TooEarly(Arc<str>),
     /// Without a valid token; the reason.
     Stranger(&'static str),
     /// A user.
@@ -85,7 +86,13 @@ impl Access {
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> Access {
         let is_open = config.ca_path.is_none() || config.client_cert_auth || config.insecure;
         let known = RwLock::new(users.map(|users| Arc::new(Users::new(users))));
-        Access { wants_tokens: config.token_auth, is_open, known, stale: Notify::new() }
+        let wait = RwLock::new("its folder is new, and it waits for a majority of Prophet".into());
+        Access { wants_tokens: config.token_auth, is_open, known, wait, stale: Notify::new() }
+    }
+
+    /// Clients get this reason while the node has not joined its cluster.
+    pub fn explain_wait(&self, why: &str) {
+        *self.wait.write().expect("no holder panics") = why.into();
     }
 
     /// Takes over the users of the cluster.
@@ -118,7 +125,7 @@ impl Access {
             return Caller::Anonymous;
         }
         let known = self.known();
-        let Some(users) = &*known else { return Caller::TooEarly };
+        let Some(users) = &*known else { return Caller::TooEarly(self.wait.read().expect("no holder panics").clone()) };
         let user = token.map(|token| users.0.get(&token.hash).filter(|user| token.is_of(user)));
         match user {
             _ if users.0.is_empty() && self.is_open => Caller::Anonymous,
@@ -140,7 +147,7 @@ impl Caller {
     pub fn name(&self) -> &str {
         match self {
             Caller::Anonymous => "",
-            Caller::TooEarly => "unknown",
+            Caller::TooEarly(_) => "unknown",
             Caller::Stranger(_) => "a stranger",
             Caller::User(user) => &user.name,
         }
@@ -198,7 +205,7 @@ impl Caller {
     fn user(&self) -> Result<Option<&User>, Failure> {
         match self {
             Caller::Anonymous => Ok(None),
-            Caller::TooEarly => Err(Failure::NotNow(TOO_EARLY.into())),
+            Caller::TooEarly(why) => Err(Failure::NotNow(format!("this node is starting: {why}. {IF_IT_LASTS}"))),
             Caller::Stranger(why) => Err(Failure::Unauthenticated((*why).into())),
             Caller::User(user) => Ok(Some(user)),
         }

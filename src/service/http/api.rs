@@ -19,7 +19,7 @@ use super::{
     request::unknown,
     routing::{as_get, is_served, routes, unknown_path, wrong_method},
     serve::Handler,
-    settings, top, txn, users, verify,
+    settings, top, txn, upgrade, users, verify,
 };
 use crate::{
     api::{
@@ -149,6 +149,7 @@ fn other_paths<E: Env>(front: Front<E>) -> App {
         "/explain": GET operate::explain::<E>;
         "/recovery": GET recovery::preview::<E>;
         "/verify": GET verify::progress::<E>, POST verify::begin::<E>;
+        "/upgrade": GET upgrade::show::<E>, POST upgrade::finish::<E>;
         "/top": GET top::show::<E>;
         "/shards": GET shards::<E>;
         "/status": GET status::<E>;

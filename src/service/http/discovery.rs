@@ -1,4 +1,6 @@
-//! Prophet's client URL: its members and leader, as JSON over HTTP.
+//! Prophet's client URL: its members and leader, and this node's standing, as JSON over HTTP.
+
+use std::sync::Arc;
 
 use axum::{Router as App, extract::State, http::StatusCode, response::Response};
 use tokio::sync::watch;
@@ -7,25 +9,43 @@ use super::{
     answers::json,
     routing::{routes, unknown_path},
 };
-use crate::{api::status::Alive, router::Discovery};
+use crate::{
+    api::status::Alive,
+    router::{Discovery, Standing},
+};
 
-/// `GET /members` and `GET /health`.
-pub fn discovery(source: watch::Receiver<Discovery>) -> App {
-    let app = routes! {
-        "Prophet's URL serves", watch::Receiver<Discovery>,
-        "/members": GET members;
-        "/health": GET health;
-    };
-    app.fallback(unknown_path).with_state(source)
+/// The sources of the answers.
+#[derive(Clone)]
+struct Member {
+    discovery: watch::Receiver<Discovery>,
+    standing: Arc<dyn Fn() -> Standing + Send + Sync>,
 }
 
-async fn members(State(source): State<watch::Receiver<Discovery>>) -> Response {
-    json(StatusCode::OK, &*source.borrow())
+/// `GET /members`, `GET /founding` and `GET /health`.
+pub fn discovery(
+    discovery: watch::Receiver<Discovery>,
+    standing: impl Fn() -> Standing + Send + Sync + 'static,
+) -> App {
+    let app = routes! {
+        "Prophet's URL serves", Member,
+        "/members": GET members;
+        "/founding": GET founding;
+        "/health": GET health;
+    };
+    app.fallback(unknown_path).with_state(Member { discovery, standing: Arc::new(standing) })
+}
+
+async fn members(State(member): State<Member>) -> Response {
+    json(StatusCode::OK, &*member.discovery.borrow())
+}
+
+async fn founding(State(member): State<Member>) -> Response {
+    json(StatusCode::OK, &(member.standing)())
 }
 
 /// A member is healthy if it knows a leader.
-async fn health(State(source): State<watch::Receiver<Discovery>>) -> Response {
-    if source.borrow().leader.is_none() {
+async fn health(State(member): State<Member>) -> Response {
+    if member.discovery.borrow().leader.is_none() {
         let why = Alive { status: "unhealthy", error: "no leader of Prophet is known" };
         return json(StatusCode::SERVICE_UNAVAILABLE, &why);
     }

@@ -32,6 +32,7 @@ mod settings;
 mod timer;
 mod top;
 mod txn;
+mod upgrade;
 mod users;
 mod verify;
 mod views;

@@ -11,7 +11,7 @@ use crate::{
     router::Discovery,
     store,
     types::Instant,
-    wire::{Checkup, Response, StoreCheckup, Traffic},
+    wire::{Checkup, Note, Response, StoreCheckup, Traffic},
 };
 
 /// The interval at which the node of Prophet's leader measures the cluster. It asks all stores for all shards.
@@ -29,12 +29,18 @@ impl<E: Env> Parts<E> {
     /// Adds the node's own part to that of its store.
     pub fn answer_checkup(&self, ticket: u64, store: Option<StoreCheckup>) {
         let failures = self.network.failures().into_iter().map(|link| (link.address, link.why));
+        let notes = [
+            self.env.is_protected().then(Checkup::protected_mode),
+            self.config.volatile_data.map(|why| Note::VolatileData.entry(why)),
+            self.router.gate().why_closed().map(|why| Note::NoWritesYet.entry(&why)),
+            self.router.gate().is_shutting_down().then(|| Note::ShuttingDown.entry("")),
+        ];
         let checkup = Checkup {
             name: self.config.prophet.name.clone(),
             node: self.identity.get().node,
             runs_prophet: self.inboxes.has_prophet(),
             store,
-            unreachable: failures.chain(self.env.is_protected().then(Checkup::protected_mode)).collect(),
+            unreachable: failures.chain(notes.into_iter().flatten()).collect(),
             certificate_left: self.env.certificate_end().map(|end| end.saturating_sub(self.env.unix_time())),
         };
         self.store_tickets.answer(&self.network, ticket, Response::Checkup(Box::new(checkup)));

@@ -23,6 +23,8 @@ const RECORD: &[u8] = b"node";
 const ADDRESS_BOOK: &[u8] = b"book";
 const USERS: &[u8] = b"users";
 const POLICY: &[u8] = b"policy";
+/// This row is there only while the node waits for its new cluster, see [`super::forming`].
+const FORMING: &[u8] = b"forming";
 
 pub(super) const STORE_FILE: &str = "store.redb";
 pub(super) const PROPHET_FILE: &str = "prophet.redb";
@@ -72,6 +74,8 @@ pub(super) struct Folder {
     pub record: Record,
     pub address_book: AddressBook,
     pub policy: Option<Policy>,
+    /// Whether the node has `peers`, and has not seen its cluster replicated yet.
+    pub is_forming: bool,
     users: Option<Vec<User>>,
 }
 
@@ -105,13 +109,19 @@ impl Folder {
             false => None,
         };
         let (record, address_book, users, policy) = read(&engine)?;
+        let has_peers = !config.peers.is_empty();
+        // Before the record, or a crash between the two would leave a folder that seems to be past the wait.
+        if has_peers && record.as_ref().is_none_or(|record| record.store.is_none()) {
+            put(env, &engine, FORMING, vec![1]).await?;
+        }
+        let is_forming = has_peers && engine.view().get(Table::Meta, FORMING)?.is_some();
         let mut record = admit(env, config, build, record)?;
         let found = prophet.as_ref().map_or(0, Engine::found);
         let is_member = matches!(record.membership, Membership::Member(_));
         let of_prophet = if is_member { found } else { found.max(record.prophet_batches) };
         record.versions.push(FolderVersion { incarnation: record.incarnation, batch: engine.found() + of_prophet });
         record.versions.drain(..record.versions.len().saturating_sub(VERSIONS_MAX));
-        let mut folder = Folder { engine, prophet, record, address_book, policy, users };
+        let mut folder = Folder { engine, prophet, record, address_book, policy, is_forming, users };
         folder.save(env).await?;
         Ok(folder)
     }
@@ -215,6 +225,14 @@ pub(super) async fn save_address_book<E: Env>(
     address_book: &AddressBook,
 ) -> Result<(), EngineError> {
     put(env, engine, ADDRESS_BOOK, encode(address_book)).await
+}
+
+/// Records that the node has seen its cluster replicated.
+pub(super) async fn end_forming<E: Env>(env: &E, engine: &Engine) -> Result<(), EngineError> {
+    let mut batch = Batch::new(engine.view());
+    batch.delete(Table::Meta, FORMING.to_vec());
+    let engine = engine.clone();
+    env.disk().offload(move || engine.commit(batch)).await
 }
 
 /// Makes the users durable.

@@ -11,6 +11,8 @@ use super::{
     damaged_files::DamagedFiles,
     folder::Membership,
     inboxes::Inbox,
+    parts::Parts,
+    peer_list::{self, Verdict},
     prophet::{ProphetTask, check_cluster},
 };
 use crate::{
@@ -37,6 +39,9 @@ impl<E: Env> ProphetTask<E> {
     /// Joins a cluster or founds one.
     pub(super) async fn enter(&self, engine: &Engine, inbox: &mut Inbox<Input>) -> Result<(), NodeError> {
         let members = self.parts.config.join_addresses();
+        if !self.parts.config.peers.is_empty() {
+            return self.enter_with_peers(engine, inbox, members).await;
+        }
         if !members.is_empty() {
             return self.join(engine, inbox, members).await;
         }
@@ -47,6 +52,63 @@ impl<E: Env> ProphetTask<E> {
                 self.join(engine, inbox, vec![member]).await
             }
             None => self.found(engine).await,
+        }
+    }
+
+    /// As [`Self::enter`], by the rule of [`peer_list`].
+    async fn enter_with_peers(
+        &self,
+        engine: &Engine,
+        inbox: &mut Inbox<Input>,
+        mut members: Vec<String>,
+    ) -> Result<(), NodeError> {
+        let Parts { env, config, .. } = &*self.parts;
+        let (began, mut logged) = (env.now(), String::new());
+        // Without peers that answer, a call from a member still shows where the cluster is.
+        let mut is_called = false;
+        loop {
+            let answers = peer_list::ask(&self.parts).await;
+            let why = match peer_list::judge(config.host.as_deref().unwrap_or_default(), &config.peers, &answers) {
+                Verdict::Wait(why) if !is_called => why,
+                Verdict::Found if !is_called => match self.obstacle_to_founding(env.now().since(began))? {
+                    Some(why) => why,
+                    None => return self.found(engine).await,
+                },
+                _ => match self.try_to_join(engine, &mut members).await? {
+                    Ok(()) => return Ok(()),
+                    Err(why) => why,
+                },
+            };
+            self.report_wait(why, &mut logged);
+            is_called = self.listen_for_members(inbox, &mut members).await?;
+        }
+    }
+
+    /// The reason not to found a cluster although no peer has one. This node has been looking for `waited`.
+    fn obstacle_to_founding(&self, waited: Duration) -> Result<Option<String>, NodeError> {
+        let config = &self.parts.config;
+        Ok(if DamagedFiles::new(&self.parts.env, config).has_files_aside()? {
+            Some("it has set damaged files aside, and no peer has the cluster, see docs/disasters.md".into())
+        } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
+            Some("no peer has a cluster, and initial-cluster-state = \"existing\" forbids to found one".into())
+        } else if let Some(store) = *self.contact.borrow() {
+            Some(format!(
+                "no peer has a cluster, but a store of {} still calls this node, so none is founded. Bring the members' \
+                 folders back, see docs/disasters.md; for a new cluster stop that store and restart this node",
+                store.cluster
+            ))
+        } else {
+            // The stores of a cluster whose members have all lost their folders call within this time.
+            (waited < config.prophet.founding_wait).then(|| "it is about to found a new cluster".into())
+        })
+    }
+
+    /// Gives clients the reason for which this node is no member yet, and logs it if it differs from the last one.
+    fn report_wait(&self, why: String, logged: &mut String) {
+        if why != *logged {
+            log::info!(why, "not a member of Prophet yet");
+            self.parts.access.explain_wait(&why);
+            *logged = why;
         }
     }
 
@@ -145,36 +207,49 @@ impl<E: Env> ProphetTask<E> {
 
     /// Asks `members`, and all that call meanwhile, until one takes this node in.
     async fn join(&self, engine: &Engine, inbox: &mut Inbox<Input>, mut members: Vec<String>) -> Result<(), NodeError> {
-        let request = JoinRequest { member: self.own_info(), build: self.parts.build };
         let mut logged = String::new();
-        loop {
-            for address in members.clone() {
-                match ask(&self.parts.rpc, &address, &request).await {
-                    Some(JoinReply::Joined { cluster, id }) => {
-                        let mut batch = Batch::new(engine.view());
-                        Prophet::write_joined(id, &mut batch);
-                        self.commit(engine, batch).await?;
-                        log::info!(%cluster, %id, "joined Prophet");
-                        return self.become_member(cluster, id).await;
-                    }
-                    Some(JoinReply::Refused(why)) => {
-                        return Err(NodeError::Identity(format!("Prophet at {address} refuses this node: {why}")));
-                    }
-                    Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
-                    Some(JoinReply::Later(why)) if why != logged => {
-                        log::info!(address, why, "not a member of Prophet yet");
-                        logged = why;
-                    }
-                    Some(JoinReply::NotLeader(_) | JoinReply::Later(_)) | None => {}
+        while let Err(why) = self.try_to_join(engine, &mut members).await? {
+            self.report_wait(why, &mut logged);
+            self.listen_for_members(inbox, &mut members).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks each of `members` once, and adds the leaders that they name. The inner error says why this node must wait.
+    async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<Result<(), String>, NodeError> {
+        let request = JoinRequest { member: self.own_info(), build: self.parts.build };
+        let mut later = None;
+        for address in members.clone() {
+            match ask(&self.parts.rpc, &address, &request).await {
+                Some(JoinReply::Joined { cluster, id }) => {
+                    let mut batch = Batch::new(engine.view());
+                    Prophet::write_joined(id, &mut batch);
+                    self.commit(engine, batch).await?;
+                    log::info!(%cluster, %id, "joined Prophet");
+                    return self.become_member(cluster, id).await.map(Ok);
                 }
-            }
-            let until = self.parts.env.now() + self.parts.env.rng().jitter(JOIN_PAUSE);
-            while let Some(member) = self.next_caller(inbox, until.since(self.parts.env.now())).await? {
-                if !members.contains(&member) {
-                    members.push(member);
+                Some(JoinReply::Refused(why)) => {
+                    return Err(NodeError::Identity(format!("Prophet at {address} refuses this node: {why}")));
                 }
+                Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
+                Some(JoinReply::Later(why)) => _ = later.get_or_insert(format!("{address} lets it wait: {why}")),
+                Some(JoinReply::NotLeader(_)) | None => {}
             }
         }
+        Ok(Err(later.unwrap_or_else(|| format!("it asks to join, and no leader of Prophet answers at {members:?}"))))
+    }
+
+    /// Pauses, and adds the members that call meanwhile. Whether one has called.
+    async fn listen_for_members(&self, inbox: &mut Inbox<Input>, members: &mut Vec<String>) -> Result<bool, NodeError> {
+        let until = self.parts.env.now() + self.parts.env.rng().jitter(JOIN_PAUSE);
+        let mut is_called = false;
+        while let Some(member) = self.next_caller(inbox, until.since(self.parts.env.now())).await? {
+            is_called = true;
+            if !members.contains(&member) {
+                members.push(member);
+            }
+        }
+        Ok(is_called)
     }
 
     async fn commit(&self, engine: &Engine, batch: Batch) -> Result<(), EngineError> {
@@ -191,6 +266,7 @@ impl<E: Env> ProphetTask<E> {
         folder.record.membership = Membership::Member(id);
         folder.save(&self.parts.env).await?;
         self.parts.identity.set_cluster(cluster);
+        self.parts.access.explain_wait("it is a member of Prophet, and registers its store");
         Ok(())
     }
 }

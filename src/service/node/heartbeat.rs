@@ -59,7 +59,14 @@ impl<E: Env> HeartbeatClient<E> {
         let mut warn_at = self.parts.env.now() + UNREGISTERED_MAX;
         loop {
             let request = ProphetRequest::Register(self.info(StoreId::NONE, ClusterVersion::FIRST, &first));
-            match self.parts.prophet.ask(request).await {
+            let answer = self.parts.prophet.ask(request).await;
+            // Before that a member of Prophet has a better reason: it waits to found or to join.
+            let has_other_reason =
+                self.parts.config.prophet.prophet_node && self.parts.identity.get().cluster.is_none();
+            if let (Err(why), false) = (&answer, has_other_reason) {
+                self.parts.access.explain_wait(&format!("it cannot register with Prophet yet: {why}"));
+            }
+            match answer {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
                     check_cluster(self.parts.folder.lock().await.record.cluster, cluster)?;
                     // Prophet answers only members of the cluster. The node lets no client in until it knows the users.
@@ -99,7 +106,7 @@ impl<E: Env> HeartbeatClient<E> {
 
     fn info(&self, store: StoreId, folder: ClusterVersion, stats: &StoreStats) -> StoreInfo {
         let identity = self.parts.identity.get();
-        StoreInfo {
+        let mut info = StoreInfo {
             id: store,
             node: identity.node,
             incarnation: identity.incarnation,
@@ -117,7 +124,13 @@ impl<E: Env> HeartbeatClient<E> {
             heartbeat_ms: stats.heartbeat.as_millis() as u64,
             state: StoreState::default(),
             heard_ms_ago: None,
+        };
+        // A new folder has no version to hold, and Prophet would refuse the first one.
+        if !store.is_none() {
+            let version = self.parts.address_book.lock().expect("no holder panics").version;
+            self.parts.router.upgrade().mark(&mut info, version);
         }
+        info
     }
 
     /// Sends the store's heartbeats. Ends when Prophet refuses this store.
@@ -148,6 +161,7 @@ impl<E: Env> HeartbeatClient<E> {
                     self.parts.address_book.lock().expect("no holder panics").follow(&orders);
                     self.learn_version(orders.version).await?;
                     self.parts.check_policy(&orders);
+                    self.parts.router.upgrade().hear(&orders.stores);
                     self.raise_folder(orders.folder).await?;
                     self.parts.inboxes.to_store(store::Input::StoreOrders(orders));
                 }

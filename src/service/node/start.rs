@@ -9,9 +9,10 @@ use futures_util::future::join;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 
 use super::{
-    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, dedup::Dedup, disk_state::DiskState,
-    dispatch::Dispatcher, folder::Folder, forward::Forwarder, inboxes::Inboxes, parts::Parts, peers::Peers,
-    prophet::ProphetTask, refill, store::run_store, tickets::Tickets, versions::LastVersions,
+    NodeError, NodeOptions, Stop, checkup, cold::Cold, copies, damaged_files::DamagedFiles, dedup::Dedup,
+    disk_state::DiskState, dispatch::Dispatcher, folder::Folder, forming, forward::Forwarder, inboxes::Inboxes,
+    parts::Parts, peer_list, peers::Peers, prophet::ProphetTask, refill, store::run_store, tickets::Tickets,
+    versions::LastVersions,
 };
 use crate::{
     config::Config,
@@ -40,7 +41,9 @@ const POLL: Duration = Duration::from_millis(20);
 /// Runs a node until `stop` is raised, or until it must end.
 pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(), NodeError> {
     let (fatal, mut failed) = mpsc::channel(16);
-    let mut node = Node::start(env, options, stop.clone(), fatal).await?;
+    let (delay, delayed) = (options.config.shutdown_delay, Raise::new());
+    let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
+    let mut node = Node::start(env, options, closing, fatal).await?;
     tokio::select! {
         biased;
         Some(error) = failed.recv() => tokio::select! {
@@ -49,6 +52,13 @@ pub async fn run<E: Env>(env: E, options: NodeOptions, stop: Stop) -> Result<(),
             () = stop.raised() => Ok(()),
         },
         () = stop.raised() => {
+            if !delay.is_zero() {
+                log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
+                node.parts.router.gate().begin_shutdown();
+                // A node that has failed serves no client.
+                within(&node.parts.env, delay, failed.recv()).await;
+                delayed.raise();
+            }
             node.wind_down().await;
             Ok(())
         }
@@ -92,6 +102,11 @@ impl<E: Env> Node<E> {
             discovery_urls(&config),
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
+        router.upgrade().begin(build, config.hold_upgrade);
+        let is_forming = folder.is_forming;
+        if is_forming {
+            router.gate().close(forming::NOT_JOINED);
+        }
         let (own_versions, asked) = (folder.record.versions.clone(), Raise::new());
         router
             .issuers()
@@ -138,6 +153,9 @@ impl<E: Env> Node<E> {
             start_prophet(&parts, contacted, discovery, stop.clone()).await?;
         }
         parts.spawn("store", run_store(parts.clone()));
+        if is_forming {
+            parts.spawn("wait for replicas", forming::wait(parts.clone()));
+        }
         let (done, served) = mpsc::channel(1);
         let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
         let (access, metrics) = (parts.access.clone(), parts.metrics.clone());
@@ -197,8 +215,10 @@ async fn start_prophet<E: Env>(
     parts.env.spawn("survey", checkup::survey(parts.clone(), discovery.subscribe()));
     let listener = listen(&parts.env, &parts.config.client_url_bind_address()).await?;
     let (env, limits) = (parts.env.clone(), parts.config.limits.clone());
+    let (own, had_cluster) = (parts.clone(), DamagedFiles::new(&parts.env, &parts.config).has_files_aside()?);
+    let app = http::discovery(discovered, move || peer_list::standing(&own, had_cluster));
     parts.env.spawn("discovery", async move {
-        http::serve(env, listener, http::discovery(discovered), limits, stop).await;
+        http::serve(env, listener, app, limits, stop).await;
     });
     let (sender, inbox) = parts.new_inbox();
     assert!(parts.inboxes.prophet.set(sender).is_ok(), "Prophet is started once");
@@ -210,7 +230,7 @@ async fn start_prophet<E: Env>(
 /// Logs that the node is ready.
 async fn log_when_ready<E: Env>(env: E, router: Router<E>, http_address: String) {
     let began = env.now();
-    while router.ready().is_err() {
+    while router.ready().is_err() || router.gate().why_closed().is_some() {
         env.sleep(LOOK_WHETHER_READY).await;
     }
     log::info!(console = format!("http://{http_address}/ui/"), "ready after {:.1?}", env.now().since(began));

@@ -441,7 +441,7 @@ impl<E: Env> Session<E> {
             Caller::Anonymous if user.is_none() => return Err(Reply::Error(NO_PASSWORD.into())),
             Caller::Anonymous if user.is_some_and(|user| user == "default") => {}
             Caller::Anonymous => return Err(Reply::Error("WRONGPASS there is no user but default".into())),
-            Caller::TooEarly => return Err(Reply::Error("LOADING this node does not know the users yet".into())),
+            Caller::TooEarly(_) => return Err(Reply::Error("LOADING this node is starting".into())),
             Caller::Stranger(why) => return Err(Reply::Error(format!("WRONGPASS {why}"))),
         }
         Ok(Reply::OK)

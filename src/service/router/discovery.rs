@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
-    client::http::{Connection, reason},
+    client::http::{Answer, Connection, reason},
     config::host_port,
     env::{Env, within},
     types::{ClusterId, NodeToken, ReplicaId},
@@ -51,14 +51,43 @@ struct MemberJson {
     voter: bool,
 }
 
+/// The answer of a member of Prophet to `GET /founding`. Unlike [`Discovery`] it is right from the node's first moment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct Standing {
+    /// Its key `host`; empty if it has none.
+    pub host: String,
+    /// Its key `peers`.
+    pub peers: Vec<String>,
+    /// Its cluster; 0 if it has none.
+    pub cluster_id: u64,
+    /// Whether it has set the damaged files of a cluster aside.
+    pub had_cluster: bool,
+    /// Whether it has `peers`, and takes writes.
+    pub takes_writes: bool,
+}
+
 /// Asks the member at `url` (`http://host:port`) for all members.
 pub async fn fetch_members<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Discovery, String> {
+    parse(&get(env, url, "/members", timeout).await?)
+}
+
+/// Asks the member at `url` for its standing. `None` if it runs an older build.
+pub(crate) async fn fetch_standing<E: Env>(env: &E, url: &str, timeout: Duration) -> Result<Option<Standing>, String> {
+    let answer = get(env, url, "/founding", timeout).await?;
+    if answer.status == 404 { Ok(None) } else { parse(&answer).map(Some) }
+}
+
+async fn get<E: Env>(env: &E, url: &str, path: &str, timeout: Duration) -> Result<Answer, String> {
     let address = host_port(url).map_err(|error| error.to_string())?;
     let asking = async {
         let mut connection = Connection::open(env, &address).await?;
-        connection.request("GET", "/members", &[]).await
+        connection.request("GET", path, &[]).await
     };
-    let answer = within(env, timeout, asking).await.ok_or("no answer in time")?.map_err(|error| error.to_string())?;
+    within(env, timeout, asking).await.ok_or("no answer in time")?.map_err(|error| error.to_string())
+}
+
+fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, String> {
     if answer.status != 200 {
         return Err(format!("{:.400}", reason(answer.status, &answer.body).escape_debug().to_string()));
     }

@@ -13,6 +13,7 @@ mod cluster;
 mod cursors;
 mod detours;
 mod discovery;
+mod gate;
 mod late;
 mod piggyback;
 mod pings;
@@ -26,6 +27,7 @@ mod silence;
 mod slow;
 mod successor;
 pub(crate) mod txn;
+mod upgrade;
 pub(crate) mod watch;
 
 use std::{
@@ -42,8 +44,10 @@ pub use cluster::ClusterStatus;
 use cursors::Cursors;
 pub(crate) use cursors::ScanPosition;
 use detours::Detours;
-pub use discovery::Discovery;
+pub(crate) use discovery::fetch_standing;
+pub use discovery::{Discovery, Standing};
 use futures_util::FutureExt;
+use gate::Gate;
 use late::Try;
 use piggyback::Piggyback;
 use pings::Pings;
@@ -55,6 +59,7 @@ pub use rpc::{CallError, LocalCall, Rpc};
 use silence::{Answers, Heard};
 use slow::{Tries, Unlogged};
 use successor::{SEARCH_AFTER, Searches};
+use upgrade::Upgrade;
 
 pub use crate::api::recovery::Fate;
 #[doc(hidden)]
@@ -137,6 +142,8 @@ pub struct Router<E: Env> {
     rng: Arc<Mutex<Rng>>,
     piggyback: Arc<Piggyback>,
     admission: Admission,
+    gate: Arc<Gate>,
+    upgrade: Arc<Upgrade>,
     issuers: watch::Issuers,
     entry_bytes_max: u64,
     /// The tick of this node's store, which ends a poll that much late.
@@ -192,6 +199,8 @@ impl<E: Env> Router<E> {
             rng,
             piggyback: Arc::default(),
             admission: Admission::default(),
+            gate: Arc::default(),
+            upgrade: Arc::default(),
             issuers: watch::Issuers::default(),
             entry_bytes_max: config.raft.max_entry_bytes,
             tick: config.raft.tick_interval,
@@ -216,6 +225,14 @@ impl<E: Env> Router<E> {
 
     pub(crate) fn piggyback(&self) -> &Piggyback {
         &self.piggyback
+    }
+
+    pub(crate) fn gate(&self) -> &Gate {
+        &self.gate
+    }
+
+    pub(crate) fn upgrade(&self) -> &Upgrade {
+        &self.upgrade
     }
 
     /// Locks the address book. Most methods of the router lock it too, so drop the guard before calling one.
@@ -289,6 +306,9 @@ impl<E: Env> Router<E> {
         deadline: Option<Instant>,
         retry_time: Duration,
     ) -> Result<(Answer, bool), Failure> {
+        if !op.is_read() {
+            self.gate.pass_write()?;
+        }
         self.demand_version(op.since())?;
         if self.piggyback.hurry() {
             self.env.let_others_run().await;
@@ -372,6 +392,10 @@ impl<E: Env> Router<E> {
 
     /// Sends a request to Prophet's leader.
     pub async fn ask_prophet_for(&self, request: ProphetRequest) -> Result<ProphetReply, Failure> {
+        // Settings and operators pass: the cluster may need them to become replicated.
+        if matches!(request, ProphetRequest::PutUser(_) | ProphetRequest::RemoveUser(_)) {
+            self.gate.pass_write()?;
+        }
         match self.prophet.ask(request).await {
             Ok(ProphetReply::Refused(why)) => Err(Failure::Invalid(why)),
             Ok(ProphetReply::Unknown(why)) => Err(Failure::Unknown(format!("{why}: it may have been decided"))),

@@ -77,6 +77,12 @@ impl<E: Env> Router<E> {
 
     /// Whether this node can serve any shard. A replica of its own that knows a leader shows that; otherwise it reads.
     pub async fn check_service(&self) -> Check {
+        if self.gate.is_shutting_down() {
+            return Check { name: "shutdown", is_needed: true, trouble: Some("this node is shutting down".into()) };
+        }
+        if let Some(why) = self.gate.why_closed() {
+            return Check { name: "replication", is_needed: true, trouble: Some(why) };
+        }
         let keys = {
             let state = lock(&self.state);
             // A client that waits for a ready node must find all its ports open.

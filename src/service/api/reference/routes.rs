@@ -14,6 +14,7 @@ use crate::api::{
     status::{Alive, Ready, Status, Version},
     top::Top,
     txn::{Transacted, Transaction},
+    upgrade::{Upgrade, UpgradeCommand},
     users::{self, Role, Users},
     verify::{Verified, Verify},
     watch::Watch,
@@ -317,6 +318,18 @@ fn commands(api: &mut Description) {
         .needs(Role::Viewer)
         .answers::<Verified>(200, "The state of each store.")
         .answers::<Written>(404, "Some nodes run a build without this route.");
+    api.route(
+        "GET /upgrade",
+        "upgrade",
+        "Shows the versions of the cluster and of its nodes, and who holds an upgrade.",
+    )
+    .needs(Role::Viewer)
+    .answers::<Upgrade>(200, "The versions.");
+    api.route("POST /upgrade", "finishUpgrade", "Finishes an upgrade that nodes hold open.")
+        .details("It gets 400 while a node runs an older build. Repeat it if the asked node restarts before the end.")
+        .needs(Role::Admin)
+        .takes(UpgradeCommand::Finish {})
+        .answers::<Upgrade>(200, "The version of the cluster rises within a few heartbeats.");
     api.route("POST /prophet", "recoverProphet", "Recovers Prophet after the loss of its majority.")
         .details("If most members are on the lost nodes, one of the others goes on alone.")
         .takes(Lost { lost: vec!["node1".into(), "node2".into()], stores: None })

@@ -1,0 +1,45 @@
+//! The notices about an upgrade that is under way.
+
+use std::collections::BTreeSet;
+
+use super::{Contact, Observed, ObservedStore};
+use crate::wire::{Problem, Severity, StoreInfo};
+
+impl Observed {
+    /// Nodes with an older build than the others.
+    pub(super) fn mixed(&self) -> Option<Problem> {
+        let newest = self.stores.values().map(|store| store.info.true_build()).max()?;
+        // A node that fell silent right after its upgrade has not written the new version down.
+        let is_behind = |store: &&ObservedStore| {
+            // A store reports its folder's version with its first heartbeat, and not when it registers.
+            let has_old_folder = store.info.folder < newest && store.info.capacity > 0 && !holds(store);
+            store.info.true_build() < newest || store.contact != Contact::Answers && has_old_folder
+        };
+        let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
+        let behind = self.names(&older);
+        (!older.is_empty()).then(|| Problem {
+            severity: Severity::Notice,
+            what: format!("the upgrade to a newer build waits for {behind}"),
+            since_ms: None,
+            under_way: "all requests are served, but the newer build's features are off".into(),
+            remedy: "start these nodes with the newer build, or `matrixkv ctl remove-store` those that are gone".into(),
+        })
+    }
+
+    /// Nodes that keep the cluster at its old version.
+    pub(super) fn held(&self) -> Option<Problem> {
+        let holding: BTreeSet<_> =
+            self.stores.values().filter(|store| holds(store)).map(|store| store.info.id).collect();
+        (!holding.is_empty()).then(|| Problem {
+            severity: Severity::Notice,
+            what: format!("the upgrade to a newer build is held open by {}", self.names(&holding)),
+            since_ms: None,
+            under_way: "all requests are served, but the newer build's features are off".into(),
+            remedy: "`matrixkv ctl upgrade --finish`, or roll the nodes back, see docs/upgrades.md".into(),
+        })
+    }
+}
+
+fn holds(store: &ObservedStore) -> bool {
+    store.info.labelled_version(StoreInfo::HOLDS).is_some()
+}

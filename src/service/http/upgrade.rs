@@ -1,0 +1,62 @@
+//! `GET /upgrade` shows the versions of all nodes, and `POST /upgrade` finishes an upgrade that is held open.
+
+use axum::{body::Body, http::StatusCode, response::Response};
+
+use super::{
+    answers::{json, plain_error},
+    authorized::Authorized,
+    parse::ApiError,
+    ranges::read,
+};
+use crate::{
+    api::upgrade::{Upgrade, UpgradeCommand, UpgradedNode},
+    client::Failure,
+    env::Env,
+    front::Front,
+    wire::StoreInfo,
+};
+
+pub(super) async fn show<E: Env>(Authorized(front): Authorized<E>) -> Response {
+    answer(versions(&front).await)
+}
+
+pub(super) async fn finish<E: Env>(Authorized(front): Authorized<E>, body: Body) -> Response {
+    let finished = async {
+        let UpgradeCommand::Finish {} = read(&front, body).await?;
+        let upgrade = versions(&front).await?;
+        // The end of the holds would make the upgrade final at the restart of that node, without anyone asking.
+        let older = upgrade.nodes.iter().filter(|node| node.build < upgrade.newest_version);
+        let older: Vec<_> = older.map(|node| node.name.as_str()).collect();
+        if !older.is_empty() {
+            let why = format!("an older build runs on {}: upgrade or remove these nodes first", older.join(", "));
+            return Err(ApiError::bad("", why));
+        }
+        if upgrade.cluster_version < upgrade.newest_version {
+            front.audit(&"finish the upgrade");
+            front.router.upgrade().finish();
+        }
+        Ok(upgrade)
+    };
+    answer(finished.await)
+}
+
+fn answer(upgrade: Result<Upgrade, ApiError>) -> Response {
+    upgrade.map_or_else(|error| plain_error(&error), |upgrade| json(StatusCode::OK, &upgrade))
+}
+
+async fn versions<E: Env>(front: &Front<E>) -> Result<Upgrade, ApiError> {
+    let status = front.router.status().await;
+    let Some(version) = front.router.known_version().filter(|_| status.fresh) else {
+        return Err(Failure::NotNow("Prophet does not answer; see `matrixkv ctl status`".into()).into());
+    };
+    let node = |store: &StoreInfo| UpgradedNode {
+        store_id: store.id.0,
+        name: store.name.clone(),
+        build: store.true_build().0,
+        folder: store.folder.0,
+        holds: store.labelled_version(StoreInfo::HOLDS).is_some(),
+    };
+    let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_gone()).map(node).collect();
+    let newest_version = nodes.iter().map(|node| node.build).fold(front.router.upgrade().build().0, u16::max);
+    Ok(Upgrade { cluster_version: version.0, newest_version, nodes, error: String::new() })
+}
