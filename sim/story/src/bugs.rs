@@ -162,6 +162,11 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::BackUpNoLifetimes | Bug::RestoreAsJson => {
             (&[Backup], &[Scenario("backups::a_restored_cluster_equals_its_backup")])
         }
+        Bug::OmitDeletions => (&[Backup], &[Scenario("backups::a_chain_of_increments_restores_exactly")]),
+        Bug::FoundOnSilence | Bug::WriteUnreplicated => {
+            (&[Administration], &[Scenario("prophet::peers_wait_for_each_other_and_for_replicas")])
+        }
+        Bug::IgnoreHold => (&[Versions], &[Scenario("upgrades::a_held_upgrade_waits_for_the_administrator")]),
         Bug::PanicOverScan => (&[Panic, Converged], &[Scenario("splits::stale_routes_everywhere")]),
         Bug::InstallSilently => (&[Converged], &[Story("a_long_installation_is_done_once")]),
         Bug::OutrunFlush => (&[Converged], &[Test("flushes.rs")]),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{keys::KeyCommand, user::UserCommand};
+use super::{backup::BackupArgs, keys::KeyCommand, restore::RestoreArgs, user::UserCommand};
 use crate::cli::values;
 
 /// The options of `ctl`.
@@ -287,7 +287,7 @@ pub enum CtlCommand {
         /// Seconds after which a key is given up.
         give_up: u64,
     },
-    /// [`Self::Save`] without `per_shard`, for programs that call [`super::ctl`].
+    /// [`Self::BackupWith`] without its later options, for programs that call [`super::ctl`].
     #[command(skip)]
     Backup {
         /// The folder.
@@ -295,33 +295,36 @@ pub enum CtlCommand {
         /// Megabytes a second at the most.
         rate: Option<u64>,
     },
-    /// Copy all keys with their lifetimes, the users and the settings into the folder DIR, all keys as of one moment.
-    /// If DIR has the beginning of a backup of this cluster, go on with it, or begin again if its moment is over
-    #[command(name = "backup")]
+    /// Likewise, with one more of them.
+    #[command(skip)]
     Save {
         /// The folder.
         dir: PathBuf,
-        /// Megabytes a second at the most
-        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+        /// Megabytes a second at the most.
         rate: Option<u64>,
-        /// Copy each shard as of a moment of its own. That can always go on, but may copy a part of a transaction
-        #[arg(long)]
+        /// Whether each shard has a moment of its own.
         per_shard: bool,
     },
-    /// Write the users, settings and keys of a backup in DIR into an empty cluster, through all given nodes
+    /// [`Self::RestoreWith`] for all keys of one folder, likewise.
+    #[command(skip)]
     Restore {
         /// The folder.
         dir: PathBuf,
-        /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
-        #[arg(long)]
+        /// Whether the cluster may have keys.
         overwrite: bool,
-        /// Requests at once
-        #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+        /// Requests at once.
         in_flight: u64,
-        /// Seconds after which a key is given up
-        #[arg(long, default_value_t = 60, value_parser = values::seconds)]
+        /// Seconds after which a key is given up.
         give_up: u64,
     },
+    /// Copy all keys with their lifetimes, the users and the settings into the folder DIR, all keys as of one moment.
+    /// If DIR has the beginning of a backup of this cluster, go on with it, or begin again if its moment is over
+    #[command(name = "backup")]
+    BackupWith(BackupArgs),
+    /// Write the users, settings and keys of a backup in DIR into an empty cluster, through all given nodes. With
+    /// --prefix, --start or --end, bring only those keys back into a cluster that is in use
+    #[command(name = "restore")]
+    RestoreWith(RestoreArgs),
     /// [`KeyCommand::Verify`] without a format, for programs that call [`super::ctl`].
     #[command(skip)]
     Verify {

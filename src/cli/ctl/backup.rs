@@ -1,24 +1,66 @@
-//! `ctl backup`: copies the cluster into a folder.
+//! `ctl backup`: copies the cluster into a folder, or checks such a folder.
 
-use std::path::Path;
+use std::path::{self, Path, PathBuf};
+
+use clap::Args;
+use indicatif::BinaryBytes;
 
 use super::{End, file};
 use crate::{
-    backup::{Copied, Moments, Pace, Progress, back_up},
+    backup::{Backup, Copied, Moments, Pace, Progress, back_up_since},
     cli::out::print_line,
     env::Env,
     http::export::BYTES_MAX,
+    text::{expand_home, printable},
 };
 
-/// Copies the cluster into `folder`, at most `rate` megabytes a second.
-pub(super) async fn backup<E: Env>(
-    env: &E,
-    nodes: &[String],
-    folder: &Path,
-    rate: Option<u64>,
-    per_shard: bool,
-) -> End {
-    let (bar, began) = (file::spinner("copying"), env.now());
+/// The options of `backup`.
+#[derive(Debug, Default, Args)]
+pub struct BackupArgs {
+    /// The folder.
+    pub(super) dir: PathBuf,
+    /// Megabytes a second at the most
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    pub(super) rate: Option<u64>,
+    /// Copy each shard as of a moment of its own. That can always go on, but may copy a part of a transaction
+    #[arg(long)]
+    pub(super) per_shard: bool,
+    /// Store only the changes since the backup in OLD, which may be an increment itself. If the folders of its chain
+    /// were renamed, repeat the option for each, the oldest first
+    #[arg(long, value_name = "OLD")]
+    pub(super) since: Vec<PathBuf>,
+    /// Only check the backup in DIR and all on which it builds, without a cluster; exit code 1 if one is damaged
+    #[arg(long, conflicts_with_all = ["rate", "per_shard"])]
+    pub(super) verify: bool,
+}
+
+/// The backup in the last of `folders`, with its chain. An increment remembers the whole path of its link.
+pub(super) fn open<'a, E: Env>(env: &E, folders: impl IntoIterator<Item = &'a PathBuf>) -> Result<Backup, String> {
+    let whole = |folder: &PathBuf| {
+        let folder = expand_home(folder);
+        // The name of the folder must be the last part, also for `.` and for a link such as `latest`.
+        folder.canonicalize().or_else(|_| path::absolute(&folder)).unwrap_or(folder)
+    };
+    Backup::open_chain(env.disk(), &folders.into_iter().map(whole).collect::<Vec<_>>())
+}
+
+pub(super) async fn backup<E: Env>(env: &E, nodes: &[String], args: BackupArgs) -> End {
+    let done = if args.verify { verify(env, &args) } else { copy(env, nodes, &args).await };
+    done.map_or_else(|why| file::failed(&why), |()| End::Done)
+}
+
+fn verify<E: Env>(env: &E, args: &BackupArgs) -> Result<(), String> {
+    let backup = open(env, args.since.iter().chain([&args.dir]))?;
+    backup.verify(env.disk())?;
+    backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
+    let folders: Vec<_> = backup.folders().into_iter().map(shown).collect();
+    print_line!("the backup is sound, and has {} keys in {}", backup.rows, folders.join(" + "));
+    Ok(())
+}
+
+async fn copy<E: Env>(env: &E, nodes: &[String], args: &BackupArgs) -> Result<(), String> {
+    let base = (!args.since.is_empty()).then(|| open(env, &args.since)).transpose()?;
+    let (bar, began, folder) = (file::spinner("copying"), env.now(), expand_home(&args.dir));
     let on_progress = |progress: Progress<'_>| match progress {
         Progress::File(backup) => {
             bar.set_message(format!("{} keys of {} shards are copied", backup.rows, backup.shards()));
@@ -26,20 +68,21 @@ pub(super) async fn backup<E: Env>(
         }
         Progress::Note(note) => bar.suspend(|| eprintln!("matrixkv: {note}")),
     };
-    let moments = if per_shard { Moments::PerShard } else { Moments::One };
-    let copied = back_up(env, nodes, folder, Pace { rate, page_bytes: BYTES_MAX }, moments, on_progress).await;
+    let moments = if args.per_shard { Moments::PerShard } else { Moments::One };
+    let pace = Pace { rate: args.rate, page_bytes: BYTES_MAX };
+    let copied = back_up_since(env, nodes, &folder, base.as_ref(), pace, moments, on_progress).await;
     bar.finish_and_clear();
-    match copied {
-        Ok(Copied { backup, bytes }) => {
-            backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
-            let (took, bytes) = (env.now().since(began), indicatif::BinaryBytes(bytes));
-            let (rows, shards) = (backup.rows, backup.shards());
-            print_line!("{rows} keys of {shards} shards are in {} ({bytes} in {took:.1?})", folder.display());
-            End::Done
-        }
-        Err(why) => {
-            eprintln!("matrixkv: {why}");
-            End::NotDone
-        }
-    }
+    let Copied { backup, bytes } = copied?;
+    backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
+    let (rows, shards, took) = (backup.rows, backup.shards(), env.now().since(began));
+    let increment = args.since.last().map_or_else(String::new, |base| {
+        format!(", as {} of changes since {}", BinaryBytes(backup.bytes), shown(base))
+    });
+    let bytes = BinaryBytes(bytes);
+    print_line!("{rows} keys of {shards} shards are in {} ({bytes} in {took:.1?}){increment}", folder.display());
+    Ok(())
+}
+
+fn shown(folder: &Path) -> String {
+    printable(&folder.display().to_string())
 }

@@ -1,4 +1,4 @@
-//! The progress of commands that work through files.
+//! The progress and the failures of commands that work through files.
 
 /// Each call of the result moves `bar` on by one.
 pub(super) fn counter(bar: &indicatif::ProgressBar) -> impl Fn() + Clone + Send + use<> {
@@ -17,4 +17,10 @@ pub(super) fn bar(length: usize, what: &'static str) -> indicatif::ProgressBar {
 /// Shows that a command of unknown length goes on, if the output is a terminal.
 pub(super) fn spinner(what: &'static str) -> indicatif::ProgressBar {
     indicatif::ProgressBar::new_spinner().with_message(what)
+}
+
+/// Prints why the command has failed. The reason may have the name of a folder from a file.
+pub(super) fn failed(why: &str) -> super::End {
+    eprintln!("matrixkv: {}", crate::text::printable(why));
+    super::End::NotDone
 }

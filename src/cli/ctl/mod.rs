@@ -37,16 +37,18 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use self::args::{ConfigCommand, CtlArgs, CtlCommand, Output, ProphetChange, Wait};
-use self::{
-    goal::{Asker, Goal, Store},
-    show::{Names, Shown},
-};
 pub use self::{
+    backup::BackupArgs,
     keys::{Bulk, Condition, KeyCommand},
+    restore::RestoreArgs,
     rows::RowsFile,
     scan::Scan,
     txn::TxnFile,
     watch::Watched,
+};
+use self::{
+    goal::{Asker, Goal, Store},
+    show::{Names, Shown},
 };
 use super::{
     out,
@@ -108,7 +110,8 @@ fn connect_and_run(args: CtlArgs) -> Result<End, String> {
     let given = given.map(|(_, node)| values::node(node, tls.is_some())).collect::<Result<Vec<_>, _>>()?;
     Ok(crate::cli::runtime().block_on(async move {
         let env = RealEnv::connected(None, tls);
-        let mut nodes = if given.is_empty() { vec![own_node(&env).await] } else { given };
+        let needs_node = !matches!(args.command, CtlCommand::BackupWith(BackupArgs { verify: true, .. }));
+        let mut nodes = if given.is_empty() && needs_node { vec![own_node(&env).await] } else { given };
         if let Some(token) = token {
             nodes.iter_mut().for_each(|node| node.insert_str(0, &format!("{token}@")));
         }
@@ -247,12 +250,17 @@ async fn run<E: Env>(env: &E, nodes: &[String], command: CtlCommand) -> End {
         CtlCommand::Load { file, in_flight, give_up } => {
             on_keys(KeyCommand::Load(Bulk { file: RowsFile::at(&file), in_flight, give_up })).await
         }
-        CtlCommand::Backup { dir, rate } => backup::backup(env, nodes, &expand_home(&dir), rate, false).await,
-        CtlCommand::Save { dir, rate, per_shard } => {
-            backup::backup(env, nodes, &expand_home(&dir), rate, per_shard).await
+        CtlCommand::BackupWith(args) => backup::backup(env, nodes, args).await,
+        CtlCommand::Backup { dir, rate } => {
+            backup::backup(env, nodes, BackupArgs { dir, rate, ..Default::default() }).await
         }
+        CtlCommand::Save { dir, rate, per_shard } => {
+            backup::backup(env, nodes, BackupArgs { dir, rate, per_shard, ..Default::default() }).await
+        }
+        CtlCommand::RestoreWith(args) => restore::restore(env, nodes, args).await,
         CtlCommand::Restore { dir, overwrite, in_flight, give_up } => {
-            restore::restore(env, nodes, &expand_home(&dir), overwrite, tries(in_flight, give_up)).await
+            let args = RestoreArgs { dirs: vec![dir], overwrite, in_flight, give_up, ..Default::default() };
+            restore::restore(env, nodes, args).await
         }
         CtlCommand::Verify { file, in_flight, give_up } => {
             on_keys(KeyCommand::Verify(keys::Verify {

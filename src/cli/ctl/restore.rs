@@ -1,30 +1,159 @@
-//! `ctl restore`: writes a backup into a cluster.
+//! `ctl restore`: writes a backup into a cluster, or some of its keys.
 
-use std::path::Path;
+use std::path::PathBuf;
 
-use super::{End, file, load, user::new_token};
+use clap::{ArgGroup, Args};
+use serde_json::json;
+
+use super::{End, backup::open, file, load, tries, usage, user::new_token};
 use crate::{
-    backup::{self, Backup, RestoreOptions, Restored, Tries},
+    backup::{self, Backup, Preview, RestoreOptions, Restored, Selection},
+    cli::{
+        out::{self, print_line},
+        values,
+    },
     env::Env,
+    types::KeyRange,
 };
 
-/// Writes the backup in `folder` through all nodes.
-pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], folder: &Path, overwrite: bool, tries: Tries) -> End {
+/// The options of `restore`.
+#[derive(Debug, Default, Args)]
+#[command(group = ArgGroup::new("selection").multiple(true))]
+pub struct RestoreArgs {
+    /// The folder. An increment finds the backups on which it builds; if they were renamed, name all, the oldest first
+    #[arg(required = true, value_name = "DIR")]
+    pub(super) dirs: Vec<PathBuf>,
+    /// Accept a cluster that has keys. The backup's values replace those of the same keys; other keys stay
+    #[arg(long)]
+    pub(super) overwrite: bool,
+    /// Only the keys that begin with PREFIX. Without --overwrite, only those of them that the cluster lacks
+    #[arg(long, group = "selection", conflicts_with_all = ["start", "end"])]
+    pub(super) prefix: Option<String>,
+    /// Likewise, the keys from START on
+    #[arg(long, group = "selection")]
+    pub(super) start: Option<String>,
+    /// Likewise, the keys before END
+    #[arg(long, group = "selection")]
+    pub(super) end: Option<String>,
+    /// Write the keys with NEW in place of PREFIX, or with NEW in front of the keys of a range
+    #[arg(long, value_name = "NEW", requires = "selection")]
+    pub(super) to_prefix: Option<String>,
+    /// Count the keys that are missing in the cluster or have another value there, and change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Requests at once
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
+    pub(super) in_flight: u64,
+    /// Seconds after which a key is given up
+    #[arg(long, default_value_t = 60, value_parser = values::seconds)]
+    pub(super) give_up: u64,
+}
+
+impl RestoreArgs {
+    /// The selected keys; `None` for a whole restore.
+    fn selection(&self) -> Result<Option<Selection>, &'static str> {
+        // A variable that is not set must not widen the selection, or put the keys into another place.
+        if [&self.prefix, &self.start, &self.end, &self.to_prefix].iter().any(|given| given.as_deref() == Some("")) {
+            return Err("--prefix, --start, --end and --to-prefix must not be empty");
+        }
+        let bytes = |key: &Option<String>| key.clone().unwrap_or_default().into_bytes();
+        let selection = match (&self.prefix, &self.start, &self.end) {
+            (Some(prefix), ..) => Selection::prefix(prefix.as_bytes()),
+            (None, None, None) => return Ok(None),
+            (None, Some(start), Some(end)) if end <= start => return Err("--start must come before --end"),
+            (None, start, end) => Selection::range(KeyRange { start: bytes(start), end: bytes(end) }),
+        };
+        Ok(Some(match &self.to_prefix {
+            Some(prefix) => selection.moved_to(prefix.as_bytes()),
+            None => selection,
+        }))
+    }
+}
+
+/// Writes the backup through all nodes.
+pub(super) async fn restore<E: Env>(env: &E, nodes: &[String], args: RestoreArgs) -> End {
+    let selection = match args.selection() {
+        Ok(selection) => selection,
+        Err(why) => return usage(why),
+    };
     let restored = async {
-        let backup = Backup::open(env.disk(), folder)?;
+        let backup = open(env, &args.dirs)?;
         backup.gaps().iter().for_each(|gap| eprintln!("matrixkv: {gap}"));
+        let keys = selection.as_ref().map_or(Ok(backup.rows), |selection| selection.count(env.disk(), &backup))?;
+        let restore = Restore { env, nodes, backup, keys, args };
+        match selection {
+            Some(_) if keys == 0 => {
+                eprintln!("matrixkv: none of the {} keys of the backup is selected", restore.backup.rows);
+                Ok(End::Missing)
+            }
+            selection if restore.args.dry_run => restore.preview(selection).await,
+            Some(selection) => restore.some(&selection).await,
+            None => restore.all().await,
+        }
+    };
+    restored.await.unwrap_or_else(|why: String| file::failed(&why))
+}
+
+struct Restore<'a, E> {
+    env: &'a E,
+    nodes: &'a [String],
+    backup: Backup,
+    /// The number of keys to restore.
+    keys: usize,
+    args: RestoreArgs,
+}
+
+impl<E: Env> Restore<'_, E> {
+    async fn all(&self) -> Result<End, String> {
+        let Restore { env, nodes, backup, keys, args } = self;
         let token = new_token().ok_or("the system gives no random numbers")?;
-        let (bar, began) = (file::bar(backup.rows, "restoring"), env.now());
-        let options = RestoreOptions { overwrite, tries, token };
-        let restored = backup::restore(env, nodes, &backup, options, file::counter(&bar)).await;
+        let (bar, began) = (file::bar(*keys, "restoring"), env.now());
+        let options = RestoreOptions { overwrite: args.overwrite, tries: tries(args.in_flight, args.give_up), token };
+        let restored = backup::restore(*env, nodes, backup, options, file::counter(&bar)).await;
         bar.finish_and_clear();
         let Restored { sums, notes, refused } = restored?;
         notes.iter().chain(&refused).for_each(|note| eprintln!("matrixkv: {note}"));
-        let end = load::report(&sums, backup.rows, env.now().since(began));
+        let end = load::report(&sums, *keys, env.now().since(began));
         Ok(if refused.is_empty() { end } else { End::NotDone })
-    };
-    restored.await.unwrap_or_else(|why: String| {
-        eprintln!("matrixkv: {why}");
-        End::NotDone
-    })
+    }
+
+    async fn some(&self, selection: &Selection) -> Result<End, String> {
+        let Restore { env, nodes, backup, keys, args } = self;
+        let (bar, began, tries) = (file::bar(*keys, "restoring"), env.now(), tries(args.in_flight, args.give_up));
+        let sums = selection.restore(*env, nodes, backup, args.overwrite, tries, file::counter(&bar)).await;
+        bar.finish_and_clear();
+        let sums = sums?;
+        if sums.kept > 0 {
+            print_line!(
+                "{} of {keys} keys are in the cluster, and stay as they are; --overwrite replaces them",
+                sums.kept
+            );
+        }
+        Ok(load::report(&sums, keys - sums.kept as usize, env.now().since(began)))
+    }
+
+    async fn preview(&self, selection: Option<Selection>) -> Result<End, String> {
+        let Restore { env, nodes, backup, keys, args } = self;
+        let (bar, tries) = (file::bar(*keys, "comparing"), tries(args.in_flight, args.give_up));
+        let is_whole = selection.is_none();
+        let preview = selection.unwrap_or_default().preview(*env, nodes, backup, tries, file::counter(&bar)).await;
+        bar.finish_and_clear();
+        let Preview { missing, different, equal } = preview?;
+        if out::is_json() {
+            out::print(json!({ "keys": keys, "missing": missing, "different": different, "equal": equal }));
+            return Ok(End::Done);
+        }
+        let effect = match args.overwrite {
+            true => {
+                format!("A restore would add {missing}, replace {different} values, and set all TTLs as in the backup")
+            }
+            false if is_whole => "A restore needs an empty cluster, or --overwrite".into(),
+            false => format!("A restore would add {missing}, and replace values only with --overwrite"),
+        };
+        print_line!(
+            "nothing was changed. Of {keys} keys, {missing} are missing in the cluster, {different} have another value, \
+             and {equal} the same. {effect}"
+        );
+        Ok(End::Done)
+    }
 }

@@ -15,7 +15,7 @@ use clap::{Args, ValueEnum};
 
 use super::csv::{self, Record};
 use crate::{
-    backup::{PairReader, Pairs},
+    backup::{INCREMENT, PairReader, Pairs},
     text::{self, MARK},
 };
 
@@ -168,6 +168,11 @@ impl<'a> Rows<'a> {
         self.row_line = self.line + 1;
         let RowsFile { format, separator, .. } = *self.options;
         let has_tab = if piece.ends_with('\n') { piece } else { line }.contains('\t');
+        if line.trim_end() == INCREMENT {
+            return Err(
+                "this file has only the changes of an incremental backup; `ctl restore` takes its folder".into()
+            );
+        }
         if PairReader::is_header(line) || format == Some(Format::Tsv) {
             return Ok(Layout::Tsv);
         }

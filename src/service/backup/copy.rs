@@ -9,8 +9,9 @@
 use std::{io, path::Path, time::Duration};
 
 use super::{
+    changes::{Changes, all_rows},
     nodes::{Nodes, parse},
-    parts::{self, Backup, Exported, Writer},
+    parts::{self, Backup, Exported, Link, Writer},
 };
 use crate::{
     api::{
@@ -82,8 +83,22 @@ pub async fn back_up<E: Env>(
     moments: Moments,
     on_progress: impl FnMut(Progress<'_>),
 ) -> Result<Copied, String> {
+    back_up_since(env, nodes, folder, None, pace, moments, on_progress).await
+}
+
+/// As [`back_up`]. With a `base` the folder gets only the changes since that backup.
+pub async fn back_up_since<E: Env>(
+    env: &E,
+    nodes: &[String],
+    folder: &Path,
+    base: Option<&Backup>,
+    pace: Pace,
+    moments: Moments,
+    on_progress: impl FnMut(Progress<'_>),
+) -> Result<Copied, String> {
+    let since = base.map(Backup::link).transpose()?;
     let _lock = parts::lock(env.disk(), folder)?;
-    let backup = Backup::begun(env.disk(), folder)?;
+    let mut backup = Backup::begun(env.disk(), folder)?;
     if backup.is_complete() {
         return Err(format!("{} has a complete backup already; name another folder", folder.display()));
     }
@@ -91,13 +106,23 @@ pub async fn back_up<E: Env>(
         let why = "an older build has begun this backup, and has not noted of which cluster; name another folder";
         return Err(format!("{}: {why}", folder.display()));
     }
+    let digest = |link: &Option<Link>| link.as_ref().map(|link| link.digest);
+    if backup.shards() > 0 && digest(&backup.since) != digest(&since) {
+        let kind = backup.since.map_or("a full backup".into(), |link| format!("an increment since {}", link.folder));
+        return Err(format!(
+            "{} has the beginning of {kind}; go on with that, or name another folder",
+            folder.display()
+        ));
+    }
+    backup.since = since;
     probe!(backup.shards() > 0, "a backup goes on where it has stopped");
     let source = match moments {
         Moments::One => backup.cut.clone().map_or(Source::NextCut, Source::Cut),
         Moments::PerShard => Source::Shards,
     };
     let nodes = Nodes::new(env, nodes, 0);
-    let mut copier = Copier { nodes, folder, pace, due: env.now(), bytes: 0, backup, source, cuts: 0, on_progress };
+    let (changes, due) = (base.map(|base| Changes::new(env.disk(), base)), env.now());
+    let mut copier = Copier { nodes, base, changes, pace, due, bytes: 0, backup, source, cuts: 0, on_progress };
     while !copier.backup.is_complete() {
         copier.copy_shard().await?;
         (copier.on_progress)(Progress::File(&copier.backup));
@@ -111,7 +136,9 @@ pub async fn back_up<E: Env>(
 
 struct Copier<'a, E: Env, P> {
     nodes: Nodes<E>,
-    folder: &'a Path,
+    /// The backup on which an increment builds, and the comparison with it.
+    base: Option<&'a Backup>,
+    changes: Option<Changes<'a, E::Disk>>,
     pace: Pace,
     /// The next page may be read then.
     due: Instant,
@@ -144,12 +171,14 @@ enum Trouble {
     Nodes(String),
     /// The nodes do not have the cut any more.
     CutIsOver(String),
-    /// No replica can read a value.
+    /// No replica can read a value, or the earlier backup cannot be read.
     Lost(String),
     /// The folder takes no more: another try would fail as well.
     Disk(io::Error),
     /// The node is of this cluster, and the files are of another one.
     Cluster(u64),
+    /// Likewise for the earlier backup, which is in this folder and of the second cluster.
+    ForeignBase(u64, String, u64),
 }
 
 impl From<RequestError> for Trouble {
@@ -169,7 +198,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             }
         };
         let last = if writer.end.is_empty() { Some(self.metadata().await?) } else { None };
-        let finished = writer.finish(self.nodes.env.disk(), self.folder, &mut self.backup, last);
+        let finished = writer.finish(self.nodes.env.disk(), &mut self.backup, last);
         finished.map_err(|error| self.words(Trouble::Disk(error)))
     }
 
@@ -205,7 +234,7 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
     }
 
     fn words(&self, trouble: Trouble) -> String {
-        let folder = self.folder.display();
+        let folder = self.backup.folder.display();
         let rest = match self.source {
             Source::Shards => "the same command continues the backup",
             Source::Cut(_) | Source::NextCut => "the same command tries again, and --per-shard goes on without a cut",
@@ -216,6 +245,12 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
             Trouble::Nodes(why) => format!("{why}. {keeps}"),
             Trouble::Lost(why) => format!("{why}. The complete files stay in {folder}"),
             Trouble::Disk(error) => format!("{error}. {keeps}"),
+            Trouble::ForeignBase(other, base, cluster) => format!(
+                "{base} is a backup of {}, and {} belongs to another cluster, {}; make a full backup of that one",
+                ClusterId(cluster),
+                self.nodes.host(),
+                ClusterId(other)
+            ),
             Trouble::Cluster(other) => format!(
                 "{folder} has the beginning of a backup of {}, and {} belongs to another cluster, {}; name another folder",
                 ClusterId(self.backup.cluster.unwrap_or_default()),
@@ -237,12 +272,20 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         if is_other_moment && self.backup.shards() > 0 {
             let note = "the moment of the files so far is over, so the backup begins again in a new cut";
             (self.on_progress)(Progress::Note(note));
-            self.backup.discard(disk, self.folder).map_err(Trouble::Disk)?;
+            self.backup.discard(disk).map_err(Trouble::Disk)?;
         }
-        let writer = Writer::new(disk, self.folder, &self.backup, cluster, self.source.cut(), &page.end);
+        let writer = Writer::new(disk, &self.backup, cluster, self.source.cut(), &page.end);
         let mut writer = writer.map_err(Trouble::Disk)?;
+        if let Some(changes) = &mut self.changes {
+            changes.begin_file(&from).map_err(Trouble::Lost)?;
+        }
         loop {
-            writer.add(&page).map_err(Trouble::Disk)?;
+            let lines = match &mut self.changes {
+                Some(changes) => changes.of_page(&page).map_err(Trouble::Lost)?,
+                None => all_rows(&page),
+            };
+            let keys = page.rows.bytes().filter(|byte| *byte == b'\n').count();
+            writer.add(&lines, keys, page.ttls.is_some()).map_err(Trouble::Disk)?;
             let Some(Next { from, view }) = page.next else { return Ok(writer) };
             page = self.page(&from, Some(&view)).await?;
         }
@@ -281,6 +324,11 @@ impl<E: Env, P: FnMut(Progress<'_>)> Copier<'_, E, P> {
         };
         if ClusterId(cluster).is_none() {
             return Err(Trouble::Nodes(format!("{} does not know its cluster yet", self.nodes.host())));
+        }
+        if let Some(Backup { cluster: Some(of_base), folder, .. }) = self.base
+            && *of_base != cluster
+        {
+            return Err(Trouble::ForeignBase(cluster, folder.display().to_string(), *of_base));
         }
         if *self.backup.cluster.get_or_insert(cluster) == cluster {
             Ok(cluster)

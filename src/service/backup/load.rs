@@ -36,6 +36,8 @@ pub struct Tries {
 pub struct Sums {
     /// Keys that are written.
     pub done: u64,
+    /// Keys that were there already, where only missing ones are written.
+    pub kept: u64,
     /// Tries that did not happen, and were repeated.
     pub tried_again: u64,
     /// Writes with an unknown outcome, which were repeated.
@@ -51,6 +53,19 @@ pub async fn load<E: Env>(
     env: &E,
     nodes: &[String],
     pairs: Pairs,
+    tries: Tries,
+    sums: Sums,
+    on_key: impl Fn() + Clone + Send + 'static,
+) -> Sums {
+    load_unless_present(env, nodes, pairs, false, tries, sums, on_key).await
+}
+
+/// As [`load`]. If it `keeps_present` keys, it writes only those that are missing.
+pub(super) async fn load_unless_present<E: Env>(
+    env: &E,
+    nodes: &[String],
+    pairs: Pairs,
+    keeps_present: bool,
     Tries { in_flight, give_up }: Tries,
     sums: Sums,
     on_key: impl Fn() + Clone + Send + 'static,
@@ -61,6 +76,7 @@ pub async fn load<E: Env>(
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
     for worker in 0..workers {
         let mut nodes = Nodes::new(env, nodes, worker);
+        nodes.condition = keeps_present.then_some(("if-none-match", "*"));
         let (work, sums, on_key, done) = (work.clone(), sums.clone(), on_key.clone(), done.clone());
         env.spawn("load", async move {
             loop {
@@ -86,7 +102,7 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
     let ttl = |separator| duration.as_ref().map_or_else(String::new, |duration| format!("{separator}ttl={duration}"));
     let path = format!("{}{}", kv::path(key), ttl('?'));
     let in_body = || (format!("/import?key-bytes={}{}", key.len(), ttl('&')), [key, &entry.value].concat());
-    let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
+    let (mut backoff, mut may_be_written) = (Backoff::new(PAUSE, PAUSE_MAX), false);
     loop {
         nodes.rotate();
         if planted(Bug::RestoreAsJson) {
@@ -102,6 +118,12 @@ async fn write<E: Env>(nodes: &mut Nodes<E>, key: &[u8], entry: &Entry, give_up:
             }
         }
         let answer = nodes.ask_with_key(("PUT", &path, &entry.value), in_body).await;
+        let answer = match answer {
+            // The key that is present is most likely that of the earlier try.
+            Ok(answer @ Answer { status: 412, .. }) if may_be_written => Ok(Answer { status: 200, ..answer }),
+            answer => answer,
+        };
+        may_be_written |= matches!(answer, Ok(Answer { status: 504, .. }) | Err(RequestError::Lost(_)));
         let is_late = nodes.env.now() >= deadline;
         if sums.lock().expect("no holder panics").count(key, answer, is_late) {
             return;
@@ -115,6 +137,7 @@ impl Sums {
     fn count(&mut self, key: &[u8], answer: Result<Answer, RequestError>, is_late: bool) -> bool {
         let (counter, is_last) = match &answer {
             Ok(Answer { status: 200, .. }) => (Some(&mut self.done), true),
+            Ok(Answer { status: 412, .. }) => (Some(&mut self.kept), true),
             // With 408 a long value has not arrived in time, beside the others.
             Ok(Answer { status: 408 | 503, .. }) | Err(RequestError::NotSent(_)) => {
                 (Some(&mut self.tried_again), false)

@@ -3,11 +3,14 @@
 //!
 //! Invariants:
 //! - all files of a backup are of one cluster;
+//! - an increment with its chain gives the same keys, values and TTLs as a full backup of its moment;
 //! - the files are of one moment, or the backup reports that they are not;
 //! - a backup that lacks a part of its cluster reports that, when it is made and when it is restored;
 //! - a restore writes no key of a protected cluster into a new one that has no users, and it removes or changes no user
 //!   that a cluster has.
 
+mod chain;
+mod changes;
 mod copy;
 mod load;
 mod metadata;
@@ -15,10 +18,12 @@ mod nodes;
 mod pairs;
 mod parts;
 mod restore;
+mod rows;
+mod undo;
 
-pub use copy::{Copied, Moments, Pace, Progress, back_up};
+pub use copy::{Copied, Moments, Pace, Progress, back_up, back_up_since};
 pub use load::{Sums, Tries, load};
-pub use pairs::{END_OF_ESCAPES, KEY_BYTES_MAX, PairReader};
-pub use pairs::{Entry, Pairs, parse_pairs};
-pub use parts::Backup;
+pub use pairs::{END_OF_ESCAPES, Entry, KEY_BYTES_MAX, PairReader, Pairs};
+pub use parts::{Backup, INCREMENT};
 pub use restore::{RestoreOptions, Restored, restore};
+pub use undo::{Preview, Selection};

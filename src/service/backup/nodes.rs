@@ -23,6 +23,8 @@ pub(super) struct Nodes<E: Env> {
     /// The number of the node that is asked.
     turn: usize,
     has_answered: bool,
+    /// A header of each request.
+    pub condition: Option<(&'static str, &'static str)>,
 }
 
 impl<E: Env> Nodes<E> {
@@ -30,7 +32,14 @@ impl<E: Env> Nodes<E> {
     pub fn new(env: &E, addresses: &[String], first: usize) -> Self {
         let connections = addresses.iter().map(|_| None).collect();
         let turn = first % addresses.len();
-        Nodes { env: env.clone(), addresses: addresses.to_vec(), connections, turn, has_answered: false }
+        Nodes {
+            env: env.clone(),
+            addresses: addresses.to_vec(),
+            connections,
+            turn,
+            has_answered: false,
+            condition: None,
+        }
     }
 
     /// The same nodes for the user with this token, or for a client without one.
@@ -52,8 +61,9 @@ impl<E: Env> Nodes<E> {
 
     /// Asks once.
     pub async fn ask(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Answer, RequestError> {
+        let header = self.condition;
         let (node, connection) = (&self.addresses[self.turn], &mut self.connections[self.turn]);
-        let answer = ask_one(&self.env, connection, node, method, path, None, body).await;
+        let answer = ask_one(&self.env, connection, node, method, path, header, body).await;
         self.has_answered |= answer.is_ok();
         answer
     }

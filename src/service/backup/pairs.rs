@@ -1,9 +1,9 @@
 //! Text with keys and values: one pair in a line, with a TAB between them. The files of a backup and of `inspect
 //! --rows` have escapes and comments too.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
-use crate::{http::rows, text::MARK};
+use crate::http::rows;
 
 /// Bytes of a key at the most, as nodes have it by default.
 pub const KEY_BYTES_MAX: usize = 4096;
@@ -26,16 +26,6 @@ pub struct Entry {
 /// Keys with their content.
 pub type Pairs = BTreeMap<Vec<u8>, Entry>;
 
-/// The pairs in the `text` of `file`. If a key comes twice, its last value counts. An error names the line.
-pub fn parse_pairs(text: &str, file: &Path) -> Result<Pairs, String> {
-    let mut reader = PairReader::default();
-    for (number, line) in text.strip_prefix(MARK).unwrap_or(text).lines().enumerate() {
-        let read = reader.row(line).and_then(|row| row.map_or(Ok(()), |(key, value)| reader.insert(key, value)));
-        read.map_err(|why| format!("{}:{}: {why}", file.display(), number + 1))?;
-    }
-    Ok(reader.pairs)
-}
-
 /// Collects pairs line by line.
 #[derive(Default)]
 pub struct PairReader {
@@ -48,6 +38,11 @@ pub struct PairReader {
 }
 
 impl PairReader {
+    /// A reader for lines that have escapes from the first one on.
+    pub(super) fn escaped() -> PairReader {
+        PairReader { is_escaped: true, ..PairReader::default() }
+    }
+
     /// Whether this line, as the first one of a file, says that the rows have escapes.
     pub fn is_header(line: &str) -> bool {
         line.starts_with(rows::FIRST_LINE)
@@ -71,13 +66,19 @@ impl PairReader {
 
     /// Adds a row, in place of an earlier one with its key.
     pub fn insert(&mut self, key: &str, value: &str) -> Result<(), String> {
+        let (key, entry) = self.entry(key, value)?;
+        self.pairs.insert(key, entry);
+        Ok(())
+    }
+
+    /// The key and the content of a row.
+    pub(super) fn entry(&mut self, key: &str, value: &str) -> Result<(Vec<u8>, Entry), String> {
         let plain = |text: &str| if self.is_escaped { rows::unescape(text) } else { Some(text.into()) };
         let (key, value) = plain(key).zip(plain(value)).ok_or("an unknown escape")?;
         // The rows of a cluster may have longer keys than nodes take by default.
         if key.is_empty() || key.len() > KEY_BYTES_MAX && !self.is_escaped {
             return Err(format!("a key of {} bytes; 1 to {KEY_BYTES_MAX} are valid", key.len()));
         }
-        self.pairs.insert(key, Entry { value, millis: self.millis.take() });
-        Ok(())
+        Ok((key, Entry { value, millis: self.millis.take() }))
     }
 }

@@ -4,18 +4,22 @@
 //!
 //! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
 //! always the beginning of a backup, and all of it if the last one ends at the end of all keys.
+//!
+//! The files of an increment have [changes](super::changes) to an earlier backup, and name it by a digest of its files.
+//! They have another extension and one more line in front, so an older build finds no backup there, and loads no file.
 
 use std::{
     io,
     path::{Path, PathBuf},
 };
 
-use super::pairs::TTL;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::{
-    api::export::{Metadata, Page},
+    api::export::Metadata,
     env::{Disk, File, Lock},
     http::rows::FIRST_LINE,
-    planted::{Bug, planted},
 };
 
 /// The last line begins with this.
@@ -31,18 +35,46 @@ const UNTIMED: &str = "# without lifetimes";
 /// The cluster has users, but did not export them.
 const PROTECTED: &str = "# protected";
 
+/// The first line of each file of an increment.
+pub const INCREMENT: &str = "# matrixkv increment";
+/// A [`Link`] follows, as JSON.
+const SINCE: &str = "# since ";
+/// The number of keys in the range of an increment's file follows, with those that have not changed.
+const KEYS: &str = "# keys ";
+
 const EXTENSION: &str = ".rows";
+const EXTENSION_OF_INCREMENT: &str = ".changes";
 const LOCK: &str = "lock";
 const UNFINISHED: &str = "unfinished";
+
+/// The backup on which an increment builds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Link {
+    /// See [`Backup::digest`].
+    pub digest: u64,
+    /// Its folder when the increment was made.
+    pub folder: String,
+}
 
 /// The complete files of a folder.
 #[derive(Default)]
 pub struct Backup {
+    pub(super) folder: PathBuf,
     pub(super) files: Vec<PathBuf>,
+    /// The escaped first key of each file.
+    pub(super) starts: Vec<String>,
+    /// A hash of the files that were read. An increment's files have the digest of its link, so it covers the chain.
+    pub(super) digest: u64,
+    /// The link of an increment.
+    pub(super) since: Option<Link>,
+    /// The backups on which an increment builds, the full one first, once they are found.
+    pub(super) earlier: Vec<Backup>,
     /// The escaped end of their keys, where the next file begins; empty at the end of all keys.
     pub(super) end: String,
-    /// The number of keys.
+    /// The number of keys; in an increment also those that have not changed.
     pub rows: usize,
+    /// The bytes of its own files.
+    pub bytes: u64,
     pub(super) cluster: Option<u64>,
     /// The cut, if all files are of one.
     pub(super) cut: Option<String>,
@@ -54,7 +86,7 @@ pub struct Backup {
 
 /// Creates the folder if it is missing, and locks it. Two backups at once would write into one file.
 pub(super) fn lock(disk: &impl Disk, folder: &Path) -> Result<Box<dyn Lock>, String> {
-    let is_own = |name: &str| name.ends_with(EXTENSION) || [LOCK, UNFINISHED].contains(&name);
+    let is_own = |name: &str| extension_of(name).is_some() || [LOCK, UNFINISHED].contains(&name);
     let locked = disk.create_private_dir(folder, is_own).and_then(|()| disk.lock(&folder.join(LOCK)));
     locked.map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => format!("another backup into {} is under way", folder.display()),
@@ -62,47 +94,63 @@ pub(super) fn lock(disk: &impl Disk, folder: &Path) -> Result<Box<dyn Lock>, Str
     })
 }
 
+/// The extension of a backup's file; `None` for another file.
+fn extension_of(name: &str) -> Option<&'static str> {
+    let fits = |extension: &&str| name.strip_suffix(extension).is_some_and(|stem| stem.parse::<u64>().is_ok());
+    [EXTENSION, EXTENSION_OF_INCREMENT].into_iter().find(fits)
+}
+
 /// The text of a file.
 pub(super) fn read(disk: &impl Disk, path: &Path) -> Result<String, String> {
     String::from_utf8(disk.read(path).map_err(|error| error.to_string())?).map_err(|_| damaged(path))
 }
 
-fn damaged(path: &Path) -> String {
+pub(super) fn damaged(path: &Path) -> String {
     format!("{} is damaged, or does not follow the file before it; remove it and all after it", path.display())
 }
 
 impl Backup {
-    /// The complete backup in `folder`. An error names a damaged file.
-    pub fn open(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
+    /// The complete files in `folder`, without the backups on which they may build. An error names a damaged file.
+    pub(super) fn open_alone(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
         let backup = Backup::begun(disk, folder)?;
+        let since = backup.since.as_ref().map_or_else(String::new, |link| format!(" --since {}", link.folder));
         let why = match backup.files.len() {
             _ if backup.is_complete() => return Ok(backup),
             0 => format!("{} has no backup", folder.display()),
-            _ => format!("the backup in {0} is not complete: `ctl backup {0}` completes it", folder.display()),
+            _ => format!("the backup in {0} is not complete: `ctl backup {0}{since}` completes it", folder.display()),
         };
         Err(why)
     }
 
     /// The part of a backup that `folder` has.
     pub(super) fn begun(disk: &impl Disk, folder: &Path) -> Result<Backup, String> {
-        let mut backup = Backup::default();
-        let is_part = |name: &&String| name.strip_suffix(EXTENSION).is_some_and(|stem| stem.parse::<u64>().is_ok());
-        for name in disk.list(folder).map_err(|error| error.to_string())?.iter().filter(is_part) {
-            let path = folder.join(name);
-            let is_next = path == backup.next_path(folder) && !backup.is_complete();
-            if !is_next && !backup.is_complete() && path > backup.next_path(folder) {
-                let (missing, next) = (backup.next_path(folder), path.display());
-                return Err(format!(
-                    "{} is missing; put it back, or remove {next} and all after it",
-                    missing.display()
-                ));
+        let mut backup = Backup { folder: folder.into(), ..Backup::default() };
+        let names = disk.list(folder).map_err(|error| error.to_string())?;
+        let parts: Vec<_> = names.iter().filter_map(|name| Some((name, extension_of(name)?))).collect();
+        if parts.iter().any(|(_, extension)| *extension != parts[0].1) {
+            return Err(format!(
+                "{} has files of a full backup and of an increment; keep them apart",
+                folder.display()
+            ));
+        }
+        for (name, extension) in parts {
+            let (path, expected) = (folder.join(name), backup.next_path(extension));
+            if path > expected && !backup.is_complete() {
+                let (missing, next) = (expected.display(), path.display());
+                return Err(format!("{missing} is missing; put it back, or remove {next} and all after it"));
             }
-            if !is_next || backup.add(&read(disk, &path)?).is_none() {
+            let is_next = path == expected && !backup.is_complete();
+            if !is_next || backup.add(&read(disk, &path)?).is_none() || backup.extension() != extension {
                 return Err(damaged(&path));
             }
             backup.files.push(path);
         }
         Ok(backup)
+    }
+
+    /// The folders of the chain that ends in this backup, the full backup first.
+    pub fn folders(&self) -> Vec<&Path> {
+        self.earlier.iter().chain([self]).map(|backup| backup.folder.as_path()).collect()
     }
 
     /// The number of files.
@@ -141,12 +189,13 @@ impl Backup {
     }
 
     /// Removes the files, the last one first: after a crash the others are still the beginning of a backup.
-    pub(super) fn discard(&mut self, disk: &impl Disk, folder: &Path) -> io::Result<()> {
+    pub(super) fn discard(&mut self, disk: &impl Disk) -> io::Result<()> {
         for path in self.files.iter().rev() {
             disk.remove(path)?;
-            disk.sync_dir(folder)?;
+            disk.sync_dir(&self.folder)?;
         }
-        *self = Backup { cluster: self.cluster, ..Backup::default() };
+        let (folder, since) = (self.folder.clone(), self.since.clone());
+        *self = Backup { cluster: self.cluster, folder, since, ..Backup::default() };
         Ok(())
     }
 
@@ -155,15 +204,21 @@ impl Backup {
         self.cut = cut.filter(|_| self.files.is_empty() || self.cut.as_deref() == cut).map(String::from);
     }
 
-    fn next_path(&self, folder: &Path) -> PathBuf {
-        folder.join(format!("{:06}{EXTENSION}", self.files.len() + 1))
+    fn extension(&self) -> &'static str {
+        if self.since.is_some() { EXTENSION_OF_INCREMENT } else { EXTENSION }
+    }
+
+    fn next_path(&self, extension: &str) -> PathBuf {
+        self.folder.join(format!("{:06}{extension}", self.files.len() + 1))
     }
 
     /// Takes the text of the next file; `None` unless it is sound and follows the others.
     fn add(&mut self, text: &str) -> Option<()> {
         let (before, last) = text.split_at(text.trim_end().rfind('\n')? + 1);
         let (rows, sum) = last.trim_end().strip_prefix(LAST_LINE)?.trim_start().split_once(' ')?;
-        let (end, lines) = before.strip_prefix(&format!("{FIRST_LINE}\t{}\t", self.end))?.split_once('\n')?;
+        let of_increment = before.strip_prefix(INCREMENT).and_then(|rest| rest.strip_prefix('\n'));
+        let (end, lines) =
+            of_increment.unwrap_or(before).strip_prefix(&format!("{FIRST_LINE}\t{}\t", self.end))?.split_once('\n')?;
         let (comments, pairs): (Vec<_>, Vec<_>) = lines.lines().partition(|line| line.starts_with('#'));
         let after = |start: &str| comments.iter().find_map(|line| line.strip_prefix(start));
         let cluster = after(CLUSTER).and_then(|id| id.parse().ok());
@@ -172,10 +227,17 @@ impl Backup {
         self.lacks_users = after(PROTECTED).is_some();
         self.lacks_lifetimes |= cluster.is_none() || after(UNTIMED).is_some();
         self.add_cut(after(CUT));
-        self.rows += pairs.len();
-        self.end = end.to_owned();
+        self.rows += after(KEYS).map_or(Ok(pairs.len()), str::parse).ok()?;
+        self.starts.push(std::mem::replace(&mut self.end, end.to_owned()));
+        self.bytes += text.len() as u64;
+        // A copy of the file may have lost its last line end, and is sound all the same.
+        self.digest = xxh3_64_with_seed(before.as_bytes(), self.digest);
+        let since: Option<Link> = after(SINCE).map(serde_json::from_str).transpose().ok()?;
+        let digest = |link: &Option<Link>| link.as_ref().map(|link| link.digest);
+        let is_same_link = digest(&self.since) == digest(&since) || self.files.is_empty();
+        self.since = since;
         let is_same_cluster = std::mem::replace(&mut self.cluster, cluster) == cluster || self.files.is_empty();
-        (is_sound && is_same_cluster).then_some(())
+        (is_sound && is_same_cluster && is_same_link && of_increment.is_some() == self.since.is_some()).then_some(())
     }
 }
 
@@ -193,7 +255,9 @@ pub(super) struct Writer<F: File> {
     file: F,
     length: u64,
     sum: crc32fast::Hasher,
+    /// The rows in the file, and the keys in its range.
     rows: usize,
+    keys: usize,
     lacks_lifetimes: bool,
     cluster: u64,
     cut: Option<String>,
@@ -205,25 +269,29 @@ impl<F: File> Writer<F> {
     /// Begins the next file of `backup`, for the keys of `cluster` up to `end`.
     pub fn new(
         disk: &impl Disk<File = F>,
-        folder: &Path,
         backup: &Backup,
         cluster: u64,
         cut: Option<&str>,
         end: &str,
     ) -> io::Result<Self> {
-        let file = disk.create(&folder.join(UNFINISHED))?;
+        let file = disk.create(&backup.folder.join(UNFINISHED))?;
         let sum = crc32fast::Hasher::new();
         let mut writer = Writer {
             file,
             length: 0,
             sum,
             rows: 0,
+            keys: 0,
             lacks_lifetimes: false,
             cluster,
             cut: cut.map(String::from),
             end: end.into(),
         };
-        writer.write(&format!("{FIRST_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
+        let kind = if backup.since.is_some() { format!("{INCREMENT}\n") } else { String::new() };
+        writer.write(&format!("{kind}{FIRST_LINE}\t{}\t{end}\n{CLUSTER}{cluster}\n", backup.end))?;
+        if let Some(link) = &backup.since {
+            writer.write(&format!("{SINCE}{}\n", serde_json::to_string(link)?))?;
+        }
         if let Some(cut) = cut {
             writer.write(&format!("{CUT}{cut}\n"))?;
         }
@@ -237,33 +305,21 @@ impl<F: File> Writer<F> {
         Ok(())
     }
 
-    /// Adds the rows of a page.
-    pub fn add(&mut self, page: &Page) -> io::Result<()> {
-        self.lacks_lifetimes |= page.ttls.is_none();
-        let ttls = page.ttls.as_ref();
-        let ttls = if planted(Bug::BackUpNoLifetimes) { None } else { ttls };
-        let mut ttls = ttls.into_iter().flatten().peekable();
-        let mut text = String::with_capacity(page.rows.len());
-        for (place, line) in page.rows.split_inclusive('\n').enumerate() {
-            text.extend(ttls.next_if(|(row, _)| *row == place).map(|(_, millis)| format!("{TTL}{millis}ms\n")));
-            text.push_str(line);
-            self.rows += 1;
-        }
-        self.write(&text)
+    /// Adds the lines for a page with so many `keys`.
+    pub fn add(&mut self, lines: &str, keys: usize, has_lifetimes: bool) -> io::Result<()> {
+        self.lacks_lifetimes |= !has_lifetimes;
+        self.rows += lines.lines().filter(|line| !line.starts_with('#')).count();
+        self.keys += keys;
+        self.write(lines)
     }
 
     /// Makes the file durable under its name, and adds it to `backup`. The last file gets the users and settings.
-    pub fn finish(
-        mut self,
-        disk: &impl Disk,
-        folder: &Path,
-        backup: &mut Backup,
-        last: Option<Exported>,
-    ) -> io::Result<()> {
+    pub fn finish(mut self, disk: &impl Disk, backup: &mut Backup, last: Option<Exported>) -> io::Result<()> {
         backup.lacks_users = matches!(last, Some(Exported::Nothing { has_users: true }));
         backup.metadata = if let Some(Exported::Metadata(metadata)) = last { Some(metadata) } else { None };
         let json = backup.metadata.as_ref().map(serde_json::to_string).transpose()?;
         let comments = [
+            backup.since.is_some().then(|| format!("{KEYS}{}\n", self.keys)),
             self.lacks_lifetimes.then(|| format!("{UNTIMED}\n")),
             backup.lacks_users.then(|| format!("{PROTECTED}\n")),
             json.map(|json| format!("{METADATA}{json}\n")),
@@ -271,15 +327,16 @@ impl<F: File> Writer<F> {
         self.write(&comments.into_iter().flatten().collect::<String>())?;
         self.write(&format!("{LAST_LINE} {} {:08x}\n", self.rows, self.sum.clone().finalize()))?;
         self.file.sync()?;
-        let path = backup.next_path(folder);
-        disk.rename(&folder.join(UNFINISHED), &path)?;
-        disk.sync_dir(folder)?;
+        let path = backup.next_path(backup.extension());
+        disk.rename(&backup.folder.join(UNFINISHED), &path)?;
+        disk.sync_dir(&backup.folder)?;
         backup.add_cut(self.cut.as_deref());
         backup.files.push(path);
-        backup.rows += self.rows;
+        backup.rows += self.keys;
+        backup.bytes += self.length;
         backup.lacks_lifetimes |= self.lacks_lifetimes;
         backup.cluster = Some(self.cluster);
-        backup.end = self.end;
+        backup.starts.push(std::mem::replace(&mut backup.end, self.end));
         Ok(())
     }
 }
@@ -295,19 +352,18 @@ mod tests {
     #[tokio::test]
     async fn a_damaged_file_is_reported() {
         let folder = std::env::temp_dir().join(format!("matrixkv-parts-{}", std::process::id()));
-        let (env, mut backup) = (RealEnv::new(), Backup::default());
+        let (env, mut backup) = (RealEnv::new(), Backup { folder: folder.clone(), ..Backup::default() });
         let (disk, _lock) = (env.disk(), lock(env.disk(), &folder).unwrap());
-        let page = r#"{"rows":"h\t1\ni\t# end\n","end":"","ttls":[[1,70]],"error":""}"#;
         for (number, end) in ["g\\n", ""].into_iter().enumerate() {
-            let mut writer = Writer::new(disk, &folder, &backup, 7, Some("1.2"), end).unwrap();
-            writer.add(&serde_json::from_str(page).unwrap()).unwrap();
+            let mut writer = Writer::new(disk, &backup, 7, Some("1.2"), end).unwrap();
+            writer.add("h\t1\n# ttl 70ms\ni\t# end\n", 2, true).unwrap();
             assert_eq!(Backup::begun(disk, &folder).unwrap().shards(), number, "it is not complete yet");
             let last = end.is_empty().then_some(Exported::Nothing { has_users: true });
-            writer.finish(disk, &folder, &mut backup, last).unwrap();
+            writer.finish(disk, &mut backup, last).unwrap();
         }
-        let found = Backup::open(disk, &folder).unwrap();
+        let found = Backup::open_alone(disk, &folder).unwrap();
         assert_eq!((found.rows, found.cluster, found.lacks_users, found.gaps().len()), (4, Some(7), true, 1));
-        let is_refused = |name: &str| Backup::open(disk, &folder).is_err_and(|why| why.contains(name));
+        let is_refused = |name: &str| Backup::open_alone(disk, &folder).is_err_and(|why| why.contains(name));
         let sound = fs::read(&found.files[1]).unwrap();
         for place in 0..sound.len() - 1 {
             let mut damaged = sound.clone();
@@ -315,8 +371,13 @@ mod tests {
             fs::write(&found.files[1], damaged).unwrap();
             assert!(is_refused("000002.rows"), "a change of byte {place}");
         }
-        let mut first = Backup { files: found.files[..1].to_vec(), end: "g\\n".into(), ..Backup::default() };
-        Writer::new(disk, &folder, &first, 8, None, "").unwrap().finish(disk, &folder, &mut first, None).unwrap();
+        let mut first = Backup {
+            files: found.files[..1].to_vec(),
+            end: "g\\n".into(),
+            folder: folder.clone(),
+            ..Backup::default()
+        };
+        Writer::new(disk, &first, 8, None, "").unwrap().finish(disk, &mut first, None).unwrap();
         assert!(is_refused("000002.rows"), "it is of another cluster");
         fs::remove_file(&found.files[0]).unwrap();
         assert!(is_refused("000002.rows"), "the file before it is missing");

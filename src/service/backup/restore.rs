@@ -8,8 +8,8 @@ use super::{
     load::{Sums, Tries, load},
     metadata::Administrator,
     nodes::Nodes,
-    pairs::parse_pairs,
-    parts::{self, Backup},
+    parts::Backup,
+    rows::Rows,
 };
 use crate::{
     api::{cluster::Prophet, keys::Scanned, users::Users},
@@ -49,7 +49,7 @@ pub async fn restore<E: Env>(
     let has_keys = !admin.get::<Scanned>("/scan?limit=1").await?.rows.is_empty();
     if has_keys && !overwrite {
         let why = "the cluster has keys, perhaps of a restore that ended early. With --overwrite the backup's values \
-                   replace those of the same keys";
+                   replace those of the same keys, and --prefix brings back only some keys";
         return Err(why.into());
     }
     let Prophet { cluster_id, .. } = admin.get("/prophet").await?;
@@ -94,7 +94,7 @@ pub async fn restore<E: Env>(
     Ok(Restored { sums: sums?, notes: admin.notes, refused: admin.refused })
 }
 
-/// A key that is refused for good costs no other key. If the cluster does not serve, the later files are not tried.
+/// A key that is refused for good costs no other key. If the cluster does not serve, the later batches are not tried.
 async fn write_keys<E: Env>(
     env: &E,
     nodes: &[String],
@@ -102,12 +102,13 @@ async fn write_keys<E: Env>(
     tries: Tries,
     on_key: impl Fn() + Clone + Send + 'static,
 ) -> Result<Sums, String> {
-    let mut sums = Sums::default();
-    for path in &backup.files {
-        if !sums.has_given_up {
-            let pairs = parse_pairs(&parts::read(env.disk(), path)?, path)?;
-            sums = load(env, nodes, pairs, tries, sums, on_key.clone()).await;
+    let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &[]));
+    while !sums.has_given_up {
+        let pairs = rows.batch(&[])?;
+        if pairs.is_empty() {
+            break;
         }
+        sums = load(env, nodes, pairs, tries, sums, on_key.clone()).await;
     }
     Ok(sums)
 }

@@ -1,0 +1,149 @@
+//! Brings some keys of a backup back into a cluster that is in use, or counts what that would change. It removes no
+//! key, touches none outside its selection, and leaves users and settings alone.
+
+use std::{sync::Mutex, time::Duration};
+
+use futures_util::future::try_join_all;
+
+use super::{
+    load::{Sums, Tries, load_unless_present},
+    nodes::Nodes,
+    pairs::Pairs,
+    parts::Backup,
+    rows::Rows,
+};
+use crate::{
+    api::{cluster::Prophet, users::Users},
+    client::http::reason,
+    env::{Disk, Env},
+    http::kv,
+    types::{KeyRange, brief},
+};
+
+/// The keys of a backup that are restored, and their new names.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    range: KeyRange,
+    /// The bytes of the prefix that all these keys have.
+    prefix_bytes: usize,
+    new_prefix: Option<Vec<u8>>,
+}
+
+/// The changes that a restore would make.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Preview {
+    /// Keys that the cluster lacks.
+    pub missing: u64,
+    /// Keys that have another value there.
+    pub different: u64,
+    /// Keys that have the value of the backup.
+    pub equal: u64,
+}
+
+impl Selection {
+    /// The keys that begin with `prefix`.
+    pub fn prefix(prefix: &[u8]) -> Selection {
+        Selection { range: KeyRange::of_prefix(prefix), prefix_bytes: prefix.len(), new_prefix: None }
+    }
+
+    /// The keys of `range`.
+    pub fn range(range: KeyRange) -> Selection {
+        Selection { range, ..Selection::default() }
+    }
+
+    /// The same keys, with `prefix` in place of their own one, or in front of the keys of a range.
+    pub fn moved_to(self, prefix: &[u8]) -> Selection {
+        Selection { new_prefix: Some(prefix.into()), ..self }
+    }
+
+    /// The next selected keys of `rows` under their new names; `None` after the last.
+    fn batch<D: Disk>(&self, rows: &mut Rows<'_, D>) -> Result<Option<Pairs>, String> {
+        let pairs = rows.batch(&self.range.end)?;
+        let pairs = match &self.new_prefix {
+            Some(new) => {
+                pairs.into_iter().map(|(key, entry)| ([new, &key[self.prefix_bytes..]].concat(), entry)).collect()
+            }
+            None => pairs,
+        };
+        Ok(Some(pairs).filter(|pairs: &Pairs| !pairs.is_empty()))
+    }
+
+    /// The number of its keys in `backup`.
+    pub fn count(&self, disk: &impl Disk, backup: &Backup) -> Result<usize, String> {
+        let (mut rows, mut count) = (Rows::new(disk, backup, &self.range.start), 0);
+        while rows.next_if(|key| self.range.contains(key))?.is_some() {
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Writes the keys with their TTLs. A key that the cluster has stays as it is, unless `overwrite`.
+    pub async fn restore<E: Env>(
+        &self,
+        env: &E,
+        nodes: &[String],
+        backup: &Backup,
+        overwrite: bool,
+        tries: Tries,
+        on_key: impl Fn() + Clone + Send + 'static,
+    ) -> Result<Sums, String> {
+        demand_protection(Nodes::new(env, nodes, 0), backup, tries.give_up).await?;
+        let (mut sums, mut rows) = (Sums::default(), Rows::new(env.disk(), backup, &self.range.start));
+        while !sums.has_given_up
+            && let Some(pairs) = self.batch(&mut rows)?
+        {
+            sums = load_unless_present(env, nodes, pairs, !overwrite, tries, sums, on_key.clone()).await;
+        }
+        Ok(sums)
+    }
+
+    /// Reads each key from the cluster, and changes nothing.
+    pub async fn preview<E: Env>(
+        &self,
+        env: &E,
+        nodes: &[String],
+        backup: &Backup,
+        tries: Tries,
+        on_key: impl Fn(),
+    ) -> Result<Preview, String> {
+        let (preview, mut rows) = (Mutex::new(Preview::default()), Rows::new(env.disk(), backup, &self.range.start));
+        while let Some(pairs) = self.batch(&mut rows)? {
+            let (workers, work) = (tries.in_flight.min(pairs.len()), Mutex::new(pairs.into_iter()));
+            let take = || work.lock().expect("no holder panics").next();
+            let worker = async |number| {
+                let mut nodes = Nodes::new(env, nodes, number);
+                while let Some((key, entry)) = take() {
+                    let failed = |why| format!("{} cannot be read: {why}", brief(&key));
+                    let answer = nodes.insist("GET", &kv::path(&key), &[], tries.give_up).await.map_err(failed)?;
+                    let mut preview = preview.lock().expect("no holder panics");
+                    match answer.status {
+                        200 if answer.body == entry.value => preview.equal += 1,
+                        200 => preview.different += 1,
+                        404 => preview.missing += 1,
+                        status => return Err(failed(reason(status, &answer.body))),
+                    }
+                    on_key();
+                }
+                Ok(())
+            };
+            try_join_all((0..workers).map(worker)).await?;
+        }
+        Ok(preview.into_inner().expect("no holder panics"))
+    }
+}
+
+/// Refuses to write the keys of a protected cluster into another one that has no users.
+async fn demand_protection<E: Env>(mut nodes: Nodes<E>, backup: &Backup, timeout: Duration) -> Result<(), String> {
+    let had_users = backup.lacks_users || backup.metadata.as_ref().is_some_and(|metadata| !metadata.users.is_empty());
+    if !had_users {
+        // A cluster that cannot be reached is reported once, and not for each key.
+        return nodes.insist("GET", "/health", &[], timeout).await.map(drop);
+    }
+    let Prophet { cluster_id, .. } = nodes.get("/prophet", timeout).await?;
+    if backup.cluster != Some(cluster_id) && nodes.get::<Users>("/users", timeout).await?.users.is_empty() {
+        let why = "the backup is of a cluster with users, and its keys would be open to every client of this one: add \
+                   an administrator first (`ctl user add NAME --role admin`)";
+        return Err(why.into());
+    }
+    Ok(())
+}
