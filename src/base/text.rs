@@ -122,14 +122,6 @@ pub fn lookalike(line: &str) -> Option<String> {
     })
 }
 
-/// The message of an `error` in the TOML `text`, with a [`lookalike`] of its line.
-pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
-    let before = error.span().and_then(|span| text.get(..span.start));
-    let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());
-    let cause = line.and_then(lookalike).map_or_else(String::new, |cause| format!("\n{cause}"));
-    format!("{}{cause}", error.to_string().trim_end())
-}
-
 /// `text` with an escape for each control character, so that a terminal shows it and does not obey it.
 pub fn printable(text: &str) -> String {
     let text = replace_controls(text, |control| control.escape_debug().to_string());
@@ -154,15 +146,6 @@ mod tests {
 
     fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(order).collect()
-    }
-
-    #[test]
-    fn a_character_that_looks_right_is_named() {
-        let error = |text: &str| toml_error(text, &text.parse::<toml::Table>().unwrap_err());
-        assert!(error("a = 1\nb =\u{a0} 2\n").contains("a no-break space (U+00A0)"));
-        assert!(error("a = \u{201c}x\u{201d}").contains("a typographic quote"));
-        assert!(error("dir\u{2011}data = 1").contains("a typographic dash"));
-        assert!(!error("# a\u{a0}b\na = ").contains("it has"), "another line is not the cause");
     }
 
     #[test]

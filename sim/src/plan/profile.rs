@@ -145,7 +145,7 @@ impl Profile {
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
         let Written { about, liveness, sparse, has_lasting_fault, lasting_disk_fault, lasting_slow_fault, faults } =
-            toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::text::toml_error(text, &error)))?;
+            toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::config::toml_error(text, &error)))?;
         for (key, chance) in [
             ("liveness", liveness),
             ("sparse", sparse),

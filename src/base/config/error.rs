@@ -3,6 +3,7 @@
 use std::fmt;
 
 use super::{default_toml::how_to_get_one, doubts::likely_meant};
+use crate::text::lookalike;
 
 /// The reason why a configuration is refused. The node has opened nothing yet.
 #[derive(Debug, thiserror::Error)]
@@ -129,5 +130,27 @@ impl fmt::Display for Warning {
             Self::Ambiguous { file, key, why } => write!(f, "{file}: {key}: {why}"),
             Self::Ignored { file, key, why } => write!(f, "{file}: {key}: ignored, because {why}"),
         }
+    }
+}
+
+/// The message of an `error` in the TOML `text`, with a [`lookalike`] of its line.
+pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());
+    let cause = line.and_then(lookalike).map_or_else(String::new, |cause| format!("\n{cause}"));
+    format!("{}{cause}", error.to_string().trim_end())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_character_that_looks_right_is_named() {
+        let error = |text: &str| toml_error(text, &text.parse::<toml::Table>().unwrap_err());
+        assert!(error("a = 1\nb =\u{a0} 2\n").contains("a no-break space (U+00A0)"));
+        assert!(error("a = \u{201c}x\u{201d}").contains("a typographic quote"));
+        assert!(error("dir\u{2011}data = 1").contains("a typographic dash"));
+        assert!(!error("# a\u{a0}b\na = ").contains("it has"), "another line is not the cause");
     }
 }

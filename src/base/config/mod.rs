@@ -33,7 +33,7 @@ use std::path::Path;
 
 pub use cluster::{ClusterSettings, HEARTBEATS_IN_DOWN_TIME, SHARD_CAPACITY_MAX, SHARD_CAPACITY_MIN, SettingInfo};
 pub use default_toml::default_toml;
-pub use error::{ConfigError, Overruled, Warning};
+pub use error::{ConfigError, Overruled, Warning, toml_error};
 pub use keys::{Fallback, KEYS, KeyInfo};
 pub use kind::Kind;
 pub use model::*;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use toml::{Table, Value};
 
-use super::error::{ConfigError, Warning};
+use super::error::{ConfigError, Warning, toml_error};
 use super::keys::{Fallback, KEYS, KeyInfo};
 use super::kind::{Kind, Setting};
-use crate::text::{lookalike, toml_error};
+use crate::text::lookalike;
 
 /// The source of a value that is no default.
 #[derive(Clone, Debug, PartialEq, Eq)]
