@@ -283,6 +283,16 @@ pub struct Knobs {
     /// Whether an administrator backs the cluster up during the faults, and restores it into a new one in the end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub backs_up: bool,
+    /// Incremental backups that follow that backup, 2 at most. The last one is restored.
+    #[serde(default)]
+    pub increments: usize,
+    /// Whether the nodes have `host`, `peers` and a `shutdown-delay`. An older build knows none of them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_peers: bool,
+    /// Whether the nodes have `hold-upgrade` where they begin with an older build. An administrator finishes the
+    /// upgrade near the healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_upgrade: bool,
     /// Whether a cluster of data format 6 is migrated under power cuts in the end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub migrates: bool,
@@ -440,6 +450,16 @@ impl Knobs {
         !self.old_builds
     }
 
+    /// Whether the nodes find each other by the key `peers`.
+    pub fn uses_peers(&self) -> bool {
+        self.has_peers && !self.old_builds
+    }
+
+    /// Whether there is an upgrade, and the nodes hold it open.
+    pub fn is_upgrade_held(&self) -> bool {
+        self.holds_upgrade && self.old_builds
+    }
+
     /// The clients' keys, ascending.
     pub fn key(&self, index: usize) -> String {
         assert!(index < self.keys, "key {index} of {}", self.keys);
@@ -592,8 +612,9 @@ mod tests {
             assert_eq!(knobs.split_keys().len(), knobs.shards - 1 + usize::from(knobs.has_transactions()));
             for node in 0..knobs.nodes {
                 let config = knobs.config(node, &Place::simulated);
+                let is_founder = node == 0 && !knobs.uses_peers();
                 assert_eq!(config.prophet.prophet_node, node < knobs.prophet_nodes);
-                assert_eq!(config.join_addresses().is_empty(), node == 0 || node >= knobs.prophet_nodes);
+                assert_eq!(config.join_addresses().is_empty(), is_founder || node >= knobs.prophet_nodes);
             }
         }
     }

@@ -8,8 +8,11 @@ use serde_json::Value;
 
 use crate::show;
 
-/// By key: the value, and the rest of its lifetime.
-pub type Rows = BTreeMap<Vec<u8>, (Vec<u8>, Option<Duration>)>;
+/// A value, and the rest of its lifetime.
+pub type Row = (Vec<u8>, Option<Duration>);
+
+/// Rows by key.
+pub type Rows = BTreeMap<Vec<u8>, Row>;
 
 /// The content of a backup, or of a cluster.
 #[derive(Default)]
@@ -23,19 +26,38 @@ pub struct Content {
 impl Content {
     /// The content of the files of a backup.
     pub fn of_files(text: &str) -> Content {
-        let mut content = Content::default();
-        let mut lifetime = None;
+        Content::default().with_files(text)
+    }
+
+    /// The content of an increment with these files, which builds on this backup.
+    pub fn with_files(mut self, text: &str) -> Content {
+        let (mut written, mut lifetime) = (Rows::new(), None);
+        // By first key: the milliseconds by which the TTLs of unchanged keys have become shorter.
+        let mut aged: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
+        let bytes = |text| unescape(text).unwrap_or_default();
         for line in text.lines() {
             if let Some(json) = line.strip_prefix("# metadata ") {
-                content.metadata = serde_json::from_str(json).unwrap_or_default();
+                self.metadata = serde_json::from_str(json).unwrap_or_default();
             } else if let Some(ttl) = line.strip_prefix("# ttl ") {
                 lifetime = ttl.trim_end_matches("ms").parse().ok().map(Duration::from_millis);
+            } else if let Some(key) = line.strip_prefix("# deleted ") {
+                self.rows.remove(&bytes(key));
+            } else if let Some((start, _)) =
+                line.strip_prefix("# matrixkv rows\t").and_then(|ends| ends.split_once('\t'))
+            {
+                aged.insert(bytes(start), 0);
+            } else if let Some((millis, key)) = line.strip_prefix("# aged ").and_then(|rest| rest.split_once("ms ")) {
+                aged.insert(bytes(key), millis.parse().unwrap_or_default());
             } else if let Some((key, value)) = line.split_once('\t').filter(|_| !line.starts_with('#')) {
-                let [key, value] = [key, value].map(|text| unescape(text).unwrap_or_default());
-                content.rows.insert(key, (value, lifetime.take()));
+                written.insert(bytes(key), (bytes(value), lifetime.take()));
             }
         }
-        content
+        for (key, (_, lifetime)) in &mut self.rows {
+            let by = aged.range(..=key.clone()).next_back().map_or(0, |(_, by)| *by);
+            *lifetime = lifetime.map(|left| Duration::from_millis((left.as_millis() as i64 - by).max(0) as u64));
+        }
+        self.rows.append(&mut written);
+        self
     }
 
     /// The users.

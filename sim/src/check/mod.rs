@@ -1,6 +1,7 @@
 //! The checks that need knobs, simulated disks or HTTP. All others are those of [`matrixkv_story::check`].
 
 pub mod backup;
+pub mod beginning;
 pub mod converge;
 pub mod failover;
 pub mod ledger;

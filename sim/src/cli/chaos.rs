@@ -181,7 +181,7 @@ impl Chaos {
         let file = text.and_then(|text| PlanFile::parse_for_program(&text, &knobs));
         let file = file.map_err(|why| format!("{}: {why}", path.display()))?;
         // The real processes have no users.
-        Ok((Knobs { has_users: false, old_builds: false, ..file.knobs }, file.plan))
+        Ok((Knobs { has_users: false, old_builds: false, has_peers: false, ..file.knobs }, file.plan))
     }
 
     /// The target, unless it is MatrixKV.

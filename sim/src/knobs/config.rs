@@ -18,6 +18,20 @@ impl Knobs {
         if self.old_builds { String::new() } else { format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n") }
     }
 
+    /// The keys for the first start, the shutdown and the upgrade of `node`.
+    fn operation_keys(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
+        if self.is_upgrade_held() {
+            return "hold-upgrade = true\n".into();
+        }
+        if !self.uses_peers() {
+            return String::new();
+        }
+        // The order of the list does not matter.
+        let mut peers: Vec<_> = (0..self.prophet_nodes).map(|member| place(member).host).collect();
+        peers.rotate_left(node % self.prophet_nodes);
+        format!("host = {:?}\npeers = {peers:?}\nshutdown-delay = \"100ms\"\n", place(node).host)
+    }
+
     /// The configuration of `node`, through the very parser that reads a file, and with `--shard-capacity`. `place`
     /// says where each node is.
     pub(crate) fn config(&self, node: usize, place: &dyn Fn(usize) -> Place) -> Config {
@@ -42,10 +56,17 @@ impl Knobs {
         let Place { bind, host, port, data } = place(node);
         let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
         let members = self.prophet_nodes;
-        let membership = if node < members { member_keys(&bind, port) } else { external_keys(members, place) };
-        let etcd = if node < members { etcd_section(node, members, place) } else { String::new() };
+        let others: Vec<_> = (0..members).filter(|member| *member != node).map(place).collect();
+        let membership = match (node < members, self.uses_peers()) {
+            (true, false) => member_keys(&bind, port),
+            // The URLs that follow from `peers` have the usual ports, and a fault may have changed those.
+            (true, true) => member_keys(&bind, port) + &external_keys(&others),
+            (false, _) => external_keys(&others),
+        };
+        let join = if node == 0 && !self.uses_peers() { &[] } else { &others[..] };
+        let etcd = if node < members { etcd_section(place(node), join) } else { String::new() };
         format!(
-            "addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
+            "{operations}addr-raft = \"{bind}:{raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\
              addr-client = \"{bind}:{client}\"\naddr-advertise-client = \"{host}:{client}\"\n\
              dir-data = {data:?}\nlabels = {labels}\n\
              {redis}[raft]\ntick-interval = {tick}\nheartbeat-ticks = {heartbeat}\nelection-timeout-ticks = {election}\n\
@@ -61,6 +82,7 @@ impl Knobs {
              [limits]\nrequest-deadline = {deadline}\nfile-slack-max = {slack}\ndisk-stall-max = {stall}\n\
              journal-bytes-max = {journal}\n{pause}\
              disk-reserve = {reserve}\nrequests-in-flight-max = {requests}\n{queues}{history}{scrub}",
+            operations = self.operation_keys(node, place),
             borders = self.border_keys(),
             history = self.history_bytes.map_or(String::new(), |bytes| format!("watch-history-bytes = {bytes}\n")),
             scrub = match self.scrub_interval {
@@ -113,16 +135,13 @@ fn member_keys(bind: &str, port: u16) -> String {
     format!("prophet-node = true\nrpc-addr = \"{bind}:{}\"\n", port + 3)
 }
 
-fn external_keys(members: usize, place: &dyn Fn(usize) -> Place) -> String {
-    let url = |Place { host, port, .. }: Place| format!("http://{host}:{}", port + 4);
-    let urls: Vec<_> = (0..members).map(|member| url(place(member))).collect();
+fn external_keys(members: &[Place]) -> String {
+    let urls: Vec<_> = members.iter().map(|Place { host, port, .. }| format!("http://{host}:{}", port + 4)).collect();
     format!("external-etcd = {urls:?}\n")
 }
 
-fn etcd_section(node: usize, members: usize, place: &dyn Fn(usize) -> Place) -> String {
-    let Place { bind, host, port, .. } = place(node);
-    let others = (0..members).filter(|member| *member != node && node != 0).map(place);
-    let join: Vec<_> = others.map(|Place { host, port, .. }| format!("http://{host}:{}", port + 5)).collect();
+fn etcd_section(Place { bind, host, port, .. }: Place, join: &[Place]) -> String {
+    let join: Vec<_> = join.iter().map(|Place { host, port, .. }| format!("http://{host}:{}", port + 5)).collect();
     format!(
         "rpc-advertise-addr = \"{host}:{rpc}\"\n[prophet.embed-etcd]\njoin = \"{join}\"\n\
          client-urls = \"http://{bind}:{urls}\"\nadvertise-client-urls = \"http://{host}:{urls}\"\n\

@@ -15,7 +15,21 @@ use super::{
 impl Knobs {
     /// The knobs of `seed`.
     pub fn draw(seed: u64) -> Self {
-        Self::draw_plain(seed).with_drawn_load().focused().with_drawn_limits().with_enough_time()
+        Self::draw_plain(seed)
+            .with_drawn_load()
+            .focused()
+            .with_drawn_limits()
+            .with_drawn_operations()
+            .with_enough_time()
+    }
+
+    /// These knobs with the ways in which an administrator sets the cluster up, upgrades it and backs it up.
+    fn with_drawn_operations(mut self) -> Self {
+        let mut rng = seeded_rng(self.seed, "operations");
+        self.has_peers = rng.chance(0.2) && !self.old_builds;
+        self.holds_upgrade = rng.chance(0.4) && self.old_builds;
+        self.increments = if self.backs_up && !self.old_builds { pick(&mut rng, &[0, 1, 2]) } else { 0 };
+        self
     }
 
     /// The same with the plain load that scenarios begin from: five keys at least, which each client reads and writes.
@@ -122,6 +136,9 @@ impl Knobs {
             deletes_ranges: false,
             watches: 0,
             backs_up: false,
+            increments: 0,
+            has_peers: false,
+            holds_upgrade: false,
             migrates: false,
             bursts: false,
             ages: false,

@@ -94,6 +94,11 @@ impl Knobs {
             write!(f, "; bursts on {} more keys", self.bulk_keys)?;
         }
         f.write_str(if self.backs_up { "; a backup" } else { "" })?;
+        if self.backs_up && self.increments > 0 {
+            write!(f, " with {} increments", self.increments)?;
+        }
+        f.write_str(if self.uses_peers() { "; a list of peers" } else { "" })?;
+        f.write_str(if self.is_upgrade_held() { "; a held upgrade" } else { "" })?;
         f.write_str(if self.migrates { "; a migration" } else { "" })?;
         writeln!(f)
     }

@@ -117,7 +117,7 @@ impl PlanFile {
     /// As [`Self::parse`], for a user's program. The knobs that the plan leaves out are those of `knobs`.
     pub fn parse_for_program(text: &str, knobs: &Knobs) -> Result<Self, String> {
         let mut written = read_written(text)?;
-        let mut all: Table = toml::from_str(text).map_err(|error| matrixkv::text::toml_error(text, &error))?;
+        let mut all: Table = toml::from_str(text).map_err(|error| matrixkv::config::toml_error(text, &error))?;
         let for_own_clients = ["client", "serving", "liveness", "change", "bug"];
         if let Some(key) = for_own_clients.into_iter().find(|key| all.contains_key(*key)) {
             return Err(format!("{key}: a plan for your own program has only faults, knobs and heal-at"));
@@ -199,7 +199,7 @@ fn read_written(text: &str) -> Result<Written<Spanned<Table>>, String> {
     if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
         return Err("the plan is empty; it needs a [[fault]] or another key".into());
     }
-    toml::from_str(text).map_err(|error| matrixkv::text::toml_error(text, &error))
+    toml::from_str(text).map_err(|error| matrixkv::config::toml_error(text, &error))
 }
 
 /// Whether the plan can be run at all.
@@ -233,6 +233,7 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
     };
     within("nodes", knobs.nodes, PROPHET_NODES, NODES_MAX)?;
     within("prophet-nodes", knobs.prophet_nodes, 1, knobs.nodes)?;
+    within("increments", knobs.increments, 0, 2)?;
     within("starts", knobs.starts.len(), knobs.nodes, knobs.nodes)?;
     within("replicas", knobs.replicas, 1, knobs.nodes)?;
     within("clients", knobs.clients, 1, CLIENTS_MAX)?;

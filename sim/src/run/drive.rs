@@ -8,6 +8,7 @@ use super::{
     borders::demand_settled_borders,
     course::{age, demand_full_replication, list_all_keys, read_all, under_faults, watch_locks},
     diagnosis::shorten_down_time,
+    held_upgrade,
     last_faults::lose_leaders,
     lasting,
     migration::demand_whole_migration,
@@ -58,6 +59,9 @@ pub async fn drive(world: &World, plan: &Plan) -> End {
     }
     if knobs.is_inspected {
         spawn(inspector::inspect(world.clone(), plan.end_at));
+    }
+    if knobs.is_upgrade_held() {
+        spawn(held_upgrade::finish(world.clone(), plan.heal_at, plan.end_at));
     }
     if knobs.bursts {
         spawn(workload::bursts(world.clone(), plan.end_at));

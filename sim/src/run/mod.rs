@@ -12,6 +12,7 @@ mod diagnosis;
 mod drive;
 mod early;
 mod healing;
+mod held_upgrade;
 mod last_faults;
 mod lasting;
 mod liveness;
@@ -19,6 +20,7 @@ mod migration;
 mod report;
 mod restore;
 mod results;
+mod undo;
 mod verification;
 mod watchdog;
 

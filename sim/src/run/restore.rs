@@ -6,9 +6,8 @@ use std::{path::Path, pin::pin, time::Duration};
 use futures_util::future::{Either, select};
 use madsim::{runtime::Handle, time::sleep};
 use matrixkv::{
-    backup::{Backup, Moments, RestoreOptions, Tries, back_up, restore},
-    client::{Client as Program, http::Connection, key_path},
-    config::parse_duration,
+    backup::{Backup, Moments, RestoreOptions, Tries, back_up, back_up_since, restore},
+    client::Client as Program,
     env::{Disk, Env, Raise},
     front::hash_digits,
     node::NodeOptions,
@@ -16,16 +15,13 @@ use matrixkv::{
 };
 use serde_json::{Value, json};
 
-use super::annex::Annex;
+use super::{annex::Annex, undo};
 use crate::{
-    check::{
-        Invariant,
-        backup::{Content, Rows},
-    },
+    check::{Invariant, backup::Content},
     cluster::users::with_token,
     env::{KillKind, SimDisk, SimEnv, run_node},
     knobs::{HTTP_PORT, Knobs, Place, seeded_rng},
-    workload::{BACKUP_FOLDER, BACKUP_PACE, BackedUp},
+    workload::{BACKUP_FOLDERS, BACKUP_PACE, BackedUp},
     world::{FIRST_CLIENT, World, client_machine},
 };
 
@@ -65,8 +61,9 @@ pub(super) async fn demand_equal_restore(world: &World, BackedUp { disk, content
     let stop = Raise::new();
     let machines: Vec<_> = (0..nodes).map(|node| site.start(node, longest, &stop)).collect();
 
-    let (client, has_owner) = (site.clone(), rng.chance(0.3));
-    let judging = async move { client.restore(&client.annex.env(FIRST_CLIENT, disk), &content, has_owner).await };
+    let (client, has_owner, increments) = (site.clone(), rng.chance(0.3), world.knobs().increments);
+    let judging =
+        async move { client.restore(&client.annex.env(FIRST_CLIENT, disk), &content, has_owner, increments).await };
     match client_machine(0).spawn(judging).await.expect("clients do not die") {
         Ok(()) => world.record().count("backups restored", 1),
         Err(why) => world.record().violation(Invariant::Backup, world.now(), why),
@@ -97,7 +94,7 @@ impl Site {
         (machine.id(), disk)
     }
 
-    async fn restore(&self, env: &SimEnv, saved: &Content, has_owner: bool) -> Result<(), String> {
+    async fn restore(&self, env: &SimEnv, saved: &Content, has_owner: bool, increments: usize) -> Result<(), String> {
         let (first, last) = (address(0), address(self.knobs.nodes - 1));
         let deadline = env.now() + PATIENCE;
         for node in [&first, &last] {
@@ -112,7 +109,8 @@ impl Site {
             ask(env, &first, "POST", "/users", &put.to_string()).await?;
         }
 
-        let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDER))?);
+        let (began, backup) = (env.now(), Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments]))?);
+        backup.verify(env.disk())?;
         let tries = Tries { in_flight: 8, give_up: PATIENCE };
         let options = RestoreOptions { overwrite: false, tries, token: "the-token-of-the-restore".into() };
         let restoring = pin!(restore(env, &owner, &backup, options, || {}));
@@ -133,7 +131,12 @@ impl Site {
             return Err("the restore has removed a user of the new cluster".into());
         }
         saved.judge_restored(&found, env.now().since(began)).map_err(|why| format!("the restored cluster {why}"))?;
-        demand_refusal(env, &reader, backup.shards()).await
+        undo::demand_undo(env, &reader, &backup, saved, began).await?;
+        demand_refusal(env, &reader, &backup).await?;
+        match Backup::open(env.disk(), Path::new(BACKUP_FOLDERS[increments])) {
+            Ok(_) if increments > 0 => Err("an increment is opened although its full backup has changed".into()),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -148,11 +151,18 @@ fn has_row(scan: Value) -> bool {
     !scan["rows"][0].is_null()
 }
 
-/// The backup loses the last of its `files`, and must not be continued with the keys of the new cluster.
-async fn demand_refusal(env: &SimEnv, node: &str, files: usize) -> Result<(), String> {
-    let folder = Path::new(BACKUP_FOLDER);
+/// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must
+/// not be continued with them either.
+async fn demand_refusal(env: &SimEnv, node: &str, last: &Backup) -> Result<(), String> {
+    let (nodes, foreign) = ([node.to_owned()], Path::new("/foreign"));
+    let increment = back_up_since(env, &nodes, foreign, Some(last), BACKUP_PACE, Moments::PerShard, |_| {}).await;
+    if !increment.is_err_and(|why| why.contains("another cluster")) {
+        return Err("an increment is made since the backup of another cluster".into());
+    }
+    let folder = Path::new(BACKUP_FOLDERS[0]);
+    let files = Backup::open(env.disk(), folder)?.shards();
     env.disk().remove(&folder.join(format!("{files:06}.rows"))).map_err(|error| error.to_string())?;
-    match back_up(env, &[node.to_owned()], folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
+    match back_up(env, &nodes, folder, BACKUP_PACE, Moments::PerShard, |_| {}).await {
         Ok(_) if files == 1 => Ok(()),
         Ok(_) => Err("a backup is continued with the keys of another cluster".into()),
         Err(why) if files > 1 && why.contains("another cluster") => Ok(()),
@@ -168,21 +178,8 @@ async fn ask(env: &SimEnv, node: &str, method: &str, path: &str, body: &str) -> 
     json.ok_or_else(|| format!("{method} {path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body)))
 }
 
-/// All that the cluster has. Keys and lifetimes are read as a client does, and not by an export.
+/// All that the cluster has.
 async fn read(env: &SimEnv, node: &str) -> Result<Content, String> {
-    let program = Program::with_env(env.clone(), [node]);
-    let (mut rows, mut next) = (Rows::new(), Some(Default::default()));
-    while let Some(start) = next {
-        let page = program.scan(start, 1000).await.map_err(|failure| failure.to_string())?;
-        let mut connection = Connection::open(env, node).await.map_err(|error| error.to_string())?;
-        for (key, value) in page.rows {
-            let head =
-                connection.exchange("HEAD", &key_path(&key), &[], &[]).await.map_err(|error| error.to_string())?;
-            let lifetime = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
-            // Its lifetime may have ended since the scan.
-            rows.extend((head.status() != 404).then(|| (key.to_vec(), (value.to_vec(), lifetime))));
-        }
-        next = page.next;
-    }
+    let rows = undo::read_rows(env, node).await?;
     Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await? })
 }

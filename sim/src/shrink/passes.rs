@@ -150,7 +150,7 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let without = |workload| move |knobs: &mut Knobs| knobs.workloads.retain(|other| *other != workload);
-    let changes: [&dyn Fn(&mut Knobs); 33] = [
+    let changes: [&dyn Fn(&mut Knobs); 36] = [
         &|knobs| knobs.thresholds.clear(),
         &|knobs| knobs.bulk_keys = 0,
         &|knobs| knobs.cpu_slowdown = 0,
@@ -175,6 +175,9 @@ fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
         &|knobs| knobs.bursts = false,
         &|knobs| knobs.ages = false,
         &|knobs| knobs.backs_up = false,
+        &|knobs| knobs.increments = 0,
+        &|knobs| knobs.has_peers = false,
+        &|knobs| knobs.holds_upgrade = false,
         &|knobs| knobs.migrates = false,
         &|knobs| knobs.exports = false,
         &|knobs| knobs.large_value_bytes = 0,

@@ -47,7 +47,7 @@ use matrixkv::types::Rng;
 
 pub use ageing::age;
 pub use all_keys::judge_all_keys;
-pub use backup::{BACKUP_FOLDER, BACKUP_PACE, BackedUp, back_up_under_faults};
+pub use backup::{BACKUP_FOLDERS, BACKUP_PACE, BACKUP_PREFIX, BackedUp, back_up_under_faults};
 pub use beside::clients_beside;
 pub use bulk::{Bulk, load_bulk};
 pub use burst::bursts;

@@ -68,6 +68,7 @@ impl World {
         let (incarnation, stop) = self.nodes()[node].incarnation();
         let (config, http_address, build) =
             (self.config(node), self.http_address(node), self.nodes()[node].build(self.knobs()));
+        self.truth().beginning.started(node, build);
         let options = NodeOptions { config, http_address, build };
         let outcome = run_node(self.env(node), options, stop).await;
         self.end_incarnation(node, incarnation, outcome);

@@ -7,7 +7,7 @@ use matrixkv::types::Fact;
 
 use super::{World, steady::Served, tap::Tapped};
 use crate::{
-    check::{Invariant, progress::Progress, rivals::Rivals, settings::Settings},
+    check::{Invariant, beginning::Beginning, progress::Progress, rivals::Rivals, settings::Settings},
     knobs::{Knobs, Place},
 };
 
@@ -18,6 +18,8 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 pub struct Truth {
     /// The leaders of Prophet.
     pub rivals: Rivals,
+    /// The founding of the cluster, and its upgrade.
+    pub beginning: Beginning,
     /// The progress of all replicas.
     pub progress: Progress,
     /// Whether a bit has flipped in a long value.
@@ -50,6 +52,7 @@ impl Truth {
     pub(super) fn new(knobs: &Knobs) -> Self {
         Truth {
             rivals: Rivals::default(),
+            beginning: Beginning::default(),
             has_rot: false,
             progress: Progress::default(),
             settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
@@ -101,6 +104,11 @@ impl World {
             truth.row_sources.push((now, node, fact.clone()));
         }
         truth.progress.fact(node, fact);
+        let Truth { beginning, settings, .. } = &mut *truth;
+        let replicas = || settings.numbers("max-replicas", Duration::ZERO).min().map_or(1, |fewest| fewest as usize);
+        if let Some((invariant, message)) = beginning.fact(self.knobs(), node, fact, replicas) {
+            self.record().violation(invariant, now, message);
+        }
         if !matches!(fact, Fact::Decision(_) | Fact::HeldDown { .. }) {
             return;
         }

@@ -23,3 +23,13 @@ pub fn a_restored_cluster_equals_its_backup() {
     at_least(&report, "backups restored", 1);
     assert!(report.counters.reaches("HTTP serves POST /import").runs > 0, "{report}");
 }
+
+/// Aims at `backup`: two increments follow while shards split and a leader dies, and the last one is restored.
+#[test]
+pub fn a_chain_of_increments_restores_exactly() {
+    let knobs = Knobs { backs_up: true, increments: 2, shard_capacity: 1024, ..patient(splitting(4)) };
+    let knobs = Knobs { nodes: 4, starts: vec![millis(0); 4], clients: 2, think_max: millis(400), ..knobs };
+    let report =
+        must_hold(knobs, Plan::empty(secs(20)).with(secs(12), Kill { node: Target::Leader(0), down: secs(1) }));
+    at_least(&report, "backups restored", 1);
+}

@@ -21,6 +21,7 @@ macro_rules! by_name {
 
 /// The functions behind the names in [`matrixkv_sim::bugs`], which cannot refer to a test.
 const SCENARIOS: &[(&str, fn())] = by_name![
+    backups::a_chain_of_increments_restores_exactly,
     backups::a_restored_cluster_equals_its_backup,
     connections::names_lead_to_the_wrong_nodes,
     connections::one_link_is_cut,
@@ -57,6 +58,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     moves::removed_replicas_are_gone_whatever_they_heard,
     prophet::a_long_power_cut_makes_no_store_down,
     prophet::members_return_empty_again_and_again,
+    prophet::peers_wait_for_each_other_and_for_replicas,
     prophet::prophet_changes_hands,
     prophet::strangers_stay_out,
     prophet::the_orders_of_an_old_prophet_come_late,
@@ -67,6 +69,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     transactions::hot_keys_over_slow_links,
     transactions::leaders_stall_at_their_commits,
     transactions::readers_reach_one_shard_late,
+    upgrades::a_held_upgrade_waits_for_the_administrator,
     upgrades::nodes_get_a_newer_build_one_after_the_other,
     watches::a_watch_ends_with_the_rights_of_its_user,
     watches::watchers_are_ahead_of_their_nodes,

@@ -176,3 +176,14 @@ pub fn nodes_come_back_at_other_ports() {
         at_least(&report, "fault new-ports", 6);
     }
 }
+
+/// The last peer starts long after the others, while clients try to write. No cluster is founded without it, and no key
+/// is written before all is replicated. Then the founder loses its folder, and returns to its cluster.
+#[test]
+pub fn peers_wait_for_each_other_and_for_replicas() {
+    let starts = vec![secs(1), millis(0), secs(6), millis(0)];
+    let knobs = Knobs { has_peers: true, nodes: 4, starts, clients: 4, ..moving(5) };
+    let loss = EmptyFolder { node: 0, down: secs(1), ahead: millis(0), also: Vec::new() };
+    let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(16), loss));
+    at_least(&report, "members that came back as another one", 1);
+}

@@ -34,6 +34,21 @@ pub fn nodes_get_a_newer_build_one_after_the_other() {
     assert!(too_soon == 0 && done > 20, "{too_soon} before all nodes had the build, {done} after:\n{report}");
 }
 
+/// All nodes run the newer build for a while, and one goes back and forth. Writes with a condition are refused until
+/// the administrator finishes the upgrade, and done from then on.
+#[test]
+pub fn a_held_upgrade_waits_for_the_administrator() {
+    let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], clients: 3, ..fair(patient(busy(8))) };
+    let mut plan = Plan::empty(secs(40));
+    for (at, node) in [(4, 0), (6, 1), (8, 2), (17, 1), (19, 1)] {
+        plan = plan.with(secs(at), Kill { node: Target::Node(node), down: millis(700) });
+    }
+    let report = must_hold_recorded(Knobs { old_builds: true, holds_upgrade: true, ..knobs }, plan);
+    at_least(&report, "held upgrades that have ended", 1);
+    assert_eq!(report.counters.get("old builds that were refused"), 0, "{report}");
+    assert!(requests(&report, Function::Cas, secs(36), secs(40)).1 > 0, "{report}");
+}
+
 /// Aims at durability and identical replicas, in the cluster that is migrated after the run.
 #[test]
 fn folders_of_format_6_are_migrated_under_power_cuts() {
